@@ -1,7 +1,8 @@
 """Runs the gossip protocol of one member on a UDP socket, in a thread of its own.
 
-A member that is silent for some seconds is dead to the others. The thread has its own event loop,
-so a node goes on gossiping whatever holds up its main event loop.
+A member that is silent for some seconds is dead to the others. With the thread a node goes on
+gossiping whatever holds up its event loop. The thread alone uses the protocol, so there is no lock
+by which a flood of datagrams could hold up the event loop.
 """
 
 from __future__ import annotations
@@ -9,16 +10,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import select
 import socket
 import threading
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from random import SystemRandom
+from random import Random
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Final
 
 from proxy import errors
 from proxy.addresses import join_address, parse_seed
@@ -45,15 +47,6 @@ _PAUSE: Final = 2.0
 _CLOSE_TIMEOUT: Final = 5.0
 _MAX_PEERS_LOGGED: Final = 1_000
 
-_last_generation = 0
-
-
-def next_generation() -> int:
-    """Return the generation for a new run of a node: nanoseconds since 1970, always increasing."""
-    global _last_generation  # noqa: PLW0603 - all nodes of a process share it
-    _last_generation = max(_last_generation + 1, time.time_ns())
-    return _last_generation
-
 
 class GossipAgent:
     """A member of a cluster from `open` to `close`. A process may have several, each on its port.
@@ -61,7 +54,7 @@ class GossipAgent:
     listen      the address to bind; `port` 0 lets the system choose, and is then the chosen one
     advertise   the address at which other members reach this one
     seeds       items of `peer_seeds`
-    generation  must be larger than that of any earlier run; by default `next_generation()`
+    generation  must be larger than that of any earlier run; by default nanoseconds since 1970
     others      further members that this one speaks for, at its own address: keys by node ID
     on_view     called in the event loop that made the agent, after each change of the view
 
@@ -87,10 +80,11 @@ class GossipAgent:
         now = time.monotonic()
         self._node_id = node_id
         self._socket = _bind(listen, port)
+        self._has_ipv6 = listen.version == 6
         self.port = self._socket.getsockname()[1]
         try:
-            me = MemberId(node_id, generation or next_generation(), advertise, self.port)
-            self._protocol = GossipProtocol(me, settings, keys, now=now, rng=SystemRandom())
+            me = MemberId(node_id, generation or time.time_ns(), advertise, self.port)
+            self._protocol = GossipProtocol(me, settings, keys, now=now, rng=Random())  # noqa: S311
             for other_id, its_keys in others.items():
                 self._protocol.add_member(other_id, its_keys, now)
             self._seeds = [parse_seed(seed, self.port) for seed in seeds]
@@ -102,13 +96,13 @@ class GossipAgent:
         self._keys = {node_id: dict(keys), **{one: dict(its) for one, its in others.items()}}
         self._on_view = on_view
         self._opener = asyncio.get_running_loop()
-        self._loop = asyncio.new_event_loop()
+        # What the thread is to call. A byte on the socket pair wakes the thread for these calls.
+        self._calls: deque[Callable[[], None]] = deque()
+        self._waker, self._woken = socket.socketpair()
         self._thread = threading.Thread(target=self._run, name=f"gossip {node_id}", daemon=True)
-        self._stopped = self._loop.create_future()
         self._interval = settings.interval
-        self._last_received = self._last_tick = -math.inf
+        self._last_received = self._last_tick = self._next_tick = -math.inf
         self._first_ticks = _FIRST_TICKS
-        self._timer: asyncio.TimerHandle | None = None
         self._seed_addresses: SeedAddresses = {}
         self._seed_endpoints: frozenset[Endpoint] = frozenset()
         # Why nothing can be sent to some peers.
@@ -127,13 +121,15 @@ class GossipAgent:
     def open(self) -> None:
         """Start to gossip. To be called once."""
         self._thread.start()
+        self._watching = asyncio.create_task(watch_seeds(self._seeds, self._use_seeds))
 
     async def close(self) -> None:
         """Stop within 5 seconds; other members notice the silence. Idempotent."""
-        if self._call(self._stop):
-            await asyncio.to_thread(self._thread.join, _CLOSE_TIMEOUT)
-            if self._thread.is_alive():
-                log.error("the gossip thread did not stop", extra={"seconds": _CLOSE_TIMEOUT})
+        self._watching.cancel()
+        self._waker.close()
+        await asyncio.to_thread(self._thread.join, _CLOSE_TIMEOUT)
+        if self._thread.is_alive():
+            log.error("the gossip thread did not stop", extra={"seconds": _CLOSE_TIMEOUT})
 
     def set_keys(self, keys: Mapping[str, str], node_id: str | None = None) -> None:
         """Write keys of this node, or of one of `others`, and send those that changed at once.
@@ -147,7 +143,7 @@ class GossipAgent:
             raise ValueError(f"`{key}` cannot change while the node runs")
         known.update(changed)
         if changed:
-            self._call(self._write_keys, changed, node_id)
+            self._call(lambda: self._write_keys(changed, node_id))
 
     def explain_silence(self) -> str:
         """Return what became of each seed, where they led to no other member."""
@@ -178,47 +174,60 @@ class GossipAgent:
             raise errors.Unavailable("the node has left its cluster")
         return await asyncio.wrap_future(answer)
 
-    def _call(self, function: Callable[..., object], *arguments: object) -> bool:
-        """Call a function in the gossip thread. Return False when that has ended."""
-        try:
-            self._loop.call_soon_threadsafe(function, *arguments)
-        except RuntimeError:
+    def _use_seeds(self, addresses: SeedAddresses) -> None:
+        self._seed_addresses = addresses
+        found = (each for each in addresses.values() if not isinstance(each, str))
+        seeds = frozenset[Endpoint]().union(*found)
+        reachable = frozenset(seed for seed in seeds if self._has_ipv6 or ":" not in seed[0])
+        self._seed_endpoints = reachable or seeds
+        self._call(self._tick_soon)
+
+    def _call(self, function: Callable[[], None]) -> bool:
+        """Have the gossip thread call a function. Return False after `close`."""
+        if self._waker.fileno() < 0:
             return False
+        self._calls.append(function)
+        # A full buffer wakes the thread as well.
+        with suppress(BlockingIOError):
+            self._waker.send(b"\0", socket.MSG_DONTWAIT)
         return True
 
     # In the gossip thread
 
     def _run(self) -> None:
-        self._loop.set_exception_handler(self._handle_error)
-        self._loop.add_reader(self._socket, self._receive)
-        self._loop.call_soon(self._tick)
-        watching = self._loop.create_task(watch_seeds(self._seeds, self._use_seeds))
-        self._loop.run_until_complete(self._stopped)
-        watching.cancel()
-        self._loop.run_until_complete(asyncio.wait({watching}))
-        self._loop.close()
-        self._socket.close()
-
-    def _stop(self) -> None:
-        if not self._stopped.done():
-            self._stopped.set_result(None)
+        # A plain loop costs an idle node less than an event loop.
+        poller = select.poll()
+        poller.register(self._socket, select.POLLIN)
+        poller.register(self._woken, select.POLLIN)
+        with self._socket, self._woken:
+            while True:
+                try:
+                    while self._calls:
+                        self._calls.popleft()()
+                    if time.monotonic() >= self._next_tick:
+                        self._tick()
+                    wait = max(0.0, self._next_tick - time.monotonic())
+                    for descriptor, _ in poller.poll(1_000 * wait):
+                        if descriptor == self._socket.fileno():
+                            self._receive()
+                        elif not self._woken.recv(1_024):
+                            return
+                except Exception:
+                    # Whatever it is: a member that stops gossiping is dead to all others.
+                    self._protocol.counters["loop_errors"] += 1
+                    log.exception("gossip goes on after an error")
 
     def _write_keys(self, keys: Mapping[str, str], node_id: str) -> None:
         self._protocol.set_keys(keys, node_id)
         if self._publish_view():
             self._tick_soon()
 
-    def _handle_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        # Whatever it is: a member that stops gossiping is dead to all others.
-        self._protocol.counters["loop_errors"] += 1
-        log.error("gossip goes on after an error", exc_info=context.get("exception"))
-
     def _tick(self) -> None:
         now = time.monotonic()
         after_pause = now - self._last_tick > _PAUSE * self._interval
         self._last_tick = now
         # First, so that an error cannot end the rhythm.
-        self._schedule_tick(self._interval)
+        self._next_tick = now + self._interval
         self._send(self._protocol.tick(now, self._seed_endpoints, after_pause=after_pause))
         self._publish_view()
         if self._first_ticks and self._seed_endpoints:
@@ -228,30 +237,16 @@ class GossipAgent:
                 self._tick_soon()
 
     def _tick_soon(self) -> None:
-        earliest = self._last_tick + _MIN_PAUSE * self._interval
-        self._schedule_tick(max(0.0, earliest - time.monotonic()))
-
-    def _schedule_tick(self, delay: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = self._loop.call_later(delay, self._tick)
-
-    def _use_seeds(self, addresses: SeedAddresses) -> None:
-        self._seed_addresses = addresses
-        found = (each for each in addresses.values() if not isinstance(each, str))
-        seeds = frozenset[Endpoint]().union(*found)
-        is_ipv4 = self._socket.family == socket.AF_INET
-        reachable = frozenset(seed for seed in seeds if not (is_ipv4 and ":" in seed[0]))
-        self._seed_endpoints = reachable or seeds
-        self._tick_soon()
+        self._next_tick = self._last_tick + _MIN_PAUSE * self._interval
 
     def _receive(self) -> None:
-        # An OSError reports what happened to an earlier datagram: the socket is fine.
-        with suppress(OSError):
+        try:
             data, source = self._socket.recvfrom(MAX_DATAGRAM)
-            self._last_received = now = time.monotonic()
-            self._send(self._protocol.receive(now, data, source))
-            self._publish_view()
+        except OSError:
+            return  # reports what happened to an earlier datagram: the socket is fine
+        self._last_received = now = time.monotonic()
+        self._send(self._protocol.receive(now, data, source))
+        self._publish_view()
 
     def _send(self, datagrams: Sequence[Datagram]) -> None:
         for to, data in datagrams:
@@ -271,7 +266,7 @@ class GossipAgent:
     def _mapped(self, to: Endpoint) -> Endpoint:
         """Return an endpoint in the form of the socket's family. `OSError` when it has none."""
         is_ipv6 = ":" in to[0]
-        if self._socket.family == socket.AF_INET6:
+        if self._has_ipv6:
             return to if is_ipv6 else (f"::ffff:{to[0]}", to[1])
         if is_ipv6:
             raise OSError("this node listens on IPv4 only: set `listen_address` to `::`")

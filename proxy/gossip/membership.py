@@ -14,7 +14,7 @@ from proxy.addresses import join_address
 from proxy.config import NodeConfig
 from proxy.gossip import view as keys
 from proxy.gossip.advertised_address import find_advertise_address, resolve_setting
-from proxy.gossip.agent import GossipAgent, ViewListener, next_generation
+from proxy.gossip.agent import GossipAgent, ViewListener
 from proxy.gossip.members import MemberSnapshot
 from proxy.gossip.misconfiguration import MisconfigurationDetector
 from proxy.gossip.settings import GossipSettings
@@ -36,7 +36,7 @@ class Membership:
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
-        self._generation = next_generation()
+        self._generation = time.time_ns()
         self._agent: GossipAgent | None = None
         self._own_view: ClusterView | None = None
         self._detector: MisconfigurationDetector | None = None

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from msgspec import Struct
+
 from proxy.gossip.wire import (
-    MAX_U16,
     TWO_U64,
     U16,
     U64,
@@ -53,6 +53,7 @@ class MessageKind(IntEnum):
     BAD_CLUSTER = 3
 
 
+_KINDS: Final = tuple(MessageKind)
 SET, DELETED, EXPIRING = 0, 1, 2
 
 
@@ -65,8 +66,7 @@ class KeyRecord(NamedTuple):
     status: int
 
 
-@dataclass(slots=True)
-class NodeDelta:
+class NodeDelta(Struct):
     """Writes of one member with versions above `from_version`, up to `max_version`.
 
     `raw` is the member's encoded ID. The sender may have dropped deleted keys with versions up to
@@ -77,16 +77,15 @@ class NodeDelta:
     last_gc_version: int
     from_version: int
     max_version: int = 0
-    records: list[KeyRecord] = field(default_factory=list)
+    records: list[KeyRecord] = []
 
 
-@dataclass(frozen=True, slots=True)
-class Message:
+class Message(Struct, frozen=True):
     """A decoded datagram. Which fields it has depends on `kind`."""
 
     kind: MessageKind
     protocol_version: int
-    digest: Digest = field(default_factory=dict)
+    digest: Digest = {}
     delta: Sequence[NodeDelta] = ()
     cluster_id: str = ""
 
@@ -97,11 +96,9 @@ def write_header(kind: MessageKind, protocol_version: int) -> bytes:
 
 
 def write_digest(entries: Sequence[bytes], protocol_version: int, codec: BlockCodec) -> bytes:
-    """Return the digest with these encoded entries. `ValueError` for more than 65,535."""
+    """Return the digest with these encoded entries, of which there are at most 65,535."""
     if protocol_version == 1:
         return codec.write(b"".join(entries))
-    if len(entries) > MAX_U16:
-        raise ValueError(f"digest has {len(entries)} entries; at most {MAX_U16} can be sent")
     return U16.pack(len(entries)) + b"".join(entries)
 
 
@@ -140,9 +137,9 @@ def _decode(data: bytes, codec: BlockCodec) -> Message:
         raise DecodeError(f"datagram begins with {magic:#06x}, not with {MAGIC:#06x}")
     if version not in PROTOCOL_VERSIONS:
         raise DecodeError(f"protocol version {version} is neither 0 nor 1")
-    if code > MessageKind.BAD_CLUSTER:
+    if code >= len(_KINDS):
         raise DecodeError(f"message type {code} is none of 0 to 3")
-    kind, at = MessageKind(code), _HEADER.size
+    kind, at = _KINDS[code], _HEADER.size
     if kind is MessageKind.BAD_CLUSTER:
         return Message(kind, version)
     if kind is MessageKind.ACK:

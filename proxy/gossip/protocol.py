@@ -183,9 +183,9 @@ class GossipProtocol:
         others = [member for member in self.members if member.endpoint != mine]
         live = list(dict.fromkeys(member.endpoint for member in others if member.is_live))
         silent = list(dict.fromkeys(member.endpoint for member in others if not member.is_live))
-        other_seeds = [seed for seed in dict.fromkeys(seeds) if seed != mine]
+        other_seeds = [seed for seed in seeds if seed != mine]
         pool = live or silent
-        peers: list[Endpoint] = list(rng.sample(pool, min(FANOUT, len(pool))))
+        peers: list[Endpoint] = list(rng.sample(pool, FANOUT) if len(pool) > FANOUT else pool)
         has_seed = any(seed in peers for seed in other_seeds)
         if silent and len(silent) / (len(live) + 1) > rng.random():
             peers.append(rng.choice(silent))

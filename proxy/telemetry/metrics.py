@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -47,7 +48,8 @@ REASONS: Final = (
 )
 MIGRATION_STATES: Final = ("applied", "pending", "failed", "unknown")
 
-_LOOP_INTERVAL: Final = 1.0
+# Seconds between two measurements of the event loop, with and without calls.
+_LOOP_INTERVAL, _IDLE_LOOP_INTERVAL = 1.0, 10.0
 # Codes that say that a service is in trouble; the others are the caller's doing.
 _FAILURES: Final = frozenset(
     {
@@ -179,11 +181,12 @@ class Metrics:
 
     async def watch_event_loop(self) -> None:
         """Measure how late the event loop is, until cancelled: what keeps it busy delays calls."""
-        loop = asyncio.get_running_loop()
+        interval, served = _LOOP_INTERVAL, self.routes[SERVED]
         while True:
-            due = loop.time() + _LOOP_INTERVAL
-            await asyncio.sleep(_LOOP_INTERVAL)
-            self._loop_lag.observe(max(0.0, loop.time() - due))
+            calls, due = served.total, time.monotonic() + interval
+            await asyncio.sleep(interval)
+            self._loop_lag.observe(max(0.0, time.monotonic() - due))
+            interval = _LOOP_INTERVAL if served.total > calls else _IDLE_LOOP_INTERVAL
 
     @cached_property
     def routing(self) -> RoutingMetrics:
