@@ -8,7 +8,8 @@ Which database to take, fastest first:
 - a `PostgresPair` of the test's own, for tests that stop, kill or promote a server.
 
 Replay on the standby runs on its own: after a write call `await pg.wait_caught_up()` before
-looking at the standby. Who calls `pg.pause_replay()` must call `pg.resume_replay()`.
+looking at the standby, and `wait_copied` before asking a replica's node. Who calls
+`pg.pause_replay()` must call `pg.resume_replay()`.
 """
 
 from __future__ import annotations

@@ -22,6 +22,7 @@ from proxy.node import Node
 from proxy.roles import Role
 from tests.commands.conftest import Run
 from tests.support.local import address, fill, local_config, running
+from tests.support.plain import wait_copied
 from tests.support.postgres import Scratch
 from tests.support.waiting import until
 
@@ -90,6 +91,7 @@ async def test_calls(pg: PostgresPair, replica: Node, examples: Examples, execut
         if is_filled:
             await fill(replica)
             await pg.wait_caught_up()
+            await wait_copied(address(replica))
         for line in examples("call"):
             status, out, err = await execute(line.replace("replica:7381", address(replica)))
             is_missing = "--index hdfs-logs" in line and not is_filled

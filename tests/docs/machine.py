@@ -24,6 +24,7 @@ from proxy.server.status_document import Status
 from tests.deploy.helm import program as helm
 from tests.docs.pages import ROOT, Block
 from tests.support.local import fill
+from tests.support.plain import wait_copied
 from tests.support.waiting import until
 
 # `run` goes on in the background, as it does in a terminal of its own.
@@ -112,6 +113,7 @@ class Machine:
         """Create the index `hdfs-logs`, with splits."""
         await fill(self.localize("localhost:7281"))
         await self._pair.wait_caught_up()
+        await wait_copied(self.localize("localhost:7381"))
 
     def kill_nodes(self) -> None:
         """End all nodes at once."""

@@ -79,7 +79,8 @@ async def service_pool(
     """Follow a cluster by gossip, as a member of it."""
     pool = ServicePool(*service)
     agent = GossipAgent(
-        "searcher-1",
+        # Two members with one ID would be an error of the cluster.
+        "-".join(("searcher", *service)),
         {
             "enabled_services": "searcher",
             "grpc_advertise_addr": "127.0.0.1:1",

@@ -53,8 +53,9 @@ async def test_a_replica_node_alone_is_the_metastore_of_a_cluster_that_searches(
             assert refused.value.code() is grpc.StatusCode.PERMISSION_DENIED
             command = [sys.executable, "-m", "proxy", "status", "--node", node.gossip_address]
             shown = await asyncio.to_thread(
-                subprocess.run, command, capture_output=True, text=True, check=True
+                subprocess.run, command, capture_output=True, text=True, check=False
             )
+            assert shown.returncode == 0, shown
             assert "This cluster searches only" in shown.stdout
             assert "Nothing is wrong." in shown.stdout
             # The alert for a lost primary looks at nodes that have this series.

@@ -67,7 +67,7 @@ async def counting(cluster: Cluster) -> AsyncIterator[Counter]:
     connection = await asyncpg.connect(cluster.pair.primary_uri(DATABASE))
     counter = Counter(connection)
     await counter.count()
-    await cluster.pair.wait_caught_up()
+    await cluster.wait_caught_up()
     task = asyncio.create_task(counter.keep_counting())
     try:
         yield counter

@@ -55,7 +55,7 @@ async def test_small_calls_go_on_beside_large_answers(cluster: Cluster) -> None:
         clients = [await stack.enter_async_context(PlainClient(node.address)) for node in nodes]
         uid = (await stack.enter_async_context(large_index(clients[0], 10 * MIB))).index_uid
         await clients[0].call("StageSplits", stage_request(uid, *["t" * 1000] * 10_000))
-        await cluster.pair.wait_caught_up()
+        await cluster.wait_caught_up()
         query = compact(split_query(index_uids=[uid_text(uid)]))
         list_splits = pb.ListSplitsRequest(query_json=query).SerializeToString()
 

@@ -21,6 +21,7 @@ from proxy.roles import Role
 from proxy.routing.backends import BackendStatus
 from tests.support.documents import compact, index_config
 from tests.support.pairs import QuickPair
+from tests.support.plain import wait_copied
 from tests.support.postgres import create_schema
 
 SCALE: Final = float(os.environ.get("METASTORE_PROXY_TEST_SCALE", "0.1"))
@@ -132,9 +133,15 @@ class Cluster:
         await client.wait_until(all_eligible, 30)
 
     async def create_index(self, client: RoutingClient, index_id: str = "web-logs") -> None:
-        """Create an index, and wait until the standbys have it."""
+        """Create an index, and wait until the replicas have it."""
         await client.create_index(create_request(index_id), timeout=30)
+        await self.wait_caught_up()
+
+    async def wait_caught_up(self) -> None:
+        """Wait until the standbys, and the local copies of their nodes, have all writes."""
         await self.pair.wait_caught_up()
+        for node in self.of(Role.READ_REPLICA):
+            await wait_copied(node.address)
 
 
 def create_request(index_id: str) -> pb.CreateIndexRequest:

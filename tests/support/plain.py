@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any, Self
 
 import grpc
 from google.protobuf.message import Message
 
 from proxy.proto.metastore_proxy.v1 import proxy_pb2
+from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
+from tests.support.waiting import until
 
 
 class PlainClient:
@@ -50,3 +53,16 @@ class PlainClient:
         answer = await method(b"", timeout=10)
         assert isinstance(answer, proxy_pb2.GetClusterInfoResponse)
         return answer
+
+
+async def wait_copied(address: str) -> None:
+    """Wait until a node's local copy, if it answers, has all that was committed before now."""
+    now, request = time.monotonic(), pb.ListIndexesMetadataRequest(index_id_patterns=["none"])
+
+    async def has_all() -> bool:
+        waited = time.monotonic() - now
+        _, facts = await client.call("ListIndexesMetadata", request)
+        return "x-metastore-copy" not in facts or float(facts["x-metastore-lag"]) < waited
+
+    async with PlainClient(address) as client:
+        await until(has_all)
