@@ -336,7 +336,7 @@ def status_message(error: MetastoreError) -> str:
     return text
 
 
-def decode(raw: bytes) -> MetastoreError:
+def decode(raw: bytes | str) -> MetastoreError:
     """Return the error that a `qw-error-bin` value holds.
 
     A value that this version does not know becomes `Internal`, as in Quickwit's client, so that

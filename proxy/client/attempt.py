@@ -18,7 +18,7 @@ from proxy.client.failures import AttemptError, read_failure
 from proxy.errors import Code
 from proxy.routing import consistency
 from proxy.routing.backends import Backend, BackendRole
-from proxy.routing.requirements import ANY_REPLICA, may_use_replica
+from proxy.routing.requirements import may_use_replica
 from proxy.routing.retries import Failure
 from proxy.routing.selection import Route
 from proxy.telemetry.calls import ClientObserver, Metadata
@@ -54,9 +54,9 @@ class Attempt:
         self._freshness = endpoint.freshness
         self._observer = observer
         self._started = time.monotonic()
-        call.attempts += 1
+        call.tried.append(endpoint.address)
         self._span = begin_client_span(
-            call.rpc, endpoint.address, endpoint.role, route=route, attempt=call.attempts
+            call.rpc, endpoint.address, endpoint.role, route=route, attempt=len(call.tried)
         )
         metadata = _metadata_for(call, endpoint, route)
         if self._span is not None:
@@ -65,7 +65,7 @@ class Attempt:
         self._sent = endpoint.send(call.rpc, call.request, timeout, metadata)
 
     async def begin(self, hold_bytes: int) -> None:
-        """Wait for the answer; of a stream for the end, or until `hold_bytes` have arrived.
+        """Wait for the whole answer, or until `hold_bytes` of a stream have arrived.
 
         `AttemptError` when the attempt failed.
         """
@@ -89,37 +89,36 @@ class Attempt:
 
     async def _receive(self) -> bytes | None:
         message = await self._result(self._sent.read())
-        if message is grpc.aio.EOF:
+        if not isinstance(message, bytes):  # the end of the stream
             await self._complete()
             return None
         self.endpoint.answered_at = time.monotonic()
-        received: bytes = message
-        return received
+        return message
 
     async def _result(self, awaited: Awaitable[Any]) -> Any:
         """Return what the library gives. `AttemptError` in place of its errors."""
         try:
             return await awaited
         except grpc.aio.AioRpcError as error:
-            found = read_failure(error)
-            if found.is_explicit:
+            self._code = Code(error.code().value[0])
+            sent = dict(error.trailing_metadata() or ()).get(errors.ERROR_METADATA_KEY)
+            found = read_failure(self.call, self._code, error.details() or "", sent)
+            found.error.__cause__ = error
+            if sent is not None:
                 served = self._served(error.initial_metadata(), error.trailing_metadata())
                 found.error.served_by = served.served_by
                 found.error.route, found.error.lag = served.route, served.lag
                 if found.failure is Failure.REQUEST:
                     self.endpoint.answered_at = time.monotonic()
-                elif found.code is Code.UNAVAILABLE and self.call.requirements.min_lsn is not None:
-                    found.failure = Failure.BEHIND
         except asyncio.CancelledError:
-            # The library raises it for what this client cancelled, too.
+            # gRPC also raises this when the client itself has cancelled the call.
             task = asyncio.current_task()
             is_ours = self._is_abandoned or self.endpoint.is_closed
             if not is_ours or (task is not None and task.cancelling()):
                 raise
             what = "was closed during the call" if self.endpoint.is_closed else "does not answer"
             text = f"the connection to {self.endpoint.address} {what}"
-            found = AttemptError(Failure.LOST, errors.Unavailable(text), Code.CANCELLED)
-        self._code = found.code
+            found = AttemptError(Failure.LOST, errors.Unavailable(text))
         raise found
 
     async def _complete(self) -> None:
@@ -136,7 +135,7 @@ class Attempt:
         if route not in _ROUTES and self._freshness is not None and not is_copy:
             lag: float | None = self._freshness.lag(self._started)
         else:
-            # A node knows better that routed the call itself, or answers from its local copy.
+            # The node knows the lag better if it routed the call, or answered from its local copy.
             lag = consistency.parse_lag(found.get(consistency.LAG))
         return Served(
             served_by=found.get(consistency.SERVED_BY) or self.endpoint.address,
@@ -156,8 +155,7 @@ class Attempt:
 
     def end(self) -> None:
         """Cancel what is left of the call, and tell what became of the attempt."""
-        if self._code is not Code.OK:
-            self._sent.cancel()
+        self._sent.cancel()
         if self._span is not None:
             end_span(self._span, self._code)
         rpc, endpoint, route = self.call.rpc, self.endpoint, self.route.value
@@ -174,12 +172,10 @@ def _metadata_for(call: Call, backend: Backend, route: Route) -> Metadata:
     The node judges its local copy.
     """
     required = call.requirements
-    if call.headers is consistency.NO_HEADERS and required is ANY_REPLICA:
-        return call.metadata
     metadata = [item for item in call.metadata if item[0] not in _SET_HERE]
     if required.min_lsn is not None:
         metadata.append((consistency.MIN_LSN, consistency.format_lsn(required.min_lsn)))
-    if call.wants_lsn:
+    if call.in_session or call.headers.want_lsn:
         metadata.append((consistency.WANT_LSN, "true"))
     if not required.allows_replica and may_use_replica(call.rpc, call.headers):
         metadata.append((consistency.CONSISTENCY, consistency.Consistency.PRIMARY))

@@ -2,110 +2,76 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import time
 
 from proxy import errors
 from proxy.routing.backends import Backend
-from proxy.routing.consistency import (
-    ALLOW_REPLICA,
-    Consistency,
-    RequestHeaders,
-    parse_lsn,
-    read_headers,
-)
-from proxy.routing.requirements import Requirements, Session, resolve
+from proxy.routing.consistency import ALLOW_REPLICA, Consistency, parse_lsn, read_headers
+from proxy.routing.requirements import Session, resolve
 from proxy.routing.retries import Failure
 from proxy.rpcs import Rpc
 from proxy.telemetry.calls import Metadata
 
 
-@dataclass(kw_only=True)
 class Call:
     """A call under way, over all its attempts. Times are monotonic seconds.
 
-    headers       what its metadata says of consistency
-    wants_lsn     whether the answer shall carry a WAL position
-    in_session    whether that position counts for the client's next reads
+    `default` and `bound` are the client's own consistency and `max_lag`; the arguments after them
+    are the `CallOptions`. A call that is forwarded for another client has no `session`.
+    `InvalidArgument` for metadata or options that do not parse.
+
+    headers       what the metadata says of consistency
+    in_session    whether the WAL position of the answer counts for the client's next reads
+    tried         the address of each attempt
     failures      the backends that failed the call, and why; `error` is the last failure
-    busy_since    when every backend was first too busy for it
-    is_single     it is not repeated, as everything fails
+    busy_since    when every backend was first too busy for the call
+    is_single     the call is not repeated, because every backend has been failing reads
     """
 
-    rpc: Rpc
-    request: bytes
-    timeout: float
-    metadata: Metadata
-    headers: RequestHeaders
-    requirements: Requirements
-    wants_lsn: bool
-    in_session: bool
-    started: float = 0.0
-    deadline: float = 0.0
-    attempts: int = 0
-    failures: dict[Backend, Failure] = field(default_factory=dict)
-    error: errors.MetastoreError | None = None
-    busy_since: float | None = None
-    is_single: bool = False
+    def __init__(
+        self,
+        rpc: Rpc,
+        request: bytes,
+        session: Session | None,
+        *,
+        default: Consistency,
+        bound: float | None,
+        timeout: float | None = None,
+        metadata: Metadata = (),
+        consistency: Consistency | None = None,
+        max_lag: float | None = None,
+        min_lsn: str | None = None,
+        allow_replica: bool = False,
+    ) -> None:
+        position = None if min_lsn is None else parse_lsn(min_lsn)
+        if min_lsn is not None and position is None:
+            raise errors.InvalidArgument(
+                f"option `min_lsn` must be a WAL position like `16/B374D848`, got {min_lsn[:64]!r}"
+            )
+        if max_lag is not None and not max_lag >= 0.0:
+            raise errors.InvalidArgument(
+                f"option `max_lag` must be seconds, not negative, got {max_lag}"
+            )
+        max_lag = min((one for one in (max_lag, bound) if one is not None), default=None)
+        self.rpc = rpc
+        self.request = request
+        self.metadata = (*metadata, (ALLOW_REPLICA, "true")) if allow_replica else metadata
+        self.headers = read_headers(rpc, self.metadata)
+        level = self.headers.consistency or consistency or default
+        self.requirements = resolve(
+            rpc, self.headers, level, max_lag=max_lag, min_lsn=position, session=session
+        )
+        self.in_session = session is not None and (not rpc.is_read or level is Consistency.SESSION)
+        self.timeout = rpc.deadline if timeout is None else timeout
+        self.started = time.monotonic()
+        self.deadline = self.started + self.timeout
+        self.tried: list[str] = []
+        self.failures: dict[Backend, Failure] = {}
+        self.error: errors.MetastoreError | None = None
+        self.busy_since: float | None = None
+        self.is_single = False
 
     def timed_out(self) -> errors.Timeout:
         """Return the error for a call whose deadline passed."""
-        names = ", ".join(sorted(backend.address for backend in self.failures))
-        tried = f" (tried {names})" if names else ""
+        tried = f" (tried {', '.join(sorted(set(self.tried)))})" if self.tried else ""
         return errors.Timeout(f"{self.rpc.name} did not finish within {self.timeout:g} s{tried}")
-
-
-def begin_call(
-    rpc: Rpc,
-    request: bytes,
-    session: Session | None,
-    *,
-    allow_writes: bool,
-    default: Consistency,
-    bound: float | None,
-    timeout: float | None = None,
-    metadata: Metadata = (),
-    consistency: Consistency | None = None,
-    max_lag: float | None = None,
-    min_lsn: str | None = None,
-    allow_replica: bool = False,
-) -> Call:
-    """Return a new call; `default` and `bound` are the client's own consistency and `max_lag`.
-
-    What its metadata asks for takes precedence over `consistency`. Another client's call has no
-    session. `Forbidden` for a write, `InvalidArgument` for metadata or options that do not parse.
-    """
-    if not rpc.is_read and not allow_writes:
-        raise errors.Forbidden(f"{rpc.name} is a write: create the client with `allow_writes=True`")
-    if allow_replica:
-        metadata = (*metadata, (ALLOW_REPLICA, "true"))
-    position = None if min_lsn is None else parse_lsn(min_lsn)
-    if min_lsn is not None and position is None:
-        raise errors.InvalidArgument(
-            f"option `min_lsn` must be a WAL position like `16/B374D848`, got {min_lsn[:64]!r}"
-        )
-    if max_lag is not None and not max_lag >= 0.0:
-        raise errors.InvalidArgument(
-            f"option `max_lag` must be seconds, not negative, got {max_lag}"
-        )
-    bounds = [one for one in (max_lag, bound) if one is not None]
-    headers = read_headers(rpc, metadata)
-    consistency = headers.consistency or consistency or default
-    requirements = resolve(
-        rpc,
-        headers,
-        consistency,
-        max_lag=min(bounds, default=None),
-        min_lsn=position,
-        session=session,
-    )
-    in_session = session is not None and (not rpc.is_read or consistency is Consistency.SESSION)
-    return Call(
-        rpc=rpc,
-        request=request,
-        timeout=rpc.deadline if timeout is None else timeout,
-        metadata=metadata,
-        headers=headers,
-        requirements=requirements,
-        wants_lsn=in_session or headers.want_lsn,
-        in_session=in_session,
-    )

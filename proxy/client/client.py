@@ -11,10 +11,10 @@ from google.protobuf.message import DecodeError, Message
 from proxy import errors
 from proxy.addresses import parse_target
 from proxy.client.answers import Answer, AnswerStream, Served
-from proxy.client.call import begin_call
+from proxy.client.call import Call
 from proxy.client.discovery import Discovery
 from proxy.client.failures import AttemptError
-from proxy.client.methods import CallOptions, MetastoreMethods
+from proxy.client.methods import CallOptions, RpcMethods, Unary
 from proxy.client.options import DEFAULT_OPTIONS, ClientOptions
 from proxy.client.pool import BackendPool, closed
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -24,13 +24,13 @@ from proxy.routing.freshness import Freshness
 from proxy.routing.requirements import Session
 from proxy.routing.retries import Failure
 from proxy.rpcs import RPCS, Rpc
-from proxy.telemetry.calls import ClientObserver, Metadata
+from proxy.telemetry.calls import ClientObserver
 from proxy.tls import TlsFiles
 
 T = TypeVar("T")
 
 
-class Client:
+class Client(RpcMethods):
     """Routes calls to the nodes that `primary`, `replicas`, `nodes` and `members` name.
 
     A target is `host:port`, `[v6]:port` or `dns:///name:port`; every address of a name is a
@@ -69,17 +69,15 @@ class Client:
         tls: TlsFiles | None = None,
         on_change: Callable[[], None] | None = None,
     ) -> None:
-        targets = {
-            BackendRole.PRIMARY: tuple(map(parse_target, primary)),
-            BackendRole.REPLICA: tuple(map(parse_target, replicas)),
-            BackendRole.UNKNOWN: tuple(map(parse_target, nodes)),
-        }
-        if members is None and not any(targets.values()):
-            raise ValueError("no node is named: name at least one target")
+        # A target that is named twice gets the later role.
+        targets = dict.fromkeys(map(parse_target, nodes), BackendRole.UNKNOWN)
+        targets |= dict.fromkeys(map(parse_target, replicas), BackendRole.REPLICA)
+        targets |= dict.fromkeys(map(parse_target, primary), BackendRole.PRIMARY)
+        if members is None and not targets:
+            raise ValueError("no node is named: name at least one target, such as `metastore:7281`")
         self.options = options
-        self._begin = partial(
-            begin_call, allow_writes=allow_writes, default=consistency, bound=options.max_lag
-        )
+        self._allow_writes = allow_writes
+        self._consistency = consistency
         observer = observer or ClientObserver()
         discovery = Discovery(targets, members, observer)
         self._pool = BackendPool(discovery, options, tls, observer, on_change)
@@ -112,10 +110,10 @@ class Client:
 
     def judge(self, report: ReplicationReport) -> Freshness | None:
         """Return how fresh a database is, by its report and the positions of the primary."""
-        return self._pool.judge(report)
+        return self._pool.tracker.judge(report)
 
     async def refresh(self) -> None:
-        """Have all backends asked for their positions now: without calls that is done seldom."""
+        """Ask all backends for their positions now. An idle client seldom asks by itself."""
         await self._pool.refresh()
 
     async def wait_until(
@@ -145,7 +143,7 @@ class Client:
 
     @property
     def fallback_limit(self) -> int | None:
-        """How many of them there may be; None without replicas, as primaries then serve all."""
+        """The limit of `fallbacks`; None without replicas, as primaries then serve all reads."""
         return self._pool.policy.max_fallbacks
 
     # Calls
@@ -155,52 +153,47 @@ class Client:
     ) -> Answer[Any]:
         """Make a unary call by the name of its RPC, such as `IndexMetadata`."""
         rpc = _find_rpc(rpc_name, request, is_streaming=False)
-        raw, decode = request.SerializeToString(), rpc.response_type.FromString
-        return await self._unary(rpc, raw, decode, self._pool.session, **options)
+        begin = partial(self._begin, rpc, request.SerializeToString(), self._pool.session, options)
+        return await self._unary(begin, rpc.response_type.FromString)
 
     async def call_raw(
-        self, rpc: Rpc, request: bytes, *, timeout: float | None = None, metadata: Metadata = ()
+        self, rpc: Rpc, request: bytes, **options: Unpack[CallOptions]
     ) -> Answer[bytes]:
-        """Make a unary call for another client: its metadata alone says what it asks for."""
-        return await self._unary(rpc, request, bytes, None, timeout=timeout, metadata=metadata)
+        """Make a unary call for another client. It does not count for this client's session."""
+        return await self._unary(partial(self._begin, rpc, request, None, options), bytes)
 
     def stream(
         self, rpc_name: str, request: Message, **options: Unpack[CallOptions]
     ) -> AnswerStream[Any]:
-        """Return the answer of a streaming RPC. The call begins when that is first read."""
+        """Return the answer of a streaming RPC. The call begins when the answer is first read."""
         rpc = _find_rpc(rpc_name, request, is_streaming=True)
-        raw, decode = request.SerializeToString(), rpc.response_type.FromString
-        return AnswerStream(self._messages(rpc, raw, decode, self._pool.session, **options))
+        begin = partial(self._begin, rpc, request.SerializeToString(), self._pool.session, options)
+        return AnswerStream(self._messages(begin, rpc.response_type.FromString))
 
     def stream_raw(
-        self, rpc: Rpc, request: bytes, *, timeout: float | None = None, metadata: Metadata = ()
+        self, rpc: Rpc, request: bytes, **options: Unpack[CallOptions]
     ) -> AnswerStream[bytes]:
         """Return the streamed answer of a call for another client; see `call_raw`."""
-        messages = self._messages(rpc, request, bytes, None, timeout=timeout, metadata=metadata)
-        return AnswerStream(messages)
+        begin = partial(self._begin, rpc, request, None, options)
+        return AnswerStream(self._messages(begin, bytes))
 
-    async def _unary(
-        self,
-        rpc: Rpc,
-        request: bytes,
-        decode: Callable[[bytes], T],
-        session: Session | None,
-        **options: Unpack[CallOptions],
-    ) -> Answer[T]:
-        attempt = await self._pool.send(self._begin(rpc, request, session, **options))
+    def _begin(self, rpc: Rpc, raw: bytes, session: Session | None, options: CallOptions) -> Call:
+        if not rpc.is_read and not self._allow_writes:
+            raise errors.Forbidden(
+                f"{rpc.name} is a write: create the client with `allow_writes=True`"
+            )
+        return Call(rpc, raw, session, default=self._consistency, bound=self.max_lag, **options)
+
+    async def _unary(self, begin: Callable[[], Call], decode: Callable[[bytes], T]) -> Answer[T]:
+        attempt = await self._pool.send(begin())
         response = _decode(await attempt.read() or b"", decode, attempt.served)
         return Answer(**vars(attempt.served), response=response)
 
     async def _messages(
-        self,
-        rpc: Rpc,
-        request: bytes,
-        decode: Callable[[bytes], T],
-        session: Session | None,
-        **options: Unpack[CallOptions],
+        self, begin: Callable[[], Call], decode: Callable[[bytes], T]
     ) -> AsyncGenerator[tuple[T | None, Served], None]:
         """Yield each message with what is known of the answer, and None at the end."""
-        call = self._begin(rpc, request, session, **options)
+        call = begin()
         attempt = await self._pool.send(call)
         count = 0
         try:
@@ -208,12 +201,10 @@ class Client:
                 yield _decode(message, decode, attempt.served), attempt.served
                 count += 1
         except AttemptError as broken:
-            if broken.failure is Failure.LATE:
-                raise call.timed_out() from broken.error.__cause__
-            if broken.failure is Failure.REQUEST:
+            if broken.failure in (Failure.REQUEST, Failure.LATE):
                 raise broken.error from broken.error.__cause__
             raise errors.Unavailable(
-                f"{rpc.name} broke after {count} messages of {attempt.endpoint.address}, "
+                f"{call.rpc.name} broke after {count} messages of {attempt.endpoint.address}, "
                 f"retry the call: {broken.error}"
             ) from broken.error.__cause__
         finally:
@@ -221,12 +212,15 @@ class Client:
         yield None, attempt.served
 
 
-class RoutingClient(Client, MetastoreMethods):
+class RoutingClient(Client):
     """A `Client` with a method for each of the 43 RPCs, with their protobuf messages. ::
 
     async with RoutingClient(["primary:7281"], ["dns:///replicas:7281"]) as client:
         answer = await client.index_metadata(IndexMetadataRequest(index_id="hdfs-logs"))
     """
+
+    list_delete_tasks = Unary(pb.ListDeleteTasksRequest, pb.ListDeleteTasksResponse)
+    list_index_templates = Unary(pb.ListIndexTemplatesRequest, pb.ListIndexTemplatesResponse)
 
     def list_splits(
         self, request: pb.ListSplitsRequest, **options: Unpack[CallOptions]

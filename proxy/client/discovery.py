@@ -21,11 +21,8 @@ from proxy.telemetry.calls import ClientObserver
 
 log = logging.getLogger(__name__)
 
-# Seconds that a name server has for an answer, and a node.
+# Seconds that a name server has for an answer.
 _NAME_TIMEOUT: Final = 5.0
-_NODE_TIMEOUT: Final = 1.0
-# What a node's answer begins with, and the client's own text as well.
-NO_PRIMARY: Final = "no primary is known: "
 
 
 async def resolve(host: str, port: int) -> Sequence[str]:
@@ -46,19 +43,14 @@ class Discovery:
 
     def __init__(
         self,
-        targets: Mapping[BackendRole, Iterable[Target]],
+        targets: Mapping[Target, BackendRole],
         source: MemberSource | None,
         observer: ClientObserver,
     ) -> None:
         self.problems: dict[Target, str] = {}
-        self._roles = {
-            target: role
-            for role in (BackendRole.UNKNOWN, BackendRole.REPLICA, BackendRole.PRIMARY)
-            for target in targets.get(role, ())
-        }
-        self._addresses: dict[Target, Sequence[str]] = {
-            target: () if target.is_name else (target.address,) for target in self._roles
-        }
+        self._roles = targets
+        # The last addresses of each name.
+        self._resolved: dict[Target, Sequence[str]] = {}
         self.has_replicas = BackendRole.REPLICA in self._roles.values()
         self.has_names = any(target.is_name for target in self._roles)
         self.asks_nodes = BackendRole.UNKNOWN in self._roles.values()
@@ -87,11 +79,11 @@ class Discovery:
         self._found = {}
 
     def members(self, endpoints: Iterable[Endpoint]) -> dict[str, Member]:
-        """Return all backends by address. A node that was named, and answers, is there once."""
+        """Return all backends by address. A connected node is listed once, as it was named."""
         members = {
             address: Member(role, authority=target.address if target.is_name else None)
             for target, role in self._roles.items()
-            for address in self._addresses[target]
+            for address in (self._resolved.get(target, ()) if target.is_name else [target.address])
         }
         named = {
             one.node_id
@@ -130,18 +122,18 @@ class Discovery:
             self._observer.resolve_failed(str(target))
         else:
             self.problems.pop(target, None)
-            self._addresses[target] = sorted({join_address(host, target.port) for host in hosts})
+            self._resolved[target] = sorted({join_address(host, target.port) for host in hosts})
 
     async def ask_nodes(self, endpoints: Iterable[Endpoint]) -> None:
-        """Ask the nodes, until one answers, who else is there.
+        """Ask one node after the other for the members of the cluster, until one answers.
 
-        Beside a router there is nobody: who names one wants it to take all calls.
+        The members that a router names do not become backends: the router takes all calls.
         """
         connected = [endpoint for endpoint in endpoints if endpoint.makes_reports]
         routers = [endpoint for endpoint in connected if endpoint.role is BackendRole.ROUTER]
         for endpoint in routers or connected:
             try:
-                answer = await endpoint.get_cluster_info(_NODE_TIMEOUT)
+                answer = await endpoint.get_cluster_info()
             except grpc.aio.AioRpcError as error:
                 self._problem = explain(error)
                 continue
@@ -154,11 +146,11 @@ class Discovery:
 
     @property
     def why_no_primary(self) -> str:
-        """Why no primary may be known, for people."""
+        """The reason to give when no primary is known."""
         if self._source is not None:
             return self._source.problem
         if self.asks_nodes:
-            return self._problem.removeprefix(NO_PRIMARY) or "no node was reached"
+            return self._problem.removeprefix("no primary is known: ") or "no node was reached"
         return "its name does not resolve" if self.problems else "none was named"
 
 

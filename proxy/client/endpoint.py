@@ -7,9 +7,9 @@
     NOT_SERVING  it says that it does not serve, or it does not answer in time, as a frozen process
     DOWN         there is no connection; it is made again
 
-Facts: a node of this project's has the health service `read.stale`. Of one that does not know it,
-such as Quickwit's own, the health as a whole counts; of one without health checks, whether it is
-connected. `GetReplication` and `GetClusterInfo` are this project's own RPCs as well.
+Facts: this project's nodes have the health service `read.stale`. Quickwit's nodes do not, and
+their overall health counts instead. A node without health checks serves while it is connected.
+`GetReplication` and `GetClusterInfo` are this project's own RPCs as well.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import random
 import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from functools import cache
 from typing import Any, Final, Protocol
 
 import grpc
@@ -44,7 +45,8 @@ _ROLES: Final = {
     Role.ROUTER.value: BackendRole.ROUTER,
 }
 
-# A node that does not tell its position for so long (seconds) gets no calls, unless it answers any.
+# Seconds that a node has to report its position. A node that answers neither this question nor any
+# call in that time gets no further calls.
 TIMEOUT: Final = 1.0
 # Why a node ends a connection at `grpc.max_connection_age`. It takes a new one at once.
 _TOO_OLD: Final = "max connection age"
@@ -54,7 +56,7 @@ _PAUSE: Final = 0.1
 
 
 class Listener(Protocol):
-    """Whom an endpoint tells what it sees: the pool."""
+    """The pool, as an endpoint sees it."""
 
     def set_state(self, endpoint: Endpoint, state: BackendState, problem: str = "") -> None:
         """Record the state of a backend, and the problem that explains it."""
@@ -97,13 +99,13 @@ class Endpoint(Backend):
         # Why the backend cannot serve although it is connected; None before the first answer.
         self._silence: str | None = None
         self._channel = options.create_channel(address, member.authority, tls)
-        # By path, made when they are first called.
-        self._methods: dict[str, Any] = {}
+        # Each returns gRPC's callable for the path of a method.
+        self._unary: Any = cache(self._channel.unary_unary)
+        self._stream: Any = cache(self._channel.unary_stream)
         self._following = asyncio.create_task(self._follow(), name=f"metastore-client {address}")
 
     async def close(self, timeout: float) -> None:
         """Give calls in flight `timeout` seconds, then cancel them."""
-        self.is_closed = True
         self._following.cancel()
         await asyncio.wait({self._following})
         await self._channel.close(timeout)
@@ -115,26 +117,16 @@ class Endpoint(Backend):
 
     def send(self, rpc: Rpc, request: bytes, timeout: float, metadata: Metadata) -> Any:
         """Send a call; return the library's object for it."""
-        method = self._methods.get(rpc.path)
-        if method is None:
-            make = self._channel.unary_stream if rpc.is_streaming else self._channel.unary_unary
-            method = self._methods[rpc.path] = make(rpc.path)
+        method = self._stream(rpc.path) if rpc.is_streaming else self._unary(rpc.path)
         return method(request, timeout=timeout, metadata=metadata)
 
-    async def get_cluster_info(self, timeout: float) -> pb.GetClusterInfoResponse:
-        """Return who is in the node's cluster. `AioRpcError` when it does not tell."""
-        request = pb.GetClusterInfoRequest(without_primary=True)
-        answer: pb.GetClusterInfoResponse = await self._ask(
-            "GetClusterInfo", request, pb.GetClusterInfoResponse, timeout
-        )
-        return answer
+    async def get_cluster_info(self) -> pb.GetClusterInfoResponse:
+        """Return the members of the node's cluster. `AioRpcError` when the node does not answer."""
+        request = pb.GetClusterInfoRequest(without_primary=True).SerializeToString()
+        return pb.GetClusterInfoResponse.FromString(await self._ask("GetClusterInfo", request))
 
-    async def _ask(self, name: str, request: Any, response: Any, timeout: float) -> Any:
-        path = f"/metastore.proxy.v1.ProxyService/{name}"
-        method = self._methods.get(path)
-        if method is None:
-            method = self._methods[path] = self._channel.unary_unary(path)
-        return response.FromString(await method(request.SerializeToString(), timeout=timeout))
+    def _ask(self, name: str, request: bytes = b"") -> Any:
+        return self._unary(f"/metastore.proxy.v1.ProxyService/{name}")(request, timeout=TIMEOUT)
 
     async def _follow(self) -> None:
         """Tell the state until cancelled; connect again whenever the connection ends."""
@@ -214,7 +206,7 @@ class Endpoint(Backend):
         while self.makes_reports is not False:
             silence = await self._get_replication()
             if self._silence is None and self.role is BackendRole.REPLICA:
-                # Only after a primary's report a replica of another cluster is found out.
+                # A replica of another cluster is recognised only once a primary has reported.
                 await self._listener.wait_for_primaries()
             self._silence = silence
             self._tell_state()
@@ -223,9 +215,8 @@ class Endpoint(Backend):
     async def _get_replication(self) -> str:
         """Ask once; return why the backend cannot serve, "" when it can."""
         requested_at = time.monotonic()
-        request = pb.GetReplicationRequest()
         try:
-            answer = await self._ask("GetReplication", request, pb.GetReplicationResponse, TIMEOUT)
+            answer = pb.GetReplicationResponse.FromString(await self._ask("GetReplication"))
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 self.makes_reports = False
@@ -248,7 +239,7 @@ class Endpoint(Backend):
         return ""
 
     def _learn_role(self, role: str) -> None:
-        """Take over the role that the node tells, unless the user did. Quickwit's tell none."""
+        """Use the node's role unless the user named one. Quickwit's nodes count as primaries."""
         if self.member.role is BackendRole.UNKNOWN:
             self.role = _ROLES.get(role, BackendRole.PRIMARY)
 

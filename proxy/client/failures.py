@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass
 from typing import Final
 
 import grpc
 
 from proxy import errors
+from proxy.client.call import Call
 from proxy.errors import Code, MetastoreError
 from proxy.routing.retries import Failure
 
@@ -28,35 +30,19 @@ _MEANINGS: Final = {
     "CERTIFICATE_VERIFY_FAILED": "no authority of `ca_path` has signed its certificate",
     "Hostname Verification": "its certificate is for another name; see `expected_name`",
 }
-# Codes that come from the connection or the library, and that another backend need not give. The
-# others (a message that is too large, say) would come back from everywhere.
+# Codes that come from the connection or the library: another backend may answer. Any other code
+# (for a message that is too large, say) would come back from every backend.
 _BACKEND_CODES: Final = frozenset(
-    {
-        Code.ABORTED,
-        Code.CANCELLED,
-        Code.DATA_LOSS,
-        Code.INTERNAL,
-        Code.UNAVAILABLE,
-        Code.UNIMPLEMENTED,
-        Code.UNKNOWN,
-    }
+    {Code.ABORTED, Code.DATA_LOSS, Code.INTERNAL, Code.UNIMPLEMENTED, Code.UNKNOWN}
 )
 
 
+@dataclass(eq=False)
 class AttemptError(Exception):
-    """An attempt failed. `error` is what the caller gets when the call is not repeated.
+    """An attempt failed. `error` is what the caller gets when the call is not repeated."""
 
-    `is_explicit` tells that the node itself sent the error, and no library.
-    """
-
-    def __init__(
-        self, failure: Failure, error: MetastoreError, code: Code, *, is_explicit: bool = False
-    ) -> None:
-        super().__init__(str(error))
-        self.failure = failure
-        self.error = error
-        self.code = code
-        self.is_explicit = is_explicit
+    failure: Failure
+    error: MetastoreError
 
 
 def explain(error: grpc.aio.AioRpcError) -> str:
@@ -66,30 +52,27 @@ def explain(error: grpc.aio.AioRpcError) -> str:
     return next(known, _PREFIX.sub("", text))
 
 
-def read_failure(cause: grpc.aio.AioRpcError) -> AttemptError:
-    """Return what a failed gRPC call means; `cause` is that of the error.
+def read_failure(call: Call, code: Code, text: str, sent: str | bytes | None) -> AttemptError:
+    """Return what the gRPC status of a failed attempt means. `sent` is its `qw-error-bin`.
 
     Facts: the JSON in `qw-error-bin` counts whatever the status code says. Without it Quickwit's
     clients take CANCELLED and DEADLINE_EXCEEDED for `Timeout`, UNAVAILABLE for `Unavailable`, and
     every other code for `Internal`.
     """
-    code = Code(cause.code().value[0])
-    text = cause.details() or code.name.lower().replace("_", " ")
-    found = dict(cause.trailing_metadata() or ()).get(errors.ERROR_METADATA_KEY)
-    failure = Failure.LOST if code in _BACKEND_CODES else Failure.REQUEST
-    error: MetastoreError
-    if found is not None:
-        error = errors.decode(found if isinstance(found, bytes) else found.encode())
-        failure = Failure.BACKEND if error.is_retryable else Failure.REQUEST
+    if sent is not None:
+        error = errors.decode(sent)
         if isinstance(error, errors.TooManyRequests):
-            failure = Failure.BUSY
-    elif code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED):
-        error = errors.Timeout(text)
-        failure = Failure.LOST if code is Code.CANCELLED else Failure.LATE
-    elif code is Code.UNAVAILABLE:
-        error = errors.Unavailable(text)
+            return AttemptError(Failure.BUSY, error)
+        if isinstance(error, errors.Unavailable) and call.requirements.min_lsn is not None:
+            return AttemptError(Failure.BEHIND, error)
+        return AttemptError(Failure.BACKEND if error.is_retryable else Failure.REQUEST, error)
+    text = text or code.name.lower().replace("_", " ")
+    if code is Code.DEADLINE_EXCEEDED:
+        return AttemptError(Failure.LATE, call.timed_out())
+    if code is Code.CANCELLED:
+        return AttemptError(Failure.LOST, errors.Timeout(text))
+    if code is Code.UNAVAILABLE:
         failure = Failure.UNSENT if text.startswith(_NO_CONNECTION) else Failure.LOST
-    else:
-        error = errors.Internal(text)
-    error.__cause__ = cause
-    return AttemptError(failure, error, code, is_explicit=found is not None)
+        return AttemptError(failure, errors.Unavailable(text))
+    failure = Failure.LOST if code in _BACKEND_CODES else Failure.REQUEST
+    return AttemptError(failure, errors.Internal(text))

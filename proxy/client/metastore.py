@@ -19,7 +19,7 @@ import msgspec
 
 from proxy.client.answers import AnswerStream, Served
 from proxy.client.client import Client
-from proxy.client.methods import CallOptions, ReadMethods, WriteMethods
+from proxy.client.methods import CallOptions
 from proxy.client.models import (
     DeleteTask,
     Index,
@@ -43,19 +43,9 @@ Time = int | datetime
 SortBy = Literal["IndexUid", "Staleness", "MaturityTimestamp"]
 
 _ANY: Final = {"start": "Unbounded", "end": "Unbounded"}
-# What Quickwit's nodes require of a query for splits, such that it selects all of them.
-_ALL_SPLITS: Final = {
-    "split_states": [],
-    "time_range": _ANY,
-    "delete_opstamp": _ANY,
-    "update_timestamp": _ANY,
-    "create_timestamp": _ANY,
-    "mature": "Unbounded",
-    "sort_by": "None",
-}
 
 
-class MetastoreClient(Client, ReadMethods, WriteMethods):
+class MetastoreClient(Client):
     """Reads a metastore: from replicas where it can, else from the primary.
 
     `nodes` are the gRPC addresses of one or more nodes in any role, `host:port` or
@@ -75,8 +65,6 @@ class MetastoreClient(Client, ReadMethods, WriteMethods):
         options: ClientOptions = DEFAULT_OPTIONS,
         tls: TlsSettings | None = None,
     ) -> None:
-        if not nodes:
-            raise ValueError("name at least one node, such as `metastore:7281`")
         super().__init__(
             nodes=nodes,
             allow_writes=allow_writes,
@@ -105,7 +93,7 @@ class MetastoreClient(Client, ReadMethods, WriteMethods):
             await metastore.list_indexes("logs-*", "-logs-test-*", max_lag=5.0)
         """
         request = pb.ListIndexesMetadataRequest(index_id_patterns=patterns or ("*",))
-        answer = await self.call("ListIndexesMetadata", request, **options)
+        answer = await self.list_indexes_metadata(request, **options)
         found = answer.response
         text = decompress(found.indexes_metadata_json_zstd) or found.indexes_metadata_json_opt
         return read_list(Index, text, answer.served)
@@ -120,7 +108,7 @@ class MetastoreClient(Client, ReadMethods, WriteMethods):
         """
         uid = index_uid_message(index) if ":" in index else None
         request = pb.IndexMetadataRequest(index_id=None if uid else index, index_uid=uid)
-        answer = await self.call("IndexMetadata", request, **options)
+        answer = await self.index_metadata(request, **options)
         return read(Index, answer.response.index_metadata_serialized_json.encode(), answer.served)
 
     def list_splits(
@@ -222,13 +210,18 @@ def split_query(
         "end": "Unbounded" if end is None else {"Excluded": math.ceil(_seconds(end))},
     }
     all_tags = [{"Tag": {"is_present": True, "tag": tag}} for tag in tags]
-    conditions = {
+    filters["tags"] = {"And": all_tags} if all_tags else None
+    # Quickwit's nodes require these keys, also where they select everything.
+    required = {
         "split_states": list(states),
         "time_range": bounds,
-        "tags": {"And": all_tags} if all_tags else None,
-        **filters,
+        "delete_opstamp": _ANY,
+        "update_timestamp": _ANY,
+        "create_timestamp": _ANY,
+        "mature": "Unbounded",
+        "sort_by": "None",
     }
-    return _ALL_SPLITS | {key: value for key, value in conditions.items() if value is not None}
+    return required | {key: value for key, value in filters.items() if value is not None}
 
 
 def _seconds(time: Time) -> float:

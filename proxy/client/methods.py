@@ -50,7 +50,7 @@ class UnaryMethod(Protocol[Q_contra, R_co]):
     async def __call__(self, request: Q_contra, **options: Unpack[CallOptions]) -> Answer[R_co]: ...
 
 
-class _Unary(Generic[Q_contra, R_co]):
+class Unary(Generic[Q_contra, R_co]):
     """A method for the unary RPC of the attribute's name."""
 
     def __init__(self, request: type[Q_contra], response: type[R_co]) -> None: ...
@@ -62,66 +62,58 @@ class _Unary(Generic[Q_contra, R_co]):
         return partial(client.call, self._rpc_name)
 
 
-class WriteMethods:
-    """The RPCs that write, by name, with the types of their request and response."""
+class RpcMethods:
+    """The RPCs by name, with the types of their request and response.
 
-    create_index = _Unary(pb.CreateIndexRequest, pb.CreateIndexResponse)
-    update_index = _Unary(pb.UpdateIndexRequest, pb.IndexMetadataResponse)
-    delete_index = _Unary(pb.DeleteIndexRequest, pb.EmptyResponse)
-    stage_splits = _Unary(pb.StageSplitsRequest, pb.EmptyResponse)
-    publish_splits = _Unary(pb.PublishSplitsRequest, pb.EmptyResponse)
-    mark_splits_for_deletion = _Unary(pb.MarkSplitsForDeletionRequest, pb.EmptyResponse)
-    delete_splits = _Unary(pb.DeleteSplitsRequest, pb.EmptyResponse)
-    add_source = _Unary(pb.AddSourceRequest, pb.EmptyResponse)
-    update_source = _Unary(pb.UpdateSourceRequest, pb.EmptyResponse)
-    toggle_source = _Unary(pb.ToggleSourceRequest, pb.EmptyResponse)
-    delete_source = _Unary(pb.DeleteSourceRequest, pb.EmptyResponse)
-    reset_source_checkpoint = _Unary(pb.ResetSourceCheckpointRequest, pb.EmptyResponse)
-    create_delete_task = _Unary(pb.DeleteQuery, pb.DeleteTask)
-    update_splits_delete_opstamp = _Unary(
+    Three more are in `RoutingClient`, because `MetastoreClient` uses their names for typed reads.
+    """
+
+    # Writes
+    create_index = Unary(pb.CreateIndexRequest, pb.CreateIndexResponse)
+    update_index = Unary(pb.UpdateIndexRequest, pb.IndexMetadataResponse)
+    delete_index = Unary(pb.DeleteIndexRequest, pb.EmptyResponse)
+    stage_splits = Unary(pb.StageSplitsRequest, pb.EmptyResponse)
+    publish_splits = Unary(pb.PublishSplitsRequest, pb.EmptyResponse)
+    mark_splits_for_deletion = Unary(pb.MarkSplitsForDeletionRequest, pb.EmptyResponse)
+    delete_splits = Unary(pb.DeleteSplitsRequest, pb.EmptyResponse)
+    add_source = Unary(pb.AddSourceRequest, pb.EmptyResponse)
+    update_source = Unary(pb.UpdateSourceRequest, pb.EmptyResponse)
+    toggle_source = Unary(pb.ToggleSourceRequest, pb.EmptyResponse)
+    delete_source = Unary(pb.DeleteSourceRequest, pb.EmptyResponse)
+    reset_source_checkpoint = Unary(pb.ResetSourceCheckpointRequest, pb.EmptyResponse)
+    create_delete_task = Unary(pb.DeleteQuery, pb.DeleteTask)
+    update_splits_delete_opstamp = Unary(
         pb.UpdateSplitsDeleteOpstampRequest, pb.UpdateSplitsDeleteOpstampResponse
     )
-    open_shards = _Unary(pb.OpenShardsRequest, pb.OpenShardsResponse)
-    acquire_shards = _Unary(pb.AcquireShardsRequest, pb.AcquireShardsResponse)
-    delete_shards = _Unary(pb.DeleteShardsRequest, pb.DeleteShardsResponse)
-    prune_shards = _Unary(pb.PruneShardsRequest, pb.EmptyResponse)
-    create_index_template = _Unary(pb.CreateIndexTemplateRequest, pb.EmptyResponse)
-    delete_index_templates = _Unary(pb.DeleteIndexTemplatesRequest, pb.EmptyResponse)
-    get_cluster_identity = _Unary(pb.GetClusterIdentityRequest, pb.GetClusterIdentityResponse)
-    stage_metrics_splits = _Unary(pb.StageMetricsSplitsRequest, pb.EmptyResponse)
-    publish_metrics_splits = _Unary(pb.PublishMetricsSplitsRequest, pb.EmptyResponse)
-    mark_metrics_splits_for_deletion = _Unary(
+    open_shards = Unary(pb.OpenShardsRequest, pb.OpenShardsResponse)
+    acquire_shards = Unary(pb.AcquireShardsRequest, pb.AcquireShardsResponse)
+    delete_shards = Unary(pb.DeleteShardsRequest, pb.DeleteShardsResponse)
+    prune_shards = Unary(pb.PruneShardsRequest, pb.EmptyResponse)
+    create_index_template = Unary(pb.CreateIndexTemplateRequest, pb.EmptyResponse)
+    delete_index_templates = Unary(pb.DeleteIndexTemplatesRequest, pb.EmptyResponse)
+    get_cluster_identity = Unary(pb.GetClusterIdentityRequest, pb.GetClusterIdentityResponse)
+    stage_metrics_splits = Unary(pb.StageMetricsSplitsRequest, pb.EmptyResponse)
+    publish_metrics_splits = Unary(pb.PublishMetricsSplitsRequest, pb.EmptyResponse)
+    mark_metrics_splits_for_deletion = Unary(
         pb.MarkMetricsSplitsForDeletionRequest, pb.EmptyResponse
     )
-    delete_metrics_splits = _Unary(pb.DeleteMetricsSplitsRequest, pb.EmptyResponse)
-    stage_sketch_splits = _Unary(pb.StageSketchSplitsRequest, pb.EmptyResponse)
-    publish_sketch_splits = _Unary(pb.PublishSketchSplitsRequest, pb.EmptyResponse)
-    mark_sketch_splits_for_deletion = _Unary(
-        pb.MarkSketchSplitsForDeletionRequest, pb.EmptyResponse
-    )
-    delete_sketch_splits = _Unary(pb.DeleteSketchSplitsRequest, pb.EmptyResponse)
+    delete_metrics_splits = Unary(pb.DeleteMetricsSplitsRequest, pb.EmptyResponse)
+    stage_sketch_splits = Unary(pb.StageSketchSplitsRequest, pb.EmptyResponse)
+    publish_sketch_splits = Unary(pb.PublishSketchSplitsRequest, pb.EmptyResponse)
+    mark_sketch_splits_for_deletion = Unary(pb.MarkSketchSplitsForDeletionRequest, pb.EmptyResponse)
+    delete_sketch_splits = Unary(pb.DeleteSketchSplitsRequest, pb.EmptyResponse)
 
-
-class ReadMethods:
-    """The RPCs that read, except those for which `MetastoreClient` has methods of the same name."""
-
-    index_metadata = _Unary(pb.IndexMetadataRequest, pb.IndexMetadataResponse)
-    indexes_metadata = _Unary(pb.IndexesMetadataRequest, pb.IndexesMetadataResponse)
-    list_indexes_metadata = _Unary(pb.ListIndexesMetadataRequest, pb.ListIndexesMetadataResponse)
-    list_index_stats = _Unary(pb.ListIndexStatsRequest, pb.ListIndexStatsResponse)
-    last_delete_opstamp = _Unary(pb.LastDeleteOpstampRequest, pb.LastDeleteOpstampResponse)
-    list_stale_splits = _Unary(pb.ListStaleSplitsRequest, pb.ListSplitsResponse)
-    list_shards = _Unary(pb.ListShardsRequest, pb.ListShardsResponse)
-    get_index_template = _Unary(pb.GetIndexTemplateRequest, pb.GetIndexTemplateResponse)
-    find_index_template_matches = _Unary(
+    # Reads
+    index_metadata = Unary(pb.IndexMetadataRequest, pb.IndexMetadataResponse)
+    indexes_metadata = Unary(pb.IndexesMetadataRequest, pb.IndexesMetadataResponse)
+    list_indexes_metadata = Unary(pb.ListIndexesMetadataRequest, pb.ListIndexesMetadataResponse)
+    list_index_stats = Unary(pb.ListIndexStatsRequest, pb.ListIndexStatsResponse)
+    last_delete_opstamp = Unary(pb.LastDeleteOpstampRequest, pb.LastDeleteOpstampResponse)
+    list_stale_splits = Unary(pb.ListStaleSplitsRequest, pb.ListSplitsResponse)
+    list_shards = Unary(pb.ListShardsRequest, pb.ListShardsResponse)
+    get_index_template = Unary(pb.GetIndexTemplateRequest, pb.GetIndexTemplateResponse)
+    find_index_template_matches = Unary(
         pb.FindIndexTemplateMatchesRequest, pb.FindIndexTemplateMatchesResponse
     )
-    list_metrics_splits = _Unary(pb.ListMetricsSplitsRequest, pb.ListMetricsSplitsResponse)
-    list_sketch_splits = _Unary(pb.ListSketchSplitsRequest, pb.ListSketchSplitsResponse)
-
-
-class MetastoreMethods(WriteMethods, ReadMethods):
-    """All RPCs but `ListSplits`, which is a stream."""
-
-    list_delete_tasks = _Unary(pb.ListDeleteTasksRequest, pb.ListDeleteTasksResponse)
-    list_index_templates = _Unary(pb.ListIndexTemplatesRequest, pb.ListIndexTemplatesResponse)
+    list_metrics_splits = Unary(pb.ListMetricsSplitsRequest, pb.ListMetricsSplitsResponse)
+    list_sketch_splits = Unary(pb.ListSketchSplitsRequest, pb.ListSketchSplitsResponse)

@@ -118,8 +118,7 @@ class Index(Document, frozen=True):
     @property
     def sources(self) -> Listing[Source]:
         """The sources of the index."""
-        texts = map(msgspec.json.encode, self.json["sources"])
-        return Listing([read(Source, text, self.served) for text in texts], self.served)
+        return read_list(Source, msgspec.json.encode(self.json["sources"]), self.served)
 
 
 class IndexTemplate(Document, frozen=True):
@@ -147,7 +146,7 @@ class DeleteTask(Document, frozen=True):
 
 
 def read(cls: type[D], text: bytes | msgspec.Raw, served: Served) -> D:
-    """Return a document of the JSON `text`. `JsonDeserializeError` for another one."""
+    """Return the JSON `text` as a `cls`. `JsonDeserializeError` if it has another form."""
     try:
         document = msgspec.json.decode(text, type=cls)
     except msgspec.MsgspecError as error:

@@ -10,14 +10,13 @@ import asyncio
 import logging
 import random
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from proxy import errors
 from proxy.client.attempt import Attempt
-from proxy.client.background import Background
 from proxy.client.call import Call
 from proxy.client.discovery import Discovery
 from proxy.client.endpoint import Endpoint
@@ -28,22 +27,13 @@ from proxy.routing.backends import (
     BackendRole,
     BackendState,
     BackendStatus,
-    Member,
     ReplicationReport,
 )
 from proxy.routing.circuit_breaker import CircuitBreaker
 from proxy.routing.consistency import parse_lsn
-from proxy.routing.freshness import Freshness
 from proxy.routing.replication import ReplicationTracker
-from proxy.routing.requirements import Requirements, Session
-from proxy.routing.retries import (
-    PROBE_INTERVAL,
-    Failure,
-    Next,
-    Progress,
-    after,
-    count_failed,
-)
+from proxy.routing.requirements import Session
+from proxy.routing.retries import PROBE_INTERVAL, Failure, Next, Progress, after, count_failed
 from proxy.routing.selection import (
     ELIGIBLE,
     STANDBY,
@@ -58,13 +48,14 @@ from proxy.tls import TlsFiles
 
 log = logging.getLogger(__name__)
 
-# Between two questions of a client without calls, in seconds.
+# A client is idle so many seconds after its last call, and then asks its backends this seldom.
+_IDLE_AFTER: Final = 2.0
 _IDLE_INTERVAL: Final = 30.0
-# To who watches the backends a lag above this (seconds) is worth a warning, without a bound.
+# The status page warns of a lag above this (seconds), also without a bound.
 _LARGE_LAG: Final = 10.0
-# How often (seconds) nodes are asked who else is there, and names that did not resolve.
+# Seconds between two requests for the members, and until a failed name or task is tried again.
 _CLUSTER_INTERVAL: Final = 1.0
-_UNRESOLVED_INTERVAL: Final = 0.5
+_RETRY_INTERVAL: Final = 0.5
 # How often (seconds) the TLS files are checked for a change, and how long a new connection has.
 _TLS_INTERVAL: Final = 1.0
 _TLS_TIMEOUT: Final = 5.0
@@ -76,7 +67,7 @@ _CONNECTED: Final = (BackendState.SERVING, BackendState.NOT_SERVING)
 class BackendPool:
     """Keeps a connection to each backend that `discovery` knows, and lends them to calls.
 
-    `on_change` is called after each change of a backend. None says that nobody watches them.
+    `on_change` is called after each change of a backend. It is None when nobody watches them.
     """
 
     def __init__(
@@ -102,18 +93,21 @@ class BackendPool:
         self._observer = observer
         self._endpoints: dict[str, Endpoint] = {}
         self._attempts: set[Attempt] = set()
-        self._tracker = ReplicationTracker(self._endpoints)
+        self.tracker = ReplicationTracker(self._endpoints)
         self._changed = asyncio.Event()
         # When the backends were last asked out of turn.
         self._refreshed_at = 0.0
         # When a read may be repeated again while every backend fails reads; 0 while they do not.
         self._probe_at = 0.0
         self._on_change = on_change
-        # Replicas that somebody watches must not look too old for want of a question.
+        # An idle client that is watched asks often enough for replicas not to look too old.
         watched_interval = min(options.max_lag or _LARGE_LAG, _LARGE_LAG) / 4
-        idle_interval = _IDLE_INTERVAL if on_change is None else watched_interval
-        self._work = Background(self._attempts, idle_interval)
-        # The ends of connections, which wait for their calls.
+        self._idle_interval = _IDLE_INTERVAL if on_change is None else watched_interval
+        self._last_call_at = 0.0
+        self._is_idle = False
+        self._hurried = asyncio.Event()
+        # Tasks that repeat some work, and tasks that close a connection once its calls have ended.
+        self._workers: list[asyncio.Task[None]] = []
         self._leaving: set[asyncio.Task[None]] = set()
 
     # Life cycle
@@ -123,20 +117,17 @@ class BackendPool:
         if self.is_open:
             return
         self.is_open = True
-        self._work.used_at = time.monotonic()
+        self._last_call_at = time.monotonic()
         try:
             if self._tls is not None:
                 await self._open_tls(self._tls)
             await self._discovery.open(self._update_members)
             self._update_members()
             if self._discovery.has_names:
-                self._work.repeat(self._resolve_names)
+                self._repeat(self._resolve_names)
             if self._discovery.asks_nodes:
-                self._work.repeat(self._ask_nodes)
-            await self.wait_until(
-                lambda: self._discovery.is_complete and not self._are_new(),
-                self._options.settle_timeout,
-            )
+                self._repeat(self._ask_nodes)
+            await self._settle(lambda: self._discovery.is_complete and not self._are_new())
         except BaseException:
             await self.close(0.0)
             raise
@@ -144,7 +135,10 @@ class BackendPool:
     async def close(self, timeout: float) -> None:
         """Give calls in flight `timeout` seconds, then cancel them. Idempotent."""
         self.is_open = False
-        await self._work.close()
+        workers, self._workers = self._workers, []
+        for worker in workers:
+            worker.cancel()
+        await asyncio.gather(*workers, return_exceptions=True)
         await self._discovery.close()
         for endpoint in self._all():
             self._leave(endpoint, timeout)
@@ -157,12 +151,46 @@ class BackendPool:
                 attempt.abandon()
             await asyncio.gather(*self._leaving)
 
+    # Work in the background: often while calls are made, else seldom
+
+    def _repeat(self, work: Callable[[], Awaitable[float | None]]) -> None:
+        """Run `work` again and again until `close`. It returns the seconds until its next run."""
+
+        async def run() -> None:
+            while True:
+                try:
+                    interval = await work()
+                except Exception:
+                    # A defect must not end the work unseen.
+                    log.exception("work of the client failed and is repeated")
+                    interval = _RETRY_INTERVAL
+                await self.wait_for_turn(interval)
+
+        self._workers.append(asyncio.create_task(run(), name="metastore-client work"))
+
+    async def wait_for_turn(self, interval: float | None = None) -> None:
+        """Wait `interval` seconds, by default `freshness_interval`; an idle client waits longer."""
+        interval = interval or self._options.freshness_interval
+        self._is_idle = time.monotonic() - self._last_call_at > _IDLE_AFTER and not self._attempts
+        if self._is_idle:
+            interval = max(interval, self._idle_interval)
+        with suppress(TimeoutError):
+            # Drawn at random, so that clients do not ask together.
+            async with asyncio.timeout(interval * random.uniform(0.8, 1.2)):  # noqa: S311
+                await self._hurried.wait()
+
+    def _hurry(self) -> None:
+        """End every `wait_for_turn` now."""
+        self._is_idle = False
+        self._hurried.set()
+        self._hurried.clear()
+
     # Members
 
     async def _resolve_names(self) -> float:
         await self._discovery.resolve_names()
         self._update_members()
-        return _UNRESOLVED_INTERVAL if self._discovery.problems else self._options.resolve_interval
+        return _RETRY_INTERVAL if self._discovery.problems else self._options.resolve_interval
 
     async def _ask_nodes(self) -> float:
         while self._are_new() and not any(one.makes_reports for one in self._all()):
@@ -185,15 +213,11 @@ class BackendPool:
                 _log_change(endpoint, "gone")
         for address, member in members.items():
             if address not in self._endpoints:
-                self._endpoints[address] = self._connect(address, member)
+                self._endpoints[address] = Endpoint(address, member, self._options, self._tls, self)
                 _log_change(self._endpoints[address], "new")
         if any(member.role is BackendRole.REPLICA for member in members.values()):
-            limit = self._options.fallback_concurrency
-            self.policy = replace(self.policy, max_fallbacks=limit)
+            self.policy = replace(self.policy, max_fallbacks=self._options.fallback_concurrency)
         self._notify()
-
-    def _connect(self, address: str, member: Member) -> Endpoint:
-        return Endpoint(address, member, self._options, self._tls, self)
 
     def _leave(self, endpoint: Endpoint, timeout: float) -> None:
         """Close a connection in the background, once its calls have ended."""
@@ -209,25 +233,20 @@ class BackendPool:
         self._owns_tls = self._owns_tls or tls.generation == 0
         if self._owns_tls:
             await asyncio.to_thread(tls.load)
-
-        async def reload() -> float:
-            await tls.reload()
-            return tls.settings.cert_poll_interval
+            self._repeat(tls.watch)
 
         async def renew() -> float:
-            """Connect anew when the files have changed: a channel keeps the first ones."""
+            """Connect anew when the files have changed: a channel keeps its first certificates."""
             for endpoint in self._all():
                 if endpoint.tls_generation != tls.generation:
                     await self._renew(endpoint)
             return _TLS_INTERVAL
 
-        if self._owns_tls:
-            self._work.repeat(reload)
-        self._work.repeat(renew)
+        self._repeat(renew)
 
     async def _renew(self, old: Endpoint) -> None:
         """Replace a connection once the new one is made; until then calls go by the old one."""
-        new = self._connect(old.address, old.member)
+        new = Endpoint(old.address, old.member, self._options, self._tls, self)
         await self.wait_until(lambda: new.state is not BackendState.CONNECTING, _TLS_TIMEOUT)
         is_current = self._endpoints.get(old.address) is old
         if is_current and (new.state in _CONNECTED or old.state not in _CONNECTED):
@@ -239,7 +258,7 @@ class BackendPool:
         if is_current:
             log.warning(
                 "backend not reached with the new TLS files, the old connection stays in use",
-                extra={"backend": old.address, "reason": new.problem},
+                extra=_named(old, reason=new.problem),
             )
 
     # State
@@ -248,7 +267,7 @@ class BackendPool:
         return tuple(self._endpoints.values())
 
     def _are_new(self, roles: Iterable[BackendRole] = BackendRole) -> bool:
-        """Return whether a backend of these roles has neither answered yet nor failed to."""
+        """Return whether a backend of these roles is still connecting for the first time."""
         new = [one for one in self._all() if one.state is BackendState.CONNECTING]
         return any(one.role in roles for one in new)
 
@@ -268,30 +287,23 @@ class BackendPool:
                 endpoint.breaker = CircuitBreaker()
             elif state is BackendState.DOWN:
                 if endpoint.role is BackendRole.REPLICA:
-                    self._tracker.forget(endpoint)
+                    self.tracker.forget(endpoint)
                 # Another address may have taken its place.
-                self._work.hurry()
+                self._hurry()
             _log_change(endpoint, state.value, problem)
         endpoint.problem = problem
         self._notify()
 
     def record(self, endpoint: Endpoint, report: ReplicationReport) -> None:
         """Record what a backend reports of its database."""
-        foreign = {each for each in self._all() if each.is_foreign}
-        replacements = self._tracker.replacements
-        self._tracker.record(endpoint, report)
-        if replacements != self._tracker.replacements:
+        trusted = [each for each in self._all() if not each.is_foreign]
+        replacements = self.tracker.replacements
+        self.tracker.record(endpoint, report)
+        if replacements != self.tracker.replacements:
             self.session.forget()
-        for found in {each for each in self._all() if each.is_foreign} - foreign:
-            log.error(
-                "backend refused: it serves another cluster's database",
-                extra={"backend": found.address, "backend_role": found.role.value},
-            )
+        for found in (each for each in trusted if each.is_foreign):
+            log.error("backend refused: it serves another cluster's database", extra=_named(found))
         self._wake()
-
-    def judge(self, report: ReplicationReport) -> Freshness | None:
-        """Return how fresh a database is, by its report and the positions of the primary."""
-        return self._tracker.judge(report)
 
     def _notify(self) -> None:
         self._wake()
@@ -305,28 +317,25 @@ class BackendPool:
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
-    async def wait_until(self, condition: Callable[[], bool], timeout: float) -> bool:
-        """Wait until the backends meet a condition; return False after `timeout` seconds."""
+    async def wait_until(self, condition: Callable[[], bool], timeout: float) -> None:
+        """Wait until the backends meet a condition, for `timeout` seconds at most."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 while not condition():
                     await self._changed.wait()
-        return condition()
+
+    async def _settle(self, condition: Callable[[], bool]) -> None:
+        await self.wait_until(condition, self._options.settle_timeout)
 
     async def wait_for_primaries(self) -> None:
         """Give primaries that were just discovered `settle_timeout` seconds to answer."""
-        primaries = (BackendRole.PRIMARY,)
-        await self.wait_until(lambda: not self._are_new(primaries), self._options.settle_timeout)
-
-    async def wait_for_turn(self) -> None:
-        """Wait until the position of a backend is to be asked for again."""
-        await self._work.wait_for_turn(self._options.freshness_interval)
+        await self._settle(lambda: not self._are_new([BackendRole.PRIMARY]))
 
     async def refresh(self) -> None:
-        """Have the backends asked for their positions now, and wait for the answers."""
-        self._work.hurry()
+        """Ask the backends for their positions now, and wait for the answers."""
+        self._hurry()
         self._refreshed_at = time.monotonic()
-        await self.wait_until(self._is_refreshed, self._options.settle_timeout)
+        await self._settle(self._is_refreshed)
 
     def _is_refreshed(self) -> bool:
         return not any(
@@ -343,7 +352,7 @@ class BackendPool:
         return tuple(describe(endpoint, max_lag, now) for endpoint in endpoints)
 
     def primary(self) -> BackendStatus | None:
-        """Return the node that takes writes now, if only by a router; None when none is known."""
+        """Return the node that takes writes now, also behind a router; None when it is unknown."""
         for address, member in self._discovery.behind_router.items():
             if member.role is BackendRole.PRIMARY:
                 since, state = time.monotonic(), BackendState.SERVING
@@ -371,7 +380,8 @@ class BackendPool:
     async def send(self, call: Call) -> Attempt:
         """Try one backend after the other until one begins to answer, and return that attempt.
 
-        The caller releases it after the last message. Raises the error that nothing may follow.
+        The caller releases the attempt after the last message. Raises the last attempt's error when
+        no retry may follow.
         """
         await self._start(call)
         try:
@@ -382,21 +392,20 @@ class BackendPool:
             raise
         finally:
             if record := current_call.get():
-                record.attempts += call.attempts
+                record.attempts += len(call.tried)
 
     async def _start(self, call: Call) -> None:
-        call.started = self._work.used_at = now = time.monotonic()
-        call.deadline = now + call.timeout
+        self._last_call_at = now = call.started
         if self._probe_at:
             call.is_single = now < self._probe_at
             if not call.is_single:
                 self._probe_at = now + PROBE_INTERVAL
-        if self._work.is_idle:
-            self._work.hurry()
-            self._refreshed_at = now
-        if now - self._refreshed_at < self._options.settle_timeout:
-            # Nobody had asked for a while how old the data is.
-            await self.wait_until(self._is_refreshed, self._options.settle_timeout)
+        # An idle client does not know how old the replicas' data is. The first call asks, and the
+        # calls right after it wait for the same answers.
+        if self._is_idle:
+            await self.refresh()
+        elif now - self._refreshed_at < self._options.settle_timeout:
+            await self._settle(self._is_refreshed)
 
     async def _try_backends(self, call: Call) -> Attempt:
         while True:
@@ -431,7 +440,7 @@ class BackendPool:
             now = time.monotonic()
             if now >= call.deadline:
                 raise call.timed_out()
-            selection = self._select(call.requirements, call.failures)
+            selection = select(self._all(), call.requirements, call.failures, self.policy, now)
             patience = min(call.started + self._options.connect_timeout, call.deadline) - now
             if selection is not None:
                 if selection.backend.state is BackendState.SERVING or patience <= 0:
@@ -448,12 +457,6 @@ class BackendPool:
                     f"no backend can take {call.rpc.name} now: {self.describe()}"
                 )
 
-    def _select(
-        self, requirements: Requirements, failures: Mapping[Backend, Failure]
-    ) -> Selection[Endpoint] | None:
-        endpoints = self._endpoints.values()
-        return select(endpoints, requirements, failures, self.policy, time.monotonic())
-
     def release(self, attempt: Attempt) -> None:
         """Take an attempt out of flight, and cancel what is left of its call. Idempotent."""
         if attempt not in self._attempts:
@@ -463,7 +466,7 @@ class BackendPool:
         attempt.endpoint.fallbacks -= attempt.route is Route.FALLBACK
         attempt.end()
         if attempt.has_begun and attempt.call.in_session:
-            # What was seen of an answer without its end is of an unknown position.
+            # The position comes at the end of an answer, so that of a partial answer is unknown.
             lsn = attempt.served.lsn if attempt.is_complete else None
             self.session.record(
                 None if lsn is None else parse_lsn(lsn),
@@ -475,13 +478,10 @@ class BackendPool:
     def _count_answer(self, call: Call, endpoint: Endpoint) -> None:
         """Count a success for a backend, and failures for those that could not answer the call."""
         self._probe_at = 0.0
-        if endpoint.breaker.failures:
-            endpoint.breaker.succeeded()
+        endpoint.breaker.succeeded()
         for backend, failure in call.failures.items():
             if failure is Failure.BACKEND and backend.breaker.failed(time.monotonic()):
-                log.warning(
-                    "backend ejected: too many calls failed", extra={"backend": backend.address}
-                )
+                log.warning("backend ejected: too many calls failed", extra=_named(backend))
                 self._observer.ejected(backend.address, backend.role)
 
     def _prepare_next(self, call: Call, endpoint: Endpoint, error: AttemptError) -> None:
@@ -495,23 +495,21 @@ class BackendPool:
             # The backend answered, if only with an error.
             self._count_answer(call, endpoint)
         time_left = call.deadline - time.monotonic()
-        failures = call.failures.values()
-        progress = Progress(call.rpc.is_read, failures, time_left, call.is_single)
+        progress = Progress(call.rpc.is_read, call.failures.values(), time_left, call.is_single)
         following = after(error.failure, progress)
         if following is Next.ELSEWHERE:
             self._observer.retried(call.rpc)
         elif following is Next.RAISE:
-            if error.failure is Failure.LATE:
-                raise call.timed_out() from error.error.__cause__
             raise error.error
 
     def _move_reads(self, endpoint: Endpoint) -> None:
-        """Have reads leave a backend that may not answer, where another one can take them."""
+        """Abandon the reads at a backend that may hang, if another backend can take them."""
+        now = time.monotonic()
         for attempt in tuple(self._attempts):
             call = attempt.call
             if attempt.endpoint is endpoint and call.rpc.is_read and not attempt.has_begun:
                 failures = {**call.failures, endpoint: Failure.LOST}
-                other = self._select(call.requirements, failures)
+                other = select(self._all(), call.requirements, failures, self.policy, now)
                 if other is not None and other.backend.state is BackendState.SERVING:
                     attempt.abandon()
 
@@ -524,10 +522,8 @@ class BackendPool:
 
     def _is_busy(self, call: Call) -> bool:
         """Return whether a call only lacks room, which it may find later."""
-        limit = self.policy.max_fallbacks
-        is_full = limit is not None and self.fallbacks >= limit
-        is_refused = Failure.BUSY in call.failures.values()
-        return is_refused or (is_full and call.requirements.allows_replica)
+        is_full = call.requirements.allows_replica and not self.policy.has_room(self._all())
+        return is_full or Failure.BUSY in call.failures.values()
 
     async def _pause(self, call: Call) -> None:
         """Let some time pass, then allow the backends again that were too busy for the call."""
@@ -535,8 +531,7 @@ class BackendPool:
         call.busy_since = call.busy_since or now
         # Drawn at random, so that calls that were refused together do not return together.
         pause = random.uniform(*_PAUSES)  # noqa: S311
-        is_over = now + pause > call.busy_since + self._options.busy_timeout
-        if is_over or now + pause > call.deadline:
+        if now + pause > min(call.busy_since + self._options.busy_timeout, call.deadline):
             if Failure.BUSY not in call.failures.values():
                 self._observer.fallback_refused(call.rpc)
             raise errors.TooManyRequests from (call.error and call.error.__cause__)
@@ -549,13 +544,10 @@ def closed() -> errors.Unavailable:
     return errors.Unavailable("the client is closed: call `open` or use it in `async with`")
 
 
-def _log_change(endpoint: Endpoint, state: str, problem: str = "") -> None:
-    log.info(
-        "backend changed",
-        extra={
-            "backend": endpoint.address,
-            "backend_role": endpoint.role.value,
-            "state": state,
-            "reason": problem,
-        },
-    )
+def _named(backend: Backend, **more: str) -> dict[str, str]:
+    """Return the fields of a log line about a backend."""
+    return {"backend": backend.address, "backend_role": backend.role.value, **more}
+
+
+def _log_change(backend: Backend, state: str, problem: str = "") -> None:
+    log.info("backend changed", extra=_named(backend, state=state, reason=problem))

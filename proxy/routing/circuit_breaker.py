@@ -31,7 +31,7 @@ class CircuitBreaker:
     def __init__(self) -> None:
         self.open_until = 0.0
         self.failures = 0
-        self._openings = 0
+        self._pause = PAUSE
         self._is_trial = False
 
     def call_started(self, now: float) -> None:
@@ -41,10 +41,10 @@ class CircuitBreaker:
             self.open_until = now + TRIAL_TIME
 
     def succeeded(self) -> None:
-        """Count a success. That of a call from before the breaker opened says nothing."""
+        """Count a success. Ignores a call that began before the breaker opened."""
         if self.open_until == 0.0 or self._is_trial:
-            self.open_until = 0.0
-            self.failures = self._openings = 0
+            self.open_until = self.failures = 0
+            self._pause = PAUSE
             self._is_trial = False
 
     def failed(self, now: float) -> bool:
@@ -52,11 +52,10 @@ class CircuitBreaker:
         if self.open_until > 0.0 and not self._is_trial:
             return False
         self.failures += 1
-        if self.failures < FAILURES and not self._is_trial:
+        if self.failures < FAILURES:
             return False
         # Drawn at random, so that clients do not all try the backend at the same moment.
-        pause = min(MAX_PAUSE, PAUSE * 2.0**self._openings) * random.uniform(0.5, 1.0)  # noqa: S311
-        self.open_until = now + pause
-        self._openings = min(self._openings + 1, 16)
+        self.open_until = now + self._pause * random.uniform(0.5, 1.0)  # noqa: S311
+        self._pause = min(2 * self._pause, MAX_PAUSE)
         self._is_trial = False
         return True

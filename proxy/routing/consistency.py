@@ -13,10 +13,10 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Final
+from typing import Any, Final
 
 from proxy.errors import InvalidArgument
 from proxy.rpcs import Rpc
@@ -36,11 +36,8 @@ MAX_LAG: Final = "x-metastore-max-lag"  # bound of the age of the answer, in sec
 MIN_LSN: Final = "x-metastore-min-lsn"  # a position that the database must have reached
 CONSISTENCY: Final = "x-metastore-consistency"  # `eventual` or `primary`
 WANT_LSN: Final = "x-metastore-want-lsn"  # `true`: the answer shall have `x-metastore-lsn`
-FORWARDED: Final = (
-    "x-metastore-forwarded"  # the nodes that forwarded the call, so that it never loops
-)
+FORWARDED: Final = "x-metastore-forwarded"  # the nodes that forwarded the call; prevents loops
 
-_REQUEST_HEADERS: Final = frozenset({ALLOW_REPLICA, MAX_LAG, MIN_LSN, CONSISTENCY, WANT_LSN})
 _SECONDS: Final = re.compile(r"[0-9]{1,12}(\.[0-9]{0,12})?|\.[0-9]{1,12}")
 _LSN: Final = re.compile(r"([0-9A-Fa-f]{1,8})/([0-9A-Fa-f]{1,8})")
 
@@ -78,24 +75,17 @@ def read_headers(rpc: Rpc, metadata: Iterable[tuple[str, str | bytes]]) -> Reque
     `InvalidArgument` names the header of a value that does not parse or is given twice. Headers
     that do not concern the RPC are ignored, whatever they say.
     """
-    found: dict[str, str] = {}
-    for key, value in metadata:
+    found: dict[str, Any] = {}
+    for key, raw in metadata:
         if key in _REQUEST_HEADERS and _concerns(key, rpc):
-            text = value.decode("utf-8", "replace") if isinstance(value, bytes) else value
-            if found.setdefault(key, text) != text:
-                raise InvalidArgument(
-                    f"metadata `{key}` must be given once, got {found[key][:64]!r} and "
-                    f"{text[:64]!r}"
-                )
-    if not found:
-        return NO_HEADERS
-    return RequestHeaders(
-        max_lag=_max_lag(found.get(MAX_LAG)),
-        min_lsn=_min_lsn(found.get(MIN_LSN)),
-        consistency=_consistency(found.get(CONSISTENCY)),
-        allow_replica=_flag(ALLOW_REPLICA, found.get(ALLOW_REPLICA)),
-        want_lsn=_flag(WANT_LSN, found.get(WANT_LSN)),
-    )
+            field, parse, expected = _REQUEST_HEADERS[key]
+            text = raw.decode("utf-8", "replace") if isinstance(raw, bytes) else raw
+            value = parse(text.strip().lower())
+            if value is None:
+                raise InvalidArgument(f"metadata `{key}` must be {expected}, got {text[:64]!r}")
+            if found.setdefault(field, value) != value:
+                raise InvalidArgument(f"metadata `{key}` must be given once, got two values")
+    return RequestHeaders(**found) if found else NO_HEADERS
 
 
 def _concerns(header: str, rpc: Rpc) -> bool:
@@ -104,51 +94,9 @@ def _concerns(header: str, rpc: Rpc) -> bool:
     return rpc.is_read or header == WANT_LSN
 
 
-def _max_lag(text: str | None) -> float | None:
-    if text is None:
-        return None
-    if _SECONDS.fullmatch(text.strip()) is None:
-        raise InvalidArgument(f"metadata `{MAX_LAG}` must be seconds like `0.5`, got {text[:64]!r}")
-    return float(text)
-
-
-def _min_lsn(text: str | None) -> int | None:
-    lsn = None if text is None else parse_lsn(text)
-    if text is not None and lsn is None:
-        raise InvalidArgument(
-            f"metadata `{MIN_LSN}` must be a WAL position like `16/B374D848`, got {text[:64]!r}"
-        )
-    return lsn
-
-
-def _consistency(text: str | None) -> Consistency | None:
-    if text is None:
-        return None
-    word = text.strip().lower()
-    # A node serves many clients: what one of them has seen only that client knows.
-    if word in (Consistency.EVENTUAL, Consistency.PRIMARY):
-        return Consistency(word)
-    raise InvalidArgument(
-        f"metadata `{CONSISTENCY}` must be `eventual` or `primary`, got {text[:64]!r}"
-    )
-
-
-def _flag(header: str, text: str | None) -> bool:
-    match "false" if text is None else text.strip().lower():
-        case "true":
-            return True
-        case "false":
-            return False
-    raise InvalidArgument(f"metadata `{header}` must be `true` or `false`, got {text!r:.64}")
-
-
 def parse_lag(text: str | None) -> float | None:
-    """Return the lag in seconds that an answer states; None if it states none."""
-    try:
-        lag = float(text or "nan")
-    except ValueError:
-        return None
-    return lag if math.isfinite(lag) and lag >= 0.0 else None
+    """Return a lag, or a bound on it, in seconds; None if `text` is no such number."""
+    return float(text) if text and _SECONDS.fullmatch(text) else None
 
 
 def format_lag(lag: float) -> str:
@@ -170,3 +118,17 @@ def format_lsn(lsn: int) -> str:
 def format_seconds(seconds: float) -> str:
     """Return seconds as metadata carries them, rounded down so that a bound is kept."""
     return f"{math.floor(seconds * 1e6) / 1e6:.6f}".rstrip("0").rstrip(".")
+
+
+_FLAGS: Final = {"true": True, "false": False}
+# `session` is left out: only the client knows what it has seen.
+_LEVELS: Final = {"eventual": Consistency.EVENTUAL, "primary": Consistency.PRIMARY}
+# For each header: its field of `RequestHeaders`, a parser that returns None for a bad value, and
+# what the error asks for.
+_REQUEST_HEADERS: Final[dict[str, tuple[str, Callable[[str], object], str]]] = {
+    MAX_LAG: ("max_lag", parse_lag, "seconds like `0.5`"),
+    MIN_LSN: ("min_lsn", parse_lsn, "a WAL position like `16/B374D848`"),
+    CONSISTENCY: ("consistency", _LEVELS.get, "`eventual` or `primary`"),
+    ALLOW_REPLICA: ("allow_replica", _FLAGS.get, "`true` or `false`"),
+    WANT_LSN: ("want_lsn", _FLAGS.get, "`true` or `false`"),
+}

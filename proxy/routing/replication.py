@@ -7,10 +7,10 @@ moment. No two clocks are compared. The lag grows by itself when the primary, th
 connection to either stops.
 
 Positions compare within one timeline of one cluster. The highest timeline of the primaries counts,
-and the cluster that most of them belong to; of as many, the first one's.
+and the cluster that most primaries belong to. In a tie the first primary decides.
 
-What a replica's node says of its own lag counts as well, and the fresher one of both. The view of
-the standby itself counts only where nobody tells a primary's position, as beside Quickwit's nodes.
+A replica's node also reports its own lag, and the smaller of the two lags counts. The standby's
+own view counts only where no node reports a primary's position, as beside Quickwit's nodes.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from proxy.routing.freshness import Freshness, Proof
 # Positions of the primary that are remembered. Above this every second one of the older half is
 # dropped, which can only make a lag look larger.
 _MAX_POSITIONS: Final = 1024
-# So many seconds after its last position nobody tells that of a primary any more.
+# After so many seconds without a primary's position, the standby's own view counts again.
 _SILENCE: Final = 120.0
 
 
 class ReplicationTracker:
     """Judges `backends`, by address, from what they report of their databases.
 
-    `replacements` counts how often another database has taken the primary's place: positions of
-    before may be lost, and never come.
+    `replacements` counts how often another database has taken the primary's place. The new
+    database may never reach the positions of the old one.
     """
 
     def __init__(self, backends: Mapping[str, Backend]) -> None:
@@ -121,7 +121,7 @@ class ReplicationTracker:
         return report.timeline == self.timeline > 0 and report.identity == self.identity
 
     def judge(self, report: ReplicationReport) -> Freshness | None:
-        """Return how fresh the data of a replica is that makes a report; None is unknown."""
+        """Return how fresh a replica's data is, judged by its report; None is unknown."""
         own = report.freshness
         if self._requested_at and report.requested_at - self._requested_at[-1] < _SILENCE:
             if report.timeline not in (0, self.timeline):

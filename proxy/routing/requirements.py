@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
-from proxy.routing.consistency import NO_HEADERS, Consistency, RequestHeaders
+from proxy.routing.consistency import Consistency, RequestHeaders
 from proxy.rpcs import Rpc
 
 
@@ -17,18 +17,12 @@ class Requirements:
     max_lag          bound of the age of a replica's data, in seconds
     min_lsn          a WAL position that the database must have replayed
     needs_lsn        the answer must carry a position, so the replica must report one
-    accepts_any_age  none of the above but the first
     """
 
     allows_replica: bool = True
     max_lag: float | None = None
     min_lsn: int | None = None
     needs_lsn: bool = False
-    accepts_any_age: bool = field(init=False)
-
-    def __post_init__(self) -> None:
-        has_none = self.max_lag is None and self.min_lsn is None and not self.needs_lsn
-        object.__setattr__(self, "accepts_any_age", has_none)
 
 
 ANY_REPLICA: Final = Requirements()
@@ -39,8 +33,8 @@ PRIMARY: Final = Requirements(allows_replica=False)
 class Session:
     """The WAL position of what a client has written and seen: its next reads must include it.
 
-    After an answer without a position it `is_unknown`: only a primary certainly includes it, until
-    a primary's answer carries one. `recorded_at` is in monotonic seconds.
+    An answer without a position sets `is_unknown`. Reads then go to a primary, until a primary
+    answers with a position. `recorded_at` is in monotonic seconds.
     """
 
     lsn: int | None = None
@@ -52,14 +46,14 @@ class Session:
         if lsn is None:
             self.is_unknown = True
             return
-        # A later call sees no less, unless the database was replaced by one that is not as far.
+        # A lower position in a later call means that an older copy has replaced the database.
         if self.lsn is None or lsn > self.lsn or called_at > self.recorded_at:
             self.lsn, self.recorded_at = lsn, now
         if by_primary:
             self.is_unknown = False
 
     def forget(self) -> None:
-        """Forget the position, after a promotion: what it names may be lost, and never come."""
+        """Forget the position: the database that has replaced the primary may never reach it."""
         self.is_unknown = self.is_unknown or self.lsn is not None
         self.lsn = None
 
@@ -82,9 +76,8 @@ def resolve(
 
     Of several bounds and of several positions the strictest counts.
     """
-    is_plain = headers is NO_HEADERS and consistency is Consistency.EVENTUAL
-    if not rpc.is_read or (is_plain and max_lag is None and min_lsn is None):
-        return ANY_REPLICA if rpc.is_stale_tolerant else PRIMARY
+    if not rpc.is_read:
+        return PRIMARY
     is_for_primary = consistency is Consistency.PRIMARY
     positions = [headers.min_lsn, min_lsn]
     if consistency is Consistency.SESSION and session is not None:

@@ -1,8 +1,10 @@
 """What follows a failed attempt of a call. Pure.
 
-A read is repeated on other backends, a write is sent once. What is only slow stays where it is.
+A read is repeated on other backends, a write is sent once. A slow call is not repeated.
 
-While every backend fails reads, repeating them would make it worse: most are tried once.
+While every backend fails reads, retries would only triple the load, so most reads are tried once.
+The circuit breaker does not cover this case: it counts a failure only if another backend could
+answer the same call, so that a bad request ejects no backend.
 """
 
 from __future__ import annotations
@@ -56,9 +58,9 @@ class Next(Enum):
 class Progress(NamedTuple):
     """How far a call is.
 
-    failures   why each backend failed it that did, the last one included
+    failures   why its attempts failed, the last one included
     time_left  seconds until its deadline
-    is_single  the call is tried once, as every backend fails others
+    is_single  the call is tried once, because every backend has been failing reads
     """
 
     is_read: bool

@@ -1,7 +1,7 @@
 """Which backend takes a call.
 
-A router takes every call: who names one wants it to decide. Otherwise a read that a replica may
-serve goes to the first of these:
+A router, if the client has one, takes every call. Otherwise a read that a replica may serve
+goes to the first of these:
 
 1. an eligible replica, in the client's own availability zone if there is one; a read that two nodes
    have failed goes to the primary instead
@@ -18,18 +18,17 @@ is chosen, out of two that are drawn at random.
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from types import MappingProxyType
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from proxy.routing.backends import Backend, BackendRole, BackendState, BackendStatus
-from proxy.routing.requirements import Requirements
+from proxy.routing.requirements import ANY_REPLICA, Requirements
 from proxy.routing.retries import MAX_FAILURES, Failure, count_failed
 
 B = TypeVar("B", bound=Backend)
-Groups = dict[str, list[B]]  # backends by what `eligibility` says of them
 
 # Why a backend takes reads or not: `BackendStatus.reason`, and one that only concerns `min_lsn`.
 ELIGIBLE: Final = "eligible"
@@ -41,8 +40,8 @@ TOO_OLD: Final = "too_old"
 STANDBY: Final = "standby"
 BEHIND: Final = "behind"
 
-# A replica with a lag below this (seconds) is asked for a position that it is not known to have: it
-# has replayed it by now, or will in the moment that it waits for it.
+# A replica with a lag below this (seconds) is asked for a position that it has not reported yet.
+# It has probably replayed the position by now, and otherwise waits a moment for it.
 _KEEPS_UP: Final = 0.75
 
 
@@ -75,78 +74,63 @@ class RoutingPolicy:
     serve_stale: bool = True
     max_fallbacks: int | None = None
 
+    def has_room(self, backends: Collection[Backend]) -> bool:
+        """Return whether the primaries may take another read in place of a replica."""
+        in_flight = sum(backend.fallbacks for backend in backends)
+        return self.max_fallbacks is None or in_flight < self.max_fallbacks
+
 
 def select(
-    backends: Iterable[B],
+    backends: Collection[B],
     requirements: Requirements,
-    failures: Mapping[Backend, Failure] = MappingProxyType({}),
-    policy: RoutingPolicy = RoutingPolicy(),
-    now: float = 0.0,
+    failures: Mapping[Backend, Failure],
+    policy: RoutingPolicy,
+    now: float,
 ) -> Selection[B] | None:
     """Return the backend for a call at `now`, by the rules above; None when none is left.
 
-    Those that have failed this call are not chosen again.
+    A backend that has failed this call is not chosen again.
     """
-    groups: dict[BackendRole, Groups[B]] = {role: {} for role in BackendRole}
-    fallbacks = 0
+    # For each role, the backends by what `eligibility` says of them.
+    groups = {role: defaultdict[str, list[B]](list) for role in BackendRole}
     # Waiting at each replica in turn would add up.
     may_wait = Failure.BEHIND not in failures.values()
     for backend in backends:
-        fallbacks += backend.fallbacks
         if backend not in failures:
             reason = eligibility(backend, requirements, now, may_wait=may_wait)
-            groups[backend.role].setdefault(reason, []).append(backend)
-
-    if routers := groups[BackendRole.ROUTER].get(ELIGIBLE):
-        return Selection(_least_loaded(routers), Route.PRIMARY)
+            groups[backend.role][reason].append(backend)
     primaries, replicas = groups[BackendRole.PRIMARY], groups[BackendRole.REPLICA]
-    if not requirements.allows_replica:
-        primary = _serving(primaries) or primaries.get(UNREADY)
-        return Selection(_least_loaded(primary), Route.PRIMARY) if primary else None
-    has_room = policy.max_fallbacks is None or fallbacks < policy.max_fallbacks
-    is_last = bool(failures) and count_failed(failures.values()) == MAX_FAILURES - 1
-    needs_primary = is_last and has_room and _serving(primaries)
-    if (eligible := replicas.get(ELIGIBLE)) and not needs_primary:
-        if policy.zone:
-            eligible = [b for b in eligible if b.zone == policy.zone] or eligible
-        return Selection(_least_loaded(eligible), Route.REPLICA)
-    return _without_eligible_replica(primaries, replicas, requirements, policy, has_room=has_room)
+    routers, serving = groups[BackendRole.ROUTER][ELIGIBLE], _serving(primaries)
+    if routers or not requirements.allows_replica:
+        return _least_loaded(routers or serving or primaries[UNREADY], Route.PRIMARY)
 
-
-def _without_eligible_replica(
-    primaries: Groups[B],
-    replicas: Groups[B],
-    requirements: Requirements,
-    policy: RoutingPolicy,
-    *,
-    has_room: bool,
-) -> Selection[B] | None:
-    """Return the backend for a read by the rules 2 to 5."""
-    serving = _serving(primaries)
-    if requirements.accepts_any_age:
+    has_room = policy.has_room(backends)
+    is_last_try = bool(failures) and count_failed(failures.values()) == MAX_FAILURES - 1
+    if replicas[ELIGIBLE] and not (is_last_try and serving and has_room):
+        near = [one for one in replicas[ELIGIBLE] if policy.zone and one.zone == policy.zone]
+        return _least_loaded(near or replicas[ELIGIBLE], Route.REPLICA)
+    if not serving and requirements == ANY_REPLICA:
         # The database behind a primary's node may have been demoted: it is as good as a replica.
-        serving = serving or primaries.get(STANDBY, [])
+        serving = primaries[STANDBY]
     if serving and has_room:
-        return Selection(_least_loaded(serving), Route.FALLBACK)
-    may_be_stale = requirements.min_lsn is None and not requirements.needs_lsn
-    old = replicas.get(TOO_OLD, []) + replicas.get(UNKNOWN_LAG, [])
-    if old and may_be_stale and policy.serve_stale:
-        return Selection(_least_loaded(old), Route.STALE)
-    if not serving and (ejected := replicas.get(EJECTED)):
-        return Selection(_least_loaded(ejected), Route.REPLICA)
-    if has_room and (unready := primaries.get(UNREADY)):
-        return Selection(_least_loaded(unready), Route.FALLBACK)
-    return None
+        return _least_loaded(serving, Route.FALLBACK)
+    old = replicas[TOO_OLD] + replicas[UNKNOWN_LAG]
+    if old and policy.serve_stale and requirements.min_lsn is None and not requirements.needs_lsn:
+        return _least_loaded(old, Route.STALE)
+    if replicas[EJECTED] and not serving:
+        return _least_loaded(replicas[EJECTED], Route.REPLICA)
+    return _least_loaded(primaries[UNREADY], Route.FALLBACK) if has_room else None
 
 
-def _serving(primaries: Groups[B]) -> list[B]:
-    """Return the primaries that serve, but for those that another was promoted in place of."""
-    eligible, ejected = primaries.get(ELIGIBLE, []), primaries.get(EJECTED, [])
-    if len(eligible) + len(ejected) > 1:
-        newest = max(map(_timeline, (*eligible, *ejected)))
-        eligible = [backend for backend in eligible if _timeline(backend) in (0, newest)]
-        ejected = [backend for backend in ejected if _timeline(backend) in (0, newest)]
-    return eligible or ejected
+def _serving(group: Mapping[str, list[B]]) -> list[B]:
+    """Return the backends that serve, the ejected ones only if there are no others.
+
+    Leaves out a primary whose standby was promoted.
+    """
+    serving = group[ELIGIBLE] + group[EJECTED]
+    newest = max(map(_timeline, serving), default=0)
+    current = [backend for backend in serving if _timeline(backend) in (0, newest)]
+    return [backend for backend in current if backend in group[ELIGIBLE]] or current
 
 
 def _timeline(primary: Backend) -> int:
@@ -165,13 +149,17 @@ def eligibility(
         return FOREIGN
     if backend.state is not BackendState.SERVING:
         return str(backend.state.value)
-    if backend.role is BackendRole.PRIMARY:
-        if backend.report is not None and backend.report.in_recovery:
-            return STANDBY
-    elif backend.role is BackendRole.REPLICA and not requirements.accepts_any_age:
-        problem = _age_problem(backend, requirements, now)
-        if problem and not (problem == BEHIND and may_wait and _keeps_up(backend, now)):
-            return problem
+    if backend.role is BackendRole.PRIMARY and backend.report and backend.report.in_recovery:
+        return STANDBY
+    if backend.role is BackendRole.REPLICA and requirements != ANY_REPLICA:
+        lag, bound, lsn = backend.lag(now), requirements.max_lag, requirements.min_lsn
+        if bound is not None and (lag is None or lag > bound):
+            return UNKNOWN_LAG if lag is None else TOO_OLD
+        if backend.replayed is None and (lsn is not None or requirements.needs_lsn):
+            return UNKNOWN_LAG
+        keeps_up = lag is not None and lag <= _KEEPS_UP
+        if (backend.replayed or 0) < (lsn or 0) and not (may_wait and keeps_up):
+            return BEHIND
     return EJECTED if backend.breaker.open_until > now else ELIGIBLE
 
 
@@ -192,24 +180,7 @@ def describe(backend: Backend, max_lag: float | None, now: float) -> BackendStat
     )
 
 
-def _age_problem(replica: Backend, requirements: Requirements, now: float) -> str:
-    """Return what the data of a replica lacks for a call; "" when nothing."""
-    lag, bound, lsn = replica.lag(now), requirements.max_lag, requirements.min_lsn
-    if bound is not None and (lag is None or lag > bound):
-        return UNKNOWN_LAG if lag is None else TOO_OLD
-    if replica.replayed is None and (lsn is not None or requirements.needs_lsn):
-        return UNKNOWN_LAG
-    return BEHIND if lsn is not None and (replica.replayed or 0) < lsn else ""
-
-
-def _keeps_up(replica: Backend, now: float) -> bool:
-    lag = replica.lag(now)
-    return lag is not None and lag <= _KEEPS_UP
-
-
-def _least_loaded(backends: Sequence[B]) -> B:
-    """Return the one with fewer calls in flight, of two drawn at random."""
-    if len(backends) == 1:
-        return backends[0]
-    one, other = random.sample(backends, 2)
-    return one if one.in_flight <= other.in_flight else other
+def _least_loaded(backends: Sequence[B], route: Route) -> Selection[B] | None:
+    """Draw two backends at random, and select the one with fewer calls in flight."""
+    drawn = random.sample(backends, min(2, len(backends)))
+    return Selection(min(drawn, key=lambda one: one.in_flight), route) if drawn else None
