@@ -246,16 +246,16 @@ class BackendPool:
 
     async def _renew(self, old: Endpoint) -> None:
         """Replace a connection once the new one is made; until then calls go by the old one."""
-        new = Endpoint(old.address, old.member, self._options, self._tls, self)
-        await self.wait_until(lambda: new.state is not BackendState.CONNECTING, _TLS_TIMEOUT)
-        is_current = self._endpoints.get(old.address) is old
-        if is_current and (new.state in _CONNECTED or old.state not in _CONNECTED):
-            self._endpoints[old.address] = new
-            self._leave(old, self._options.drain_timeout)
-            self._notify()
-            return
-        self._leave(new, 0.0)
-        if is_current:
+        unused = new = Endpoint(old.address, old.member, self._options, self._tls, self)
+        try:
+            await self.wait_until(lambda: new.state is not BackendState.CONNECTING, _TLS_TIMEOUT)
+            is_current = self._endpoints.get(old.address) is old
+            if is_current and (new.state in _CONNECTED or old.state not in _CONNECTED):
+                self._endpoints[old.address], unused = new, old
+                self._notify()
+        finally:
+            self._leave(unused, self._options.drain_timeout)
+        if is_current and unused is new:
             log.warning(
                 "backend not reached with the new TLS files, the old connection stays in use",
                 extra=_named(old, reason=new.problem),

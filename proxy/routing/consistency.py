@@ -116,8 +116,11 @@ def format_lsn(lsn: int) -> str:
 
 
 def format_seconds(seconds: float) -> str:
-    """Return seconds as metadata carries them, rounded down so that a bound is kept."""
-    return f"{math.floor(seconds * 1e6) / 1e6:.6f}".rstrip("0").rstrip(".")
+    """Return seconds as metadata carries them, rounded down so that a bound is kept.
+
+    Infinity becomes 30 years.
+    """
+    return f"{math.floor(min(seconds, 1e9) * 1e6) / 1e6:.6f}".rstrip("0").rstrip(".")
 
 
 _FLAGS: Final = {"true": True, "false": False}

@@ -100,7 +100,7 @@ def select(
             reason = eligibility(backend, requirements, now, may_wait=may_wait)
             groups[backend.role][reason].append(backend)
     primaries, replicas = groups[BackendRole.PRIMARY], groups[BackendRole.REPLICA]
-    routers, serving = groups[BackendRole.ROUTER][ELIGIBLE], _serving(primaries)
+    routers, serving = _serving(groups[BackendRole.ROUTER]), _serving(primaries)
     if routers or not requirements.allows_replica:
         return _least_loaded(routers or serving or primaries[UNREADY], Route.PRIMARY)
 

@@ -15,7 +15,7 @@ from proxy.client import ClientOptions, MetastoreClient, RoutingClient, discover
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.backends import BackendRole, Member
 from proxy.tls import TlsError, TlsFiles
-from tests.client.fake_node import FakeNode
+from tests.client.fake_node import FakeNode, hang
 from tests.client.test_discovery import Members, Names
 from tests.support.certificates import Authority, tls_settings
 from tests.support.waiting import until
@@ -111,3 +111,19 @@ async def test_new_files_are_taken_up_without_a_failed_call_unless_the_node_refu
             while "the old connection stays in use" not in caplog.text:
                 assert await shown(client) == second
         assert await shown(client) == second
+
+
+async def test_closing_during_the_change_to_new_files_leaves_no_task(
+    files: Files, node: FakeNode
+) -> None:
+    def connections() -> int:
+        name = f"metastore-client {node.address}"
+        return sum(task.get_name() == name for task in asyncio.all_tasks())
+
+    tls = files.load()
+    async with RoutingClient([node.address], tls=tls, on_change=lambda: None):
+        node.position = hang
+        files.authority.issue("node-ours", NAME)
+        await tls.reload()
+        await until(lambda: connections() == 2)
+    assert connections() == 0

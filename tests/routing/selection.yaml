@@ -327,6 +327,14 @@
 - name: without the router that was named the other nodes take calls
   backends: x1- p1+ r1+
   expect: [r1 replica]
+- name: an ejected router gets no calls while another one serves
+  backends: x1+ x2+
+  ejected: [x1]
+  expect: [x2 primary]
+- name: an ejected router is better than no backend
+  backends: x1+ x2-
+  ejected: [x1]
+  expect: [x1 primary]
 - name: a node that has not told its role gets no calls
   backends: u1+
   expect: []

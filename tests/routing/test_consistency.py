@@ -98,3 +98,8 @@ def test_lags_are_rounded_up_and_bounds_down() -> None:
 )
 def test_the_lag_of_an_answer(text: str | None, lag: float | None) -> None:
     assert parse_lag(text) == lag
+
+
+@pytest.mark.parametrize("bound", [1e15, float("inf")])
+def test_a_bound_without_end_is_sent_as_a_number_that_nodes_accept(bound: float) -> None:
+    assert read_headers(READ, [("x-metastore-max-lag", format_seconds(bound))]).max_lag == 1e9
