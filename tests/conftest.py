@@ -20,7 +20,6 @@ import asyncpg
 import hypothesis
 import pytest
 
-from proxy.demo.postgres import PostgresPair
 from tests.support.metastore import empty_tables
 from tests.support.pairs import ConfiguredPair
 from tests.support.postgres import (
@@ -30,6 +29,7 @@ from tests.support.postgres import (
     scratch_database,
     select_only_user,
 )
+from tests.support.processes import PostgresPair
 
 # Hypothesis fails an example that takes 200 ms, which on a busy machine any may.
 hypothesis.settings.register_profile("unhurried", deadline=None)

@@ -1,4 +1,4 @@
-"""A PostgreSQL primary and its streaming hot standbys, for the demo and the tests."""
+"""A PostgreSQL primary and its streaming hot standbys. The tests build on these classes."""
 
 from __future__ import annotations
 
@@ -8,14 +8,10 @@ import secrets
 import shutil
 import signal
 import time
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final, Literal, Self
-from urllib.parse import quote
-
-import asyncpg
+from typing import Final, Self
 
 from proxy.demo.processes import HOST, ChildProcess, ProcessError, free_port, scratch_directory
 
@@ -29,11 +25,6 @@ SETTINGS: Final = {
 }
 # PostgreSQL refuses to run as root: then it runs as `nobody`.
 IS_ROOT: Final = os.geteuid() == 0
-
-
-def quoted(name: str) -> str:
-    """Return an SQL identifier that stands for exactly this name."""
-    return '"' + name.replace('"', '""') + '"'
 
 
 def find_binaries() -> Path:
@@ -76,13 +67,9 @@ class PostgresServer(ChildProcess):
         self.data = pair.directory / name
         self.port = free_port()
 
-    def uri(
-        self, database: str = "postgres", *, user: str = SUPERUSER, password: str | None = None
-    ) -> str:
-        """Return the URI of a database, by default for the superuser."""
-        login = [user, self.pair.password if password is None else password]
-        user, password, database = (quote(part, safe="") for part in (*login, database))
-        return f"postgresql://{user}:{password}@{HOST}:{self.port}/{database}"
+    def uri(self, database: str = "postgres") -> str:
+        """Return the URI of a database, for the superuser."""
+        return f"postgresql://{SUPERUSER}:{self.pair.password}@{HOST}:{self.port}/{database}"
 
     def _command(self, program: str, *arguments: str | Path) -> list[str | Path]:
         # With the arguments of `subprocess` for another user it would fork this process, which may
@@ -112,7 +99,7 @@ class PostgresServer(ChildProcess):
                     raise ProcessError(f"{self.name} did not start: {self.last_error()}")
                 await asyncio.sleep(0.005)
         except BaseException:
-            await self.kill()
+            await self.abort()
             raise
 
     def is_ready(self) -> bool:
@@ -125,62 +112,10 @@ class PostgresServer(ChildProcess):
             return lines[0] == str(self.pid) and lines[-1].strip() in ("ready", "standby")
         return False
 
-    async def stop(self, mode: Literal["fast", "immediate"] = "fast") -> None:
-        """Shut the server down and wait for its end. Idempotent."""
-        self.resume()
-        self.send_signal(signal.SIGINT if mode == "fast" else signal.SIGQUIT)
+    async def abort(self) -> None:
+        """End the server at once: connections break off, the next start recovers. Idempotent."""
+        self.send_signal(signal.SIGQUIT)
         await self.wait(20)
-
-    async def kill(self) -> None:
-        """End the server as a crash does: connections break off, the next start recovers."""
-        self._signal(signal.SIGSTOP, signal.SIGKILL)
-        await self.stop("immediate")
-
-    def pause(self) -> None:
-        """Freeze the server: connections stay open and nothing answers. Only on Linux."""
-        self._signal(signal.SIGSTOP, signal.SIGSTOP)
-
-    def resume(self) -> None:
-        """Let a frozen server go on."""
-        self._signal(signal.SIGCONT, signal.SIGCONT)
-
-    def _signal(self, number: signal.Signals, to_children: signal.Signals) -> None:
-        # The server first: while it is frozen it starts no new processes.
-        self.send_signal(number)
-        with suppress(OSError):
-            children = Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text()
-            for child in children.split():
-                os.kill(int(child), to_children)
-
-    @asynccontextmanager
-    async def connection(
-        self, database: str = "postgres"
-    ) -> AsyncIterator[asyncpg.Connection[asyncpg.Record]]:
-        """Lend a connection of the superuser."""
-        connection = await asyncpg.connect(self.uri(database), ssl=False, timeout=10)
-        try:
-            yield connection
-        finally:
-            await connection.close()
-
-    async def execute(self, statements: str, *, database: str = "postgres") -> None:
-        """Run statements as the superuser."""
-        async with self.connection(database) as connection:
-            await connection.execute(statements)
-
-    async def value(self, query: str, *arguments: object, database: str = "postgres") -> Any:
-        """Return the first value of a query by the superuser."""
-        async with self.connection(database) as connection:
-            return await connection.fetchval(query, *arguments)
-
-    async def wait_until(self, condition: str, timeout: float = 30.0) -> None:
-        """Wait until a query returns true. `ProcessError` after `timeout` seconds."""
-        deadline = time.monotonic() + timeout
-        async with self.connection() as connection:
-            while not await connection.fetchval(condition):
-                if time.monotonic() > deadline:
-                    raise ProcessError(f"{self.name}: not true within {timeout:g} s: {condition}")
-                await asyncio.sleep(0.001)
 
 
 class PostgresPair:
@@ -190,15 +125,12 @@ class PostgresPair:
     process nor directory, however this process ends. Logins need a password (SCRAM-SHA-256).
     """
 
+    server_class = PostgresServer
     directory: Path
-    binaries: Path
 
-    def __init__(
-        self, *, binaries: Path | None = None, settings: Mapping[str, str] | None = None
-    ) -> None:
-        """Prepare a pair. `settings` are PostgreSQL's; `binaries` is as of `find_binaries`."""
-        self._binaries = binaries
-        self.settings = {**SETTINGS, **(settings or {})}
+    def __init__(self, binaries: Path | None = None) -> None:
+        self.binaries = binaries or find_binaries()
+        self.settings = dict(SETTINGS)
         self.password = secrets.token_urlsafe(18)
         self.servers: list[PostgresServer] = []
 
@@ -213,23 +145,16 @@ class PostgresPair:
         return self.servers[1]
 
     @property
-    def standbys(self) -> list[PostgresServer]:
-        """All standbys, in the order they were added."""
-        return self.servers[1:]
-
-    def primary_uri(self, database: str = "postgres", **login: Any) -> str:
-        """Return the URI of a database on the primary; `login` is a `user` and a `password`."""
-        return self.primary.uri(database, **login)
-
-    def standby_uri(self, database: str = "postgres", **login: Any) -> str:
-        """Return the URI of a database on the first standby."""
-        return self.standby.uri(database, **login)
+    def login(self) -> dict[str, str]:
+        """The variables by which PostgreSQL's programs log in to the primary."""
+        port = str(self.primary.port)
+        return {"PGHOST": HOST, "PGPORT": port, "PGUSER": SUPERUSER, "PGPASSWORD": self.password}
 
     async def start(self) -> None:
         """Start both servers and wait until they take connections; about a second."""
         if self.servers:
             return
-        self.binaries, self.directory = self._binaries or find_binaries(), scratch_directory()
+        self.directory = scratch_directory()
         if IS_ROOT:
             if not _is_open(self.directory.parent):
                 raise ProcessError(
@@ -239,7 +164,7 @@ class PostgresPair:
             if not _is_open(self.binaries):
                 self.binaries = _copy_programs(self.binaries, self.directory)
             self.own(self.directory)
-        self.servers.append(PostgresServer("primary", self))
+        self.servers.append(self.server_class("primary", self))
         try:
             await self.initialise()
             await self.primary.start()
@@ -250,7 +175,7 @@ class PostgresPair:
 
     async def add_standby(self) -> PostgresServer:
         """Clone the primary into one more standby, start it and return it."""
-        standby = PostgresServer(f"standby{len(self.servers)}", self)
+        standby = self.server_class(f"standby{len(self.servers)}", self)
         self.servers.append(standby)
         await self.clone(standby)
         await standby.start()
@@ -273,16 +198,15 @@ class PostgresPair:
 
     async def clone(self, standby: PostgresServer) -> None:
         """Copy the primary's data for a standby, which will follow it by a slot of its own."""
-        source = f"host={HOST} port={self.primary.port} user={SUPERUSER}"
         options = ["--create-slot", f"--slot={standby.name}", "--write-recovery-conf"]
-        options += ["--checkpoint=fast", "--no-sync", f"--dbname={source}"]
-        await standby.run("pg_basebackup", "-D", standby.data, *options, PGPASSWORD=self.password)
+        options += ["--checkpoint=fast", "--no-sync"]
+        await standby.run("pg_basebackup", "-D", standby.data, *options, **self.login)
 
     async def stop(self) -> None:
         """End all servers and remove the directory. Idempotent."""
         if self.servers:
             for server in self.servers:
-                await server.stop("immediate")
+                await server.abort()
             self.servers.clear()
             await asyncio.to_thread(shutil.rmtree, self.directory, ignore_errors=True)
 
@@ -292,31 +216,3 @@ class PostgresPair:
 
     async def __aexit__(self, *error: object) -> None:
         await self.stop()
-
-    async def create_database(self, name: str, *, template: str | None = None) -> None:
-        """Create a database on the primary; `wait_caught_up` makes it visible on the standbys."""
-        source = quoted(template or "template1")
-        await self.primary.execute(f"CREATE DATABASE {quoted(name)} TEMPLATE {source}")
-
-    async def drop_database(self, name: str) -> None:
-        """Drop a database if it exists, and end the connections to it on all servers."""
-        await self.primary.execute(f"DROP DATABASE IF EXISTS {quoted(name)} WITH (FORCE)")
-
-    async def wait_caught_up(self, timeout: float = 30.0) -> None:
-        """Wait until the standbys show everything that is committed on the primary now."""
-        target = await self.primary.value("SELECT pg_current_wal_lsn()::text")
-        for standby in self.standbys:
-            await standby.wait_until(f"SELECT pg_last_wal_replay_lsn() >= '{target}'", timeout)
-
-    async def pause_replay(self) -> None:
-        """Make the standby keep its present state while the primary goes on."""
-        await self.standby.execute("SELECT pg_wal_replay_pause()")
-        await self.standby.wait_until("SELECT pg_get_wal_replay_pause_state() = 'paused'")
-
-    async def resume_replay(self) -> None:
-        """Let the standby follow again."""
-        await self.standby.execute("SELECT pg_wal_replay_resume()")
-
-    async def promote(self) -> None:
-        """Make the standby a primary of its own, and wait until it takes writes."""
-        await self.standby.execute("SELECT pg_promote()")

@@ -141,7 +141,7 @@ class ChildProcess:
 class NodeProcess(ChildProcess):
     """One `metastore-proxy run`, on ports that it keeps over restarts.
 
-    `variables` are added to the environment; `ports` are those for HTTP and gRPC.
+    `variables` are added to the environment; `rest_port` is by default a free port.
     """
 
     def __init__(
@@ -150,15 +150,12 @@ class NodeProcess(ChildProcess):
         role: Role,
         directory: Path,
         variables: Mapping[str, str],
-        *,
-        config: Path | None = None,
-        ports: tuple[int, int] | None = None,
+        rest_port: int = 0,
     ) -> None:
         super().__init__(node_id, directory)
         self.node_id = node_id
         self.role = role
-        self.host = HOST
-        self.rest_port, self.grpc_port = ports or (free_port(), free_port())
+        self.rest_port, self.grpc_port = rest_port or free_port(), free_port()
         self.address = f"{HOST}:{self.grpc_port}"
         self.gossip_address = f"{HOST}:{self.rest_port}"
         self.rest_url = f"http://{self.gossip_address}"
@@ -167,22 +164,20 @@ class NodeProcess(ChildProcess):
             "QW_LISTEN_ADDRESS": HOST,
             "QW_REST_LISTEN_PORT": str(self.rest_port),
             "QW_GRPC_LISTEN_PORT": str(self.grpc_port),
-            "QW_CONFIG": str(config or ""),
             **variables,
         }
 
     def start(self) -> None:
-        """Start the process; `wait_ready` tells when it serves."""
+        """Start the process; `wait_status` tells when it serves."""
         if self.pid is None:
             command = [sys.executable, "-m", "proxy", "run", "--service", self.role.value]
             self.launch(command, self._variables)
 
-    async def wait_ready(self, timeout: float = 30.0) -> None:
-        """Wait until the node is ready. `ProcessError` when it ends, or after `timeout` seconds."""
-        await self.wait_status(200, timeout)
-
     async def wait_status(self, status: int, timeout: float = 30.0) -> str:
-        """Wait until `/health/readyz` answers with a status; return its body."""
+        """Wait until `/health/readyz` answers with a status; return its body.
+
+        `ProcessError` when the node ends, or after `timeout` seconds.
+        """
         answer: tuple[int, str] | None = None
         deadline = time.monotonic() + timeout
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(timeout)) as http:
@@ -198,22 +193,8 @@ class NodeProcess(ChildProcess):
                         answer = response.status, await response.text()
         return answer[1]
 
-    def freeze(self) -> None:
-        """Stop the process for now: connections stay open and nothing answers."""
-        self.send_signal(signal.SIGSTOP)
-
-    def thaw(self) -> None:
-        """Let a frozen process go on."""
-        self.send_signal(signal.SIGCONT)
-
     def kill(self) -> None:
         """End the process at once, as a crash does."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
-
-    async def terminate(self, timeout: float = 40.0) -> int:
-        """Let the node drain and end; return its exit status."""
-        self.send_signal(signal.SIGTERM)
-        self.thaw()
-        return await self.wait(timeout)

@@ -49,11 +49,14 @@ async def run_tour(*, leave_running: bool) -> int:
     async with AsyncExitStack() as stack:
         _say("1. Start PostgreSQL: a primary, and a standby that follows it")
         pair = await stack.enter_async_context(PostgresPair())
-        await pair.create_database(DATABASE)
+        await pair.primary.run("createdb", DATABASE, **pair.login)
         _say("2. Start metastore-1 on the primary, two replica nodes on the standby, and a router")
         cluster = DemoCluster(pair)
-        stack.callback(cluster.kill)
-        await cluster.start()
+        for node in cluster.nodes:
+            node.start()
+            stack.callback(node.kill)
+        for node in cluster.nodes:
+            await node.wait_status(200)
         _say(f"3. Create the index {INDEX}, and publish {SPLITS:,} splits")
         async with MetastoreClient(cluster.router.address, allow_writes=True) as metastore:
             await metastore.primary()
@@ -81,8 +84,8 @@ class DemoCluster:
     def __init__(self, pair: PostgresPair) -> None:
         variables = {
             "QW_CLUSTER_ID": "demo",
-            "QW_METASTORE_URI": pair.primary_uri(DATABASE),
-            "QW_METASTORE_READ_REPLICA_URI": pair.standby_uri(DATABASE),
+            "QW_METASTORE_URI": pair.primary.uri(DATABASE),
+            "QW_METASTORE_READ_REPLICA_URI": pair.standby.uri(DATABASE),
             "QW_GOSSIP_INTERVAL_MS": "200",
             "QW_DATA_DIR": str(pair.directory),
         }
@@ -94,18 +97,6 @@ class DemoCluster:
             for node_id in ("replica-1", "replica-2")
         ]
         self.nodes = [*self.replicas, self.metastore, self.router]
-
-    async def start(self) -> None:
-        """Start all nodes, and wait until they are ready."""
-        for node in self.nodes:
-            node.start()
-        for node in self.nodes:
-            await node.wait_ready()
-
-    def kill(self) -> None:
-        """End all nodes."""
-        for node in self.nodes:
-            node.kill()
 
 
 class ReadLoad:
@@ -173,7 +164,7 @@ async def _kill_replicas(cluster: DemoCluster, load: ReadLoad) -> None:
 async def _kill_databases(cluster: DemoCluster, pair: PostgresPair, load: ReadLoad) -> None:
     await load.wait_for_copies(cluster.replicas)
     for server in pair.servers:
-        await server.kill()
+        await server.abort()
     await load.show("no PostgreSQL is left", *cluster.replicas)
     for server in pair.servers:
         await server.start()

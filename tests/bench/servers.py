@@ -13,12 +13,12 @@ import asyncpg
 import grpc
 
 from proxy.client import RoutingClient
-from proxy.demo.postgres import PostgresPair, PostgresServer
-from proxy.demo.processes import HOST, ChildProcess, NodeProcess, free_port, scratch_directory
+from proxy.demo.processes import HOST, ChildProcess, free_port, scratch_directory
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
 from tests.bench import corpus
 from tests.support.cluster import DATABASE, cluster_of
+from tests.support.processes import NodeProcess, PostgresPair, PostgresServer
 
 POSTGRES = {
     "shared_buffers": "1GB",
@@ -93,7 +93,9 @@ class Servers:
 async def open_servers() -> AsyncIterator[Servers]:
     """Start all processes, with the data in the database; end them afterwards."""
     async with AsyncExitStack() as stack:
-        pair = await stack.enter_async_context(PostgresPair(settings=POSTGRES))
+        pair = PostgresPair()
+        pair.settings |= POSTGRES
+        await stack.enter_async_context(pair)
         # Its replay would take processor time from what is measured.
         await pair.standby.stop("immediate")
         await pair.create_database(DATABASE)

@@ -21,7 +21,6 @@ from proxy.client import (
     NotFound,
     Unavailable,
 )
-from proxy.demo.postgres import PostgresPair
 from proxy.node import Node
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
@@ -31,6 +30,7 @@ from tests.support.documents import CREATED, compact, index_config
 from tests.support.local import address, fill, local_config, running
 from tests.support.plain import PlainClient
 from tests.support.postgres import Scratch, scratch_database
+from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 IMPATIENT = ClientOptions(connect_timeout=0.1)

@@ -16,7 +16,6 @@ from pathlib import Path
 import pytest
 
 from proxy.__main__ import main
-from proxy.demo.postgres import PostgresPair
 from proxy.demo.processes import free_port
 from proxy.node import Node
 from proxy.roles import Role
@@ -24,6 +23,7 @@ from tests.commands.conftest import Run
 from tests.support.local import address, fill, local_config, running
 from tests.support.plain import wait_copied
 from tests.support.postgres import Scratch
+from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 Examples = Callable[..., list[str]]

@@ -18,10 +18,10 @@ import asyncpg
 import grpc
 import pytest
 
-from proxy.demo.processes import NodeProcess
 from proxy.roles import Role
 from tests.support.metastore import CHANNEL_OPTIONS, Metastore, empty_tables
 from tests.support.postgres import Scratch
+from tests.support.processes import NodeProcess
 
 # No heartbeat: the tables hold only what a test wrote.
 ALONE = {"QW_PROXY_HEARTBEAT_INTERVAL": "0s", "QW_PROXY_GOSSIP": "false"}

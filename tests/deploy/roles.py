@@ -7,8 +7,8 @@ import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from proxy.demo.postgres import PostgresPair
 from tests.support.postgres import SETUP, Credentials, Scratch, scratch_database
+from tests.support.processes import PostgresPair
 
 PASSWORDS = {
     "OWNER_PASSWORD": secrets.token_urlsafe(12),

@@ -6,12 +6,12 @@ import signal
 from pathlib import Path
 
 from proxy.client import RoutingClient
-from proxy.demo.postgres import PostgresPair
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.deploy.containers import Container, Machine
 from tests.deploy.helm import Manifest, named, template
 from tests.deploy.roles import OWNER, READ_ONLY, READ_WRITE, granted_database
 from tests.support.documents import compact, index_config
+from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 VALUES = {

@@ -9,7 +9,6 @@ from dataclasses import replace
 import asyncpg
 import pytest
 
-from proxy.demo.postgres import PostgresPair, quoted
 from tests.deploy.roles import (
     OWNER,
     PASSWORDS,
@@ -19,6 +18,7 @@ from tests.deploy.roles import (
     run_script,
 )
 from tests.support.postgres import Credentials, Scratch, create_schema, scratch_database
+from tests.support.processes import PostgresPair, quoted
 
 
 async def can_connect(scratch: Scratch, who: Credentials) -> bool:

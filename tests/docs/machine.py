@@ -18,13 +18,13 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from proxy.demo.postgres import PostgresPair
 from proxy.demo.processes import ChildProcess, free_port
 from proxy.server.status_document import Status
 from tests.deploy.helm import program as helm
 from tests.docs.pages import ROOT, Block
 from tests.support.local import fill
 from tests.support.plain import wait_copied
+from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 # `run` goes on in the background, as it does in a terminal of its own.

@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from proxy.demo.processes import NodeProcess
 from tests.support.cluster import DATABASE, Cluster, own_cluster
+from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
 

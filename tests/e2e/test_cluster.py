@@ -10,13 +10,13 @@ import time
 import grpc
 import pytest
 
-from proxy.demo.processes import NodeProcess
 from proxy.proto.metastore_proxy.v1 import proxy_pb2
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.e2e.conftest import count_waiting, locked
 from tests.support.cluster import Cluster, create_request
 from tests.support.plain import PlainClient
+from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
 ClusterInfo = proxy_pb2.GetClusterInfoResponse

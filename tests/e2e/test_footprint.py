@@ -15,8 +15,8 @@ from typing import Final
 import psutil
 
 from proxy.client import MetastoreClient
-from proxy.demo.processes import NodeProcess
 from tests.support.cluster import own_cluster
+from tests.support.processes import NodeProcess
 
 log = logging.getLogger(__name__)
 

@@ -8,11 +8,11 @@ from typing import Any, Final
 
 import grpc
 
-from proxy.demo.processes import NodeProcess
 from proxy.roles import Role
 from tests.e2e.searcher import INDEX, Searcher
 from tests.support.cluster import SCALE, create_request, own_cluster, scaled
 from tests.support.plain import PlainClient
+from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
 OUTAGE: Final = scaled(60)

@@ -11,12 +11,12 @@ import aiohttp
 import grpc
 import pytest
 
-from proxy.demo.processes import NodeProcess
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.e2e.conftest import wait_reason
 from tests.support.cluster import DATABASE, Cluster, create_request
 from tests.support.plain import PlainClient
+from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
 BOUND = {"max_lag": "2s"}

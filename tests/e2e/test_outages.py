@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from proxy.demo.postgres import PostgresServer
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.e2e.conftest import locked, wait_reason
@@ -17,6 +16,7 @@ from tests.postgres.support import Network
 from tests.support.cluster import DATABASE, Cluster, create_request, own_cluster, scaled
 from tests.support.load import Load
 from tests.support.plain import PlainClient
+from tests.support.processes import PostgresServer
 from tests.support.waiting import until
 
 log = logging.getLogger(__name__)

@@ -11,12 +11,13 @@ from typing import Any, Final
 import grpc
 import pytest
 
-from proxy.demo.processes import NodeProcess, scratch_directory
+from proxy.demo.processes import scratch_directory
 from proxy.roles import Role
 from tests.e2e.searcher import INDEX, Searcher
 from tests.support.cluster import SCALE, Cluster, cluster_of, create_request, scaled
 from tests.support.plain import PlainClient
 from tests.support.postgres import create_schema
+from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
 log = logging.getLogger(__name__)

@@ -8,10 +8,10 @@ import time
 
 import aiohttp
 
-from proxy.demo.processes import NodeProcess
 from tests.e2e.searcher import Searcher, service_pool
 from tests.support.cluster import SCALE, create_request, own_cluster
 from tests.support.plain import PlainClient
+from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
 log = logging.getLogger(__name__)

@@ -10,11 +10,11 @@ import aiohttp
 import grpc
 import pytest
 
-from proxy.demo.processes import NodeProcess
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.support.cluster import DATABASE, Cluster
 from tests.support.plain import PlainClient
+from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
 

@@ -14,8 +14,6 @@ import pytest
 
 from proxy import errors
 from proxy.client import Answer, RoutingClient
-from proxy.demo.postgres import PostgresPair, PostgresServer
-from proxy.demo.processes import NodeProcess
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.tls import TlsFiles, TlsSettings
@@ -25,6 +23,7 @@ from tests.support.cluster import Cluster, cluster_of, create_request
 from tests.support.load import Load
 from tests.support.plain import PlainClient
 from tests.support.postgres import Scratch
+from tests.support.processes import NodeProcess, PostgresPair, PostgresServer
 from tests.support.waiting import until
 
 INDEX = pb.IndexMetadataRequest(index_id="web-logs")

@@ -11,8 +11,6 @@ from unittest.mock import create_autospec
 
 from proxy.client import Answer, ClientObserver, ClientOptions, RoutingClient
 from proxy.config import NodeConfig
-from proxy.demo.postgres import PostgresServer
-from proxy.demo.processes import NodeProcess
 from proxy.gossip import Membership
 from proxy.gossip.discovery import MembershipDiscovery
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -21,6 +19,7 @@ from proxy.routing.circuit_breaker import MAX_PAUSE
 from proxy.routing.retries import MAX_FAILURES
 from tests.support.cluster import DATABASE, Cluster, create_request, scaled
 from tests.support.load import Load
+from tests.support.processes import NodeProcess, PostgresServer
 
 log = logging.getLogger(__name__)
 

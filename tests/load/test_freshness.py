@@ -14,11 +14,11 @@ import asyncpg
 
 from proxy import errors
 from proxy.client import Answer, ClientOptions, Consistency, RoutingClient
-from proxy.demo.postgres import PostgresServer
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.support.cluster import DATABASE, Cluster, create_request, scaled
 from tests.support.load import Load
+from tests.support.processes import PostgresServer
 
 log = logging.getLogger(__name__)
 

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from proxy.demo.postgres import PostgresPair
 from tests.local_copy.support import Copied
 from tests.support.postgres import Scratch
+from tests.support.processes import PostgresPair
 
 
 @pytest.fixture

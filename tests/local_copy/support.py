@@ -13,7 +13,6 @@ from typing import Any, Self
 import zstandard
 
 from proxy.config import PoolSettings
-from proxy.demo.postgres import PostgresPair
 from proxy.errors import MetastoreError
 from proxy.local_copy import LocalCopy
 from proxy.metastore import Metastore
@@ -22,6 +21,7 @@ from proxy.routing.freshness import Freshness, Proof
 from proxy.rpcs import RPCS
 from tests.postgres.support import database_at
 from tests.support.documents import compact, index_config, split_metadata, split_query, uid_text
+from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 

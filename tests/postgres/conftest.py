@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from proxy.demo.postgres import PostgresPair
 from tests.support.pairs import QuickPair
+from tests.support.processes import PostgresPair
 
 
 @pytest.fixture(scope="module")

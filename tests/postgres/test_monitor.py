@@ -8,7 +8,6 @@ import pytest
 
 from proxy import errors
 from proxy.config import PoolSettings, PostgresFlags
-from proxy.demo.postgres import PostgresPair
 from proxy.postgres import migrations
 from proxy.postgres.heartbeat import HEARTBEAT_KEY, HeartbeatWriter
 from proxy.roles import Role
@@ -16,6 +15,7 @@ from proxy.routing.readiness import NodeReport, judge
 from tests.postgres.monitoring import create_monitor, is_ready, lag_is, monitoring, stays_ready
 from tests.postgres.support import Network, database_at
 from tests.support.postgres import Credentials, Scratch
+from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 FLAGS = PostgresFlags(skip_migrations=True)

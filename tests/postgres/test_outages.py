@@ -12,7 +12,6 @@ import pytest
 
 from proxy import errors
 from proxy.config import PoolSettings
-from proxy.demo.postgres import PostgresPair
 from proxy.postgres.errors import CONNECTION_LOST
 from proxy.postgres.pool import TimedConnection
 from proxy.postgres.position import Position, read_position
@@ -22,6 +21,7 @@ from proxy.telemetry.calls import CallRecord, current_call
 from tests.postgres.monitoring import monitoring
 from tests.postgres.support import SMALL, Network, has_no_sessions, opened
 from tests.support.postgres import Scratch
+from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 

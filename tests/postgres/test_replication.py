@@ -11,7 +11,6 @@ from dataclasses import replace
 import pytest
 
 from proxy import errors
-from proxy.demo.postgres import PostgresPair
 from proxy.postgres.heartbeat import (
     HEARTBEAT_KEY,
     Heartbeat,
@@ -26,6 +25,7 @@ from proxy.routing.freshness import Freshness, Proof
 from tests.postgres.monitoring import BEAT, lag_is, monitoring
 from tests.postgres.support import Network, opened
 from tests.support.postgres import Scratch
+from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 AGE = "SELECT extract(epoch FROM now()) - (value::json ->> 'at')::float8 FROM kv WHERE key = $1"

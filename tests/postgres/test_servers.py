@@ -8,10 +8,10 @@ import asyncpg
 import pytest
 
 from proxy import errors
-from proxy.demo.postgres import PostgresPair
 from proxy.postgres.position import Position
 from proxy.postgres.servers import Server, select_server
 from tests.postgres.support import opened
+from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 IN_RECOVERY = "SELECT pg_is_in_recovery()"

@@ -14,8 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from proxy.client import RoutingClient
-from proxy.demo.postgres import PostgresPair
-from proxy.demo.processes import NodeProcess, free_port, scratch_directory
+from proxy.demo.processes import free_port, scratch_directory
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import BackendStatus
@@ -23,6 +22,7 @@ from tests.support.documents import compact, index_config
 from tests.support.pairs import QuickPair
 from tests.support.plain import wait_copied
 from tests.support.postgres import create_schema
+from tests.support.processes import NodeProcess, PostgresPair
 
 SCALE: Final = float(os.environ.get("METASTORE_PROXY_TEST_SCALE", "0.1"))
 DATABASE: Final = "quickwit"
@@ -74,14 +74,8 @@ class Cluster:
         config = self.directory / f"{node_id}.json"
         config.write_text(json.dumps(document))
         seeds = self._seed_ports[len(self.nodes) :]
-        node = NodeProcess(
-            node_id,
-            role,
-            self.directory,
-            {},
-            config=config,
-            ports=(seeds[0] if seeds else free_port(), free_port()),
-        )
+        variables = {"QW_CONFIG": str(config)}
+        node = NodeProcess(node_id, role, self.directory, variables, seeds[0] if seeds else 0)
         self.nodes.append(node)
         return node
 

@@ -10,9 +10,10 @@ import subprocess
 from functools import cache
 from pathlib import Path
 
-from proxy.demo.postgres import SUPERUSER, PostgresPair, PostgresServer
+from proxy.demo.postgres import SUPERUSER
 from proxy.demo.processes import HOST, scratch_directory
 from tests.support.postgres import SETUP
+from tests.support.processes import PostgresPair, PostgresServer
 
 # The superuser's of every `QuickPair`, as it is in the data that they share.
 _PASSWORD = secrets.token_urlsafe(18)

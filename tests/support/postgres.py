@@ -13,7 +13,7 @@ from pathlib import Path
 
 import asyncpg
 
-from proxy.demo.postgres import PostgresPair, quoted
+from tests.support.processes import PostgresPair, quoted
 
 # The files by which operators set up a primary and its replicas.
 SETUP = Path(__file__).resolve().parents[2] / "config" / "postgres"
