@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -12,7 +15,7 @@ import pytest
 
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
-from tests.support.cluster import DATABASE, Cluster
+from tests.support.cluster import DATABASE, Cluster, own_cluster
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
@@ -77,3 +80,40 @@ async def test_a_node_that_its_database_refuses_says_why(
         assert reason in text.replace('\\"', '"')
         assert (password or cluster.pair.password) not in text
     assert "Traceback" not in shown[-1]
+
+
+async def wait_for_error(node: NodeProcess, cause: str) -> None:
+    """Wait until `status` exits with 1, and its first finding names the cause."""
+    command = [sys.executable, "-m", "proxy", "status", "--node", node.gossip_address]
+    shown = ""
+
+    async def is_shown() -> bool:
+        nonlocal shown
+        async with aiohttp.request("GET", f"{node.rest_url}/status.txt") as answer:
+            shown = await answer.text()
+        first = shown.splitlines()[2]
+        return first.startswith("ERROR") and cause in first
+
+    await until(is_shown, lambda: shown, timeout=30)
+    assert (await asyncio.to_thread(subprocess.run, command, capture_output=True)).returncode == 1
+
+
+@pytest.mark.parametrize(
+    ("password", "cause"),
+    [
+        ("wrong-secret", "password authentication failed"),
+        ("right-secret", 'GRANT SELECT ON ALL TABLES IN SCHEMA public TO "reader"'),
+    ],
+    ids=["password", "grants"],
+)
+async def test_a_replica_node_that_only_ever_forwarded_is_an_error_with_its_cause(
+    password: str, cause: str
+) -> None:
+    async with own_cluster() as cluster:
+        await cluster.pair.primary.execute("CREATE ROLE reader LOGIN PASSWORD 'right-secret'")
+        await cluster.pair.wait_caught_up()
+        cluster.add_metastore()
+        uri = cluster.pair.standby_uri(DATABASE, user="reader", password=password)
+        replica = cluster.add("replica-1", Role.READ_REPLICA, uri)
+        await cluster.start()
+        await wait_for_error(replica, cause)
