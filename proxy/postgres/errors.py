@@ -60,7 +60,8 @@ def translate(error: BaseException, index_id: str | None = None) -> errors.Metas
     `index_id` is the index that a request inserts into: if it is not there, the error says so.
     """
     message = describe(error)
-    if isinstance(error, _BAD_VALUE):
+    # A text that is too long for an index shares its code with limits of the whole server.
+    if isinstance(error, _BAD_VALUE) or message.startswith("index row "):
         return errors.InvalidArgument(f"the database cannot hold a value of the request: {message}")
     if not isinstance(error, asyncpg.PostgresError):
         return errors.Db(message)

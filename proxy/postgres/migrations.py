@@ -166,7 +166,7 @@ async def apply(
     wanted = known_migrations(deferred=False) if migrations is None else migrations
     with _translated_errors(RUN_FAILED, database):
         async with _transaction(database) as connection:
-            name = await _prepare(connection)
+            name = await _prepare(connection, database)
             if lock:
                 await _lock(connection, lock_key(name))
             return await _apply_missing(connection, wanted, from_0_8=from_0_8)
@@ -319,12 +319,13 @@ async def _repair_index(connection: Connection, index: str, sql: str) -> bool:
     return True
 
 
-async def _prepare(connection: Connection) -> str:
+async def _prepare(connection: Connection, database: Database) -> str:
     """Lift the timeouts for the transaction and return the name of the database."""
     (facts,) = await connection.fetch(_query("session_facts"))
     if facts["is_standby"]:
         raise _Problem("the server is a standby: point `metastore_uri` at the primary")
-    if facts["is_read_only"]:
+    # A primary that is read-only for now may lack no migration, and then serves reads.
+    if database.read_only:
         raise _Problem(
             "the session is read-only: unset `QW_POSTGRES_READ_ONLY`, or set "
             "`QW_POSTGRES_SKIP_MIGRATIONS` to check migrations only"
@@ -338,7 +339,7 @@ async def _alone(database: Database) -> AsyncIterator[Connection]:
     """Lend a connection for long changes outside a transaction, to one node at a time."""
     with _translated_errors(RUN_FAILED, database):
         async with _connected(database) as connection, _transaction(database) as guard:
-            await _prepare(guard)
+            await _prepare(guard, database)
             if not await guard.fetchval(_query("try_deferred_lock"), *DEFERRED_LOCK):
                 raise _BusyError
             # Ends the snapshot of the last query, which a concurrent build would wait for.

@@ -297,6 +297,8 @@ class DatabaseMonitor:
                     _log.warning("ending a connection that the server does not serve any more")
                     connection.terminate()
         needs_standby = any(wait.needs_standby for wait in found.values())
+        if self._database.needs_primary and self.position is not None:
+            needs_standby |= self.position.lacks_standby
         self._set_warning("synchronous_standby", _NO_STANDBY if needs_standby else "")
         holders = sorted({wait.lock_holder for wait in found.values() if wait.lock_holder})
         self._set_warning("locks", f"calls wait for a lock of {holders[0]}" if holders else "")

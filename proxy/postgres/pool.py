@@ -156,7 +156,7 @@ class Database:
         self._away_until = 0.0
         # What the last attempt to connect has raised, and when.
         self._refusal: tuple[Exception | None, float] = None, 0.0
-        self._selector = self._create_selector()
+        self.selector = self._create_selector()
         # Open connections, with the server that each is on. Closed ones go when the next is opened.
         self._servers: dict[Any, Server] = {}
         self._pool: asyncpg.Pool[asyncpg.Record] | None = None
@@ -182,7 +182,7 @@ class Database:
     @property
     def patience(self) -> float:
         """How long a connection or a short statement may take, in seconds; see `ServerSelector`."""
-        return self._selector.patience
+        return self.selector.patience
 
     async def open(self) -> None:
         """Connect. `Connection` when that is not possible now. Does nothing when already open."""
@@ -271,7 +271,7 @@ class Database:
             settings = {name: settings[name] for name in _POOLER_SETTINGS}
         options = {"connection_class": TimedConnection, **options}
         try:
-            server, connection = await self._selector.connect(
+            server, connection = await self.selector.connect(
                 ask_all=ask_all, server_settings=settings, **options
             )
             if not self.uri.is_pooled and server.position.process != connection.get_server_pid():
@@ -282,7 +282,7 @@ class Database:
                 _log.warning("the URI leads to a pooler: add `pgbouncer=true` to its query")
                 pooled = (*self.uri.parameters, ("pgbouncer", "true"))
                 self.uri = replace(self.uri, parameters=pooled)
-                self._selector = self._create_selector()
+                self.selector = self._create_selector()
                 return await self._connect(application_name=application_name, **options)
             self._refusal = error, monotonic()
             if isinstance(error, _AWAY):
@@ -290,11 +290,15 @@ class Database:
             raise
         self._refusal = None, 0.0
         self._servers = {one: its for one, its in self._servers.items() if not one.is_closed()}
+        takes_writes = self.needs_primary and not server.position.is_read_only
         for other, its in self._servers.items():
             is_behind = self.needs_primary and its.position.timeline < server.position.timeline
             if its.host != server.host or is_behind:
                 # Its statements fail: what it might still write would be lost.
                 _log.warning("ending a connection to a server that was left for another")
+                other.terminate()
+            elif its.position.is_read_only and takes_writes and other.lent_at > monotonic():
+                # A session keeps what `ALTER DATABASE` had set when it began.
                 other.terminate()
         self._servers[connection] = server
         return connection
@@ -548,7 +552,7 @@ class DedicatedConnection:
             except TimeoutError as error:
                 self.close()
                 text = f"the database did not answer within {self._database.patience:.1f} s"
-                raise errors.Timeout(text) from error
+                raise errors.Timeout(self._database.selector.blame(text)) from error
             except DRIVER_ERRORS as error:
                 self.close()
                 raise errors.Db(self._database.explain(error)) from error

@@ -50,6 +50,7 @@ class Position:
     is_read_only   whether the session refuses writes
     clock          of the server, in seconds of the epoch
     sender_ahead   how far the clock of a standby's WAL sender is ahead of its own, at least
+    lacks_standby  whether commits need a synchronous standby, and none is connected
     refusal        why `lsn` is unknown
     query          the number of the query that was answered
     """
@@ -63,6 +64,7 @@ class Position:
     is_read_only: bool
     clock: float
     sender_ahead: float | None
+    lacks_standby: bool = False
     refusal: str = ""
     query: int = 0
 

@@ -188,6 +188,12 @@ class ServerSelector:
             reason = str(error).partition(":")[0]
             raise ConnectionRefusedError(f"{silent}; of those that answer: {reason}") from None
 
+    def blame(self, problem: str) -> str:
+        """Return a problem of the current server, with its name where the URI has several."""
+        if self.current is None or not self._has_choice:
+            return problem
+        return f"{self._name(self.current.host)}: {problem}"
+
     def _name(self, host: int) -> str:
         uri = self._uris[host]
         return join_address(uri.hosts[0], uri.ports[0] or 5432)

@@ -7,7 +7,7 @@ has never worked; what ails one node of several is a warning.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -35,6 +35,8 @@ SETTLING: Final = 10.0
 RESTARTING: Final = 60.0
 # What a node says of itself before it stops.
 _STOPPING: Final = frozenset({"not_ready", "not_serving"})
+# The warnings of a node that is ready although none of its writes succeeds.
+_BLOCKS_WRITES: Final = frozenset({"read_only", "synchronous_standby"})
 
 _SEE_STATUS_PAGE: Final = (
     "its own status page, or `/health/readyz?verbose` on its REST port, says why"
@@ -140,14 +142,14 @@ def summarize(status: Status) -> str:
 def find_problems(
     status: Status,
     *,
-    warnings: Iterable[str] = (),
-    cluster_warnings: Iterable[str] = (),
-    has_worked: bool = True,
+    warnings: Mapping[str, str],
+    cluster_warnings: Iterable[str],
+    has_worked: bool,
 ) -> list[Finding]:
     """Return what is wrong as this node sees it, errors first.
 
-    `warnings` are what it lacks, `cluster_warnings` what is wrong in how the nodes are configured
-    together; these say themselves what to do. `has_worked` is whether all conditions held before.
+    `warnings` are what it lacks, by name; `cluster_warnings` what is wrong in how the nodes are
+    configured together. Both say what to do. `has_worked` is whether all conditions held before.
     """
     me = status.node_id
     if status.is_draining:
@@ -156,7 +158,10 @@ def find_problems(
     found = [
         *(Finding(f"cluster/{_hash(text)}", ERROR, text) for text in cluster_warnings),
         *_find_in_conditions(status, has_worked),
-        *(Finding(_about(me, _hash(text)), WARNING, f"{me}: {text}") for text in warnings),
+        *(
+            Finding(_about(me, name), ERROR if name in _BLOCKS_WRITES else WARNING, f"{me}: {text}")
+            for name, text in warnings.items()
+        ),
         *_find_in_nodes(status),
         *_find_in_limits(status),
     ]

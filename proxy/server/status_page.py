@@ -198,9 +198,11 @@ class StatusPage:
             serves_copy=readiness.serves_copy,
             config=self._config,
         )
+        warnings = {f"config-{number}": text for number, text in enumerate(config.warnings)}
+        warnings = {**readiness.warnings, **warnings}
         found = find_problems(
             status,
-            warnings=map(self._clean, (*readiness.warnings.values(), *config.warnings)),
+            warnings={name: self._clean(text) for name, text in warnings.items()},
             cluster_warnings=map(self._clean, node.membership.warnings),
             has_worked=self._has_worked,
         )

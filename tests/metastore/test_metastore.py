@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ from proxy.config import PoolSettings, parse_postgres_uri
 from proxy.metastore import Metastore
 from proxy.postgres.pool import Database
 from proxy.rpcs import RPCS
-from tests.support.documents import VOID, compact, index_config
+from tests.support.documents import VOID, compact, index_config, parquet_split, uid_text
 from tests.support.postgres import Scratch
 
 END_CONNECTION = "SELECT pg_terminate_backend(pg_backend_pid())"
@@ -106,3 +107,10 @@ async def test_a_text_that_the_database_cannot_hold_is_the_caller_s_fault(
 ) -> None:
     with pytest.raises(errors.InvalidArgument, match="cannot hold a value"):
         await call(database, "GetIndexTemplate", template_id="lo\0gs")
+
+
+async def test_a_text_that_no_index_can_hold_is_the_caller_s_fault(database: Database) -> None:
+    uid = (await call(database, "CreateIndex", index_config_json=compact(index_config()))).index_uid
+    split = compact(parquet_split("a", uid_text(uid), metric_names=[secrets.token_hex(6000)]))
+    with pytest.raises(errors.InvalidArgument, match="cannot hold a value"):
+        await call(database, "StageMetricsSplits", index_uid=uid, splits_metadata_json=[split])

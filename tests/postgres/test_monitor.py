@@ -230,3 +230,33 @@ async def test_a_node_that_has_connections_serves_while_the_server_takes_no_new_
             await stays_ready(monitor)
         # Without calls as well.
         await stays_ready(monitor, probes=20)
+
+
+async def test_a_node_starts_on_a_read_only_primary_and_writes_once_that_ends(
+    migrated_database: Scratch,
+) -> None:
+    """Sessions keep the setting of their database that they began with."""
+    server, change = migrated_database.pair.primary, f"ALTER DATABASE {migrated_database.name}"
+    await server.execute(f"{change} SET default_transaction_read_only = on")
+    async with monitoring(Role.METASTORE, migrated_database.primary_uri) as (database, monitor):
+        assert is_ready(monitor)
+        await until(lambda: "read_only" in monitor.report.warnings)
+        await server.execute(f"{change} RESET default_transaction_read_only")
+        await until(lambda: not monitor.report.warnings, lambda: monitor.report)
+        await database.execute("INSERT INTO kv VALUES ('a', 'b')")
+
+
+async def test_a_missing_synchronous_standby_is_named_also_while_no_write_waits(
+    own_pair: PostgresPair,
+) -> None:
+    """Callers give up, and an alert needs a problem that lasts."""
+    server, said = own_pair.primary, "synchronous_standby"
+    async with monitoring(Role.METASTORE, server.uri()) as (_, monitor):
+        await server.execute("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
+        await server.execute("SELECT pg_reload_conf()")
+        await until(lambda: said in monitor.report.warnings)
+        await server.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
+        await server.execute("SELECT pg_reload_conf()")
+        await until(lambda: said not in monitor.report.warnings)
+        await own_pair.standby.stop()
+        await until(lambda: said in monitor.report.warnings)

@@ -10,6 +10,8 @@ import pytest
 from proxy import errors
 from proxy.postgres.position import Position
 from proxy.postgres.servers import Server, select_server
+from proxy.roles import Role
+from tests.postgres.monitoring import monitoring
 from tests.postgres.support import opened
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
@@ -137,3 +139,14 @@ async def test_a_primary_that_is_silent_is_named(own_pair: PostgresPair) -> None
     assert f"127.0.0.1:{primary.port}: the database did not answer in time" in text
     assert "of those that answer: the server is a standby in recovery" in text
     assert "point `metastore_uri`" not in text
+
+
+async def test_a_primary_that_falls_silent_later_is_named(own_pair: PostgresPair) -> None:
+    primary = own_pair.primary
+    async with monitoring(Role.METASTORE, _uri_of_both(own_pair)) as (_, monitor):
+        primary.pause()
+        try:
+            said = f"127.0.0.1:{primary.port}: the database did not answer"
+            await until(lambda: said in monitor.report.problem, lambda: monitor.report, timeout=40)
+        finally:
+            primary.resume()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 import pytest
+from msgspec.structs import replace
 
 from proxy.gossip import MemberStatus, MemberView
 from proxy.roles import Role
@@ -156,6 +157,19 @@ def test_old_data_does_not_mean_that_a_node_never_served() -> None:
     assert said(source.record(20)) == [
         "warning: me forwards what it cannot serve itself: its data is of unknown age"
     ]
+
+
+@pytest.mark.parametrize("cause", ["read_only", "synchronous_standby"])
+def test_what_blocks_all_writes_is_an_error_and_stands_before_its_effects(cause: str) -> None:
+    source = Source(Role.METASTORE)
+    source.readiness = Readiness(warnings={"heartbeat": "no heartbeat", cause: "no writes"})
+    assert said(source.record()) == ["error: me: no writes", "warning: me: no heartbeat"]
+
+
+def test_a_warning_about_the_configuration_is_a_finding() -> None:
+    source = Source(Role.METASTORE)
+    source.config = replace(source.config, warnings=("`grpc.tls.ca_path` is not set",))
+    assert said(source.record()) == ["warning: me: `grpc.tls.ca_path` is not set"]
 
 
 def test_other_troubles_of_a_node() -> None:

@@ -46,6 +46,13 @@ SELECT
     pg_postmaster_start_time()::text AS incarnation,
     pg_backend_pid() AS process,
     current_setting('transaction_read_only') = 'on' AS is_read_only,
+    -- By their names: the state of standbys is hidden from most users.
+    current_setting('synchronous_standby_names') <> ''
+    AND current_setting('synchronous_commit') NOT IN ('off', 'local')
+    AND NOT EXISTS (
+        SELECT FROM pg_stat_replication, lower(current_setting('synchronous_standby_names')) AS names
+        WHERE strpos(names, '*') > 0 OR strpos(names, lower(application_name)) > 0
+    ) AS lacks_standby,
     extract(EPOCH FROM clock_timestamp())::float8 AS clock,
     -- Hidden from users without the role `pg_read_all_stats`.
     (
