@@ -34,10 +34,8 @@ _DISTANT_HOSTS: Final = ("10.254.254.254", "fdff::1")
 
 async def resolve(host: str) -> tuple[IpAddress, ...]:
     """Return the addresses of a host name or a literal address. `OSError` when there is none."""
-    try:
+    with suppress(ValueError):
         return (ip_address(host),)
-    except ValueError:
-        pass
     try:
         async with asyncio.timeout(RESOLVE_TIMEOUT):
             hosts = await look_up(host, None, socket.SOCK_DGRAM)
@@ -112,7 +110,7 @@ SeedAddresses: TypeAlias = Mapping[Target, frozenset[tuple[str, int]] | str]
 
 async def watch_seeds(seeds: Sequence[Target], on_change: Callable[[SeedAddresses], None]) -> None:
     """Report the addresses of the seeds, now and after each change; never returns."""
-    known: SeedAddresses | None = None
+    known: SeedAddresses = {}
 
     async def resolve_seed(seed: Target) -> frozenset[tuple[str, int]] | str:
         try:
@@ -123,7 +121,7 @@ async def watch_seeds(seeds: Sequence[Target], on_change: Callable[[SeedAddresse
     while True:
         found = dict(zip(seeds, await asyncio.gather(*map(resolve_seed, seeds)), strict=True))
         for seed, reason in found.items():
-            if isinstance(reason, str) and (known is None or not isinstance(known[seed], str)):
+            if isinstance(reason, str) and not isinstance(known.get(seed), str):
                 log.warning(
                     "a name in `peer_seeds` cannot be resolved: it is tried again",
                     extra={"seed": seed.address, "reason": reason},

@@ -23,14 +23,11 @@ PRIOR_WEIGHT: Final = 5.0
 class FailureDetector:
     """Records the heartbeats of one member. `last` is the time of the last one, or None."""
 
-    __slots__ = ("_intervals", "_oldest", "_prior", "_total", "last")
-
-    def __init__(self, prior: float = PRIOR_INTERVAL) -> None:
+    def __init__(self, prior: float) -> None:
         """Expect heartbeats every `prior` seconds, at most 5, until some are recorded."""
         self._prior = PRIOR_WEIGHT * min(prior, PRIOR_INTERVAL)
-        # A ring of at most WINDOW intervals, as an array: a deque takes four times the memory.
+        # At most WINDOW intervals, as an array: a deque takes four times the memory.
         self._intervals = array("d")
-        self._oldest = 0
         self._total = 0.0
         self.last: float | None = None
 
@@ -40,12 +37,9 @@ class FailureDetector:
         if last is None or now - last > MAX_INTERVAL:
             return
         self._total += now - last
-        if len(self._intervals) < WINDOW:
-            self._intervals.append(now - last)
-            return
-        self._total -= self._intervals[self._oldest]
-        self._intervals[self._oldest] = now - last
-        self._oldest = (self._oldest + 1) % WINDOW
+        self._intervals.append(now - last)
+        if len(self._intervals) > WINDOW:
+            self._total -= self._intervals.pop(0)
 
     def timeout(self) -> float | None:
         """Return the seconds of silence after which the member is dead; None if it is not alive."""
@@ -60,4 +54,4 @@ class FailureDetector:
     def reset(self) -> None:
         """Forget the intervals of a dead member, but not its last heartbeat."""
         del self._intervals[:]
-        self._oldest, self._total = 0, 0.0
+        self._total = 0.0

@@ -30,10 +30,8 @@ def find_backends(view: ClusterView) -> dict[str, Member]:
                 node_id=member.node_id,
                 zone=member.availability_zone or "",
             )
-    for member in view.members:
-        if member.is_self and member.grpc_address:
-            backends.pop(member.grpc_address, None)
-    return backends
+    own = [member.grpc_address for member in view.members if member.is_self]
+    return {address: backend for address, backend in backends.items() if address not in own}
 
 
 class MembershipDiscovery:
@@ -62,8 +60,7 @@ class MembershipDiscovery:
         self._on_members = None
 
     def _update(self, view: ClusterView) -> None:
-        is_cut_off = not any(member.is_live and not member.is_self for member in view.members)
-        backends = self._backends if is_cut_off else find_backends(view)
+        backends = self._backends if view.is_alone else find_backends(view)
         if backends != self._backends and self._on_members is not None:
             self._backends = backends
             self._on_members(backends)

@@ -14,8 +14,10 @@ The life of a member as one node sees it (source: chitchat; `grace` is 15 min in
 
 from __future__ import annotations
 
+import math
 from collections import Counter, OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import groupby
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -43,53 +45,21 @@ class MemberSnapshot(NamedTuple):
     last_gc_version: int
 
 
-class Runs:
-    """The runs of one node: members that share a node ID. Usually one, after a restart two."""
-
-    def __init__(self) -> None:
-        self.members: dict[bytes, Member] = {}
-        self.settled_at = 0.0
-        # Rises of the heartbeat since `settled_at`, by run.
-        self.late_heartbeats: Counter[bytes] = Counter()
-
-    def add(self, member: Member, settled_at: float) -> None:
-        """Add a run. Until `settled_at` others may still spread heartbeats of those before."""
-        self.members[member.id.raw] = member
-        self.settled_at = settled_at
-        self.late_heartbeats.clear()
-
-    def concurrent(self) -> list[Member]:
-        """Return the runs that certainly exist now, although there are others."""
-        return [
-            member
-            for raw, member in self.members.items()
-            if member.is_live and self.late_heartbeats[raw] >= _MIN_HEARTBEATS
-        ]
-
-    def current(self) -> Member:
-        """Return the run that represents the node: the latest live one, else the latest seen alive.
-
-        Once a later run was alive, an earlier one counts only if it certainly exists: others may
-        spread a last heartbeat of it, which makes it look alive for some seconds.
-        """
-        runs = sorted(self.members.values(), key=lambda member: member.id.sort_key)
-        latest = ([run for run in runs if run.was_live] or runs)[-1]
-        certain = [latest, *self.concurrent()]
-        live = [run for run in runs if run.is_live and run in certain]
-        return live[-1] if live else latest
-
-
 class Member:
     """What a node knows of one member. `is_own`: it writes the keys and the heartbeat itself."""
 
-    def __init__(self, member_id: MemberId, interval: float) -> None:
+    def __init__(self, member_id: MemberId, interval: float, now: float) -> None:
         self.id = member_id
+        # Until then others may still spread heartbeats of earlier runs of the same node.
+        self.settled_at = now + _SETTLING_INTERVALS * interval
         self.is_own = False
         self.endpoint = member_id.endpoint
         self.is_loopback = member_id.ip.is_loopback
         self.state = MemberState()
         self.detector = FailureDetector(interval)
         self.heartbeat = 0
+        # The last times at which the heartbeat rose, the earliest first.
+        self.rises = (-math.inf,) * _MIN_HEARTBEATS
         self.is_live = self.was_live = self.is_zombie = False
         # When this node noticed the silence.
         self.silent_since: float | None = None
@@ -140,7 +110,6 @@ class Members:
         self._settings = settings
         self._counters = counters
         self._members: dict[bytes, Member] = {}
-        self._runs: dict[str, Runs] = {}
         self._forgotten: OrderedDict[bytes, int] = OrderedDict()
         # Members that were never alive, the earliest first: they make room for new ones.
         self._unconfirmed: dict[bytes, Member] = {}
@@ -164,7 +133,7 @@ class Members:
         self.own.append(member)
         return member
 
-    def record_heartbeats(self, digest: Digest, now: float, *, is_local: bool = True) -> list[str]:
+    def record_heartbeats(self, digest: Digest, now: float, *, is_local: bool) -> list[str]:
         """Take over the heartbeats of a digest, and add members that it names.
 
         A digest of another host (not `is_local`) may name members by a loopback address. They are
@@ -184,17 +153,14 @@ class Members:
             # The first value proves nothing: it may be the last one of a dead member.
             if member.heartbeat != 0:
                 member.detector.record_heartbeat(now)
-                runs = self._runs[member.id.node_id]
-                if len(runs.members) > 1 and now >= runs.settled_at:
-                    runs.late_heartbeats[raw] += 1
+                member.rises = (*member.rises[1:], now)
             member.heartbeat = heartbeat
         return misplaced
 
     def _discover(self, member_id: MemberId, heartbeat: int, now: float) -> Member | None:
         """Add a member that a digest names; None if it is forgotten or there is no room for it."""
         raw = member_id.raw
-        last_heartbeat = self._forgotten.get(raw)
-        if last_heartbeat is not None and heartbeat <= last_heartbeat:
+        if heartbeat <= self._forgotten.get(raw, -1):
             self._forgotten.move_to_end(raw)
             return None
         if len(member_id.node_id.encode()) > self._settings.limits.node_id or not self._make_room():
@@ -217,29 +183,22 @@ class Members:
         return True
 
     def _add(self, member_id: MemberId, now: float) -> Member:
-        member = Member(member_id, self._settings.interval)
+        member = Member(member_id, self._settings.interval, now)
         self._members[member_id.raw] = self._unconfirmed[member_id.raw] = member
         self.has_news = True
-        runs = self._runs.setdefault(member_id.node_id, Runs())
-        runs.add(member, now + _SETTLING_INTERVALS * self._settings.interval)
         return member
 
     def _forget(self, member: Member) -> None:
-        raw, node_id = member.id.raw, member.id.node_id
-        del self._members[raw]
-        self._unconfirmed.pop(raw, None)
-        del self._runs[node_id].members[raw]
-        if not self._runs[node_id].members:
-            del self._runs[node_id]
-        self._forgotten[raw] = member.heartbeat
-        self._forgotten.move_to_end(raw)
+        del self._members[member.id.raw]
+        self._unconfirmed.pop(member.id.raw, None)
+        self._forgotten[member.id.raw] = member.heartbeat
         if len(self._forgotten) > MAX_FORGOTTEN:
             self._forgotten.popitem(last=False)
 
     def refresh(self, now: float) -> None:
         """Find out who is alive now, and forget members that have been silent for too long."""
         # With time it turns out which run of a node exists, and who is gone.
-        self.has_news |= len(self._members) > len(self._runs)
+        self.has_news |= len(self._members) > len({member.id.node_id for member in self})
         for member in list(self._members.values()):
             if member.is_own:
                 continue
@@ -259,21 +218,24 @@ class Members:
                 self._counters["members_forgotten"] += 1
                 self._forget(member)
 
-    def current(self) -> list[Member]:
-        """Return the member that represents each node ID, sorted by it."""
-        chosen = [
-            self.me if self.me.id.raw in runs.members else runs.current()
-            for runs in self._runs.values()
-        ]
-        return sorted(chosen, key=lambda member: member.id.node_id)
+    def runs(self) -> list[list[Member]]:
+        """Return the runs of each node, the earliest first: usually one, after a restart two."""
+        members = sorted(self, key=lambda one: (one.id.node_id, one.id.generation, one.id.raw))
+        return [list(runs) for _, runs in groupby(members, lambda one: one.id.node_id)]
 
-    def duplicates(self) -> tuple[str, ...]:
-        """Return the node IDs that two running processes share, sorted."""
-        return tuple(
-            sorted(
-                node_id
-                for node_id, runs in self._runs.items()
-                if len(runs.members) > 1
-                and len(runs.concurrent()) + (self.me.id.raw in runs.members) > 1
-            )
-        )
+    def find_running(self, runs: Sequence[Member]) -> list[Member]:
+        """Return the runs of a node that certainly exist now."""
+        settled = max(run.settled_at for run in runs)
+        return [run for run in runs if run is self.me or (run.is_live and run.rises[0] >= settled)]
+
+    def find_current(self, runs: Sequence[Member]) -> Member:
+        """Return the run that represents a node: the latest live one, else the latest seen alive.
+
+        Once a later run was alive, an earlier one counts only if it certainly exists: others may
+        spread a last heartbeat of it, which makes it look alive for some seconds.
+        """
+        if self.me in runs:
+            return self.me
+        latest = ([run for run in runs if run.was_live] or runs)[-1]
+        running = self.find_running(runs)
+        return running[-1] if running and not latest.is_live else latest

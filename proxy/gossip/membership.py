@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -38,21 +37,18 @@ class Membership:
         self._config = config
         self._generation = time.time_ns()
         self._agent: GossipAgent | None = None
-        self._own_view: ClusterView | None = None
         self._detector: MisconfigurationDetector | None = None
         self._listeners: list[ViewListener] = []
         self._logged_warnings: tuple[str, ...] = ()
         self._is_ready = False
-        self._lag: float | None = None
+        self._status_keys = _status_keys(config.role, ready=False, lag=None)
         self._stand_in: StandIn | None = None
+        self._stand_in_id = f"{config.node_id}-reads"
         self._stand_in_timer: asyncio.TimerHandle | None = None
-        # `ip:port`, "" without gossip; None before `open`.
-        self.gossip_address: str | None = None
-
-    @property
-    def view(self) -> ClusterView | None:
-        """The cluster as this node knows it now; None before `open`."""
-        return self._own_view if self._agent is None else self._agent.view
+        # `ip:port`, "" without gossip and before `open`.
+        self.gossip_address = ""
+        # The cluster as this node knows it now; None before `open`.
+        self.view: ClusterView | None = None
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -68,9 +64,7 @@ class Membership:
         "" when it has found one, and for a node that needs none and has no seeds.
         """
         view, config = self.view, self._config
-        if view is None or self._agent is None:
-            return ""
-        if any(member.is_live and not member.is_self for member in view.members):
+        if view is None or self._agent is None or not view.is_alone:
             return ""
         problem = self._agent.explain_silence()
         needs_others = config.role is not Role.METASTORE and not config.proxy.search_only
@@ -92,7 +86,7 @@ class Membership:
     @property
     def writer(self) -> HeartbeatWriter:
         """What this node writes into its heartbeats. Complete after `open`."""
-        config, address = self._config, self.gossip_address or ""
+        config, address = self._config, self.gossip_address
         return HeartbeatWriter(config.node_id, config.cluster_id, self._generation, address)
 
     @property
@@ -125,7 +119,7 @@ class Membership:
         The ports are the bound ones, by default those of the configuration. `Io`, saying what to
         set, when there is no address or the gossip port cannot be bound.
         """
-        if self.gossip_address is not None:
+        if self.view is not None:
             return
         config = self._config
         listen = await resolve_setting("listen_address", config.listen_address)
@@ -134,8 +128,7 @@ class Membership:
         )
         grpc = join_address(str(advertise), grpc_port or config.grpc_listen_port)
         rest = join_address(str(advertise), rest_port or config.rest_listen_port)
-        own_keys = initial_keys(config, grpc=grpc, rest=rest) | self._changing_keys()
-        gossip_address = ""
+        own_keys = initial_keys(config, grpc=grpc, rest=rest) | self._status_keys
         if config.proxy.gossip:
             others = {}
             if config.role is Role.METASTORE and config.proxy.stand_in:
@@ -146,7 +139,7 @@ class Membership:
                     keys.ROLE: Role.ROUTER.value,
                     keys.STAND_IN: config.node_id,
                 }
-            agent = GossipAgent(
+            self._agent = GossipAgent(
                 config.node_id,
                 own_keys,
                 listen=listen,
@@ -160,16 +153,13 @@ class Membership:
                 others=others,
                 on_view=self._on_view,
             )
-            agent.open()
-            self._agent, gossip_address = agent, join_address(str(advertise), agent.port)
-        self.gossip_address = gossip_address
-        self._detector = MisconfigurationDetector(
-            self.writer, discovery_time=2.0 + 5.0 * config.gossip_interval
-        )
-        if self._agent is None:
-            self._show_own_view(own_keys)
-        else:
+            self.gossip_address = self._agent.view.me.gossip_address
             self._on_view(self._agent.view)
+            self._agent.open()
+        else:
+            self._show_own_view(own_keys)
+        discovery_time = 2.0 + 5.0 * config.gossip_interval
+        self._detector = MisconfigurationDetector(self.writer, discovery_time=discovery_time)
 
     async def close(self) -> None:
         """Leave the cluster; the others notice the silence. Idempotent."""
@@ -183,15 +173,15 @@ class Membership:
 
         A change is sent at once. A lag of None is unknown.
         """
-        before = self._changing_keys()
-        self._is_ready, self._lag = ready, lag
-        if self._changing_keys() == before:
+        status_keys = _status_keys(self._config.role, ready, lag)
+        if status_keys == self._status_keys:
             return
+        self._is_ready, self._status_keys = ready, status_keys
         if self._agent is not None:
-            self._agent.set_keys(self._changing_keys())
+            self._agent.set_keys(self._status_keys)
             self._update_stand_in()
-        elif self._own_view is not None:
-            self._show_own_view({**self._own_view.me.keys, **self._changing_keys()})
+        elif self.view is not None:
+            self._show_own_view({**self.view.me.keys, **self._status_keys})
 
     def note_heartbeat(self, heartbeat: Heartbeat, age: float) -> None:
         """Compare the heartbeat in the database with this node's configuration.
@@ -212,25 +202,12 @@ class Membership:
         """Return the keys of all members, for `FetchClusterState`; none without gossip."""
         return [] if self._agent is None else await self._agent.snapshot()
 
-    def _changing_keys(self) -> dict[str, str]:
-        changing = {keys.READINESS: keys.READY if self._is_ready else keys.NOT_READY}
-        if self._config.role.is_read_only:
-            lag = math.inf if self._lag is None else self._lag
-            steps = (str(step) for step in keys.LAG_STEPS if lag <= step)
-            changing[keys.LAG_AT_MOST] = next(steps, "unknown")
-        return changing
-
     def _show_own_view(self, own_keys: Mapping[str, str]) -> None:
         """Show a cluster of this node alone."""
         status = member_status(own_keys, is_live=True, was_live=True)
         node_id, now = self._config.node_id, time.monotonic()
         me = MemberView(node_id, self._generation, "", status, now, own_keys, is_self=True)
-        self._own_view = ClusterView(self._config.cluster_id, (me,))
-        self._on_view(self._own_view)
-
-    @property
-    def _stand_in_id(self) -> str:
-        return f"{self._config.node_id}-reads"
+        self._on_view(ClusterView(self._config.cluster_id, (me,)))
 
     def _update_stand_in(self) -> None:
         """Stand in for the nodes of replicas, or cease to."""
@@ -238,7 +215,6 @@ class Membership:
             return
         if self._stand_in_timer is not None:
             self._stand_in_timer.cancel()
-            self._stand_in_timer = None
         before = self._stand_in.reason
         wait = self._stand_in.update(self._agent.view, time.monotonic(), is_ready=self._is_ready)
         reason = self._stand_in.reason
@@ -256,6 +232,7 @@ class Membership:
             log.info("searchers read from replicas again")
 
     def _on_view(self, view: ClusterView) -> None:
+        self.view = view
         self._log_warnings()
         self._update_stand_in()
         for listener in self._listeners:
@@ -266,6 +243,15 @@ class Membership:
         for warning in self._logged_warnings:
             if warning not in before:
                 log.error(warning)
+
+
+def _status_keys(role: Role, ready: bool, lag: float | None) -> dict[str, str]:
+    """Return the keys that change while a node runs."""
+    found = {keys.READINESS: keys.READY if ready else keys.NOT_READY}
+    if role.is_read_only:
+        steps = (str(step) for step in keys.LAG_STEPS if lag is not None and lag <= step)
+        found[keys.LAG_AT_MOST] = next(steps, "unknown")
+    return found
 
 
 def initial_keys(config: NodeConfig, *, grpc: str, rest: str) -> dict[str, str]:

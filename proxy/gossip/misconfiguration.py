@@ -61,8 +61,16 @@ class MisconfigurationDetector:
     def warnings(self, view: ClusterView, now: float) -> tuple[str, ...]:
         """Return what is wrong now; each text says what to do."""
         found = [_same_node_id(node_id) for node_id in view.duplicates]
-        found += [_other_cluster(peer, view.cluster_id) for peer in view.refused_by]
-        found += [_misplaced(node_id) for node_id in view.misplaced]
+        found += [
+            f"the node at {peer} belongs to another cluster than `{view.cluster_id}`: give both "
+            "the same `cluster_id`, or remove it from `peer_seeds`"
+            for peer in view.refused_by
+        ]
+        found += [
+            f"node `{name}` has a loopback address, at which nodes on other hosts call themselves: "
+            "set its `listen_address` (or QW_LISTEN_ADDRESS), or its `advertise_address`"
+            for name in view.misplaced
+        ]
         if self._other is not None and self._other.is_running(now):
             found.append(self._about_writer(self._other, view, now))
         return tuple(dict.fromkeys(filter(None, found)))
@@ -97,18 +105,4 @@ def _same_node_id(node_id: str) -> str:
     return (
         f"two nodes have the `node_id` `{node_id}` and replace each other in the cluster: give "
         "each its own `node_id` (or QW_NODE_ID)"
-    )
-
-
-def _other_cluster(peer: str, cluster_id: str) -> str:
-    return (
-        f"the node at {peer} belongs to another cluster than `{cluster_id}`: give both the same "
-        "`cluster_id`, or remove it from `peer_seeds`"
-    )
-
-
-def _misplaced(node_id: str) -> str:
-    return (
-        f"node `{node_id}` has a loopback address, at which nodes on other hosts call themselves: "
-        "set its `listen_address` (or QW_LISTEN_ADDRESS), or its `advertise_address`"
     )

@@ -22,7 +22,6 @@ from proxy.gossip.state import Applied, build_delta
 from proxy.gossip.view import ClusterView, find_gone
 from proxy.gossip.wire import (
     MAX_DATAGRAM,
-    SUMMARY,
     UNKNOWN_MEMBER,
     BlockCodec,
     DecodeError,
@@ -87,7 +86,7 @@ class GossipProtocol:
         self._me = self.members.me
         self._rng = rng
         self._codec = BlockCodec()
-        self._view: ClusterView | None = None
+        self._view = ClusterView(settings.cluster_id, ())
         # When somebody last did something wrong, by the field of the view that says so.
         self._faults: dict[tuple[str, str], float] = {}
         self._logged: set[tuple[str, str]] = set()
@@ -200,11 +199,8 @@ class GossipProtocol:
 
         At a loopback address others would find themselves: only this host (`is_local`) learns it.
         """
-        return [
-            member
-            for member in self.members
-            if not member.is_zombie and (is_local or not member.is_loopback)
-        ]
+        members = [member for member in self.members if not member.is_zombie]
+        return members if is_local else [member for member in members if not member.is_loopback]
 
     def _write_syn(self, is_local: bool) -> bytes:
         version = self.settings.protocol_version
@@ -222,22 +218,18 @@ class GossipProtocol:
             return digest
         self.counters["digests_cut"] += 1
         self._log_once("the cluster has too many members for one datagram of gossip")
-        members.sort(
-            key=lambda member: (member.is_own, member.is_live, member.detector.last or 0.0),
-            reverse=True,
-        )
+        members.sort(key=lambda one: (one.is_own, one.is_live, one.rises[-1]), reverse=True)
         while len(digest) > MAX_DIGEST_BYTES:
             members = members[: int(0.98 * len(members) * MAX_DIGEST_BYTES / len(digest))]
             digest = self._encode_digest(members, version)
         return digest
 
     def _encode_digest(self, members: Iterable[Member], version: int) -> bytes:
-        entries = [
-            member.id.raw
-            + SUMMARY.pack(member.heartbeat, member.state.last_gc_version, member.state.max_version)
-            for member in members
-        ]
-        return write_digest(entries, version, self._codec)
+        digest = {
+            one.id.raw: (one.heartbeat, one.state.last_gc_version, one.state.max_version)
+            for one in members
+        }
+        return write_digest(digest, version, self._codec)
 
     def _write_delta(self, digest: Digest, budget: int, is_local: bool) -> bytes:
         states = [(member.id.raw, member.state) for member in self._published(is_local)]
@@ -287,11 +279,14 @@ class GossipProtocol:
 
     def view(self, now: float) -> ClusterView:
         """Return the members as they are now; the same object until something changes."""
-        if self._view is not None and not self.members.has_news:
+        if not self.members.has_news:
             return self._view
         self.members.has_news = False
         self._faults = {fault: at for fault, at in self._faults.items() if now - at < FAULT_MEMORY}
-        found = [each.view(now, is_self=each is self._me) for each in self.members.current()]
+        nodes = self.members.runs()
+        duplicates = [runs for runs in nodes if len(self.members.find_running(runs)) > 1]
+        current = map(self.members.find_current, nodes)
+        found = [each.view(now, is_self=each is self._me) for each in current]
         members = [each for each in found if not each.is_stand_in]
         gone = find_gone(members, now)
         gone_ids = {each.node_id for each in gone}
@@ -300,7 +295,7 @@ class GossipProtocol:
             tuple(each for each in members if each.node_id not in gone_ids),
             gone=gone,
             stand_ins=tuple(each for each in found if each.is_stand_in),
-            duplicates=self.members.duplicates(),
+            duplicates=tuple(runs[0].id.node_id for runs in duplicates),
             refused_by=self._list_faults("refused_by"),
             misplaced=self._list_faults("misplaced"),
         )

@@ -10,19 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import Enum
-from itertools import chain
+from itertools import takewhile
 from random import Random
 from typing import Final
 
-from proxy.gossip.messages import (
-    DELETED,
-    SET,
-    KeyRecord,
-    NodeDelta,
-    key_value_operation,
-    max_version_operation,
-    node_operation,
-)
+from proxy.gossip.messages import DELETED, SET, KeyRecord, NodeDelta
 from proxy.gossip.wire import EMPTY_STREAM, UNKNOWN_MEMBER, BlockCodec, BlockWriter, Digest
 
 # Keys with this character describe a shard or a pipeline, not the member itself.
@@ -48,8 +40,6 @@ class MemberState:
     the member itself may have changed. `size` is the memory for the keys, in bytes.
     """
 
-    __slots__ = ("_deleted_at", "_records", "last_gc_version", "max_version", "revision", "size")
-
     def __init__(self) -> None:
         # Ordered by version: a write removes a key and appends it.
         self._records: dict[str, KeyRecord] = {}
@@ -73,13 +63,8 @@ class MemberState:
 
     def records_after(self, version: int) -> list[KeyRecord]:
         """Return the keys written after a version, by version, tombstones included."""
-        newer = []
-        for record in reversed(self._records.values()):
-            if record.version <= version:
-                break
-            newer.append(record)
-        newer.reverse()
-        return newer
+        newest_first = reversed(self._records.values())
+        return list(takewhile(lambda record: record.version > version, newest_first))[::-1]
 
     def own_keys(self) -> dict[str, str]:
         """Return the values that describe the member itself, without shards and pipelines."""
@@ -104,7 +89,8 @@ class MemberState:
         if gc_version > self.last_gc_version and gc_version > self.max_version:
             if delta.from_version != 0:
                 return Applied.REJECTED  # deletions before the delta would be missing
-            self._clear()
+            for record in self.records():
+                self._remove(record)
             self.max_version, self.last_gc_version = 0, gc_version
             self._copy(delta, now, max_keys, max_size)
             return Applied.RESET
@@ -162,12 +148,6 @@ class MemberState:
         if DETAIL_MARK not in record.key:
             self.revision += 1
 
-    def _clear(self) -> None:
-        self._records.clear()
-        self._deleted_at.clear()
-        self.size = 0
-        self.revision += 1
-
 
 def _size(record: KeyRecord) -> int:
     return len(record.key) + len(record.value) + KEY_OVERHEAD
@@ -202,16 +182,12 @@ def build_delta(
         start = 0 if needs_reset else peer_version
         records = state.records_after(start)
         priority = (0, state.max_version) if start == 0 else (1, -len(records))
-        candidates.append((priority, rng.random(), raw, state, start, records))
+        node = NodeDelta(raw, state.last_gc_version, start, state.max_version, records)
+        candidates.append((priority, rng.random(), node))
     if not candidates:
         return EMPTY_STREAM
     writer = BlockWriter(codec, budget)
-    for _, _, raw, state, start, records in sorted(candidates, key=lambda each: each[:2]):
-        operations = chain(
-            [node_operation(raw, state.last_gc_version, start)],
-            map(key_value_operation, records),
-            [] if records else [max_version_operation(state.max_version)],
-        )
-        if not all(map(writer.add, operations)):
+    for *_, node in sorted(candidates, key=lambda each: each[:2]):
+        if not all(map(writer.add, node.operations())):
             break
     return writer.finish()

@@ -182,6 +182,11 @@ class ClusterView:
         """The node itself."""
         return next(member for member in self.members if member.is_self)
 
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other member is alive."""
+        return not any(member.is_live and not member.is_self for member in self.members)
+
     def get(self, node_id: str) -> MemberView | None:
         """Return the member with this node ID, None if there is none."""
         return next((member for member in self.members if member.node_id == node_id), None)

@@ -1,7 +1,7 @@
-"""The binary encoding of gossip: numbers, strings, member IDs, digests and block streams.
+"""The binary encoding of gossip: numbers, strings, member IDs and block streams.
 
-Source: `serialize.rs` and `digest.rs` of chitchat, Quickwit's gossip library. Integers are
-little-endian and have a fixed width. A string is its length in 16 bits, then UTF-8.
+Source: `serialize.rs` of chitchat, Quickwit's gossip library. Integers are little-endian and
+have a fixed width. A string is its length in 16 bits, then UTF-8.
 
 A block stream carries deltas, and digests of protocol version 1. It is a sequence of blocks and a
 zero byte. A block is a zstd frame or stored bytes, with at most 65,535 bytes of content. Blocks are
@@ -33,17 +33,10 @@ Digest: TypeAlias = dict[bytes, Summary]
 UNKNOWN_MEMBER: Final[Summary] = (0, 0, 0)
 
 MAX_DATAGRAM: Final = 65_507
-MAX_DIGEST_ENTRIES: Final = 16_384
 MAX_U16: Final = 0xFFFF
 
 U16: Final = struct.Struct("<H")
-U64: Final = struct.Struct("<Q")
-TWO_U64: Final = struct.Struct("<QQ")
-SUMMARY: Final = struct.Struct("<QQQ")
 _GENERATION_AND_TAG: Final = struct.Struct("<QB")
-
-# The bytes of a member ID from the tag of its IP address (4 or 6) to its end.
-_ADDRESS_BYTES: Final = {4: 7, 6: 19}
 
 EMPTY_STREAM: Final = b"\0"
 MAX_BLOCK: Final = 65_535
@@ -89,7 +82,7 @@ class MemberId:
 
     @classmethod
     def from_raw(cls, raw: bytes) -> MemberId:
-        """Decode a member ID that `member_id_end` has checked."""
+        """Decode a member ID of a decoded message."""
         node_id, at = read_string(raw, 0)
         generation, _ = _GENERATION_AND_TAG.unpack_from(raw, at)
         return cls(node_id, generation, ip_address(raw[at + 9 : -2]), U16.unpack(raw[-2:])[0])
@@ -104,46 +97,9 @@ class MemberId:
         """The advertised gossip address, to send to."""
         return str(self.ip), self.port
 
-    @property
-    def sort_key(self) -> tuple[str, int, int, bytes, int]:
-        """Orders members as chitchat does: by node ID, generation, address."""
-        return self.node_id, self.generation, self.ip.version, self.ip.packed, self.port
-
-
-def member_id_end(data: bytes, at: int) -> int:
-    """Check the member ID that starts at `at` and return where it ends.
-
-    `DecodeError` and `UnicodeDecodeError` for a malformed one, `IndexError` and `struct.error` when
-    `data` ends before it.
-    """
-    tag_at: int = at + 10 + U16.unpack_from(data, at)[0]
-    size = _ADDRESS_BYTES.get(data[tag_at])
-    if size is None:
-        raise DecodeError(f"address tag {data[tag_at]} is neither 4 nor 6")
-    data[at + 2 : tag_at - 8].decode()
-    return tag_at + size
-
-
-def read_digest(data: bytes, at: int, count: int | None) -> tuple[Digest, int]:
-    """Return the digest that starts at `at`, and where it ends.
-
-    It has `count` entries, or all up to the end of `data` when `count` is None. The last of several
-    entries for one member wins. Errors as of `member_id_end`.
-    """
-    digest: Digest = {}
-    entries, end = 0, len(data)
-    while at < end if count is None else entries < count:
-        if entries == MAX_DIGEST_ENTRIES:
-            raise DecodeError(f"digest has more than {MAX_DIGEST_ENTRIES} entries")
-        id_end = member_id_end(data, at)
-        digest[data[at:id_end]] = SUMMARY.unpack_from(data, id_end)
-        at = id_end + SUMMARY.size
-        entries += 1
-    return digest, at
-
 
 def read_string(data: bytes, at: int) -> tuple[str, int]:
-    """Return the string that starts at `at`, and where it ends. Errors as of `member_id_end`."""
+    """Return the string that starts at `at`, and where it ends."""
     start = at + 2
     end: int = start + U16.unpack_from(data, at)[0]
     if end > len(data):

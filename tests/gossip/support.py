@@ -18,16 +18,13 @@ from proxy.gossip.messages import (
     MessageKind,
     NodeDelta,
     decode,
-    key_value_operation,
-    max_version_operation,
-    node_operation,
     write_digest,
     write_header,
 )
 from proxy.gossip.protocol import GossipProtocol
 from proxy.gossip.settings import GossipSettings
 from proxy.gossip.view import ClusterView, MemberStatus, MemberView
-from proxy.gossip.wire import SUMMARY, BlockCodec, Digest, Endpoint, MemberId, write_string
+from proxy.gossip.wire import BlockCodec, Digest, Endpoint, MemberId, write_string
 
 VECTORS: list[dict[str, Any]] = json.loads(Path(__file__).with_name("vectors.json").read_text())[
     "vectors"
@@ -76,22 +73,12 @@ def encode(message: Message) -> bytes:
     """Encode a message, whatever its length."""
     version, data = message.protocol_version, write_header(message.kind, message.protocol_version)
     if message.kind in {MessageKind.SYN, MessageKind.SYN_ACK}:
-        entries = [raw + SUMMARY.pack(*summary) for raw, summary in message.digest.items()]
-        data += write_digest(entries, version, CODEC)
+        data += write_digest(message.digest, version, CODEC)
     if message.kind is MessageKind.SYN:
         data += write_string(message.cluster_id)
     if message.kind in {MessageKind.SYN_ACK, MessageKind.ACK}:
-        data += CODEC.write(b"".join(map(encode_node, message.delta)))
+        data += CODEC.write(b"".join(each for node in message.delta for each in node.operations()))
     return data
-
-
-def encode_node(node: NodeDelta) -> bytes:
-    """Encode one member's part of a delta."""
-    operations = [node_operation(node.raw, node.last_gc_version, node.from_version)]
-    operations += map(key_value_operation, node.records)
-    if node.max_version and not node.records:
-        operations.append(max_version_operation(node.max_version))
-    return b"".join(operations)
 
 
 # One member without a network

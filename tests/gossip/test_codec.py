@@ -16,9 +16,6 @@ from proxy.gossip.messages import (
     MessageKind,
     NodeDelta,
     decode,
-    key_value_operation,
-    max_version_operation,
-    node_operation,
 )
 from proxy.gossip.wire import (
     MAX_BLOCK,
@@ -73,6 +70,18 @@ def test_messages_encode_to_the_bytes_of_the_vectors(vector: dict[str, Any]) -> 
         assert len(encoded) < vector["length"]
     elif ZSTD_MAGIC not in encoded or zstandard.ZSTD_VERSION in {(1, 5, 4), (1, 5, 7)}:
         assert encoded.hex() == vector["bytes"]
+
+
+def node_operation(raw: bytes, last_gc_version: int, from_version: int) -> bytes:
+    return next(NodeDelta(raw, last_gc_version, from_version).operations())
+
+
+def key_value_operation(record: KeyRecord) -> bytes:
+    return [*NodeDelta(b"", 0, 0, record.version, [record]).operations()][1]
+
+
+def max_version_operation(version: int) -> bytes:
+    return [*NodeDelta(b"", 0, 0, version).operations()][1]
 
 
 NODE_1, NODE_2 = (MemberId(f"node-{n}", 0, ip_address("127.0.0.1"), n) for n in (10_001, 10_002))
