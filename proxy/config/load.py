@@ -41,16 +41,16 @@ _OF_KUBERNETES: Final = re.compile(r".*_(SERVICE_HOST|(SERVICE_)?PORT(_.+)?)")
 _ROUTER_CONNECTION_AGE: Final = 10.0
 
 
-def config_path(argument: str | Path | None, environ: Mapping[str, str]) -> Path | None:
+def config_path(argument: str | None, environ: Mapping[str, str] = os.environ) -> Path | None:
     """Return the configuration file: the `--config` argument, else `QW_CONFIG`, else None."""
-    given = str(argument or environ.get("QW_CONFIG", ""))
+    given = argument or environ.get("QW_CONFIG", "")
     return Path(given.removeprefix("file://")) if given else None
 
 
 def load_config(
     path: Path | None,
     *,
-    environ: Mapping[str, str] | None = None,
+    environ: Mapping[str, str] = os.environ,
     services: Sequence[str] | None = None,
     is_node: bool = True,
 ) -> NodeConfig:
@@ -60,7 +60,7 @@ def load_config(
     Without `is_node` the configuration is for a caller of nodes: what a role needs, such as a
     database, may be missing.
     """
-    environ = _translated(os.environ if environ is None else environ)
+    environ = _translated(environ)
     document = {} if path is None else read_document(path, environ)
     reader = _Reader(document, environ)
     if path is not None and str(document.get("version")) not in ("0.8", "0.7"):

@@ -32,12 +32,9 @@ class ConfigError(ValueError):
 def nearest(name: str, known: Iterable[str]) -> str:
     """Return the hint for an unknown name: the known one that is like it, or all of them."""
     choices = {one.lower(): one for one in sorted(known)}
-    close = difflib.get_close_matches(name.lower(), choices, n=1, cutoff=0.7)
-    return (
-        f"did you mean `{choices[close[0]]}`?"
-        if close
-        else f"known are {', '.join(choices.values())}"
-    )
+    if close := difflib.get_close_matches(name.lower(), choices, n=1, cutoff=0.7):
+        return f"did you mean `{choices[close[0]]}`?"
+    return f"known are {', '.join(choices.values())}"
 
 
 @dataclass(frozen=True)

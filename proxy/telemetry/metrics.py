@@ -13,7 +13,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from importlib import resources
 from typing import Final
@@ -50,6 +50,7 @@ MIGRATION_STATES: Final = ("applied", "pending", "failed", "unknown")
 
 # Seconds between two measurements of the event loop, with and without calls.
 _LOOP_INTERVAL, _IDLE_LOOP_INTERVAL = 1.0, 10.0
+_STATUSES: Final = ("success", "error", "cancelled")
 # Codes that say that a service is in trouble; the others are the caller's doing.
 _FAILURES: Final = frozenset(
     {
@@ -84,26 +85,23 @@ class CallCount:
     count how often a backend was left alone because of them.
     """
 
-    success: int = 0
-    error: int = 0
-    cancelled: int = 0
+    by_status: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_STATUSES, 0))
     failed: int = 0
     ejections: int = 0
 
     @property
     def total(self) -> int:
         """All calls."""
-        return self.success + self.error + self.cancelled
+        return sum(self.by_status.values())
 
     def add(self, code: Code) -> None:
         """Count a call."""
-        if code is Code.OK:
-            self.success += 1
-        elif code is Code.CANCELLED:
-            self.cancelled += 1
-        else:
-            self.error += 1
-            self.failed += code in _FAILURES
+        self.by_status[_status(code)] += 1
+        self.failed += code in _FAILURES
+
+
+def _status(code: Code) -> str:
+    return {Code.OK: "success", Code.CANCELLED: "cancelled"}.get(code, "error")
 
 
 class Metrics:
@@ -152,8 +150,7 @@ class Metrics:
     def call_ended(self, rpc: Rpc, code: Code, seconds: float) -> None:
         """Count the end of a call. `CANCELLED`: the caller gave up."""
         self._in_flight[rpc.name].dec()
-        status = {Code.OK: "success", Code.CANCELLED: "cancelled"}.get(code, "error")
-        labels = (*self._call_labels, rpc.metric_name, status, code.name.lower())
+        labels = (*self._call_labels, rpc.metric_name, _status(code), code.name.lower())
         self._requests.labels(*labels).inc()
         self._durations.labels(*labels).observe(seconds)
         self.routes[SERVED].add(code)
@@ -195,7 +192,10 @@ class Metrics:
 
     async def render(self, accept: str = "") -> tuple[bytes, str]:
         """Return all series as an `Accept` header asks for them, and their content type."""
-        families = [_add_labels(one, self._constant_labels) for one in self._registry.collect()]
+        families = list(self._registry.collect())
+        if constant := self._constant_labels:
+            for each in families:
+                each.samples = [one._replace(labels=constant | one.labels) for one in each.samples]
         encode, content_type = choose_encoder(accept)
         # Writing a thousand samples takes some 20 ms: calls go on meanwhile.
         return await asyncio.to_thread(encode, _Collected(families)), content_type
@@ -254,9 +254,9 @@ class RoutingMetrics(ClientObserver):
             del self.backends[key]
         found = [((key[0], key[1].value), one, self.backends[key]) for key, one in backends.items()]
         calls = [
-            ((*labels, status), getattr(count, status))
+            ((*labels, status), number)
             for labels, _, count in found
-            for status in ("success", "error", "cancelled")
+            for status, number in count.by_status.items()
         ]
         reasons = [
             ((*labels, reason), one.reason == reason)
@@ -305,11 +305,8 @@ def _histogram(name: str, registry: CollectorRegistry | None) -> Histogram:
 def family(name: str, samples: Iterable[tuple[tuple[str, ...], float | None]]) -> Metric:
     """Return a counter's or gauge's samples by the values of its labels; None becomes NaN."""
     series = SERIES[name]
-    made: CounterMetricFamily | GaugeMetricFamily
-    if series.type == "counter":
-        made = CounterMetricFamily(name.removesuffix("_total"), series.help, labels=series.labels)
-    else:
-        made = GaugeMetricFamily(name, series.help, labels=series.labels)
+    kind = CounterMetricFamily if series.type == "counter" else GaugeMetricFamily
+    made = kind(name, series.help, labels=series.labels)
     for labels, value in samples:
         made.add_metric(labels, math.nan if value is None else float(value))
     return made
@@ -317,11 +314,3 @@ def family(name: str, samples: Iterable[tuple[tuple[str, ...], float | None]]) -
 
 def single(name: str, value: float | None) -> Metric:
     return family(name, [((), value)])
-
-
-def _add_labels(family: Metric, labels: Mapping[str, str]) -> Metric:
-    if labels:
-        family.samples = [
-            sample._replace(labels={**labels, **sample.labels}) for sample in family.samples
-        ]
-    return family

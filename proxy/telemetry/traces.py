@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from contextlib import suppress
-from typing import Final, Self
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from importlib import import_module
+from typing import Final
 
 from opentelemetry import context, trace
 from opentelemetry.trace import Span, SpanKind, StatusCode, Tracer, TracerProvider
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from proxy import __version__
-from proxy.config import NodeConfig
+from proxy.config import ConfigError, NodeConfig
 from proxy.errors import Code
 from proxy.routing.backends import BackendRole
 from proxy.rpcs import SERVICE, Rpc
@@ -33,7 +35,7 @@ def install(provider: TracerProvider | None = None) -> None:
     """Record the spans of this process with `provider`, by default OpenTelemetry's global one.
 
     For applications that use `proxy.client` and have OpenTelemetry set up; a node exports its spans
-    with `SpanExport`.
+    with `export_spans`.
     """
     provider = provider or trace.get_tracer_provider()
     _Installed.tracer = provider.get_tracer("metastore-proxy", __version__)
@@ -56,12 +58,7 @@ def begin_server_span(call: CallRecord) -> Span | None:
     carrier = {key: value for key, value in call.metadata if isinstance(value, str)}
     # Without a parent of its own the call begins a trace, whatever is current here.
     parent = _PROPAGATOR.extract(carrier, context.Context())
-    span = tracer.start_span(
-        f"{SERVICE}/{call.rpc}",
-        parent,
-        SpanKind.SERVER,
-        {"rpc.system.name": "grpc", "rpc.method": f"{SERVICE}/{call.rpc}"},
-    )
+    span = tracer.start_span(f"{SERVICE}/{call.rpc}", parent, SpanKind.SERVER, _describe(call.rpc))
     context.attach(trace.set_span_in_context(span))
     call.trace_id = trace.format_trace_id(span.get_span_context().trace_id)
     return span
@@ -75,19 +72,18 @@ def begin_client_span(
     if tracer is None:
         return None
     host, _, port = address.rpartition(":")
-    return tracer.start_span(
-        f"{SERVICE}/{rpc.name}",
-        kind=SpanKind.CLIENT,
-        attributes={
-            "rpc.system.name": "grpc",
-            "rpc.method": f"{SERVICE}/{rpc.name}",
-            "server.address": host.strip("[]"),
-            "server.port": int(port),
-            "metastore.attempt": attempt,
-            "metastore.route": route,
-            "metastore.backend_role": role.value,
-        },
-    )
+    attributes = _describe(rpc.name) | {
+        "server.address": host.strip("[]"),
+        "server.port": int(port),
+        "metastore.attempt": attempt,
+        "metastore.route": route,
+        "metastore.backend_role": role.value,
+    }
+    return tracer.start_span(f"{SERVICE}/{rpc.name}", kind=SpanKind.CLIENT, attributes=attributes)
+
+
+def _describe(rpc: str) -> dict[str, str | int]:
+    return {"rpc.system.name": "grpc", "rpc.method": f"{SERVICE}/{rpc}"}
 
 
 def inject(span: Span | None, metadata: Metadata) -> Metadata:
@@ -114,61 +110,42 @@ def end_span(span: Span | None, code: Code, call: CallRecord | None = None) -> N
     span.end()
 
 
-class SpanExport:
-    """Exports the spans of this process by OTLP, from a thread of its own.
+@asynccontextmanager
+async def export_spans(config: NodeConfig, timeout: float = 3.0) -> AsyncIterator[None]:
+    """Export the spans of this process by OTLP; the last ones within `timeout` seconds of the end.
 
     A call never waits for the collector: spans beyond the queue's length are dropped. `OTEL_*` are
-    read by OpenTelemetry's SDK, which is an optional package: `ImportError` without it. One for a
-    process.
+    read by OpenTelemetry's SDK, which is an optional package: `ConfigError` without it.
     """
-
-    def __init__(self, config: NodeConfig) -> None:
+    transport = config.tracing.protocol.removesuffix("/protobuf")
+    try:
         from opentelemetry.sdk import trace as sdk  # noqa: PLC0415
         from opentelemetry.sdk.resources import OTELResourceDetector, Resource  # noqa: PLC0415
-        from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter  # noqa: PLC0415
+        from opentelemetry.sdk.trace.export import BatchSpanProcessor  # noqa: PLC0415
 
-        exporter: SpanExporter
-        if config.tracing.protocol == "grpc":
-            from opentelemetry.exporter.otlp.proto.grpc import trace_exporter as grpc  # noqa: PLC0415
-
-            exporter = grpc.OTLPSpanExporter()
-        else:
-            from opentelemetry.exporter.otlp.proto.http import trace_exporter as http  # noqa: PLC0415
-
-            exporter = http.OTLPSpanExporter()
-        node = Resource(
-            {
-                "service.name": "metastore-proxy",
-                "service.version": __version__,
-                "service.instance.id": config.node_id,
-                "metastore.role": config.role.value,
-                "metastore.cluster_id": config.cluster_id,
-            }
-        )
-        # The environment's attributes take precedence over the node's, these over the SDK's.
-        resource = Resource.create().merge(node).merge(OTELResourceDetector().detect())
-        self._provider = sdk.TracerProvider(resource=resource, shutdown_on_exit=False)
-        self._provider.add_span_processor(BatchSpanProcessor(exporter))
-        install(self._provider)
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
-
-    async def close(self, timeout: float = 3.0) -> None:
-        """Record no more spans, and export those that wait, within `timeout` seconds."""
+        otlp = import_module(f"opentelemetry.exporter.otlp.proto.{transport}.trace_exporter")
+    except ImportError as error:
+        raise ConfigError(
+            "traces are to be exported, but OpenTelemetry's SDK is not installed: "
+            "pip install 'metastore-proxy[otlp]'"
+        ) from error
+    node = {
+        "service.name": "metastore-proxy",
+        "service.version": __version__,
+        "service.instance.id": config.node_id,
+        "metastore.role": config.role.value,
+        "metastore.cluster_id": config.cluster_id,
+    }
+    # The environment's attributes take precedence over the node's, these over the SDK's.
+    resource = Resource.create(node).merge(OTELResourceDetector().detect())
+    provider = sdk.TracerProvider(resource=resource, shutdown_on_exit=False)
+    provider.add_span_processor(BatchSpanProcessor(otlp.OTLPSpanExporter()))
+    install(provider)
+    try:
+        yield
+    finally:
         uninstall()
-        loop, done = asyncio.get_running_loop(), asyncio.Event()
-
-        def shut_down() -> None:
-            self._provider.shutdown()
-            # After the timeout the loop may be closed.
-            with suppress(RuntimeError):
-                loop.call_soon_threadsafe(done.set)
-
         # A daemon thread, because a collector that hangs must not keep the process.
-        threading.Thread(target=shut_down, name="span-export", daemon=True).start()
-        with suppress(TimeoutError):
-            await asyncio.wait_for(done.wait(), timeout)
+        ending = threading.Thread(target=provider.shutdown, name="span-export", daemon=True)
+        ending.start()
+        await asyncio.to_thread(ending.join, timeout)

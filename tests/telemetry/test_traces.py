@@ -119,7 +119,7 @@ async def test_spans_reach_a_collector(monkeypatch: pytest.MonkeyPatch) -> None:
     await web.TCPSite(runner, "127.0.0.1", 0).start()
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{runner.addresses[0][1]}")
     monkeypatch.setenv("OTEL_SERVICE_NAME", "our-metastore")
-    async with traces.SpanExport(config("http/protobuf")):
+    async with traces.export_spans(config("http/protobuf")):
         await serve(CallRecord("ListSplits"))
     await runner.cleanup()
     for text in (b"MetastoreService/ListSplits", b"router-7", b"our-metastore"):
@@ -133,9 +133,8 @@ async def test_a_collector_that_hangs_delays_neither_calls_nor_the_end(
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{port}")
-        export = traces.SpanExport(config("grpc"))
-        started = time.monotonic()
-        for _ in range(100):
-            await serve(CallRecord("ListSplits"))
-        await export.close(timeout=0.2)
+        async with traces.export_spans(config("grpc"), timeout=0.2):
+            started = time.monotonic()
+            for _ in range(100):
+                await serve(CallRecord("ListSplits"))
         assert time.monotonic() - started < 1.5
