@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from argparse import Namespace
 from base64 import urlsafe_b64encode
@@ -68,7 +67,7 @@ def _find_rpc(text: str) -> Rpc:
 
 def _create_client(options: Namespace) -> MetastoreClient:
     """Return a client for the nodes that are named, else for the one on this host."""
-    config = load_config(config_path(options.config, os.environ), is_node=False)
+    config = load_config(config_path(options.config), is_node=False)
     own = join_address(config.local_address, config.grpc_listen_port)
     try:
         return MetastoreClient(
@@ -113,9 +112,7 @@ def _read_request(rpc: Rpc, options: Namespace) -> Message:
 def _write_value(field: FieldDescriptor, value: Any) -> Any:
     """Return a value as protobuf's JSON has it."""
     if field.message_type is not None:
-        uid = index_uid_message(value)
-        incarnation = urlsafe_b64encode(uid.incarnation_id).decode()
-        return {"index_id": uid.index_id, "incarnation_id": incarnation}
+        return json_format.MessageToDict(index_uid_message(value))
     if holds_json(field) and not isinstance(value, str):
         return msgspec.json.encode(value).decode()
     if field.type != field.TYPE_BYTES:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from argparse import Namespace
 
@@ -12,7 +11,7 @@ from proxy.tls import TlsFiles
 
 async def run(options: Namespace) -> int:
     """Print all settings; warnings go to standard error."""
-    config = load_config(config_path(options.config, os.environ), services=options.service)
+    config = load_config(config_path(options.config), services=options.service)
     for warning in config.warnings:
         sys.stderr.write(f"warning: {warning}\n")
     for section, tls in (("grpc.tls", config.grpc.tls), ("rest.tls", config.rest_tls)):

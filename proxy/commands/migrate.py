@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from argparse import Namespace
 
@@ -15,7 +14,7 @@ from proxy.telemetry.logs import configure_logs
 
 async def run(options: Namespace) -> int:
     """Apply the migrations, or with `--check` only report on them."""
-    config = load_config(config_path(options.config, os.environ), services=["metastore"])
+    config = load_config(config_path(options.config), services=["metastore"])
     configure_logs(config.proxy.log_format, config.proxy.log_level, config.secrets)
     is_check = options.check
     database = Database(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from base64 import b64decode
 from collections.abc import Callable
+from functools import partial
 from time import gmtime, strftime
 from typing import Any, Final
 
@@ -70,7 +71,8 @@ class Printer:
 
     def print(self, message: Message) -> None:
         """Print the answer, or the next message of one."""
-        document = readable(message)
+        document = json_format.MessageToDict(message, preserving_proto_field_name=True)
+        document = convert(message.DESCRIPTOR, document, _read_value)
         if self.count is None:
             if [type(value) for value in document.values()] == [dict]:
                 # The document of one index or template.
@@ -106,12 +108,6 @@ class Printer:
             sys.stdout.write(f"{'  '.join(cells).rstrip()}\n")
 
 
-def readable(message: Message) -> Document:
-    """Return the JSON form of a message as people read it."""
-    document = json_format.MessageToDict(message, preserving_proto_field_name=True)
-    return convert(message.DESCRIPTOR, document, _read_value)
-
-
 def convert(
     descriptor: Any, document: Document, convert_value: Callable[[FieldDescriptor, Any], Any]
 ) -> Document:
@@ -125,14 +121,10 @@ def convert(
         if field is None:
             names = ", ".join(descriptor.fields_by_name) or "none"
             raise ValueError(f"there is no field `{name}` in it, only {names}")
-        has_fields = field.message_type is not None and field.message_type.name != "IndexUid"
-        items = [
-            convert(field.message_type, item, convert_value)
-            if has_fields
-            else convert_value(field, item)
-            for item in (value if field.is_repeated else [value])
-        ]
-        found[name] = items if field.is_repeated else items[0]
+        convert_item: Callable[[Any], Any] = partial(convert_value, field)
+        if field.message_type is not None and field.message_type.name != "IndexUid":
+            convert_item = partial(convert, field.message_type, convert_value=convert_value)
+        found[name] = list(map(convert_item, value)) if field.is_repeated else convert_item(value)
     return found
 
 
@@ -143,10 +135,7 @@ def holds_json(field: FieldDescriptor) -> bool:
 
 def _read_value(field: FieldDescriptor, value: Any) -> Any:
     if field.message_type is not None:
-        incarnation = b64decode(value.get("incarnation_id", ""))
-        return index_uid_text(
-            IndexUid(index_id=value.get("index_id", ""), incarnation_id=incarnation)
-        )
+        return index_uid_text(json_format.ParseDict(value, IndexUid()))
     if holds_json(field):
         return msgspec.json.decode(value)
     if field.cpp_type in (field.CPPTYPE_INT64, field.CPPTYPE_UINT64):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import inspect
 from collections.abc import Sequence
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from proxy import __version__
 from proxy.redaction import redact
@@ -13,6 +13,9 @@ from proxy.redaction import redact
 
 class _Parser(argparse.ArgumentParser):
     """A parser whose errors name the help, and hide the password of a URI in the wrong place."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(formatter_class=argparse.RawDescriptionHelpFormatter, **options)
 
     def error(self, message: str) -> NoReturn:
         self.exit(2, f"{self.prog}: {redact(message)}; see `{self.prog} --help`\n")
@@ -46,23 +49,13 @@ def create_parser() -> argparse.ArgumentParser:
 
     exit status: 0 done, 1 failed, 2 wrong usage or configuration
     """
-    parser = _Parser(
-        prog="metastore-proxy",
-        description=inspect.getdoc(create_parser),
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+    parser = _Parser(prog="metastore-proxy", description=inspect.getdoc(create_parser))
     parser.add_argument("--version", action="version", version=f"metastore-proxy {__version__}")
     subcommands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     for add in (_add_run, _add_migrate, _add_check_config, _add_call, _add_status, _add_demo):
         text = inspect.getdoc(add) or ""
-        add(
-            subcommands.add_parser(
-                add.__name__.removeprefix("_add_").replace("_", "-"),
-                help=text.partition(".")[0],
-                description=text,
-                formatter_class=argparse.RawDescriptionHelpFormatter,
-            )
-        )
+        name = add.__name__.removeprefix("_add_").replace("_", "-")
+        add(subcommands.add_parser(name, help=text.partition(".")[0], description=text))
     return parser
 
 

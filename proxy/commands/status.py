@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import ssl
 import sys
 from argparse import Namespace
@@ -23,7 +22,7 @@ _CLEAR_SCREEN: Final = "\x1b[H\x1b[2J"
 
 async def run(options: Namespace) -> int:
     """Show the status of a node; return 1 when it is not ready or calls fail there."""
-    config = load_config(config_path(options.config, os.environ), is_node=False)
+    config = load_config(config_path(options.config), is_node=False)
     connection = _connection(options.node, config)
     while options.watch:
         try:
