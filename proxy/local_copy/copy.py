@@ -23,11 +23,8 @@ from proxy.postgres.servers import Connection
 from proxy.routing.freshness import Freshness
 from proxy.rpcs import Rpc
 
-# Seconds between two questions, at least.
-PAUSE: Final = 0.3
-# How many times as long as a question the pause after it is, at least: where a question reads the
-# whole table it costs the database no more than others.
-PATIENCE: Final = 50
+# Seconds between two polls, at least.
+PAUSE: Final = 0.35
 # Seconds until another attempt: to connect, and after other failures, which double it.
 RETRY_PAUSE: Final = 1.0
 MAX_RETRY_PAUSE: Final = 60.0
@@ -35,7 +32,7 @@ TIMEOUT: Final = 30.0
 # Where connections of the pool are on another server, the copy looks for it as often. Not sooner: a
 # name may stand for several servers, and each change of the server has the copy loaded anew.
 RECONNECT_INTERVAL: Final = 10.0
-# Seconds by which a question may be late, and how much later that is worth a warning.
+# Seconds by which a poll may be late, and how much later that is worth a warning.
 SLACK: Final = 10.0
 WARN_AFTER: Final = 50.0
 # What can be expected to fail.
@@ -79,13 +76,13 @@ class LocalCopy:
         self._max_message_size = max_message_size
         self._follower: Follower | None = None
         self._failures = 0
-        # When the next question is late.
+        # When the next poll is late.
         self._due = monotonic() + SLACK
 
     @property
     def splits(self) -> int:
-        """About how many splits the copy has."""
-        return 0 if self._follower is None else self._follower.splits
+        """How many splits the copy has."""
+        return 0 if self._follower is None else self._follower.store.splits
 
     @property
     def lag(self) -> float | None:
@@ -139,7 +136,7 @@ class LocalCopy:
                 except Exception as error:
                     self._report(self._database.explain(error))
                     pause = min(RETRY_PAUSE * 2**self._failures, MAX_RETRY_PAUSE)
-                    self._failures += 1
+                    self._failures = min(self._failures + 1, 16)
                     if not isinstance(error, _EXPECTED):
                         _log.exception("unexpected error while following the database")
                 await asyncio.sleep(pause)
@@ -158,14 +155,12 @@ class LocalCopy:
         reconnect_at = monotonic() + RECONNECT_INTERVAL
         try:
             while True:
-                freshness = self._get_freshness()
+                started = monotonic()
                 follower = await self._update(connection)
-                # What it had it still has.
-                self.freshness = freshness or self.freshness
                 self.problem, self._failures = "", 0
                 if monotonic() > reconnect_at and not self._database.is_on(follower.last.server):
                     return
-                pause = max(PAUSE, PATIENCE * follower.seconds)
+                pause = max(started + PAUSE - monotonic(), follower.pause)
                 self._due = monotonic() + pause + SLACK
                 await asyncio.sleep(pause)
         finally:
@@ -173,10 +168,13 @@ class LocalCopy:
 
     async def _update(self, connection: Connection) -> Follower:
         """Bring the copy up to date, or make a new one."""
-        follower = self._follower
+        # Before a poll, which then finds at least what the database had.
+        follower, freshness = self._follower, self._get_freshness()
         if follower is not None and not follower.store.is_broken:
             try:
                 await follower.follow(connection)
+                # A copy loses nothing when the age of the database becomes unknown.
+                self.freshness = freshness or self.freshness
                 return follower
             except LostTrackError as reason:
                 _log.info("loading the local copy anew", extra={"reason": str(reason)})
@@ -185,13 +183,14 @@ class LocalCopy:
         try:
             follower = Follower(store)
             await follower.load(connection)
+            freshness = self._get_freshness()
             await follower.follow(connection)
         except BaseException:
             await in_thread(store.close)
             raise
-        self.freshness = None
+        self.freshness = freshness
         await self._replace(follower)
-        facts = {"splits": follower.splits, "seconds": round(monotonic() - started, 2)}
+        facts = {"splits": store.splits, "seconds": round(monotonic() - started, 2)}
         _log.info("the local copy is loaded", extra=facts)
         return follower
 

@@ -1,16 +1,15 @@
 """Fills a store with the rows of a database, and then keeps them as the database shows them.
 
-Each question asks for the rows that transactions have written which the last snapshot did not show.
-Every change of a split sets its `update_timestamp`, which limits what is read for that. A question
-is one snapshot, and readers of the store see it as a whole.
+A poll is one statement. It returns the rows of the transactions that the last snapshot did not
+show. Every change of a split sets its `update_timestamp`, which limits what the database reads for
+that. Readers of the store see a poll as a whole.
 
-Splits that were marked and deleted between two questions leave no trace: from time to time number
-and size of the splits of each index are compared.
+A poll misses splits that were marked and deleted since the last one, and changes that leave
+`update_timestamp` alone. So the totals of each index are compared from time to time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from datetime import datetime, timedelta
 from time import monotonic
 from typing import Any, Final, NamedTuple
@@ -21,23 +20,24 @@ from proxy.postgres.servers import Connection
 
 # Rows that are read at once.
 PAGE_ROWS: Final = 2000
-# More changes than these are not followed: all is read again, in pages.
+# So many changes are not followed: all is read again, in pages.
 MAX_CHANGES: Final = 20_000
 # How long a transaction may have waited for locks before its first change.
 WAIT: Final = timedelta(seconds=10)
-# The same for the questions that compare, and how often these are asked, in seconds.
-LONG_WAIT: Final = timedelta(minutes=2)
+# Seconds between two comparisons, at least. One of so many is thorough: it reads the whole table.
 COMPARE_INTERVAL: Final = 8.0
+THOROUGH_EVERY: Final = 30
+# The part of a core of the database that comparisons take at most, as do polls without the index on
+# `update_timestamp`. Polls with the index may take more: they are slow only after many writes.
+SHARE: Final = 0.009
+SHARE_WITH_INDEX: Final = 0.2
 
-_SNAPSHOT: Final = read_query(__package__, "snapshot")
-_TOTALS: Final = read_query(__package__, "totals")
+_INDEXES: Final = read_query(__package__, "indexes")
 _SPLITS: Final = read_query(__package__, "splits")
-_INDEXES: Final = read_query("proxy.metastore", "indexes/list")
-_CHANGED_INDEXES: Final = read_query(__package__, "indexes")
-# Ages compare also where the IDs of transactions have begun anew.
-_CHANGED_SPLITS: Final = (
-    "age(splits.xmin) <= age($1::text::xid) AND update_timestamp >= $2::timestamp - $3::interval"
+_CHANGES: Final = (
+    read_query(__package__, "changes").replace(":indexes", _INDEXES).replace(":splits", _SPLITS)
 )
+_PUBLISHED: Final = f"{_SPLITS} WHERE split_state = 'Published'"
 
 
 class LostTrackError(Exception):
@@ -45,135 +45,120 @@ class LostTrackError(Exception):
 
 
 class Snapshot(NamedTuple):
-    """What the database showed at one moment: see the query `snapshot`.
+    """What the database showed at one moment: the first columns of the query `changes`.
 
-    Transactions below `xmin` have ended. Of those from `xmax` on none had.
+    Transactions below `xmin` had ended. Those from `xmax` on had not, and made their first change
+    after `data_time`; None is unknown.
     """
 
-    server: str
-    splits_table: int
-    xmin: int
-    xmax: int
-    updated_at: datetime
-
-    @property
-    def is_quiet(self) -> bool:
-        """Whether no transaction was writing."""
-        return self.xmin == self.xmax
+    server: str = ""
+    splits_table: int = 0
+    xmin: int = 0
+    xmax: int = 0
+    data_time: datetime | None = None
+    checksum: int | None = None
 
 
 class Follower:
     """Keeps one store, from `load` on.
 
-    splits    the number of splits when they were last compared
-    seconds   how long a question takes the database
-    last      the snapshot that the store is as of
+    last     the snapshot that the store is as of
+    pause    seconds that the database has to rest after the last poll
     """
 
     def __init__(self, store: Store) -> None:
         self.store = store
-        self.splits = 0
-        self.seconds = 0.001
-        self.last: Snapshot
-        # Transactions that `last` does not show had no ID yet when an earlier snapshot was taken.
-        # They were begun after `_since`, which is what that one showed.
-        self._since = datetime.min  # noqa: DTZ901 - the driver's word for -infinity
-        self._fence: Snapshot
-        self._indexes = 0
-        self._compare_at = 0.0
-        self._compared: Snapshot | None = None
+        self.last = self._fence = Snapshot()
+        self.pause = 0.0
+        # The transactions that `last` does not show began after this time.
+        self._since: datetime | None = None
+        # Transactions from `last.xmin` on that the store has: an older one is still open.
+        self._copied: set[int] = set()
+        self._seconds = {"poll": 0.0, "comparison": 0.0}
+        self._comparisons = self._compared_xmin = 0
+        self._compare_at = monotonic() + COMPARE_INTERVAL
 
     async def load(self, connection: Connection) -> None:
-        """Read all indexes and published splits, in pages: a standby ends long questions.
+        """Read all indexes and published splits, in pages: a standby ends long statements.
 
         The store is whole after the next `follow`.
         """
-        self.last = self._fence = await _read_snapshot(connection)
-        page = _INDEXES.replace(":wanted", f"index_uid > $1 ORDER BY index_uid LIMIT {PAGE_ROWS}")
-        index_uid = split_id = ""
-        while rows := await connection.fetch(page, index_uid):
-            await in_thread(self.store.put_indexes, rows)
-            index_uid = rows[-1]["index_uid"]
-        page = _SPLITS.replace(
-            ":wanted",
-            "split_state = 'Published' AND (index_uid, split_id) > ($1, $2)"
-            f" ORDER BY index_uid, split_id LIMIT {PAGE_ROWS}",
-        )
+        first = await self._read_changes(connection, limit=0)
+        self._fence = Snapshot(*first[:5])
+        self._advance(self._fence)
+        if self.last.xmin < self.last.xmax:
+            rows = await connection.fetch(read_query(__package__, "committed"), self.last.xmin)
+            self._copied = {xid for (xid,) in rows}
+        page = f"{_INDEXES} WHERE index_uid > $1 ORDER BY index_uid LIMIT $2"
         index_uid = ""
+        while rows := await connection.fetch(page, index_uid, PAGE_ROWS):
+            await in_thread(self.store.write, indexes=rows)
+            index_uid = rows[-1]["index_uid"]
+        key = "index_uid, split_id"
+        page = f"{_PUBLISHED} AND ({key}) > ($1, $2) ORDER BY {key} LIMIT {PAGE_ROWS}"
+        index_uid = split_id = ""
         while rows := await connection.fetch(page, index_uid, split_id):
-            async with self.store.transaction():
-                await in_thread(self.store.put_splits, rows)
+            await in_thread(self.store.write, splits=rows)
             index_uid, split_id = rows[-1]["index_uid"], rows[-1]["split_id"]
 
     async def follow(self, connection: Connection) -> None:
         """Bring the store up to date. `LostTrackError` when everything has to be read again."""
-        started = monotonic()
-        has_to_compare = started >= self._compare_at
-        new = await _read_snapshot(connection)
-        if new.is_quiet and new == (self._compared if has_to_compare else self.last):
-            # No transaction has ended since.
+        if monotonic() < self._compare_at or self.last.xmax == self._compared_xmin:
+            await self._poll(connection)
             return
         async with connection.transaction(isolation="repeatable_read", readonly=True):
-            new = await _read_snapshot(connection)
-            if (new.server, new.splits_table) != (self.last.server, self.last.splits_table):
-                raise LostTrackError("the database was restarted, restored or moved")
-            asked_at = monotonic()
-            # Rows have the lower half of the ID.
-            xmin = str(self.last.xmin % 2**32)
-            splits = await self._read_splits(
-                connection,
-                _CHANGED_SPLITS,
-                xmin,
-                self._since,
-                LONG_WAIT if has_to_compare else WAIT,
-            )
-            ((count, changed),) = await connection.fetch(_CHANGED_INDEXES, xmin)
-            # One that had to wait for others says little.
-            self.seconds = min(monotonic() - asked_at, 2 * self.seconds)
-            indexes = []
-            if changed:
-                wanted = _INDEXES.replace(":wanted", "index_uid = ANY($1::text[])")
-                indexes = await connection.fetch(wanted, changed)
-            if splits or indexes or has_to_compare or count != self._indexes:
-                async with self.store.transaction():
-                    await in_thread(self.store.put_splits, splits)
-                    if await in_thread(self.store.put_indexes, indexes) != count:
-                        rows = await connection.fetch("SELECT index_uid FROM indexes")
-                        await in_thread(
-                            self.store.keep_indexes, [index_uid for (index_uid,) in rows]
-                        )
-                    if has_to_compare:
-                        await self._compare(connection)
-                        self._compared = new
-                self._indexes = count
-        if new.xmin >= self._fence.xmax:
-            self._since, self._fence = self._fence.updated_at, new
+            await self._poll(connection)
+            await self._compare(connection)
+
+    async def _poll(self, connection: Connection) -> None:
+        self.pause = 0.0
+        changes = await self._read_changes(connection, limit=MAX_CHANGES)
+        if changes is None:
+            return
+        new, last = Snapshot(*changes[:6]), self.last
+        has_index, index_uids, indexes, splits, seconds = changes[6:]
+        is_same = (new.server, new.splits_table) == (last.server, last.splits_table)
+        if not is_same or new.xmax < last.xmax:
+            raise LostTrackError("the database was restarted, restored or moved")
+        if MAX_CHANGES in (len(indexes), len(splits)):
+            raise LostTrackError("much has changed at once")
+        if indexes or splits or index_uids is not None:
+            await in_thread(self.store.write, indexes=indexes, splits=splits, kept=index_uids)
+            self._copied.update(xid for *_, xid in (*indexes, *splits))
+        self._advance(new)
+        self.pause = self._cost("poll", seconds) / (SHARE_WITH_INDEX if has_index else SHARE)
+
+    async def _read_changes(self, connection: Connection, *, limit: int) -> Any:
+        last = self.last
+        known = last.server, last.splits_table, last.xmin, self._copied, self._since, last.checksum
+        return await connection.fetchrow(_CHANGES, *known, limit)
+
+    def _advance(self, new: Snapshot) -> None:
+        """Take the store for that of a new snapshot."""
+        # The time of a snapshot bounds the next polls once all that was open then has ended.
+        for earlier in (self._fence, new):
+            if new.xmin >= earlier.xmax:
+                self._since, self._fence = earlier.data_time and earlier.data_time - WAIT, new
+        self._copied = {xid for xid in self._copied if (xid - new.xmin) % 2**32 < 2**31}
         self.last = new
 
+    def _cost(self, statement: str, seconds: float) -> float:
+        """Return the shorter of a statement's last two times: one may have waited for a lock."""
+        before, self._seconds[statement] = self._seconds[statement], seconds
+        return min(before, seconds)
+
     async def _compare(self, connection: Connection) -> None:
-        """Read the splits again of each index that has others in the store."""
-        started = monotonic()
-        rows = await connection.fetch(_TOTALS)
-        theirs = {index_uid: (count, size) for index_uid, count, size in rows}
-        self._compare_at = started + max(COMPARE_INTERVAL, 50 * (monotonic() - started))
-        ours = await in_thread(self.store.totals)
-        for index_uid in theirs.keys() | ours.keys():
-            if theirs.get(index_uid) != ours.get(index_uid):
-                splits = await self._read_splits(connection, "index_uid = $1", index_uid)
-                await in_thread(self.store.clear_index, index_uid)
-                await in_thread(self.store.put_splits, splits)
-        self.splits = sum(count for count, _ in theirs.values())
-
-    async def _read_splits(
-        self, connection: Connection, wanted: str, *values: object
-    ) -> Sequence[Any]:
-        sql = f"{_SPLITS.replace(':wanted', wanted)} LIMIT {MAX_CHANGES + 1}"
-        rows = await connection.fetch(sql, *values)
-        if len(rows) > MAX_CHANGES:
-            raise LostTrackError("much has changed at once")
-        return rows
-
-
-async def _read_snapshot(connection: Connection) -> Snapshot:
-    (row,) = await connection.fetch(_SNAPSHOT)
-    return Snapshot(*row)
+        """Read the splits again of each index whose totals differ from the database's."""
+        self._comparisons += 1
+        column, started = "size" if self._comparisons % THOROUGH_EVERY else "xmin", monotonic()
+        theirs = await connection.fetch(read_query(__package__, f"totals_by_{column}"))
+        cost = self._cost("comparison", monotonic() - started)
+        ours = await in_thread(self.store.totals, column)
+        for index_uid in {uid for uid, _, _ in ours.symmetric_difference(map(tuple, theirs))}:
+            sql = f"{_PUBLISHED} AND index_uid = $1 LIMIT {MAX_CHANGES}"
+            splits = await connection.fetch(sql, index_uid)
+            if len(splits) == MAX_CHANGES:
+                raise LostTrackError("a large index differs from the database")
+            await in_thread(self.store.write, splits=splits, cleared=index_uid)
+        self._compare_at = started + max(COMPARE_INTERVAL, cost / SHARE)
+        self._compared_xmin = self.last.xmin

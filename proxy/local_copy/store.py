@@ -8,8 +8,8 @@ import math
 import shutil
 import sqlite3
 import tempfile
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -23,6 +23,7 @@ T = TypeVar("T")
 
 PREFIX: Final = "metastore-proxy-copy-"
 SETTINGS: Final = """
+PRAGMA page_size = 16384;
 PRAGMA journal_mode = WAL;
 PRAGMA journal_size_limit = 67108864;
 PRAGMA synchronous = OFF;
@@ -34,7 +35,7 @@ class Store:
     """Indexes and published splits in a new file. Until `close` no other process deletes it.
 
     Raises `sqlite3.Error` or `OSError` where the file cannot be written. `is_broken` is set when it
-    could not be read.
+    could not be read. `splits` is how many it has.
     """
 
     def __init__(self, folder: str | None) -> None:
@@ -46,8 +47,7 @@ class Store:
         fcntl.flock(self._lock, fcntl.LOCK_EX)
         self.is_broken = self._is_closed = False
         self._idle: list[sqlite3.Connection] = []
-        # Number and size of the splits of each index, as of so many changes.
-        self._totals: tuple[int, dict[str, tuple[int, int]]] = (0, {})
+        self.splits = 0
         try:
             self._writer = self._connect()
             self._writer.executescript(read_query(__package__, "schema"))
@@ -104,65 +104,48 @@ class Store:
             else:
                 self._idle.append(connection)
 
-    @asynccontextmanager
-    async def transaction(self) -> AsyncIterator[None]:
-        """Show readers all that is written in this block at once, or nothing if it fails."""
-        self._writer.execute("BEGIN")
-        try:
-            yield
-            await in_thread(self._writer.commit)
-        finally:
-            self._writer.rollback()
-
     # These take time: call them `in_thread`.
 
-    def put_indexes(self, rows: Sequence[Any]) -> int:
-        """Write indexes, and return how many there are now; `rows` are those of `indexes/list`."""
-        self._writer.executemany("INSERT OR REPLACE INTO indexes VALUES (?, ?, ?, ?)", rows)
-        (count,) = self._writer.execute("SELECT count(*) FROM indexes").fetchone()
-        return int(count)
+    def write(
+        self,
+        *,
+        indexes: Sequence[Any] = (),
+        splits: Sequence[Any] = (),
+        kept: Sequence[str] | None = None,
+        cleared: str | None = None,
+    ) -> None:
+        """Make some changes, which readers see all at once.
 
-    def put_splits(self, rows: Sequence[Any]) -> None:
-        """Write the published ones of some splits, and remove the others.
-
-        `rows` are those of the query `splits`.
+        indexes   rows of the query `indexes`
+        splits    rows of the query `splits`; splits that are not published are removed
+        kept      the UIDs of all indexes; other indexes are removed with their splits
+        cleared   the UID of an index whose splits are removed first
         """
-        published = [row for row in rows if row["split_state"] == "Published"]
-        self._writer.executemany(
-            "DELETE FROM splits WHERE index_uid = ? AND split_id = ?",
-            ((row["index_uid"], row["split_id"]) for row in rows),
-        )
-        self._writer.executemany(
-            "INSERT INTO splits VALUES (?, ?, ?, ?, ?, ?, ?, ?)", map(_split_values, published)
-        )
+        with self._writer as writer:
+            writer.execute("BEGIN")
+            writer.execute("DELETE FROM splits WHERE index_uid = ?", (cleared,))
+            writer.executemany("INSERT OR REPLACE INTO indexes VALUES (?, ?, ?, ?, ?)", indexes)
+            keys = ((index_uid, split_id) for _, _, index_uid, _, _, split_id, *_ in splits)
+            writer.executemany("DELETE FROM splits WHERE index_uid = ? AND split_id = ?", keys)
+            published = (_split_values(row) for row in splits if row[0] == "Published")
+            writer.executemany("INSERT INTO splits VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", published)
+            if kept is not None:
+                sql = read_query(__package__, "find_deleted")
+                gone = writer.execute(sql, (documents.encode(kept),)).fetchall()
+                writer.executemany("DELETE FROM splits WHERE index_uid = ?", gone)
+                writer.executemany("DELETE FROM indexes WHERE index_uid = ?", gone)
+        (self.splits,) = writer.execute("SELECT coalesce(sum(splits), 0) FROM totals").fetchone()
 
-    def keep_indexes(self, index_uids: Sequence[str]) -> None:
-        """Remove all other indexes with their splits."""
-        kept = documents.encode(index_uids)
-        for table in ("splits", "indexes"):
-            self._writer.execute(
-                f"DELETE FROM {table} WHERE index_uid IN ("  # noqa: S608 - one of two names
-                "SELECT index_uid FROM indexes EXCEPT SELECT value FROM json_each(?))",
-                (kept,),
-            )
-
-    def clear_index(self, index_uid: str) -> None:
-        """Remove the splits of an index."""
-        self._writer.execute("DELETE FROM splits WHERE index_uid = ?", (index_uid,))
-
-    def totals(self) -> dict[str, tuple[int, int]]:
-        """Return number and size of the splits of each index that has any."""
-        changes = self._writer.total_changes
-        if self._totals[0] != changes:
-            sql = "SELECT index_uid, count(*), sum(size) FROM splits GROUP BY index_uid"
-            rows = self._writer.execute(sql)
-            self._totals = changes, {uid: (count, size) for uid, count, size in rows}
-        return self._totals[1]
+    def totals(self, column: str) -> set[tuple[Any, ...]]:
+        """Return of each index with splits its UID, their number, and the sum of a column."""
+        sql = f"SELECT index_uid, splits, {column} FROM totals"  # noqa: S608 - one of two names
+        return set(map(tuple, self._writer.execute(sql)))
 
 
-async def in_thread(function: Callable[..., T], *arguments: object) -> T:
+async def in_thread(function: Callable[..., T], *arguments: object, **options: object) -> T:
     """Run a function in a thread. Waits for its end also when cancelled: it uses a connection."""
-    running = asyncio.get_running_loop().run_in_executor(None, partial(function, *arguments))
+    work = partial(function, *arguments, **options)
+    running = asyncio.get_running_loop().run_in_executor(None, work)
     try:
         return await asyncio.shield(running)
     except asyncio.CancelledError:
@@ -177,21 +160,12 @@ def _split_values(row: Any) -> tuple[object, ...]:
     except errors.JsonDeserializeError as error:
         # Lists that have the split fail with this reason.
         text = str(error)
-    start, end = row["time_range_start"], row["time_range_end"]
-    reach: float = math.inf
-    if start is not None and end is not None and end - start < 2**62:
-        reach = 1 << max(0, end - start).bit_length()
-    return (
-        row["index_uid"],
-        row["split_id"],
-        reach,
-        math.inf if end is None else end,
-        -math.inf if start is None else start,
-        # The database stores no text with this character.
-        "\0".join(("", *row["tags"], "")),
-        row["split_size_bytes"],
-        text,
-    )
+    _, _, index_uid, _, _, split_id, start, end, tags, size, xmin = row
+    start, end = -math.inf if start is None else start, math.inf if end is None else end
+    reach = 1 << int(max(0, end - start)).bit_length() if end - start < 2**62 else math.inf
+    # The database stores no text with this character.
+    all_tags = "\0".join(("", *tags, ""))
+    return index_uid, split_id, reach, end, start, all_tags, size, xmin, text
 
 
 def _delete_leftovers(folder: str) -> None:

@@ -12,7 +12,7 @@ from tests.support.processes import PostgresPair
 
 
 @pytest.fixture
-async def copied(pg: PostgresPair, clean: Scratch) -> AsyncIterator[Copied]:
-    """A copy of the run's shared database, whose tables are empty at first."""
-    async with Copied(pg, clean.name) as copied:
+async def copied(pg: PostgresPair, migrated_database: Scratch) -> AsyncIterator[Copied]:
+    """A copy of a database whose tables are empty at first."""
+    async with Copied(pg, migrated_database.name) as copied:
         yield copied

@@ -16,6 +16,7 @@ from proxy.config import PoolSettings
 from proxy.errors import MetastoreError
 from proxy.local_copy import LocalCopy
 from proxy.metastore import Metastore
+from proxy.postgres import migrations
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.freshness import Freshness, Proof
 from proxy.rpcs import RPCS
@@ -42,6 +43,8 @@ class Copied:
         for metastore in (self.primary, self.standby):
             await metastore.database.open()
             self._stack.push_async_callback(metastore.database.close)
+        await migrations.apply_deferred(self.primary.database)
+        await self.pair.wait_caught_up()
         self.copy = await self._stack.enter_async_context(self.another())
         return self
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from proxy.local_copy import copy, follower, store
+from proxy.postgres.migrations import CHANGES_INDEX
 from proxy.rpcs import RPCS
 from tests.local_copy.support import Copied, answer, list_request
 from tests.postgres.support import Network
@@ -57,6 +58,54 @@ async def test_a_transaction_that_ends_before_an_older_one(copied: Copied) -> No
     assert await copied.listed(uid) == {"c", "d"}
 
 
+async def test_a_transaction_that_stays_open_has_nothing_read_twice(
+    copied: Copied, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+    monkeypatch.setattr(follower, "MAX_CHANGES", 30)
+    uid = await copied.create_index("logs")
+    await copied.publish(uid, "a")
+    async with copied.marking("a"):
+        for start in range(0, 60, 20):
+            await copied.publish(uid, *MANY[start : start + 20])
+            await copied.follow()
+        async with copied.another() as other:
+            await copied.follow(other)
+    await copied.follow()
+    assert await copied.listed(uid) == {*MANY[:60]}
+    assert "anew" not in caplog.text
+
+
+async def test_a_change_by_hand_that_leaves_time_and_size_alone(
+    copied: Copied, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(follower, "COMPARE_INTERVAL", 0.1)
+    monkeypatch.setattr(follower, "THOROUGH_EVERY", 1)
+    uid = await copied.create_index("logs")
+    await copied.publish(uid, "a")
+    async with copied.another() as other:
+        await copied.follow(other)
+        await copied.primary.database.execute(
+            "UPDATE splits SET delete_opstamp = 7, update_timestamp = '2001-01-01'"
+        )
+
+        async def is_changed() -> bool:
+            (split,) = await answer(other, "ListSplits", query_json=list_request(uid).query_json)
+            return bool(split["delete_opstamp"] == 7)
+
+        await until(is_changed)
+
+
+async def test_a_database_without_our_index_is_followed(copied: Copied) -> None:
+    await copied.primary.database.execute(f"DROP INDEX {CHANGES_INDEX}")
+    uid = await copied.create_index("logs")
+    await copied.publish(uid, "a", "b", footer_offsets={"start": 0, "end": 2**63 - 1})
+    await copied.follow()
+    await copied.publish(uid, "c", replaced=["a"])
+    await copied.follow()
+    assert await copied.listed(uid) == {"b", "c"}
+
+
 async def test_changes_that_a_standby_shows_late(
     copied: Copied, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -67,8 +116,6 @@ async def test_changes_that_a_standby_shows_late(
         "UPDATE splits SET update_timestamp = update_timestamp - '1 hour'::interval"
     )
     async with copied.another() as other:
-        # Its second question knows the time of the data.
-        await copied.follow(other)
         await copied.follow(other)
         async with copied.marking("b", "now() - '50 minutes'::interval"):
             pass

@@ -222,7 +222,7 @@ class Reader:
 
 async def test_answers_as_the_database(copied: Copied, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copy, "PAUSE", 0.02)
-    monkeypatch.setattr(copy, "PATIENCE", 1)
+    monkeypatch.setattr(follower, "SHARE_WITH_INDEX", 1)
     # The copy has to keep up by following alone.
     monkeypatch.setattr(follower, "COMPARE_INTERVAL", 1e9)
     monkeypatch.setattr(follower, "WAIT", timedelta(seconds=0.1))

@@ -1,5 +1,8 @@
--- How many indexes there are, and which of them were written by transactions that are not below $1.
+-- Indexes as the copy takes them: the columns of `indexes/list` of the metastore, and who wrote them.
 SELECT
-    count(*) AS indexes,
-    array_agg(index_uid) FILTER (WHERE age(xmin) <= age($1::text::xid)) AS changed
+    index_uid,
+    index_id,
+    index_metadata_json,
+    floor(extract(EPOCH FROM create_timestamp))::bigint AS create_timestamp,
+    xmin
 FROM indexes

@@ -5,8 +5,9 @@ CREATE TABLE indexes (
     index_uid           TEXT PRIMARY KEY,
     index_id            TEXT NOT NULL,
     index_metadata_json TEXT NOT NULL,
-    create_timestamp    INTEGER NOT NULL
-) WITHOUT ROWID;
+    create_timestamp    INTEGER NOT NULL,
+    xmin                INTEGER NOT NULL
+);
 
 CREATE INDEX indexes_by_id ON indexes (index_id);
 
@@ -18,9 +19,29 @@ CREATE TABLE splits (
     range_start NOT NULL,
     tags        TEXT NOT NULL,
     size        INTEGER NOT NULL,
+    xmin        INTEGER NOT NULL,
     split_json  TEXT NOT NULL,
     UNIQUE (index_uid, split_id)
 );
 
 -- Has all that a search compares, so that only the splits that it finds are read.
-CREATE INDEX splits_by_time ON splits (index_uid, reach, range_end, range_start, tags, size);
+CREATE INDEX splits_by_time ON splits (index_uid, reach, range_end, range_start, tags);
+
+-- What is compared with the database. Triggers keep it, so that a comparison reads no splits.
+CREATE TABLE totals (
+    index_uid TEXT PRIMARY KEY,
+    splits    INTEGER NOT NULL,
+    size      INTEGER NOT NULL,
+    xmin      INTEGER NOT NULL
+) WITHOUT ROWID;
+
+CREATE TRIGGER split_added AFTER INSERT ON splits BEGIN
+    INSERT INTO totals VALUES (new.index_uid, 1, new.size, new.xmin)
+    ON CONFLICT (index_uid) DO UPDATE SET splits = splits + 1, size = size + new.size, xmin = xmin + new.xmin;
+END;
+
+CREATE TRIGGER split_removed AFTER DELETE ON splits BEGIN
+    UPDATE totals SET splits = splits - 1, size = size - old.size, xmin = xmin - old.xmin
+    WHERE index_uid = old.index_uid;
+    DELETE FROM totals WHERE index_uid = old.index_uid AND splits = 0;
+END;

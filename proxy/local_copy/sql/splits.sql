@@ -11,6 +11,6 @@ SELECT
     time_range_start,
     time_range_end,
     tags,
-    split_size_bytes
+    split_size_bytes & 2147483647 AS size,
+    xmin
 FROM splits
-WHERE :wanted
