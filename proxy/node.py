@@ -30,14 +30,14 @@ from proxy.server import health
 from proxy.server.call import Handler
 from proxy.server.cluster_info import ClusterInfo
 from proxy.server.cluster_service import CLUSTER_SERVICE, ClusterService
-from proxy.server.copy_handler import CopyHandler
 from proxy.server.database_handler import DatabaseHandler
-from proxy.server.forwarding import ForwardingHandler, ReplicaHandler
+from proxy.server.forwarding import ForwardingHandler
 from proxy.server.gauges import NodeGauges
 from proxy.server.grpc_server import GrpcServer
 from proxy.server.http import HttpServer
 from proxy.server.metastore_service import MetastoreService
 from proxy.server.proxy_service import PROXY_SERVICE, ProxyService
+from proxy.server.replica_handler import ReplicaHandler
 from proxy.server.status_page import StatusPage
 from proxy.telemetry.metrics import Metrics
 from proxy.tls import TlsFiles
@@ -165,12 +165,10 @@ class Node:
             return forwarding
         metastore = Metastore(self.database, max_message_size=self.config.grpc.max_message_size)
         database = DatabaseHandler(self.config, metastore, self.monitor, self._get_readiness)
-        handler: Handler = database
-        if forwarding is not None:
-            handler = ReplicaHandler(database, forwarding, self._get_readiness)
-        if self.local_copy is not None:
-            handler = CopyHandler(self.config, self.local_copy, handler, self._get_readiness)
-        return handler
+        if forwarding is None and self.local_copy is None:
+            return database
+        copy = self.local_copy
+        return ReplicaHandler(self.config, copy, database, forwarding, self._get_readiness)
 
     def _get_readiness(self) -> Readiness:
         return self.readiness

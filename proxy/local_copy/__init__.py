@@ -1,6 +1,5 @@
 """A copy of what searches ask for, so that they cost the database nothing, and go on without it."""
 
 from proxy.local_copy.copy import LocalCopy
-from proxy.local_copy.searches import SEARCHES
 
-__all__ = ["SEARCHES", "LocalCopy"]
+__all__ = ["LocalCopy"]

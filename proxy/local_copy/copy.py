@@ -6,10 +6,9 @@ import asyncio
 import logging
 import sqlite3
 from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from time import monotonic
 from typing import Any, Final
-
-from google.protobuf.message import Message
 
 from proxy import errors
 from proxy.local_copy import searches
@@ -103,23 +102,26 @@ class LocalCopy:
 
     # Answers
 
-    def answers(self, rpc: Rpc, request: Message) -> bool:
-        """Whether the copy can answer a call. `JsonDeserializeError` for a query that is none."""
-        return self._follower is not None and searches.is_search(rpc, request)
+    def search(self, rpc: Rpc, request: Any) -> AsyncGenerator[bytes, None] | None:
+        """Return the messages that the database would answer; None for a call that is no search.
 
-    async def unary(self, rpc: Rpc, request: Message) -> Message:
-        """Return the answer of a unary call that the copy `answers`, as the database would."""
-        return await READS[rpc.name](searches.CopiedIndexRows(self._use_store()), request)
+        The copy is read when the first message is. `JsonDeserializeError` for a malformed query.
+        """
+        query = searches.decode_search(request) if rpc.name == "ListSplits" else None
+        return self._answer(rpc, query or request) if query or rpc.name in READS else None
 
-    def stream(self, _rpc: Rpc, request: Any) -> AsyncGenerator[Message, None]:
-        """Yield the messages of a list that the copy `answers`, as the database would."""
-        return searches.list_splits(self._use_store(), request, self._max_message_size)
-
-    def _use_store(self) -> Store:
+    async def _answer(self, rpc: Rpc, request: Any) -> AsyncGenerator[bytes, None]:
         if self._follower is None:
             raise errors.Unavailable(f"there is no local copy: {self.problem}")
         self.answered += 1
-        return self._follower.store
+        store = self._follower.store
+        if rpc.name in READS:
+            answer = await READS[rpc.name](searches.CopiedIndexRows(store), request)
+            yield answer.SerializeToString()
+            return
+        async with aclosing(searches.list_splits(store, request, self._max_message_size)) as found:
+            async for message in found:
+                yield message.SerializeToString()
 
     # Following
 

@@ -6,21 +6,17 @@ from collections.abc import AsyncGenerator, Sequence
 from typing import Final
 
 import msgspec
-from google.protobuf.message import Message
 
 from proxy import errors
 from proxy.local_copy.store import Store
 from proxy.metastore import documents
 from proxy.metastore.index_patterns import IndexPatterns
-from proxy.metastore.index_reads import READS, Row
+from proxy.metastore.index_reads import Row
 from proxy.metastore.list_splits import BATCH_ROWS, split_messages
 from proxy.metastore.split_query import ANY, Conditions, Limit, ListSplitsQuery, decode_query
 from proxy.postgres.queries import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
-from proxy.rpcs import Rpc
 
-# The RPCs that searchers call for logs and traces.
-SEARCHES: Final = frozenset({*READS, "ListSplits"})
 # What searchers ask for, but for the index, the time range and the tags.
 _SEARCH: Final = ListSplitsQuery(
     split_states=["Published"],
@@ -33,20 +29,17 @@ _SEARCH: Final = ListSplitsQuery(
 )
 
 
-def is_search(rpc: Rpc, request: Message) -> bool:
-    """Whether searchers make such calls. `JsonDeserializeError` for a query that is none."""
-    if not isinstance(request, pb.ListSplitsRequest):
-        return rpc.name in SEARCHES
+def decode_search(request: pb.ListSplitsRequest) -> ListSplitsQuery | None:
+    """Return the query of a request; None unless searchers ask so. Errors as of `decode_query`."""
     query = decode_query(request)
     search = msgspec.structs.replace(query, index_uids=None, time_range=ANY, tags=None)
-    return query.index_uids is not None and search == _SEARCH
+    return query if query.index_uids is not None and search == _SEARCH else None
 
 
 def list_splits(
-    store: Store, request: pb.ListSplitsRequest, max_message_size: int
+    store: Store, query: ListSplitsQuery, max_message_size: int
 ) -> AsyncGenerator[pb.ListSplitsResponse, None]:
     """Stream the splits that a search asks for, from one snapshot."""
-    query = decode_query(request)
     where = _Conditions()
     where.bind(documents.encode(query.index_uids))
     where.add_range(query.time_range, "range_end > $", "range_start < $")

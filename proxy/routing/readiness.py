@@ -68,7 +68,8 @@ class Readiness:
     warnings      what is lost although every condition holds, by name
     serves_copy   whether searches are served from the local copy, as the database takes no calls
     can_forward   whether other nodes serve what this one cannot; `has_primary`: one of them takes
-                  the calls that need a primary
+                  the calls that need a primary; `has_fresh_backend`: one of them has data that
+                  is well within the bound
     why_stale     why the data is served only when no other node answers: it is over the bound, or
                   of unknown age; "" while it is not
     is_draining   the node is shutting down
@@ -79,6 +80,7 @@ class Readiness:
     serves_copy: bool = False
     can_forward: bool = False
     has_primary: bool = False
+    has_fresh_backend: bool = False
     why_stale: str = ""
     is_draining: bool = False
 
@@ -109,9 +111,11 @@ def judge(report: NodeReport, now: float) -> Readiness:
     )
     # The first that a new node finds may be replicas that are as old as its own.
     has_found_all = has_primary or not report.is_searching
+    lags = [backend.lag for backend in serving if backend.lag is not None]
     forwarding = Readiness(
         can_forward=bool(serving) and has_found_all,
         has_primary=has_primary,
+        has_fresh_backend=has_primary or any(2 * lag <= (report.max_lag or 0) for lag in lags),
         is_draining=report.is_draining,
     )
     database = report.database

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
+from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -15,13 +15,12 @@ from proxy.metastore import Metastore
 from proxy.postgres.monitor import DatabaseMonitor
 from proxy.routing import consistency
 from proxy.routing.consistency import Consistency, RequestHeaders
-from proxy.routing.freshness import Freshness
 from proxy.routing.readiness import Readiness
 from proxy.rpcs import Rpc
 from proxy.server.call import ServerCall
-from proxy.telemetry.calls import Metadata
 
 
+@dataclass(frozen=True)
 class DatabaseHandler:
     """A `Handler` on the node's metastore.
 
@@ -30,120 +29,65 @@ class DatabaseHandler:
     old its data may be.
     """
 
-    def __init__(
-        self,
-        config: NodeConfig,
-        metastore: Metastore,
-        monitor: DatabaseMonitor,
-        readiness: Callable[[], Readiness],
-    ) -> None:
-        self._node_id = config.node_id
-        self._is_read_only = config.role.is_read_only
-        self._limit = config.grpc.max_message_size
-        self._min_lsn_wait = config.proxy.min_lsn_wait
-        self._metastore = metastore
-        self._monitor = monitor
-        self._readiness = readiness
-        self._identity = (
-            (consistency.SERVED_BY, config.node_id),
-            (consistency.ROLE, config.role.value),
-        )
+    config: NodeConfig
+    metastore: Metastore
+    monitor: DatabaseMonitor
+    readiness: Callable[[], Readiness]
 
-    @property
-    def is_silent(self) -> bool:
-        """Whether the database left the last probe unanswered, or the age of its data unknown."""
-        return self._monitor.freshness is None
-
-    async def unary(self, rpc: Rpc, request: bytes, call: ServerCall) -> bytes:
-        """Return the answer of a unary call."""
-        message = decode_request(rpc, request)
-        headers = await self._admit(rpc, call)
-        freshness = self._monitor.freshness
-        answer = (await self._metastore.unary(rpc, message)).SerializeToString()
-        check_size(rpc, answer, self._limit)
-        await self._describe(call, headers, freshness)
-        return answer
-
-    async def stream(
+    async def answer(
         self, rpc: Rpc, request: bytes, call: ServerCall
     ) -> AsyncGenerator[bytes, None]:
-        """Yield the messages of a streamed answer."""
-        message = decode_request(rpc, request)
-        headers = await self._admit(rpc, call)
-        freshness = self._monitor.freshness
-        async with aclosing(self._metastore.stream(rpc, message)) as answers:
-            async for answer in answers:
-                yield answer.SerializeToString()
-        await self._describe(call, headers, freshness)
-
-    async def _admit(self, rpc: Rpc, call: ServerCall) -> RequestHeaders:
-        """Return what the caller asks for, once the database can serve it."""
-        call.trailing_metadata = (*self._identity, *_describe_age(self._monitor.freshness))
-        readiness = self._readiness()
-        if readiness.why_stale:
-            call.route = "stale"
-        if self._monitor.report.schema_problem:
-            reasons = "; ".join(readiness.problems.values())
-            raise errors.Unavailable(f"node {self._node_id} is not ready: {reasons}")
-        headers = consistency.read_headers(rpc, call.metadata)
-        if headers is consistency.NO_HEADERS or not rpc.is_read:
-            return headers
-        if self._is_read_only and headers.consistency is Consistency.PRIMARY:
-            raise errors.Unavailable(
-                f"node {self._node_id} serves a replica and `{consistency.CONSISTENCY}` asks for "
-                "the primary: only a `metastore` node takes the call"
-            )
-        # Who forwarded the call has judged the database, and knows more of the primary.
-        is_judged = any(key == consistency.FORWARDED for key, _ in call.metadata)
-        if headers.max_lag is not None and not is_judged:
-            self._check_lag(headers.max_lag)
-        if headers.min_lsn is not None:
-            await self._check_position(headers.min_lsn)
-        return headers
-
-    def _check_lag(self, bound: float) -> None:
-        lag = self._monitor.lag
-        if lag is None or lag > bound:
-            age = "of unknown age" if lag is None else f"up to {lag:.3f} s old"
-            raise errors.Unavailable(
-                f"the data of node {self._node_id} is {age} and `{consistency.MAX_LAG}` allows "
-                f"{bound:g} s: try another node"
-            )
-
-    async def _check_position(self, lsn: int) -> None:
+        """Yield the messages of the answer."""
+        message, readiness = decode_request(rpc, request), self.readiness()
+        freshness = self.monitor.freshness
+        call.route = "stale" if readiness.why_stale else ""
         try:
-            has_reached = await self._monitor.wait_for_position(lsn, self._min_lsn_wait)
-        except errors.MetastoreError as error:
-            raise errors.Unavailable(
-                f"node {self._node_id} cannot tell its position: {error}"
-            ) from error
-        if not has_reached:
-            raise errors.Unavailable(
-                f"the data of node {self._node_id} has not reached `{consistency.MIN_LSN}` "
-                f"{consistency.format_lsn(lsn)} within {self._min_lsn_wait:g} s: try another node"
-            )
-
-    async def _describe(
-        self, call: ServerCall, headers: RequestHeaders, freshness: Freshness | None
-    ) -> None:
-        """Say who served the call, and how old the data that it read may be by now."""
-        facts = [*self._identity, *_describe_age(freshness)]
-        if call.route:
-            facts.append((consistency.ROUTE, call.route))
+            if self.monitor.report.schema_problem:
+                reasons = "; ".join(readiness.problems.values())
+                raise errors.Unavailable(f"node {self.config.node_id} is not ready: {reasons}")
+            headers = consistency.read_headers(rpc, call.metadata)
+            if headers is not consistency.NO_HEADERS and rpc.is_read:
+                await self._check_headers(headers, call)
+            if rpc.is_streaming:
+                async with aclosing(self.metastore.stream(rpc, message)) as answers:
+                    async for answer in answers:
+                        yield answer.SerializeToString()
+            else:
+                yield (await self.metastore.unary(rpc, message)).SerializeToString()
+        finally:
+            call.describe(self.config, freshness)
         if headers.want_lsn:
             # Without an answer the caller gets no position, and must not rely on a replica.
             with suppress(errors.MetastoreError):
-                position = await self._monitor.read_position()
-                if position.lsn is not None:
-                    facts.append((consistency.LSN, consistency.format_lsn(position.lsn)))
-        call.trailing_metadata = tuple(facts)
+                if (lsn := (await self.monitor.read_position()).lsn) is not None:
+                    position = consistency.LSN, consistency.format_lsn(lsn)
+                    call.describe(self.config, freshness, position)
 
-
-def _describe_age(freshness: Freshness | None) -> Metadata:
-    """Return the metadata that says how old data may be now; empty when that is unknown."""
-    if freshness is None:
-        return ()
-    return ((consistency.LAG, consistency.format_lag(freshness.lag(time.monotonic()))),)
+    async def _check_headers(self, headers: RequestHeaders, call: ServerCall) -> None:
+        """Return once the database can serve a read as its caller asks."""
+        node, lag, bound = f"node {self.config.node_id}", self.monitor.lag, headers.max_lag
+        if self.config.role.is_read_only and headers.consistency is Consistency.PRIMARY:
+            raise errors.Unavailable(
+                f"{node} serves a replica and `{consistency.CONSISTENCY}` asks for the primary: "
+                "only a `metastore` node takes the call"
+            )
+        # A node that forwarded the call has judged the database, and knows more of the primary.
+        if bound is not None and (lag is None or lag > bound) and not call.is_forwarded:
+            age = "of unknown age" if lag is None else f"up to {lag:.3f} s old"
+            raise errors.Unavailable(
+                f"the data of {node} is {age} and `{consistency.MAX_LAG}` allows {bound:g} s: "
+                "try another node"
+            )
+        lsn, wait = headers.min_lsn, self.config.proxy.min_lsn_wait
+        try:
+            if lsn is None or await self.monitor.wait_for_position(lsn, wait):
+                return
+        except errors.MetastoreError as error:
+            raise errors.Unavailable(f"{node} cannot tell its position: {error}") from error
+        raise errors.Unavailable(
+            f"the data of {node} has not reached `{consistency.MIN_LSN}` "
+            f"{consistency.format_lsn(lsn)} within {wait:g} s: try another node"
+        )
 
 
 def decode_request(rpc: Rpc, request: bytes) -> Message:
@@ -164,13 +108,3 @@ def decode_request(rpc: Rpc, request: bytes) -> Message:
                 f"the request is not a {descriptor.full_name}: field `{name}` has another type"
             )
     return message
-
-
-def check_size(rpc: Rpc, answer: bytes, limit: int) -> None:
-    """Refuse an answer of more than `limit` bytes, which few clients would take."""
-    if len(answer) > limit:
-        raise errors.Internal(
-            f"the answer of {rpc.name} has {len(answer)} bytes, more than "
-            f"`grpc.max_message_size` ({limit}) allows",
-            "ask for less, or raise the limit on this node and its clients",
-        )

@@ -10,10 +10,9 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import grpc
 
@@ -34,7 +33,6 @@ from proxy.telemetry.metrics import Metrics
 log = logging.getLogger(__name__)
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
-T = TypeVar("T")
 
 # A caller's clock is ahead of ours by the time that the call was on its way; seconds.
 _DEADLINE_SLACK: Final = 0.1
@@ -67,22 +65,14 @@ class MetastoreService:
 
     def generic_handler(self) -> grpc.GenericRpcHandler:
         """Return the service's handlers for a gRPC server."""
-        return grpc.method_handlers_generic_handler(
-            SERVICE, {n: self._method(RPCS[n]) for n in RPCS}
-        )
+        unary, stream = grpc.unary_unary_rpc_method_handler, grpc.unary_stream_rpc_method_handler
+        methods: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
+            name: (stream if rpc.is_streaming else unary)(partial(self._serve, rpc))
+            for name, rpc in RPCS.items()
+        }
+        return grpc.method_handlers_generic_handler(SERVICE, methods)
 
-    def _method(self, rpc: Rpc) -> grpc.RpcMethodHandler[bytes, bytes]:
-        if rpc.is_streaming:
-            return grpc.unary_stream_rpc_method_handler(partial(self._serve, rpc, self._stream))
-        return grpc.unary_unary_rpc_method_handler(partial(self._serve, rpc, self._unary))
-
-    async def _serve(
-        self,
-        rpc: Rpc,
-        answer: Callable[[Rpc, bytes, Context, ServerCall], Awaitable[T]],
-        request: bytes,
-        context: Context,
-    ) -> T:
+    async def _serve(self, rpc: Rpc, request: bytes, context: Context) -> bytes | None:
         time_left: float | None = context.time_remaining()
         call = ServerCall(
             rpc.name,
@@ -91,19 +81,14 @@ class MetastoreService:
         )
         self.calls_begun += 1
         try:
-            return await self._observe(rpc, answer, request, context, call)
+            return await self._observe(rpc, request, context, call)
         except errors.MetastoreError as error:
             # Lasts until the caller has taken all before it. What the call held is free by now.
             await self._abort(rpc, context, call, error)
 
     async def _observe(
-        self,
-        rpc: Rpc,
-        answer: Callable[[Rpc, bytes, Context, ServerCall], Awaitable[T]],
-        request: bytes,
-        context: Context,
-        call: ServerCall,
-    ) -> T:
+        self, rpc: Rpc, request: bytes, context: Context, call: ServerCall
+    ) -> bytes | None:
         """Answer a call unless there are too many, and record what it took."""
         started = time.monotonic()
         group = self.load_shedder.admit(rpc)
@@ -117,7 +102,7 @@ class MetastoreService:
                     f"the request has {len(request)} bytes, more than `grpc.max_message_size` "
                     f"({self._limit}) allows"
                 )
-            answered = await answer(rpc, request, context, call)
+            answered = await self._answer(rpc, request, context, call)
             code = Code.OK
         except errors.MetastoreError as error:
             code = error.code
@@ -147,22 +132,28 @@ class MetastoreService:
             current_call.reset(token)
         return answered
 
-    async def _unary(self, rpc: Rpc, request: bytes, context: Context, call: ServerCall) -> bytes:
-        answer = await self._handler.unary(rpc, request, call)
-        call.sent_bytes = len(answer)
-        if call.initial_metadata:
-            await context.send_initial_metadata(call.initial_metadata)
-        context.set_trailing_metadata(call.trailing_metadata)
-        return answer
-
-    async def _stream(self, rpc: Rpc, request: bytes, context: Context, call: ServerCall) -> None:
+    async def _answer(
+        self, rpc: Rpc, request: bytes, context: Context, call: ServerCall
+    ) -> bytes | None:
+        """Send the messages of a stream, or return the one message of a unary call."""
+        answer = None
         # `aclosing`, because the end of a cancelled call must release its database connection now.
-        async with aclosing(self._handler.stream(rpc, request, call)) as messages:
+        async with aclosing(self._handler.answer(rpc, request, call)) as messages:
             async for message in messages:
                 if call.messages == 0 and call.initial_metadata:
                     await context.send_initial_metadata(call.initial_metadata)
-                await self._send(context, call, message)
+                if rpc.is_streaming:
+                    await self._send(context, call, message)
+                else:
+                    answer, call.sent_bytes = message, len(message)
+        if answer is not None and len(answer) > self._limit:
+            raise errors.Internal(
+                f"the answer of {rpc.name} has {len(answer)} bytes, more than "
+                f"`grpc.max_message_size` ({self._limit}) allows",
+                "ask for less, or raise the limit on this node and its clients",
+            )
         context.set_trailing_metadata(call.trailing_metadata)
+        return answer
 
     async def _send(self, context: Context, call: ServerCall, message: bytes) -> None:
         """Send one message. `Timeout` when the caller does not take it."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, Self
 
@@ -19,7 +19,7 @@ from proxy.metastore import Metastore
 from proxy.postgres import migrations
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.freshness import Freshness, Proof
-from proxy.rpcs import RPCS
+from proxy.rpcs import RPCS, Rpc
 from tests.postgres.support import database_at
 from tests.support.documents import compact, index_config, split_metadata, split_query, uid_text
 from tests.support.processes import PostgresPair
@@ -115,18 +115,31 @@ def list_request(uid: Any) -> pb.ListSplitsRequest:
     return pb.ListSplitsRequest(query_json=compact(query))
 
 
+async def read(source: Metastore | LocalCopy, rpc: Rpc, request: Any) -> AsyncGenerator[Any, None]:
+    """Yield the messages of an answer."""
+    if isinstance(source, LocalCopy):
+        search = source.search(rpc, request)
+        assert search is not None
+        async for raw in search:
+            yield rpc.response_type.FromString(raw)
+    elif rpc.is_streaming:
+        async for message in source.stream(rpc, request):
+            yield message
+    else:
+        yield await source.unary(rpc, request)
+
+
 async def answer(source: Metastore | LocalCopy, name: str, **fields: Any) -> Any:
     """Return an answer in a form that can be compared, whatever its order; or its error."""
     rpc = RPCS[name]
     request = rpc.request_type(**fields)
-    assert isinstance(source, Metastore) or source.answers(rpc, request)
     try:
+        messages = [message async for message in read(source, rpc, request)]
         if rpc.is_streaming:
-            async with aclosing(source.stream(rpc, request)) as messages:
-                texts = [message.splits_serialized_json async for message in messages]
+            texts = [message.splits_serialized_json for message in messages]
             splits = [split for text in texts for split in json.loads(text)]
             return sorted(splits, key=lambda split: (split["index_uid"], split["split_id"]))
-        found: Any = await source.unary(rpc, request)
+        (found,) = messages
     except MetastoreError as error:
         return repr(error), str(error)
     if isinstance(found, pb.IndexMetadataResponse):

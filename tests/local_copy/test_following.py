@@ -14,7 +14,7 @@ import pytest
 from proxy.local_copy import copy, follower, store
 from proxy.postgres.migrations import CHANGES_INDEX
 from proxy.rpcs import RPCS
-from tests.local_copy.support import Copied, answer, list_request
+from tests.local_copy.support import Copied, answer, list_request, read
 from tests.postgres.support import Network
 from tests.support.pairs import QuickPair
 from tests.support.postgres import create_schema
@@ -34,7 +34,7 @@ async def test_a_slow_list_is_one_snapshot(copied: Copied) -> None:
     uid = await copied.create_index("logs")
     await copied.publish(uid, *MANY)
     await copied.follow()
-    async with aclosing(copied.copy.stream(RPCS["ListSplits"], list_request(uid))) as messages:
+    async with aclosing(read(copied.copy, RPCS["ListSplits"], list_request(uid))) as messages:
         found = json.loads((await anext(messages)).splits_serialized_json)
         await copied.publish(uid, "merged", replaced=MANY)
         await copied.follow()
