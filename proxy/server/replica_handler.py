@@ -38,14 +38,7 @@ class ReplicaHandler:
 
     async def answer(self, rpc: Rpc, request: bytes, call: ServerCall) -> Messages:
         """Yield the messages of the first source that begins to answer."""
-        copy, proxy = self.copy, self.config.proxy
-        search = report = None
-        if copy and (lag := copy.lag) is not None:
-            search = copy.search(rpc, decode_request(rpc, request))
-            if search:
-                report = CopyReport(lag, copy.is_following, proxy.max_lag, proxy.serve_stale)
-        headers, readiness = consistency.read_headers(rpc, call.metadata), self.readiness()
-        sources = order_sources(rpc, headers, readiness, report, is_forwarded=call.is_forwarded)
+        sources, search = self._find_sources(rpc, request, call)
         for source in sources:
             is_last = source is sources[-1]
             # A call waits for a database that is away only where nobody else can serve it.
@@ -53,9 +46,9 @@ class ReplicaHandler:
             call.route = "stale" if source is Source.STALE_COPY else ""
             if source is Source.OTHER_NODES and self.forwarding:
                 messages = self.forwarding.answer(rpc, request, call)
-            elif source is not Source.DATABASE and copy and search:
+            elif source is not Source.DATABASE and self.copy and search:
                 messages = search
-                call.describe(self.config, copy.freshness, (consistency.COPY, "true"))
+                call.describe(self.config, self.copy.freshness, (consistency.COPY, "true"))
             else:
                 messages = self.database.answer(rpc, request, call)
             async with aclosing(messages):
@@ -75,6 +68,20 @@ class ReplicaHandler:
                     async for message in messages:
                         yield message
                 return
+
+    def _find_sources(
+        self, rpc: Rpc, request: bytes, call: ServerCall
+    ) -> tuple[list[Source], Messages | None]:
+        """Return the sources of a call in their order, and the copy's answer, not begun yet."""
+        copy, proxy = self.copy, self.config.proxy
+        search = report = None
+        if rpc.is_stale_tolerant and copy and (lag := copy.lag) is not None:
+            search = copy.search(rpc, decode_request(rpc, request))
+            if search:
+                report = CopyReport(lag, copy.is_following, proxy.max_lag, proxy.serve_stale)
+        headers, readiness = consistency.read_headers(rpc, call.metadata), self.readiness()
+        sources = order_sources(rpc, headers, readiness, report, is_forwarded=call.is_forwarded)
+        return sources, search
 
     async def _begin_in_time(
         self, source: Source, messages: Messages, call: ServerCall
