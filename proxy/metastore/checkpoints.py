@@ -12,8 +12,6 @@ from typing import Final
 
 import msgspec
 
-from proxy.metastore import documents
-
 STRUCT: Final = "quickwit_metastore::checkpoint::IndexCheckpointDelta"
 EOF_PREFIX: Final = "~"
 
@@ -41,30 +39,21 @@ class CheckpointDelta(msgspec.Struct):
         return self.source_delta.per_partition
 
 
-class IncompatibleDeltaError(ValueError):
-    """The delta starts before the stored position."""
+def find_conflict(positions: Mapping[str, str], delta: CheckpointDelta) -> str | None:
+    """Return why a delta cannot follow the stored positions; None if it can.
 
-
-def decode_delta(text: str) -> CheckpointDelta:
-    """Decode the JSON of a delta. `JsonDeserializeError` with the path of what is wrong."""
-    return documents.decode(text, CheckpointDelta, STRUCT)
-
-
-def advance(positions: Mapping[str, str], delta: CheckpointDelta) -> dict[str, str]:
-    """Return the positions of a source after a delta.
-
-    `IncompatibleDeltaError` names the first partition, by ID, that is further than the delta
-    starts. Unknown partitions are accepted.
+    Names the first partition, by ID, whose position is past the start of the delta. Unknown
+    partitions are accepted.
     """
     for partition_id, interval in sorted(delta.partitions.items()):
         stored = positions.get(partition_id)
         if stored is not None and _sort_key(stored) > _sort_key(interval.start):
-            raise IncompatibleDeltaError(
+            return (
                 f"incompatible checkpoint delta at partition `{partition_id}`: end position is "
                 f"`{_describe(stored)}` (inclusive), whereas delta starts at "
                 f"`{_describe(interval.start)}` (exclusive)"
             )
-    return {**positions, **{key: interval.end for key, interval in delta.partitions.items()}}
+    return None
 
 
 def _sort_key(position: str) -> tuple[bool, str]:

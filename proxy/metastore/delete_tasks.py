@@ -15,10 +15,9 @@ import msgspec
 from proxy import ids
 from proxy.errors import JsonDeserializeError
 from proxy.metastore import documents
-from proxy.metastore.requests import required_index_uid
+from proxy.metastore.requests import required_index_uid, statement
 from proxy.metastore.split_query import I64_MAX
 from proxy.postgres.pool import Database
-from proxy.postgres.queries import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 _STRUCT: Final = "DeleteQuery"
@@ -37,7 +36,7 @@ async def last_delete_opstamp(
 ) -> pb.LastDeleteOpstampResponse:
     """Return the highest opstamp of an index; 0 without tasks or for an unknown index."""
     index_uid = required_index_uid(request)
-    opstamp = await db.fetchval(read_query(__package__, "delete_tasks/last_opstamp"), index_uid)
+    opstamp = await db.fetchval(statement("delete_tasks/last_opstamp"), index_uid)
     return pb.LastDeleteOpstampResponse(last_delete_opstamp=opstamp)
 
 
@@ -50,7 +49,7 @@ async def create_delete_task(db: Database, request: pb.DeleteQuery) -> pb.Delete
         end_timestamp=request.end_timestamp if request.HasField("end_timestamp") else None,
         query_ast=request.query_ast,
     )
-    sql = read_query(__package__, "delete_tasks/insert")
+    sql = statement("delete_tasks/insert")
     row: Any = await db.fetchrow(sql, index_uid, documents.encode(query))
     return pb.DeleteTask(
         create_timestamp=row["create_timestamp"], opstamp=row["opstamp"], delete_query=request
@@ -65,7 +64,7 @@ async def list_delete_tasks(
     `JsonDeserializeError` when a stored query cannot be read.
     """
     index_uid = required_index_uid(request)
-    sql = read_query(__package__, "delete_tasks/list")
+    sql = statement("delete_tasks/list")
     rows = await db.fetch(sql, index_uid, min(request.opstamp_start, I64_MAX))
     return pb.ListDeleteTasksResponse(delete_tasks=map(_task_message, rows))
 

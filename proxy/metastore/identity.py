@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import uuid
 
+from proxy.metastore.requests import statement
 from proxy.postgres.pool import Database
-from proxy.postgres.queries import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 
@@ -16,5 +16,5 @@ async def get_cluster_identity(
 
     A write even when the value exists, because one statement both stores and reads.
     """
-    value = await db.fetchval(read_query(__package__, "identity/get"), str(uuid.uuid4()))
+    value = await db.fetchval(statement("identity/get"), str(uuid.uuid4()))
     return pb.GetClusterIdentityResponse(uuid=value)

@@ -23,15 +23,8 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 
 STRUCT: Final = "quickwit_config::index_config::IndexConfig"
 _DOC_MAPPING_STRUCT: Final = "quickwit_doc_mapper::doc_mapping::DocMapping"
-_SETTINGS_STRUCTS: Final = {
-    "indexing_settings": "quickwit_config::index_config::IndexingSettings",
-    "ingest_settings": "quickwit_config::index_config::IngestSettings",
-    "search_settings": "quickwit_config::index_config::SearchSettings",
-    "retention": "quickwit_config::index_config::RetentionPolicy",
-}
 # Options that Quickwit leaves out when they are not set; it spells out all others.
 _OMITTED_OPTIONS: Final = frozenset({"partition_key", "description"})
-_NULL: Final = msgspec.Raw(b"null")
 
 
 class _IndexConfig(msgspec.Struct):
@@ -73,19 +66,19 @@ def decode_update(request: pb.UpdateIndexRequest) -> IndexUpdate:
     A doc mapping without a UID gets a random one.
     """
     doc_mapping = documents.decode(request.doc_mapping_json, Fields, _DOC_MAPPING_STRUCT)
-    texts = {
-        "indexing_settings": request.indexing_settings_json,
-        "ingest_settings": request.ingest_settings_json,
-        "search_settings": request.search_settings_json,
+    settings = {
+        "indexing_settings": _settings(request.indexing_settings_json, "IndexingSettings"),
+        "ingest_settings": _settings(request.ingest_settings_json, "IngestSettings"),
+        "search_settings": _settings(request.search_settings_json, "SearchSettings"),
+        "retention": documents.raw(None),
     }
     if request.HasField("retention_policy_json_opt"):
-        texts["retention"] = request.retention_policy_json_opt
-    settings = {
-        key: documents.raw(documents.decode(text, Fields, _SETTINGS_STRUCTS[key]))
-        for key, text in texts.items()
-    }
-    uid = _ensure_uid(doc_mapping, _DOC_MAPPING_STRUCT)
-    return IndexUpdate(doc_mapping, uid, {"retention": _NULL, **settings})
+        settings["retention"] = _settings(request.retention_policy_json_opt, "RetentionPolicy")
+    return IndexUpdate(doc_mapping, _ensure_uid(doc_mapping, _DOC_MAPPING_STRUCT), settings)
+
+
+def _settings(text: str, struct: str) -> msgspec.Raw:
+    return documents.raw(documents.decode(text, Fields, f"quickwit_config::index_config::{struct}"))
 
 
 def apply_update(config: Fields, update: IndexUpdate) -> None:
@@ -125,7 +118,7 @@ def apply_update(config: Fields, update: IndexUpdate) -> None:
 
 
 def _tokenizers(doc_mapping: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the tokenizers of a doc mapping with all their options: versions leave out others."""
+    """Return the tokenizers of a doc mapping with the defaults that some versions leave out."""
     found = documents.raw(doc_mapping.get("tokenizers", []))
     return [
         {"filters": [], "prefix_only": False, **each}

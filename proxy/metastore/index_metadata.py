@@ -19,9 +19,8 @@ import msgspec
 from proxy import errors
 from proxy.metastore import documents
 from proxy.metastore.documents import Fields
-from proxy.metastore.requests import index_id_of
+from proxy.metastore.requests import index_id_of, statement
 from proxy.postgres.pool import Database
-from proxy.postgres.queries import read_query
 
 STRUCT: Final = "IndexMetadata"
 CURRENT_VERSION: Final = "0.9"
@@ -66,10 +65,9 @@ class LockedIndex:
 
     def source(self, source_id: str) -> msgspec.Raw:
         """Return the config of a source. `NotFound(Source)` if the index has none of that ID."""
-        try:
-            return self.sources[source_id]
-        except KeyError:
-            raise errors.NotFound(errors.source(self.index_id, source_id)) from None
+        if source_id not in self.sources:
+            raise errors.NotFound(errors.source(self.index_id, source_id))
+        return self.sources[source_id]
 
     def to_json(self) -> str:
         """Return the whole document with all changes."""
@@ -92,7 +90,7 @@ async def lock(
     """
     index_id = index_id_of(index_uid)
     async with db.transaction() as connection:
-        row = await connection.fetchrow(read_query(__package__, "indexes/lock"), index_uid)
+        row = await connection.fetchrow(statement("indexes/lock"), index_uid)
         if row is None:
             raise errors.NotFound(errors.index(index_id))
         index = LockedIndex(index_id, *row)
@@ -100,7 +98,7 @@ async def lock(
         yield connection, index
         after = index.to_json()
         if always_save or after != before:
-            await connection.execute(read_query(__package__, "indexes/save"), index_uid, after)
+            await connection.execute(statement("indexes/save"), index_uid, after)
 
 
 def render(row: asyncpg.Record) -> bytes:

@@ -30,11 +30,9 @@ class IndexPatterns:
         """
         wanted = [pattern for pattern in patterns if not pattern.startswith("-")]
         unwanted = [pattern[1:] for pattern in patterns if pattern.startswith("-")]
-        problem = None
-        if not wanted:
-            problem = "The list of index id patterns may not be empty."
-        elif "*" in wanted and not unwanted:
+        if "*" in wanted and not unwanted:
             return cls(["*"])
+        problem = None if wanted else "The list of index id patterns may not be empty."
         for pattern in (*wanted, *unwanted):
             problem = problem or ids.index_pattern_problem(pattern)
         if problem:

@@ -10,9 +10,8 @@ from proxy import errors, ids
 from proxy.metastore import documents, index_config, sources
 from proxy.metastore.index_metadata import CURRENT_VERSION, lock
 from proxy.metastore.index_patterns import IndexPatterns
-from proxy.metastore.requests import index_id_of, required_index_uid
+from proxy.metastore.requests import index_id_of, required_index_uid, statement
 from proxy.postgres.pool import Database
-from proxy.postgres.queries import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 
@@ -41,8 +40,7 @@ async def create_index(db: Database, request: pb.CreateIndexRequest) -> pb.Creat
             "sources": list(configs.values()),
         }
     )
-    sql = read_query(__package__, "indexes/create")
-    if await db.fetchval(sql, index_uid, index_id, metadata) is None:
+    if await db.fetchval(statement("indexes/create"), index_uid, index_id, metadata) is None:
         raise errors.AlreadyExists(errors.index(index_id))
     return pb.CreateIndexResponse(
         index_uid=ids.index_uid_message(index_uid), index_metadata_json=metadata
@@ -62,16 +60,15 @@ async def update_index(db: Database, request: pb.UpdateIndexRequest) -> pb.Index
     return pb.IndexMetadataResponse(index_metadata_serialized_json=index.to_json())
 
 
-async def delete_index(db: Database, request: pb.DeleteIndexRequest) -> pb.EmptyResponse:
+async def delete_index(db: Database, request: pb.DeleteIndexRequest) -> None:
     """Delete one incarnation of an index with its splits, shards and delete tasks.
 
     `NotFound` if it does not exist, so a repeated call fails. `Db` while metrics splits are left:
     their foreign key does not cascade.
     """
     index_uid = required_index_uid(request)
-    if await db.fetchval(read_query(__package__, "indexes/delete"), index_uid) is None:
+    if await db.fetchval(statement("indexes/delete"), index_uid) is None:
         raise errors.NotFound(errors.index(index_id_of(index_uid)))
-    return pb.EmptyResponse()
 
 
 async def list_index_stats(
@@ -83,23 +80,20 @@ async def list_index_stats(
     """
     patterns = IndexPatterns.parse(request.index_id_patterns, "list_index_stats")
     wanted, arguments = patterns.to_sql()
-    sql = read_query(__package__, "indexes/stats").replace(":wanted", wanted)
+    sql = statement("indexes/stats").replace(":wanted", wanted)
     rows = await db.fetch(sql, *arguments)
-    if any(row["unknown"] for row in rows):
+    return pb.ListIndexStatsResponse(index_stats=map(_index_stats, rows))
+
+
+def _index_stats(row: asyncpg.Record) -> pb.IndexStats:
+    if row["unknown"]:
         raise errors.Internal("invalid split state")
-    return pb.ListIndexStatsResponse(
-        index_stats=[
-            # Clients rely on all three parts being present, zero or not.
-            pb.IndexStats(
-                index_uid=ids.index_uid_message(row["index_uid"]),
-                staged=_split_stats(row, "staged"),
-                published=_split_stats(row, "published"),
-                marked_for_deletion=_split_stats(row, "marked"),
-            )
-            for row in rows
-        ]
+    # Clients rely on all three parts being present, zero or not.
+    staged, published, marked = (
+        pb.SplitStats(num_splits=row[state], total_size_bytes=row[f"{state}_bytes"])
+        for state in ("staged", "published", "marked")
     )
-
-
-def _split_stats(row: asyncpg.Record, state: str) -> pb.SplitStats:
-    return pb.SplitStats(num_splits=row[state], total_size_bytes=row[f"{state}_bytes"])
+    uid = ids.index_uid_message(row["index_uid"])
+    return pb.IndexStats(
+        index_uid=uid, staged=staged, published=published, marked_for_deletion=marked
+    )

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import asyncpg
 from google.protobuf.message import Message
@@ -21,73 +21,43 @@ from proxy.metastore import (
     splits,
     templates,
 )
-from proxy.metastore.index_reads import READS, DatabaseIndexRows, IndexRows
-from proxy.metastore.list_splits import (
-    DEFAULT_MAX_MESSAGE_SIZE,
-    list_splits,
-    list_stale_splits,
-)
+from proxy.metastore.index_reads import READS, DatabaseIndexRows
+from proxy.metastore.list_splits import DEFAULT_MAX_MESSAGE_SIZE, list_splits, list_stale_splits
 from proxy.postgres.errors import CONNECTION_LOST, DRIVER_ERRORS, translate
 from proxy.postgres.pool import Database
-from proxy.rpcs import Rpc
+from proxy.rpcs import RPCS, Rpc
 
-# A handler takes the request type of its own RPC.
-Handler = Callable[[Database, Any], Awaitable[Message]]
-
-
-def _on_database(read: Callable[[IndexRows, Any], Awaitable[Message]]) -> Handler:
-    return lambda db, request: read(DatabaseIndexRows(db), request)
+# A handler takes the request type of its own RPC. It returns None for a response without fields.
+Handler = Callable[[Database, Any], Awaitable[Message | None]]
 
 
-_HANDLERS: Final[Mapping[str, Handler]] = {
-    **{name: _on_database(read) for name, read in READS.items()},
-    "CreateIndex": indexes.create_index,
-    "UpdateIndex": indexes.update_index,
-    "DeleteIndex": indexes.delete_index,
-    "ListIndexStats": indexes.list_index_stats,
-    "StageSplits": splits.stage_splits,
-    "PublishSplits": publish.publish_splits,
-    "MarkSplitsForDeletion": splits.mark_splits_for_deletion,
-    "DeleteSplits": splits.delete_splits,
-    "ListStaleSplits": list_stale_splits,
-    "UpdateSplitsDeleteOpstamp": splits.update_splits_delete_opstamp,
-    "AddSource": sources.add_source,
-    "UpdateSource": sources.update_source,
-    "ToggleSource": sources.toggle_source,
-    "DeleteSource": sources.delete_source,
-    "ResetSourceCheckpoint": sources.reset_source_checkpoint,
-    "LastDeleteOpstamp": delete_tasks.last_delete_opstamp,
-    "CreateDeleteTask": delete_tasks.create_delete_task,
-    "ListDeleteTasks": delete_tasks.list_delete_tasks,
-    "CreateIndexTemplate": templates.create_index_template,
-    "GetIndexTemplate": templates.get_index_template,
-    "FindIndexTemplateMatches": templates.find_index_template_matches,
-    "ListIndexTemplates": templates.list_index_templates,
-    "DeleteIndexTemplates": templates.delete_index_templates,
-    "GetClusterIdentity": identity.get_cluster_identity,
-    "OpenShards": shards.open_shards,
-    "AcquireShards": shards.acquire_shards,
-    "DeleteShards": shards.delete_shards,
-    "PruneShards": shards.prune_shards,
-    "ListShards": shards.list_shards,
-    "StageMetricsSplits": parquet_splits.stage_splits,
-    "PublishMetricsSplits": parquet_splits.publish_splits,
-    "ListMetricsSplits": parquet_splits.list_splits,
-    "MarkMetricsSplitsForDeletion": parquet_splits.mark_splits_for_deletion,
-    "DeleteMetricsSplits": parquet_splits.delete_splits,
-    "StageSketchSplits": parquet_splits.stage_splits,
-    "PublishSketchSplits": parquet_splits.publish_splits,
-    "ListSketchSplits": parquet_splits.list_splits,
-    "MarkSketchSplitsForDeletion": parquet_splits.mark_splits_for_deletion,
-    "DeleteSketchSplits": parquet_splits.delete_splits,
-}
+def _find_handler(rpc: Rpc) -> Handler:
+    """Return the function that is named after an RPC: `indexes.create_index` for `CreateIndex`.
+
+    Metrics and sketches share their functions: `parquet_splits.stage_splits` serves both
+    `StageMetricsSplits` and `StageSketchSplits`.
+    """
+    if rpc.name in READS:
+        return lambda db, request: READS[rpc.name](DatabaseIndexRows(db), request)
+    if rpc.name == "ListStaleSplits":
+        return list_stale_splits
+    modules = [delete_tasks, identity, indexes, publish, shards, sources, splits, templates]
+    name = rpc.metric_name.replace("_metrics", "").replace("_sketch", "")
+    if name != rpc.metric_name:
+        modules = [parquet_splits]
+    (handler,) = [getattr(module, name) for module in modules if hasattr(module, name)]
+    return cast("Handler", handler)
+
+
+# An RPC without a handler, or with two, fails at import.
+_HANDLERS: Final = {rpc.name: _find_handler(rpc) for rpc in RPCS.values() if not rpc.is_streaming}
 
 # RPCs that insert rows of an index: a broken foreign key says that the index does not exist.
 _INSERTING: Final = frozenset(
     {"StageSplits", "CreateDeleteTask", "StageMetricsSplits", "StageSketchSplits"}
 )
 
-# What ends a transaction without a trace, and seldom happens twice. A cached plan becomes invalid
+# These errors roll a transaction back, and seldom happen twice. A cached plan becomes invalid
 # when a migration changes a table. The deletion of an index locks its splits in any order, so that
 # others that change them can deadlock with it. A standby ends reads that hold up its replay.
 _ROLLED_BACK: Final = (
@@ -112,19 +82,22 @@ class Metastore:
 
     async def unary(self, rpc: Rpc, request: Message) -> Message:
         """Serve one unary RPC."""
-        self._check_access(rpc)
+        if self.database.read_only and not rpc.is_read:
+            raise errors.Forbidden(
+                f"{rpc.name} is a write and this node serves a read-only replica: "
+                "only a `metastore` node takes it"
+            )
         may_repeat = True
         while True:
             try:
-                return await _HANDLERS[rpc.name](self.database, request)
+                return await _HANDLERS[rpc.name](self.database, request) or rpc.response_type()
             except DRIVER_ERRORS as error:
                 if not may_repeat or not _is_repeatable(rpc, error):
                     raise _translate(rpc, request, error) from error
                 may_repeat = False
 
     async def stream(self, rpc: Rpc, request: Any) -> AsyncGenerator[Message, None]:
-        """Serve one streaming RPC. Close the generator to release its connection early."""
-        self._check_access(rpc)
+        """Serve `ListSplits`. Close the generator to release its connection early."""
         may_repeat = True
         while True:
             answers = list_splits(self.database, request, max_message_size=self._max_message_size)
@@ -138,13 +111,6 @@ class Metastore:
                 if not may_repeat or not _is_repeatable(rpc, error):
                     raise _translate(rpc, request, error) from error
                 may_repeat = False
-
-    def _check_access(self, rpc: Rpc) -> None:
-        if self.database.read_only and not rpc.is_read:
-            raise errors.Forbidden(
-                f"{rpc.name} is a write and this node serves a read-only replica: "
-                "only a `metastore` node takes it"
-            )
 
 
 def _is_repeatable(rpc: Rpc, error: Exception) -> bool:

@@ -21,10 +21,10 @@ from proxy.metastore.parquet_documents import (
     ListParquetSplitsQuery,
     ParquetSplitMetadata,
 )
-from proxy.metastore.publish import begin_publish
-from proxy.metastore.requests import required_index_uid
+from proxy.metastore.publish import publishing
+from proxy.metastore.requests import required_index_uid, statement
 from proxy.metastore.split_query import SplitState
-from proxy.metastore.splits import change, delete, statement
+from proxy.metastore.splits import change, delete
 from proxy.postgres.pool import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
@@ -42,48 +42,37 @@ def _table(request: Message) -> str:
     return "sketch_splits" if "Sketch" in type(request).__name__ else "metrics_splits"
 
 
-async def stage_splits(db: Database, request: _StageRequest) -> pb.EmptyResponse:
+async def stage_splits(db: Database, request: _StageRequest) -> None:
     """Insert splits, or overwrite those that are still staged.
 
     `FailedPrecondition` with the splits in another state; the others are staged all the same.
     `NotFound(Index)` when a document is of an unknown index: then nothing is staged.
     """
     required_index_uid(request)
-    staged = [
-        documents.decode(text, ParquetSplitMetadata, METADATA_STRUCT)
-        for text in request.splits_metadata_json
-    ]
-    if not staged:
-        return pb.EmptyResponse()
-    rows = [
-        split.row(documents.decode(text, documents.Fields, METADATA_STRUCT))
-        for split, text in zip(staged, request.splits_metadata_json, strict=True)
-    ]
+    rows = []
+    for text in request.splits_metadata_json:
+        split = documents.decode(text, ParquetSplitMetadata, METADATA_STRUCT)
+        rows.append(split.row(documents.decode(text, documents.Fields, METADATA_STRUCT)))
+    if not rows:
+        return
     # Committed before the refusal: what could be staged stays staged.
     sql = statement("parquet/stage", _table(request))
     written = {split_id for (split_id,) in await db.fetch(sql, documents.encode(rows))}
-    refused = [split.split_id for split in staged if split.split_id not in written]
+    refused = [row["split_id"] for row in rows if row["split_id"] not in written]
     if refused:
         raise errors.FailedPrecondition(
             errors.splits(refused), "splits are not in the Staged state"
         )
-    return pb.EmptyResponse()
 
 
-async def publish_splits(db: Database, request: _PublishRequest) -> pb.EmptyResponse:
+async def publish_splits(db: Database, request: _PublishRequest) -> None:
     """Publish staged splits, mark those that they replace, and advance a checkpoint: all or none.
 
-    Those of `begin_publish`, then `NotFound(Splits)` unless every staged ID is staged, and named
+    Errors of `publishing`, then `NotFound(Splits)` unless every staged ID is staged, and named
     once; `FailedPrecondition` unless every replaced ID is published.
     """
-    staged, replaced = list(request.staged_split_ids), list(request.replaced_split_ids)
-    async with begin_publish(db, request) as connection:
-        (counts,) = await connection.fetch(
-            statement("parquet/publish", _table(request)),
-            required_index_uid(request),
-            staged,
-            replaced,
-        )
+    staged, replaced = request.staged_split_ids, request.replaced_split_ids
+    async with publishing(db, request, statement("parquet/publish", _table(request))) as counts:
         if counts["published"] != len(staged):
             raise errors.NotFound(errors.splits(staged))
         if counts["marked"] != len(replaced):
@@ -92,7 +81,6 @@ async def publish_splits(db: Database, request: _PublishRequest) -> pb.EmptyResp
                 f"expected to mark {len(replaced)} splits for deletion, but only "
                 f"{counts['marked']} were in Published state",
             )
-    return pb.EmptyResponse()
 
 
 async def list_splits(db: Database, request: _ListRequest) -> _ListResponse:
@@ -125,14 +113,12 @@ def _record(table: str, row: asyncpg.Record) -> str:
     return f'{{"state":"{state}","update_timestamp":{updated},"metadata":{metadata}}}'
 
 
-async def mark_splits_for_deletion(db: Database, request: _MarkRequest) -> pb.EmptyResponse:
+async def mark_splits_for_deletion(db: Database, request: _MarkRequest) -> None:
     """Mark staged and published splits for deletion; other IDs do not matter."""
     sql = statement("splits/mark", _table(request))
     await change(db, sql, required_index_uid(request), request.split_ids)
-    return pb.EmptyResponse()
 
 
-async def delete_splits(db: Database, request: _DeleteRequest) -> pb.EmptyResponse:
+async def delete_splits(db: Database, request: _DeleteRequest) -> None:
     """Delete marked splits. `FailedPrecondition`, and none deleted, if one is in use."""
     await delete(db, _table(request), required_index_uid(request), request.split_ids)
-    return pb.EmptyResponse()

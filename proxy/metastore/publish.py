@@ -14,17 +14,12 @@ from contextlib import asynccontextmanager
 import asyncpg
 
 from proxy import errors
-from proxy.metastore.checkpoints import (
-    CheckpointDelta,
-    IncompatibleDeltaError,
-    advance,
-    decode_delta,
-)
+from proxy.metastore import documents
+from proxy.metastore.checkpoints import STRUCT, CheckpointDelta, find_conflict
 from proxy.metastore.index_metadata import LockedIndex, lock
-from proxy.metastore.requests import required_index_uid
+from proxy.metastore.requests import required_index_uid, statement
 from proxy.metastore.sources import is_shard_tracked
 from proxy.postgres.pool import Database
-from proxy.postgres.queries import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 PublishRequest = (
@@ -32,36 +27,31 @@ PublishRequest = (
 )
 
 
-async def publish_splits(db: Database, request: pb.PublishSplitsRequest) -> pb.EmptyResponse:
+async def publish_splits(db: Database, request: pb.PublishSplitsRequest) -> None:
     """Publish staged splits, mark those that they replace, and advance a checkpoint.
 
-    Errors in this order: those of `begin_publish`, `NotFound(Splits)`, `FailedPrecondition` for
+    Errors in this order: those of `publishing`, `NotFound(Splits)`, `FailedPrecondition` for
     splits that are not staged, then for replaced ones that are not published. Not idempotent.
     """
-    async with begin_publish(db, request) as connection:
-        (row,) = await connection.fetch(
-            read_query(__package__, "splits/publish"),
-            required_index_uid(request),
-            list(request.staged_split_ids),
-            list(request.replaced_split_ids),
-        )
-        if row["missing"]:
-            raise errors.NotFound(errors.splits(row["missing"]))
-        if row["not_staged"]:
+    async with publishing(db, request, statement("splits/publish")) as outcome:
+        if missing := outcome["missing"]:
+            raise errors.NotFound(errors.splits(missing))
+        if refused := outcome["not_staged"]:
+            raise errors.FailedPrecondition(errors.splits(refused), "splits are not staged")
+        if refused := outcome["not_published"]:
+            # The text does not match the condition, but it is the one that Quickwit sends.
             raise errors.FailedPrecondition(
-                errors.splits(row["not_staged"]), "splits are not staged"
+                errors.splits(refused), "splits are not marked for deletion"
             )
-        if row["not_published"]:
-            # The text says something else than the condition; callers know it like this.
-            raise errors.FailedPrecondition(
-                errors.splits(row["not_published"]), "splits are not marked for deletion"
-            )
-    return pb.EmptyResponse()
 
 
 @asynccontextmanager
-async def begin_publish(db: Database, request: PublishRequest) -> AsyncIterator[asyncpg.Connection]:
-    """Lock the index and advance the checkpoint; commit when the caller has changed the splits.
+async def publishing(
+    db: Database, request: PublishRequest, sql: str
+) -> AsyncIterator[asyncpg.Record]:
+    """Lock the index, advance the checkpoint, and run `sql` on the staged and replaced splits.
+
+    Yields the row that `sql` returns, and commits unless the caller raises.
 
     `JsonDeserializeError` for the delta, `NotFound(Index)`, `NotFound(Source)`; then for a source
     with shards `InvalidArgument` (no token, or a delta that does not fit), `NotFound(Shard)`,
@@ -70,7 +60,7 @@ async def begin_publish(db: Database, request: PublishRequest) -> AsyncIterator[
     index_uid = required_index_uid(request)
     delta = None
     if request.HasField("index_checkpoint_delta_json_opt"):
-        delta = decode_delta(request.index_checkpoint_delta_json_opt)
+        delta = documents.decode(request.index_checkpoint_delta_json_opt, CheckpointDelta, STRUCT)
     # The row is rewritten also when nothing changed, as Quickwit does.
     async with lock(db, index_uid, always_save=True) as (connection, index):
         if delta is not None:
@@ -83,45 +73,33 @@ async def begin_publish(db: Database, request: PublishRequest) -> AsyncIterator[
                     f"publish token is required for publishing splits for source "
                     f"`{delta.source_id}`"
                 )
-        yield connection
+        staged, replaced = list(request.staged_split_ids), list(request.replaced_split_ids)
+        (outcome,) = await connection.fetch(sql, index_uid, staged, replaced)
+        yield outcome
 
 
 def _advance_checkpoint(index: LockedIndex, delta: CheckpointDelta) -> None:
-    if not delta.partitions:
-        return
-    try:
-        index.checkpoint[delta.source_id] = advance(
-            index.checkpoint.get(delta.source_id, {}), delta
-        )
-    except IncompatibleDeltaError as error:
+    if conflict := find_conflict(index.checkpoint.get(delta.source_id, {}), delta):
         entity = errors.checkpoint_delta(index.index_id, delta.source_id)
-        raise errors.FailedPrecondition(entity, str(error)) from error
+        raise errors.FailedPrecondition(entity, conflict)
+    for partition_id, interval in delta.partitions.items():
+        index.checkpoint.setdefault(delta.source_id, {})[partition_id] = interval.end
 
 
 async def _advance_shards(
     connection: asyncpg.Connection, index_uid: str, delta: CheckpointDelta, publish_token: str
 ) -> None:
     queue_id = f"{index_uid}/{delta.source_id}"
-    rows = await connection.fetch(
-        read_query(__package__, "shards/lock"), index_uid, delta.source_id, list(delta.partitions)
-    )
+    shards = (index_uid, delta.source_id, list(delta.partitions))
+    rows = await connection.fetch(statement("shards/lock"), *shards)
     if len(rows) < len(delta.partitions):
         raise errors.NotFound(errors.shard(queue_id))
     for row in rows:
         if row["publish_token"] != publish_token:
             raise errors.InvalidPublishToken(f"{queue_id}/{row['shard_id']}")
-    try:
-        positions = advance(
-            {row["shard_id"]: row["publish_position_inclusive"] for row in rows}, delta
-        )
-    except IncompatibleDeltaError as error:
-        raise errors.InvalidArgument(str(error)) from error
-    await connection.execute(
-        read_query(__package__, "shards/advance"),
-        index_uid,
-        delta.source_id,
-        list(positions),
-        list(positions.values()),
-        # This server's clock, as for every shard.
-        time.time(),
-    )
+    positions = {row["shard_id"]: row["publish_position_inclusive"] for row in rows}
+    if conflict := find_conflict(positions, delta):
+        raise errors.InvalidArgument(conflict)
+    ends = [interval.end for interval in delta.partitions.values()]
+    # This server's clock, as for every shard.
+    await connection.execute(statement("shards/advance"), *shards, ends, time.time())

@@ -1,12 +1,21 @@
-"""Index UIDs of requests, in the text form that the database has."""
+"""What all handlers of requests need: their SQL statements, and index UIDs as text."""
 
 from __future__ import annotations
+
+import re
+from functools import cache
 
 from google.protobuf.message import Message
 
 from proxy import ids
 from proxy.errors import InvalidArgument
-from proxy.proto.quickwit import common_pb2
+from proxy.postgres.queries import read_query
+
+
+@cache
+def statement(name: str, table: str = "splits") -> str:
+    """Return the statement in `sql/<name>.sql`, with `table` as its table of splits."""
+    return re.sub(r"\b(parquet_)?splits\b", table, read_query(__package__, name))
 
 
 def required_index_uid(message: Message, field: str = "index_uid") -> str:
@@ -16,8 +25,7 @@ def required_index_uid(message: Message, field: str = "index_uid") -> str:
     """
     if not message.HasField(field):
         raise InvalidArgument(f"field `{field}` is required")
-    uid: common_pb2.IndexUid = getattr(message, field)
-    return ids.index_uid_text(uid, field)
+    return ids.index_uid_text(getattr(message, field), field)
 
 
 def index_id_of(index_uid: str) -> str:

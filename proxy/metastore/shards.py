@@ -14,9 +14,8 @@ from typing import Final
 import asyncpg
 
 from proxy import errors, ids
-from proxy.metastore.requests import required_index_uid
+from proxy.metastore.requests import required_index_uid, statement
 from proxy.postgres.pool import Database
-from proxy.postgres.queries import read_query
 from proxy.proto.quickwit import ingest_pb2
 from proxy.proto.quickwit import metastore_pb2 as pb
 
@@ -62,15 +61,8 @@ async def acquire_shards(
     update time of a shard changes.
     """
     index_uid, shard_ids = required_index_uid(request), _shard_ids(request.shard_ids)
-    if not shard_ids:
-        return pb.AcquireShardsResponse()
-    rows = await db.fetch(
-        read_query(__package__, "shards/acquire"),
-        index_uid,
-        request.source_id,
-        shard_ids,
-        request.publish_token,
-    )
+    sql = statement("shards/acquire")
+    rows = await db.fetch(sql, index_uid, request.source_id, shard_ids, request.publish_token)
     return pb.AcquireShardsResponse(acquired_shards=map(_shard, rows))
 
 
@@ -83,13 +75,8 @@ async def delete_shards(db: Database, request: pb.DeleteShardsRequest) -> pb.Del
     index_uid, shard_ids = required_index_uid(request), _shard_ids(request.shard_ids)
     if not shard_ids:
         return pb.DeleteShardsResponse()
-    rows = await db.fetch(
-        read_query(__package__, "shards/delete"),
-        index_uid,
-        request.source_id,
-        shard_ids,
-        request.force,
-    )
+    sql = statement("shards/delete")
+    rows = await db.fetch(sql, index_uid, request.source_id, shard_ids, request.force)
     kept = {shard_id for (shard_id,) in rows}
     return pb.DeleteShardsResponse(
         index_uid=request.index_uid,
@@ -99,7 +86,7 @@ async def delete_shards(db: Database, request: pb.DeleteShardsRequest) -> pb.Del
     )
 
 
-async def prune_shards(db: Database, request: pb.PruneShardsRequest) -> pb.EmptyResponse:
+async def prune_shards(db: Database, request: pb.PruneShardsRequest) -> None:
     """Delete shards whose last update is more than `max_age_secs` ago, whatever their state.
 
     Then delete all but the `max_count` most recently updated. `interval_secs` is for the caller.
@@ -107,12 +94,10 @@ async def prune_shards(db: Database, request: pb.PruneShardsRequest) -> pb.Empty
     index_uid = required_index_uid(request)
     if request.HasField("max_age_secs"):
         oldest = time.time() - request.max_age_secs
-        sql = read_query(__package__, "shards/prune_age")
-        await db.execute(sql, index_uid, request.source_id, oldest)
+        await db.execute(statement("shards/prune_age"), index_uid, request.source_id, oldest)
     if request.HasField("max_count"):
-        sql = read_query(__package__, "shards/prune_count")
+        sql = statement("shards/prune_count")
         await db.execute(sql, index_uid, request.source_id, request.max_count)
-    return pb.EmptyResponse()
 
 
 async def list_shards(db: Database, request: pb.ListShardsRequest) -> pb.ListShardsResponse:
@@ -131,7 +116,7 @@ async def list_shards(db: Database, request: pb.ListShardsRequest) -> pb.ListSha
         )
     if wanted:
         columns = [list(column) for column in zip(*wanted, strict=True)]
-        for row in await db.fetch(read_query(__package__, "shards/list"), *columns):
+        for row in await db.fetch(statement("shards/list"), *columns):
             answers[row["index_uid"], row["source_id"]].shards.append(_shard(row))
     return pb.ListShardsResponse(subresponses=answers.values())
 
@@ -158,9 +143,9 @@ def _new_shard(subrequest: pb.OpenShardSubrequest, path: str) -> _NewShard:
 
 
 async def _open(connection: asyncpg.Connection, new: _NewShard) -> ingest_pb2.Shard:
-    row = await connection.fetchrow(read_query(__package__, "shards/open"), *new, time.time())
+    row = await connection.fetchrow(statement("shards/open"), *new, time.time())
     if row is None:
-        row = await connection.fetchrow(read_query(__package__, "shards/fetch"), *new[:3])
+        row = await connection.fetchrow(statement("shards/fetch"), *new[:3])
     if row is None:
         # Quickwit names the whole index UID here.
         raise errors.NotFound(errors.source(new[0], new[1]))

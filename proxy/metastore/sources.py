@@ -14,9 +14,8 @@ from proxy import errors, ids
 from proxy.metastore import documents
 from proxy.metastore.documents import Fields
 from proxy.metastore.index_metadata import Version, lock
-from proxy.metastore.requests import required_index_uid
+from proxy.metastore.requests import required_index_uid, statement
 from proxy.postgres.pool import Database
-from proxy.postgres.queries import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 STRUCT: Final = "quickwit_config::source_config::SourceConfig"
@@ -64,7 +63,7 @@ def is_shard_tracked(config: msgspec.Raw) -> bool:
     return bool(documents.decode(source.params, _FileParams, STRUCT).notifications)
 
 
-async def add_source(db: Database, request: pb.AddSourceRequest) -> pb.EmptyResponse:
+async def add_source(db: Database, request: pb.AddSourceRequest) -> None:
     """Add a source with an empty checkpoint, or with the one it left behind.
 
     `AlreadyExists` if the source ID is taken, `JsonDeserializeError` for a config that lacks what
@@ -77,10 +76,9 @@ async def add_source(db: Database, request: pb.AddSourceRequest) -> pb.EmptyResp
             raise errors.AlreadyExists(errors.source(index.index_id, source_id))
         index.sources[source_id] = config
         index.checkpoint.setdefault(source_id, {})
-    return pb.EmptyResponse()
 
 
-async def update_source(db: Database, request: pb.UpdateSourceRequest) -> pb.EmptyResponse:
+async def update_source(db: Database, request: pb.UpdateSourceRequest) -> None:
     """Replace the config of a source; its checkpoint stays.
 
     `NotFound` for the index or the source; `JsonDeserializeError` as for a new source.
@@ -90,10 +88,9 @@ async def update_source(db: Database, request: pb.UpdateSourceRequest) -> pb.Emp
     async with lock(db, index_uid) as (_, index):
         index.source(source_id)
         index.sources[source_id] = config
-    return pb.EmptyResponse()
 
 
-async def toggle_source(db: Database, request: pb.ToggleSourceRequest) -> pb.EmptyResponse:
+async def toggle_source(db: Database, request: pb.ToggleSourceRequest) -> None:
     """Enable or disable a source. `NotFound` for the index or the source."""
     index_uid = required_index_uid(request)
     async with lock(db, index_uid) as (_, index):
@@ -102,10 +99,9 @@ async def toggle_source(db: Database, request: pb.ToggleSourceRequest) -> pb.Emp
             config = documents.decode(current, Fields, STRUCT)
             config["enabled"] = documents.raw(request.enable)
             index.sources[request.source_id] = documents.raw(config)
-    return pb.EmptyResponse()
 
 
-async def delete_source(db: Database, request: pb.DeleteSourceRequest) -> pb.EmptyResponse:
+async def delete_source(db: Database, request: pb.DeleteSourceRequest) -> None:
     """Remove a source with its checkpoint and all its shards.
 
     `NotFound` for the index or the source.
@@ -115,14 +111,10 @@ async def delete_source(db: Database, request: pb.DeleteSourceRequest) -> pb.Emp
         index.source(request.source_id)
         del index.sources[request.source_id]
         index.checkpoint.pop(request.source_id, None)
-        sql = read_query(__package__, "sources/delete_shards")
-        await connection.execute(sql, index_uid, request.source_id)
-    return pb.EmptyResponse()
+        await connection.execute(statement("sources/delete_shards"), index_uid, request.source_id)
 
 
-async def reset_source_checkpoint(
-    db: Database, request: pb.ResetSourceCheckpointRequest
-) -> pb.EmptyResponse:
+async def reset_source_checkpoint(db: Database, request: pb.ResetSourceCheckpointRequest) -> None:
     """Forget how far a source has been read; the source and its shards stay.
 
     `NotFound` for the index only: an unknown source is success without a write.
@@ -130,4 +122,3 @@ async def reset_source_checkpoint(
     index_uid = required_index_uid(request)
     async with lock(db, index_uid) as (_, index):
         index.checkpoint.pop(request.source_id, None)
-    return pb.EmptyResponse()

@@ -7,10 +7,8 @@ said at each function.
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Iterable, Sequence
-from functools import cache
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -20,10 +18,9 @@ from proxy import errors, ids
 from proxy.metastore import documents
 from proxy.metastore.documents import U64, Count, Integer
 from proxy.metastore.index_metadata import Version
-from proxy.metastore.requests import index_id_of, required_index_uid
+from proxy.metastore.requests import index_id_of, required_index_uid, statement
 from proxy.metastore.split_query import I64_MAX
 from proxy.postgres.pool import Database
-from proxy.postgres.queries import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 STAGED_STRUCT: Final = "alloc::vec::Vec<quickwit_metastore::split_metadata::SplitMetadata>"
@@ -64,7 +61,7 @@ class _Footer(msgspec.Struct):
 class SplitMetadata(msgspec.Struct):
     """The document of a split: what Quickwit's nodes need to read it.
 
-    One that they cannot read fails their lists of the whole index.
+    A single document that they cannot read makes every list of the index fail.
     """
 
     version: Version
@@ -116,7 +113,7 @@ def with_new_names(document: documents.Fields) -> documents.Fields:
     return {renamed.get(key, key): value for key, value in document.items()}
 
 
-async def stage_splits(db: Database, request: pb.StageSplitsRequest) -> pb.EmptyResponse:
+async def stage_splits(db: Database, request: pb.StageSplitsRequest) -> None:
     """Insert splits as Staged, or overwrite those that are Staged; all or none.
 
     The index is the request's, whatever the documents say; an empty list succeeds for any index.
@@ -129,22 +126,19 @@ async def stage_splits(db: Database, request: pb.StageSplitsRequest) -> pb.Empty
     whole = [*map(with_new_names, documents.decode(text, list[documents.Fields], STAGED_STRUCT))]
     splits = documents.decode(documents.encode(whole), list[SplitMetadata], STAGED_STRUCT)
     if not splits:
-        return pb.EmptyResponse()
+        return
     rows = [split.row(index_uid, document) for split, document in zip(splits, whole, strict=True)]
     async with db.transaction() as connection:
         written = await connection.fetch(
-            read_query(__package__, "splits/stage"), index_uid, documents.encode(rows)
+            statement("splits/stage"), index_uid, documents.encode(rows)
         )
         if len(written) < len(splits):
             staged = {split_id for (split_id,) in written}
             refused = [split.split_id for split in splits if split.split_id not in staged]
             raise errors.FailedPrecondition(errors.splits(refused), "splits are not staged")
-    return pb.EmptyResponse()
 
 
-async def mark_splits_for_deletion(
-    db: Database, request: pb.MarkSplitsForDeletionRequest
-) -> pb.EmptyResponse:
+async def mark_splits_for_deletion(db: Database, request: pb.MarkSplitsForDeletionRequest) -> None:
     """Mark staged and published splits for deletion; unknown and marked ones are left alone.
 
     `NotFound(Index)` only when none of the splits exists and no incarnation of the index ID does.
@@ -152,10 +146,9 @@ async def mark_splits_for_deletion(
     index_uid = required_index_uid(request)
     if not await change(db, statement("splits/mark"), index_uid, request.split_ids):
         await _require(db, "splits/index_id_exists", index_id_of(index_uid))
-    return pb.EmptyResponse()
 
 
-async def delete_splits(db: Database, request: pb.DeleteSplitsRequest) -> pb.EmptyResponse:
+async def delete_splits(db: Database, request: pb.DeleteSplitsRequest) -> None:
     """Delete splits that are marked for deletion; unknown ones are ignored.
 
     `FailedPrecondition`, and nothing deleted, when one is staged or published; `NotFound(Index)`
@@ -164,12 +157,11 @@ async def delete_splits(db: Database, request: pb.DeleteSplitsRequest) -> pb.Emp
     index_uid = required_index_uid(request)
     if not await delete(db, "splits", index_uid, request.split_ids):
         await _require(db, "splits/index_uid_exists", index_uid)
-    return pb.EmptyResponse()
 
 
 async def update_splits_delete_opstamp(
     db: Database, request: pb.UpdateSplitsDeleteOpstampRequest
-) -> pb.UpdateSplitsDeleteOpstampResponse:
+) -> None:
     """Set the delete opstamp of splits in any state; unknown splits are ignored.
 
     An empty list succeeds for any index. `NotFound(Index)` when none of the splits exists and this
@@ -178,20 +170,12 @@ async def update_splits_delete_opstamp(
     index_uid, opstamp = required_index_uid(request), request.delete_opstamp
     if opstamp > I64_MAX:
         raise errors.InvalidArgument(f"field `delete_opstamp` must be at most {I64_MAX}")
-    if request.split_ids and not await change(
-        db, statement("splits/update_opstamp"), index_uid, request.split_ids, opstamp
-    ):
+    sql = statement("splits/update_opstamp")
+    if request.split_ids and not await change(db, sql, index_uid, request.split_ids, opstamp):
         await _require(db, "splits/index_uid_exists", index_uid)
-    return pb.UpdateSplitsDeleteOpstampResponse()
 
 
 # Also for the tables of metrics and sketch splits
-
-
-@cache
-def statement(name: str, table: str = "splits") -> str:
-    """Return a statement on a table of splits."""
-    return re.sub(r"\b(parquet_)?splits\b", table, read_query(__package__, name))
 
 
 async def delete(db: Database, table: str, index_uid: str, split_ids: Sequence[str]) -> bool:
@@ -231,6 +215,6 @@ async def change(
 
 
 async def _require(db: Database, query: str, index: str) -> None:
-    """Check that an index exists, by its ID or its UID. Where it has splits, it does."""
-    if not await db.fetchval(read_query(__package__, query), index):
+    """Raise `NotFound` unless the index with this ID or UID exists."""
+    if not await db.fetchval(statement(query), index):
         raise errors.NotFound(errors.index(index_id_of(index)))

@@ -15,8 +15,8 @@ from proxy import errors, ids
 from proxy.metastore import documents
 from proxy.metastore.documents import Fields, SmallCount
 from proxy.metastore.index_metadata import Version
+from proxy.metastore.requests import statement
 from proxy.postgres.pool import Database
-from proxy.postgres.queries import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 STRUCT: Final = "quickwit_config::index_template::IndexTemplate"
@@ -34,9 +34,7 @@ class _IndexTemplate(msgspec.Struct):
     priority: SmallCount = 0
 
 
-async def create_index_template(
-    db: Database, request: pb.CreateIndexTemplateRequest
-) -> pb.EmptyResponse:
+async def create_index_template(db: Database, request: pb.CreateIndexTemplateRequest) -> None:
     """Store a template; with `overwrite` replace the one of that ID.
 
     `AlreadyExists(IndexTemplate)` without `overwrite`; `JsonDeserializeError` for a document that
@@ -50,7 +48,7 @@ async def create_index_template(
         )
     patterns = [pattern.replace("*", "%") for pattern in template.index_id_patterns]
     created = await db.fetchval(
-        read_query(__package__, "templates/upsert" if request.overwrite else "templates/insert"),
+        statement("templates/upsert" if request.overwrite else "templates/insert"),
         template.template_id,
         [pattern for pattern in patterns if not pattern.startswith("-")],
         [pattern[1:] for pattern in patterns if pattern.startswith("-")],
@@ -59,7 +57,6 @@ async def create_index_template(
     )
     if created is None:
         raise errors.AlreadyExists(errors.index_template(template.template_id))
-    return pb.EmptyResponse()
 
 
 def _find_problem(template: _IndexTemplate) -> str | None:
@@ -77,7 +74,7 @@ async def get_index_template(
     db: Database, request: pb.GetIndexTemplateRequest
 ) -> pb.GetIndexTemplateResponse:
     """Return a template as it was sent. `NotFound(IndexTemplate)` if there is none of that ID."""
-    text = await db.fetchval(read_query(__package__, "templates/get"), request.template_id)
+    text = await db.fetchval(statement("templates/get"), request.template_id)
     if text is None:
         raise errors.NotFound(errors.index_template(request.template_id))
     return pb.GetIndexTemplateResponse(index_template_json=text)
@@ -95,7 +92,7 @@ async def find_index_template_matches(
         raise errors.InvalidArgument(
             f"field `index_ids` must have at most {MAX_INDEX_IDS} elements, got {len(index_ids)}"
         )
-    rows = await db.fetch(read_query(__package__, "templates/find"), index_ids)
+    rows = await db.fetch(statement("templates/find"), index_ids)
     return pb.FindIndexTemplateMatchesResponse(
         matches=[pb.IndexTemplateMatch(**dict(row)) for row in rows]
     )
@@ -105,15 +102,12 @@ async def list_index_templates(
     db: Database, request: pb.ListIndexTemplatesRequest
 ) -> pb.ListIndexTemplatesResponse:
     """Return all templates as they were sent, ordered by ID."""
-    rows = await db.fetch(read_query(__package__, "templates/list"))
+    rows = await db.fetch(statement("templates/list"))
     return pb.ListIndexTemplatesResponse(
         index_templates_json=[row["index_template_json"] for row in rows]
     )
 
 
-async def delete_index_templates(
-    db: Database, request: pb.DeleteIndexTemplatesRequest
-) -> pb.EmptyResponse:
+async def delete_index_templates(db: Database, request: pb.DeleteIndexTemplatesRequest) -> None:
     """Delete templates; unknown IDs do not matter."""
-    await db.execute(read_query(__package__, "templates/delete"), list(request.template_ids))
-    return pb.EmptyResponse()
+    await db.execute(statement("templates/delete"), list(request.template_ids))
