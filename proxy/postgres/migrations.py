@@ -5,10 +5,10 @@ Source: the table `_sqlx_migrations`, the advisory locks, the rules and the mess
 start on one database in any order, even at once. A checksum is the SHA-384 of Quickwit's file, not
 of ours, whose SQL is written anew and leaves the same catalog and data.
 
-One index is ours, and optional: by it local copies find the splits that have changed. Quickwit's
+One index is ours, and optional: local copies use it to find changed splits. Quickwit's
 migrations and nodes do not notice it.
 
-We depart in three points that its nodes cannot tell. All required migrations are one transaction:
+We differ in three ways that Quickwit cannot see. All required migrations are one transaction:
 a failure leaves nothing behind, and it needs no session, which PgBouncer would not give. Timeouts
 of the role do not hold for migrations. An invalid index that an interrupted deferred migration has
 left is built again.
@@ -27,7 +27,7 @@ from enum import StrEnum
 from functools import cache
 from importlib import resources
 from time import perf_counter_ns
-from typing import Any, Final
+from typing import Final
 
 import asyncpg
 
@@ -134,13 +134,6 @@ class _Problem(Exception):
     """Why migrations cannot be applied, or do not pass the check."""
 
 
-class _BusyError(_Problem):
-    """Somebody else builds an index, or may."""
-
-    def __init__(self) -> None:
-        super().__init__("another node is at work on it: try again in a while")
-
-
 def lock_key(database_name: str) -> int:
     """Return the key of the advisory lock under which a database is migrated."""
     return LOCK_FACTOR * zlib.crc32(database_name.encode())
@@ -180,11 +173,18 @@ async def apply_deferred(database: Database) -> DeferredOutcome:
     build stops and the next call repairs what it leaves.
     """
     try:
-        async with _alone(database) as connection:
-            return await _build_deferred(connection, known_migrations(deferred=True))
+        with _translated_errors(RUN_FAILED, database):
+            # A concurrent build cannot run in a transaction, so a second connection holds the lock.
+            async with _connected(database) as connection, _transaction(database) as guard:
+                await _prepare(guard, database)
+                if not await guard.fetchval(_query("try_deferred_lock"), *DEFERRED_LOCK):
+                    return DeferredOutcome.ELSEWHERE
+                # Ends the snapshot of the last query, which a concurrent build would wait for.
+                await guard.execute("SELECT 1")
+                if not database.uri.is_pooled:
+                    await connection.execute(_query("disable_timeouts"), False)
+                return await _build_deferred(connection, known_migrations(deferred=True))
     except errors.MetastoreError as error:
-        if isinstance(error.__cause__, _BusyError):
-            return DeferredOutcome.ELSEWHERE
         _log.warning("deferred migrations failed", extra={"error": str(error)})
         return DeferredOutcome.FAILED
 
@@ -192,8 +192,8 @@ async def apply_deferred(database: Database) -> DeferredOutcome:
 async def status(connection: Connection, database: Database | None = None) -> list[MigrationStatus]:
     """Return the state of every known or recorded migration, in version order. Only reads.
 
-    All are missing where the table is. `Internal` when the table cannot be read, which names the
-    user of `database`.
+    Without the table `_sqlx_migrations` all are missing. `Internal` when the table cannot be read;
+    the error names the user of `database`.
     """
     with _translated_errors(CHECK_FAILED, database):
         known = known_migrations(deferred=False) + known_migrations(deferred=True)
@@ -229,15 +229,14 @@ async def _read_states(
         elif migration is None:
             state = State.UNKNOWN
         else:
-            matches = row["checksum"] == migration.checksum
-            state = State.APPLIED if matches else State.MISMATCH
+            state = State.APPLIED if row["checksum"] == migration.checksum else State.MISMATCH
         description = migration.description if migration else recorded[version]["description"]
         found.append(MigrationStatus(version, description, state, migration))
     return found
 
 
 def _find_wrong(states: Sequence[MigrationStatus]) -> str:
-    """Return what forbids to build on the record of some migrations; "" for nothing."""
+    """Describe the first migration that is dirty or has another checksum; "" if there is none."""
     for each in states:
         if each.state is State.DIRTY:
             return (
@@ -254,7 +253,7 @@ def _find_wrong(states: Sequence[MigrationStatus]) -> str:
 
 
 async def _lock(connection: Connection, key: int) -> None:
-    """Wait for the lock of those who migrate. Asks often: networks forget silent connections."""
+    """Wait for the migration lock by polling, because networks drop silent connections."""
     is_waiting = False
     while not await connection.fetchval(_query("try_lock"), key, timeout=LOCK_TIMEOUT):
         if not is_waiting:
@@ -290,33 +289,23 @@ async def _apply_missing(
 
 
 async def _build_deferred(connection: Connection, wanted: Sequence[Migration]) -> DeferredOutcome:
-    has_built = False
-    for migration in wanted:
-        if migration.concurrent_index is not None:
-            has_built |= await _repair_index(connection, migration.concurrent_index, migration.sql)
-    has_built |= bool(await _apply_missing(connection, wanted))
+    """Repair what interrupted builds have left, then build what is missing."""
+    indexes = {each.concurrent_index: each.sql for each in wanted if each.concurrent_index}
     create = f"CREATE INDEX CONCURRENTLY {CHANGES_INDEX} ON splits (update_timestamp)"
-    has_built |= await _repair_index(connection, CHANGES_INDEX, create)
+    has_built = False
+    for index, sql in (indexes | {CHANGES_INDEX: create}).items():
+        if invalid := await connection.fetchrow(_query("invalid_index"), index):
+            if invalid["is_being_built"]:
+                return DeferredOutcome.ELSEWHERE
+            _log.warning("rebuilding an invalid index", extra={"index": index})
+            await connection.execute(invalid["drop_statement"])
+            await connection.execute(sql)
+            has_built = True
+    has_built |= bool(await _apply_missing(connection, wanted))
     if await connection.fetchval("SELECT to_regclass($1) IS NULL", CHANGES_INDEX):
         await connection.execute(create)
         has_built = True
     return DeferredOutcome.APPLIED if has_built else DeferredOutcome.UP_TO_DATE
-
-
-async def _repair_index(connection: Connection, index: str, sql: str) -> bool:
-    """Build an index by `sql` if an interrupted build has left it invalid; return whether it had.
-
-    `_BusyError` while somebody builds it.
-    """
-    found = await connection.fetchrow(_query("invalid_index"), index)
-    if found is None:
-        return False
-    if found["is_being_built"]:
-        raise _BusyError
-    _log.warning("rebuilding an invalid index", extra={"index": index})
-    await connection.execute(found["drop_statement"])
-    await connection.execute(sql)
-    return True
 
 
 async def _prepare(connection: Connection, database: Database) -> str:
@@ -335,21 +324,6 @@ async def _prepare(connection: Connection, database: Database) -> str:
 
 
 @asynccontextmanager
-async def _alone(database: Database) -> AsyncIterator[Connection]:
-    """Lend a connection for long changes outside a transaction, to one node at a time."""
-    with _translated_errors(RUN_FAILED, database):
-        async with _connected(database) as connection, _transaction(database) as guard:
-            await _prepare(guard, database)
-            if not await guard.fetchval(_query("try_deferred_lock"), *DEFERRED_LOCK):
-                raise _BusyError
-            # Ends the snapshot of the last query, which a concurrent build would wait for.
-            await guard.execute("SELECT 1")
-            if not database.uri.is_pooled:
-                await connection.execute(_query("disable_timeouts"), False)
-            yield connection
-
-
-@asynccontextmanager
 async def _connected(database: Database) -> AsyncIterator[Connection]:
     """Lend a connection outside the pool, whose limits would cut a migration short."""
     connection = await database.connect()
@@ -362,12 +336,11 @@ async def _connected(database: Database) -> AsyncIterator[Connection]:
 
 @asynccontextmanager
 async def _transaction(database: Database) -> AsyncIterator[Connection]:
-    """Lend a connection in a transaction, which after an exception ends with the connection."""
+    """Lend a connection in a transaction. After an exception, closing it rolls back."""
     async with _connected(database) as connection:
-        transaction = connection.transaction()
-        await transaction.start()
+        await connection.execute("BEGIN")
         yield connection
-        await transaction.commit()
+        await connection.execute("COMMIT")
 
 
 @contextmanager
@@ -387,5 +360,5 @@ def _translated_errors(message: str, database: Database | None = None) -> Iterat
         raise errors.Internal(message, text) from error
 
 
-def _query(name: str) -> Any:
+def _query(name: str) -> str:
     return read_query("proxy.postgres", f"schema/{name}")
