@@ -31,6 +31,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from enum import IntEnum
+from itertools import accumulate
 from typing import Annotated, Any, ClassVar, Final, TypeAlias
 from urllib.parse import quote
 
@@ -121,15 +122,10 @@ def _cut_text(text: str) -> str:
 
 
 def _cut_ids(ids: Sequence[str]) -> list[str]:
-    kept: list[str] = []
-    used = 0
-    for position, item in enumerate(ids):
-        used += len(msgspec.json.encode(item))
-        if used > MAX_IDS_BYTES:
-            kept.append(f"... and {len(ids) - position} more")
-            break
-        kept.append(item)
-    return kept
+    for count, size in enumerate(accumulate(len(msgspec.json.encode(item)) for item in ids)):
+        if size > MAX_IDS_BYTES:
+            return [*ids[:count], f"... and {len(ids) - count} more"]
+    return list(ids)
 
 
 def _describe(value: str | Entity) -> str:
@@ -139,6 +135,10 @@ def _describe(value: str | Entity) -> str:
     ((kind, names),) = value.items()
     texts = [", ".join(name) if isinstance(name, list) else name for name in names.values()]
     return f"{kind.replace('_', ' ')} `{'/'.join(texts)}`"
+
+
+# The public subclasses of `MetastoreError` by name.
+_VARIANTS: Final[dict[str, Any]] = {}
 
 
 class MetastoreError(Exception):
@@ -161,6 +161,10 @@ class MetastoreError(Exception):
     served_by = ""
     route = ""
     lag: float | None = None
+
+    def __init_subclass__(cls) -> None:
+        if cls.__module__ == __name__ and not cls.__name__.startswith("_"):
+            _VARIANTS[cls.__name__] = cls
 
     def __post_init__(self) -> None:
         self._content = {name: _cut(value) for name, value in vars(self).items()}
@@ -315,16 +319,6 @@ class TooManyRequests(MetastoreError):
 
     code = Code.RESOURCE_EXHAUSTED
     text = "too many requests"
-
-
-_VARIANTS: Final[dict[str, Any]] = {
-    variant.__name__: variant
-    for variant in (
-        *(AlreadyExists, Connection, Db, FailedPrecondition, Forbidden, Internal, InvalidArgument),
-        *(InvalidPublishToken, Io, JsonDeserializeError, JsonSerializeError, NotFound, Timeout),
-        *(TooManyRequests, Unavailable),
-    )
-}
 
 
 def status_message(error: MetastoreError) -> str:

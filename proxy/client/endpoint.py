@@ -88,7 +88,7 @@ class Endpoint(Backend):
         tls: TlsFiles | None,
         listener: Listener,
     ) -> None:
-        super().__init__(address, member.role, member.node_id, member.zone, since=time.monotonic())
+        super().__init__(address, member.role, member.node_id, member.zone)
         self.member = member
         self.makes_reports: bool | None = None
         self.answered_at = 0.0

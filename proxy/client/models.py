@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Literal, TypeVar
 
 import msgspec
 import zstandard
@@ -15,7 +15,6 @@ T = TypeVar("T")
 D = TypeVar("D", bound="Document")
 
 SplitState = Literal["Staged", "Published", "MarkedForDeletion"]
-_LIST: Final = msgspec.json.Decoder(list[msgspec.Raw])
 
 
 class Listing(list[T]):
@@ -158,7 +157,7 @@ def read(cls: type[D], text: bytes | msgspec.Raw, served: Served) -> D:
 def read_list(cls: type[D], text: bytes | str, served: Served) -> Listing[D]:
     """Return the documents of a JSON array; `b""` is an empty one. Errors are as above."""
     try:
-        items = _LIST.decode(text or b"[]")
+        items = msgspec.json.decode(text or b"[]", type=list[msgspec.Raw])
     except msgspec.MsgspecError as error:
         raise JsonDeserializeError(f"list of {cls.__name__}", str(error)) from error
     return Listing([read(cls, item, served) for item in items], served)

@@ -206,8 +206,7 @@ class BackendPool:
         members = self._discovery.members(self._all())
         for address, endpoint in tuple(self._endpoints.items()):
             old, new = endpoint.member, members.get(address)
-            is_same = new is not None and new.role is old.role
-            if new is None or not is_same or new.authority not in (None, old.authority):
+            if not new or new.role is not old.role or new.authority not in (None, old.authority):
                 del self._endpoints[address]
                 self._leave(endpoint, self._options.drain_timeout)
                 _log_change(endpoint, "gone")
@@ -268,8 +267,7 @@ class BackendPool:
 
     def _are_new(self, roles: Iterable[BackendRole] = BackendRole) -> bool:
         """Return whether a backend of these roles is still connecting for the first time."""
-        new = [one for one in self._all() if one.state is BackendState.CONNECTING]
-        return any(one.role in roles for one in new)
+        return any(b.state is BackendState.CONNECTING and b.role in roles for b in self._all())
 
     def set_state(self, endpoint: Endpoint, state: BackendState, problem: str = "") -> None:
         """Record the state of a backend, and the problem that explains it."""
@@ -282,7 +280,7 @@ class BackendPool:
         if (endpoint.state, endpoint.problem) == (state, problem):
             return
         if endpoint.state is not state:
-            endpoint.state, endpoint.since = state, time.monotonic()
+            endpoint.state = state
             if state is BackendState.SERVING:
                 endpoint.breaker = CircuitBreaker()
             elif state is BackendState.DOWN:
@@ -353,11 +351,10 @@ class BackendPool:
 
     def primary(self) -> BackendStatus | None:
         """Return the node that takes writes now, also behind a router; None when it is unknown."""
-        for address, member in self._discovery.behind_router.items():
-            if member.role is BackendRole.PRIMARY:
-                since, state = time.monotonic(), BackendState.SERVING
+        for address, node in self._discovery.behind_router.items():
+            if node.role is BackendRole.PRIMARY:
                 return BackendStatus(
-                    address, member.role, state, ELIGIBLE, since, member.node_id, member.zone
+                    address, node.role, BackendState.SERVING, ELIGIBLE, node.node_id, node.zone
                 )
         primaries = [one for one in self.status() if one.role is BackendRole.PRIMARY]
         return next((one for one in primaries if one.reason == ELIGIBLE), None)

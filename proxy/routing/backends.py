@@ -14,7 +14,7 @@ from proxy.routing.freshness import Freshness
 class BackendRole(Enum):
     """What a backend's database is. A router has none, and takes all calls.
 
-    A backend that was named without its role has that of its node, once it has answered.
+    A backend that was named without a role is `UNKNOWN` until its node has answered.
     """
 
     PRIMARY = "primary"
@@ -48,7 +48,7 @@ MembersListener = Callable[[Mapping[str, Member]], None]
 class MemberSource(Protocol):
     """Discovers backends, such as the members of a cluster.
 
-    `problem` says why it may know no primary, for people.
+    `problem` is the reason to give when no primary is known.
     """
 
     @property
@@ -97,7 +97,6 @@ class Backend:
     node_id: str = ""
     zone: str = ""
     state: BackendState = BackendState.CONNECTING
-    since: float = 0.0
     problem: str = ""
     report: ReplicationReport | None = None
     is_foreign: bool = False
@@ -119,7 +118,6 @@ class BackendStatus:
     reason     `eligible` when the backend takes reads, else why not: `connecting`, `not_serving`,
                `down`, `foreign` (another cluster's database), `ejected`, `unknown_lag`, `too_old`,
                `standby` (a primary's node whose database is in recovery)
-    since      when `state` began, in monotonic seconds
     lag        upper bound of the age of a replica's data in seconds; None when unknown
     lsn        the WAL position that the backend last reported; None when unknown
     problem    why the backend cannot be reached, for people; may be empty
@@ -129,7 +127,6 @@ class BackendStatus:
     role: BackendRole
     state: BackendState
     reason: str
-    since: float
     node_id: str = ""
     zone: str = ""
     lag: float | None = None

@@ -102,9 +102,8 @@ class ReplicationTracker:
         self._requested_at.append(report.requested_at)
         self._answered_at = report.answered_at
         if len(self._lsns) > _MAX_POSITIONS:
-            half = _MAX_POSITIONS // 2
-            self._lsns[:half] = self._lsns[:half:2]
-            self._requested_at[:half] = self._requested_at[:half:2]
+            dropped = slice(1, _MAX_POSITIONS // 2, 2)
+            del self._lsns[dropped], self._requested_at[dropped]
 
     def _judge(self, backend: Backend) -> None:
         report = backend.report

@@ -170,7 +170,6 @@ def describe(backend: Backend, max_lag: float | None, now: float) -> BackendStat
         role=backend.role,
         state=backend.state,
         reason=eligibility(backend, Requirements(max_lag=max_lag), now),
-        since=backend.since,
         node_id=backend.node_id,
         zone=backend.zone,
         lag=backend.lag(now),

@@ -14,7 +14,7 @@ NOW = 1000.0
 
 
 def backend(role: str, state: BackendState, reason: str) -> BackendStatus:
-    return BackendStatus(f"{role}:7281", BackendRole(role), state, reason, 0.0)
+    return BackendStatus(f"{role}:7281", BackendRole(role), state, reason)
 
 
 PRIMARY = backend("primary", BackendState.SERVING, "eligible")

@@ -25,7 +25,7 @@ def backend(name: str, reason: str = "eligible", **more: Any) -> BackendStatus:
     role = BackendRole.PRIMARY if name.startswith("primary") else BackendRole.REPLICA
     states = {state.value: state for state in BackendState}
     state = states.get(reason, BackendState.SERVING)
-    return BackendStatus(f"{name}:1", role, state, reason, 0.0, node_id=name, **more)
+    return BackendStatus(f"{name}:1", role, state, reason, node_id=name, **more)
 
 
 def member(
