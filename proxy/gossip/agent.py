@@ -19,11 +19,11 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from random import Random
-from types import MappingProxyType
 from typing import Final
 
 from proxy import errors
 from proxy.addresses import join_address, parse_seed
+from proxy.config import NodeConfig
 from proxy.gossip.advertised_address import SeedAddresses, watch_seeds
 from proxy.gossip.members import MemberSnapshot
 from proxy.gossip.protocol import Datagram, GossipProtocol, endpoint_text
@@ -51,11 +51,10 @@ _MAX_PEERS_LOGGED: Final = 1_000
 class GossipAgent:
     """A member of a cluster from `open` to `close`. A process may have several, each on its port.
 
-    listen      the address to bind; `port` 0 lets the system choose, and is then the chosen one
+    keys        the first keys by node ID: of the node, and of further members that it speaks for
+    listen      the address to bind; `port` is then the bound port
     advertise   the address at which other members reach this one
-    seeds       items of `peer_seeds`
-    generation  must be larger than that of any earlier run; by default nanoseconds since 1970
-    others      further members that this one speaks for, at its own address: keys by node ID
+    generation  must be larger than that of any earlier run
     on_view     called in the event loop that made the agent, after each change of the view
 
     The port is bound at once. `Io` when it cannot be, or when a key or an address cannot be
@@ -65,42 +64,37 @@ class GossipAgent:
 
     def __init__(
         self,
-        node_id: str,
-        keys: Mapping[str, str],
+        config: NodeConfig,
+        keys: Mapping[str, Mapping[str, str]],
         *,
         listen: IpAddress,
         advertise: IpAddress,
-        settings: GossipSettings,
-        port: int = 0,
-        seeds: Sequence[str] = (),
-        generation: int | None = None,
-        others: Mapping[str, Mapping[str, str]] = MappingProxyType({}),
-        on_view: ViewListener = lambda _view: None,
+        generation: int,
+        on_view: ViewListener,
     ) -> None:
-        now = time.monotonic()
-        self._node_id = node_id
-        self._socket = _bind(listen, port)
+        now, node_id = time.monotonic(), config.node_id
+        self._interval = config.gossip_interval
+        self._socket = _bind(listen, config.gossip_listen_port)
         self._has_ipv6 = listen.version == 6
         self.port = self._socket.getsockname()[1]
+        settings = GossipSettings(config.cluster_id, self._interval, config.gossip_protocol_version)
         try:
-            me = MemberId(node_id, generation or time.time_ns(), advertise, self.port)
-            self._protocol = GossipProtocol(me, settings, keys, now=now, rng=Random())  # noqa: S311
-            for other_id, its_keys in others.items():
-                self._protocol.add_member(other_id, its_keys, now)
-            self._seeds = [parse_seed(seed, self.port) for seed in seeds]
+            me = MemberId(node_id, generation, advertise, self.port)
+            self._protocol = GossipProtocol(me, settings, keys[node_id], now=now, rng=Random())  # noqa: S311
+            for other_id in keys.keys() - {node_id}:
+                self._protocol.add_member(other_id, keys[other_id], now)
+            self._seeds = [parse_seed(seed, self.port) for seed in config.peer_seeds]
         except ValueError as error:
             self._socket.close()
             raise errors.Io(f"this node cannot join its cluster: {error}") from error
         self.view = self._protocol.view(now)
-        # By the node ID of the member that they describe.
-        self._keys = {node_id: dict(keys), **{one: dict(its) for one, its in others.items()}}
+        self._keys = {member: dict(its_keys) for member, its_keys in keys.items()}
         self._on_view = on_view
         self._opener = asyncio.get_running_loop()
         # What the thread is to call. A byte on the socket pair wakes the thread for these calls.
         self._calls: deque[Callable[[], None]] = deque()
         self._waker, self._woken = socket.socketpair()
         self._thread = threading.Thread(target=self._run, name=f"gossip {node_id}", daemon=True)
-        self._interval = settings.interval
         self._last_received = self._last_tick = self._next_tick = -math.inf
         self._first_ticks = _FIRST_TICKS
         self._seed_addresses: SeedAddresses = {}
@@ -132,11 +126,11 @@ class GossipAgent:
             log.error("the gossip thread did not stop", extra={"seconds": _CLOSE_TIMEOUT})
 
     def set_keys(self, keys: Mapping[str, str], node_id: str | None = None) -> None:
-        """Write keys of this node, or of one of `others`, and send those that changed at once.
+        """Write keys of this node, or of a further member, and send those that changed at once.
 
         `ValueError` for a change of `FIXED_KEYS`: Quickwit misses it while the member is ready.
         """
-        node_id = node_id or self._node_id
+        node_id = node_id or self.view.me.node_id
         known = self._keys[node_id]
         changed = {key: value for key, value in keys.items() if known.get(key) != value}
         for key in changed.keys() & set(FIXED_KEYS):

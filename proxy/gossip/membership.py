@@ -16,7 +16,6 @@ from proxy.gossip.advertised_address import find_advertise_address, resolve_sett
 from proxy.gossip.agent import GossipAgent, ViewListener
 from proxy.gossip.members import MemberSnapshot
 from proxy.gossip.misconfiguration import MisconfigurationDetector
-from proxy.gossip.settings import GossipSettings
 from proxy.gossip.stand_in import StandIn
 from proxy.gossip.view import ClusterView, MemberView, is_loopback, member_status
 from proxy.postgres.heartbeat import Heartbeat, HeartbeatWriter
@@ -130,27 +129,21 @@ class Membership:
         rest = join_address(str(advertise), rest_port or config.rest_listen_port)
         own_keys = initial_keys(config, grpc=grpc, rest=rest) | self._status_keys
         if config.proxy.gossip:
-            others = {}
+            members = {config.node_id: own_keys}
             if config.role is Role.METASTORE and config.proxy.stand_in:
                 self._stand_in = StandIn(time.monotonic())
-                others[self._stand_in_id] = own_keys | {
+                members[self._stand_in_id] = own_keys | {
                     keys.ENABLED_SERVICES: Role.READ_REPLICA.value,
                     # So no node of this project takes it for a replica's.
                     keys.ROLE: Role.ROUTER.value,
                     keys.STAND_IN: config.node_id,
                 }
             self._agent = GossipAgent(
-                config.node_id,
-                own_keys,
+                config,
+                members,
                 listen=listen,
                 advertise=advertise,
-                port=config.gossip_listen_port,
-                seeds=config.peer_seeds,
-                settings=GossipSettings(
-                    config.cluster_id, config.gossip_interval, config.gossip_protocol_version
-                ),
                 generation=self._generation,
-                others=others,
                 on_view=self._on_view,
             )
             self.gossip_address = self._agent.view.me.gossip_address

@@ -12,16 +12,14 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from ipaddress import ip_address
 from typing import Any, Final, NamedTuple
 
 import grpc
 
 from proxy.gossip import ClusterView, MemberView
-from proxy.gossip.agent import GossipAgent
-from proxy.gossip.settings import GossipSettings
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
+from tests.gossip.support import running
 from tests.support.cluster import Cluster
 from tests.support.waiting import until
 
@@ -78,25 +76,21 @@ async def service_pool(
 ) -> AsyncIterator[ServicePool]:
     """Follow a cluster by gossip, as a member of it."""
     pool = ServicePool(*service)
-    agent = GossipAgent(
+    keys = {
+        "enabled_services": "searcher",
+        "grpc_advertise_addr": "127.0.0.1:1",
+        "readiness": "READY",
+    }
+    async with running(
         # Two members with one ID would be an error of the cluster.
         "-".join(("searcher", *service)),
-        {
-            "enabled_services": "searcher",
-            "grpc_advertise_addr": "127.0.0.1:1",
-            "readiness": "READY",
-        },
-        listen=ip_address("127.0.0.1"),
-        advertise=ip_address("127.0.0.1"),
-        seeds=[node.gossip_address for node in cluster.nodes],
-        settings=GossipSettings(cluster.cluster_id, interval),
+        *(node.gossip_address for node in cluster.nodes),
+        keys=keys,
+        cluster_id=cluster.cluster_id,
+        interval=interval,
         on_view=pool.update,
-    )
-    agent.open()
-    try:
+    ):
         yield pool
-    finally:
-        await agent.close()
 
 
 class Search(NamedTuple):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from ipaddress import ip_address
@@ -11,7 +12,8 @@ from random import Random
 from types import MappingProxyType
 from typing import Any
 
-from proxy.gossip.agent import GossipAgent
+from proxy.config import NodeConfig
+from proxy.gossip.agent import GossipAgent, ViewListener
 from proxy.gossip.messages import (
     KeyRecord,
     Message,
@@ -25,6 +27,7 @@ from proxy.gossip.protocol import GossipProtocol
 from proxy.gossip.settings import GossipSettings
 from proxy.gossip.view import ClusterView, MemberStatus, MemberView
 from proxy.gossip.wire import BlockCodec, Digest, Endpoint, MemberId, write_string
+from proxy.roles import Role
 
 VECTORS: list[dict[str, Any]] = json.loads(Path(__file__).with_name("vectors.json").read_text())[
     "vectors"
@@ -163,17 +166,25 @@ def agent(
     interval: float = INTERVAL,
     listen: str = "127.0.0.1",
     advertise: str | None = None,
-    **options: Any,
+    port: int = 0,
+    on_view: ViewListener = lambda _view: None,
 ) -> GossipAgent:
     """Return an agent on the loopback interface. A seed may be an open agent."""
+    config = NodeConfig(
+        Role.METASTORE,
+        cluster_id=cluster_id,
+        node_id=node_id,
+        gossip_listen_port=port,
+        gossip_interval=interval,
+        peer_seeds=tuple(one if isinstance(one, str) else f"127.0.0.1:{one.port}" for one in seeds),
+    )
     return GossipAgent(
-        node_id,
-        keys or {"readiness": "READY"},
+        config,
+        {node_id: keys or {"readiness": "READY"}},
         listen=ip_address(listen),
         advertise=ip_address(advertise or listen),
-        seeds=[seed if isinstance(seed, str) else f"127.0.0.1:{seed.port}" for seed in seeds],
-        settings=GossipSettings(cluster_id, interval),
-        **options,
+        generation=time.time_ns(),
+        on_view=on_view,
     )
 
 
