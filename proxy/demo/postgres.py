@@ -93,14 +93,10 @@ class PostgresServer(ChildProcess):
         command = self._command("postgres", "-D", self.data, *address, *settings)
         self.launch(command, {"LC_ALL": "C"})
         deadline = time.monotonic() + 60
-        try:
-            while not self.is_ready():
-                if self.pid is None or time.monotonic() > deadline:
-                    raise ProcessError(f"{self.name} did not start: {self.last_error()}")
-                await asyncio.sleep(0.005)
-        except BaseException:
-            await self.abort()
-            raise
+        while not self.is_ready():
+            if self.pid is None or time.monotonic() > deadline:
+                raise ProcessError(f"{self.name} did not start: {self.last_error()}")
+            await asyncio.sleep(0.005)
 
     def is_ready(self) -> bool:
         """Return whether the server takes connections.

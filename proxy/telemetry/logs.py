@@ -18,14 +18,7 @@ from proxy.redaction import redact
 from proxy.telemetry.calls import current_call
 
 _STANDARD: Final = {*vars(logging.makeLogRecord({})), "message", "asctime"}
-_LEVELS: Final = {
-    "trace": logging.DEBUG,
-    "debug": logging.DEBUG,
-    "info": logging.INFO,
-    "warn": logging.WARNING,
-    "error": logging.ERROR,
-    "off": logging.CRITICAL + 1,
-}
+_LEVELS: Final = logging.getLevelNamesMapping() | {"TRACE": logging.DEBUG, "OFF": logging.FATAL + 1}
 # At debug level these repeat what our own lines say.
 _NOISY: Final = ("asyncio", "aiohttp")
 # A warning that repeats is written once in so many seconds.
@@ -50,7 +43,7 @@ def configure_logs(
     levels = dict.fromkeys(ours, logging.NOTSET) | {"": logging.INFO}
     for item in level.split(","):
         module, _, name = item.rpartition("=")
-        levels[module] = _LEVELS[name]
+        levels[module] = _LEVELS[name.upper()]
     levels |= dict.fromkeys(_NOISY, max(logging.INFO, levels[""]))
     # With a trace for each attempt to connect, of which we tell in a line.
     levels["asyncpg.pool"] = logging.ERROR

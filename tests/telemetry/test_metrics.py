@@ -194,6 +194,22 @@ async def test_a_blocked_event_loop_shows() -> None:
     assert await value(metrics, name, le="+Inf") == 1
 
 
+async def test_an_idle_event_loop_is_measured_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    metrics, pauses = Metrics(Role.ROUTER), []
+
+    async def sleep(seconds: float) -> None:
+        pauses.append(seconds)
+        if len(pauses) == 2:
+            metrics.call_ended(LIST_SPLITS, Code.OK, 0.001)
+        if len(pauses) == 4:
+            raise asyncio.CancelledError
+
+    with monkeypatch.context() as patch, pytest.raises(asyncio.CancelledError):
+        patch.setattr(asyncio, "sleep", sleep)
+        await metrics.watch_event_loop()
+    assert pauses == [1.0, 10.0, 1.0, 10.0]
+
+
 def test_help_and_types_are_complete() -> None:
     assert {series.type for series in SERIES.values()} == {"counter", "gauge", "histogram"}
     for name, series in SERIES.items():
