@@ -19,17 +19,8 @@ READ_ONLY_MESSAGE: Final = (
 )
 RAW_PREFIX: Final = "error returned from database: "
 
-# What a statement or a connection attempt can raise.
-DRIVER_ERRORS: Final = (
-    asyncpg.PostgresError,
-    asyncpg.InterfaceError,
-    asyncpg.InternalClientError,
-    OSError,
-    EOFError,
-)
-
-# Those that say that the connection is lost. asyncpg raises `InternalClientError` for a connection
-# that the server ended while a transaction was open.
+# The errors that say that the connection is lost. asyncpg raises `InternalClientError` for a
+# connection that the server ended while a transaction was open.
 CONNECTION_LOST: Final = (
     asyncpg.PostgresConnectionError,
     asyncpg.AdminShutdownError,
@@ -40,6 +31,8 @@ CONNECTION_LOST: Final = (
     OSError,
     EOFError,
 )
+# What a statement or a connection attempt can raise.
+DRIVER_ERRORS: Final = (asyncpg.PostgresError, *CONNECTION_LOST)
 
 # What the database, or the driver before it, says of a value that no column holds: a number out of
 # range, a text that is too long or has a NUL character.
@@ -51,7 +44,9 @@ _ADVICE: Final = {
     "CERTIFICATE_VERIFY_FAILED": "name the server's authority by `sslrootcert` in the URI",
     "password authentication": "put the right user and password into the URI, and restart",
 }
-_DENIED: Final = re.compile(r"permission denied for (\w+) (\S+)")
+_DENIED: Final = re.compile(
+    r"permission denied for (table|sequence|schema|function|database) (\S+)"
+)
 
 
 def translate(error: BaseException, index_id: str | None = None) -> errors.MetastoreError:
@@ -63,14 +58,12 @@ def translate(error: BaseException, index_id: str | None = None) -> errors.Metas
     # A text that is too long for an index shares its code with limits of the whole server.
     if isinstance(error, _BAD_VALUE) or message.startswith("index row "):
         return errors.InvalidArgument(f"the database cannot hold a value of the request: {message}")
-    if not isinstance(error, asyncpg.PostgresError):
-        return errors.Db(message)
     if isinstance(error, asyncpg.ReadOnlySQLTransactionError):
         # Nothing was written, and the same may succeed soon.
         return errors.Unavailable(f"{READ_ONLY_MESSAGE} ({message})")
-    if index_id is None:
+    if index_id is None and isinstance(error, asyncpg.PostgresError):
         return errors.Db(f"{RAW_PREFIX}{message}")
-    if isinstance(error, asyncpg.ForeignKeyViolationError):
+    if index_id is not None and isinstance(error, asyncpg.ForeignKeyViolationError):
         return errors.NotFound(errors.index(index_id))
     return errors.Db(message)
 
@@ -105,8 +98,6 @@ def explain(error: BaseException, user: str | None = None, *, read_only: bool = 
         "function": "EXECUTE",
         "database": "CONNECT",
     }
-    if kind not in rights:
-        return text
     target = f"{kind.upper()} {name}"
     if kind in ("table", "sequence"):
         target = f"ALL {kind.upper()}S IN SCHEMA public"

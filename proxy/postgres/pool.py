@@ -162,9 +162,8 @@ class Database:
         self._pool: asyncpg.Pool[asyncpg.Record] | None = None
         self._waiting = 0
         # Two connections stay free for short reads.
-        self._streams, self._writes = (
-            asyncio.Semaphore(max(1, settings.max_connections - 2)) for _ in range(2)
-        )
+        share = max(1, settings.max_connections - 2)
+        self._streams, self._writes = asyncio.Semaphore(share), asyncio.Semaphore(share)
 
     def _create_selector(self) -> ServerSelector:
         return ServerSelector(
@@ -179,11 +178,6 @@ class Database:
         """
         return monotonic() < self._away_until
 
-    @property
-    def patience(self) -> float:
-        """How long a connection or a short statement may take, in seconds; see `ServerSelector`."""
-        return self.selector.patience
-
     async def open(self) -> None:
         """Connect. `Connection` when that is not possible now. Does nothing when already open."""
         if self._pool is not None:
@@ -194,7 +188,6 @@ class Database:
             # In place of the driver's reset, which takes a round trip.
             reset=self._take_back,
             init=self._take_back,
-            connection_class=TimedConnection,
             # The last one stays: the server may refuse another one by then.
             min_size=max(1, self.settings.min_connections),
             max_size=self.settings.max_connections,
@@ -217,10 +210,9 @@ class Database:
 
     def stats(self) -> PoolStats:
         """Return the pool's figures."""
-        pool, limit = self._pool, self.settings.max_connections
-        if pool is None:
-            return PoolStats(0, 0, limit, self._waiting)
-        return PoolStats(pool.get_size(), pool.get_idle_size(), limit, self._waiting)
+        pool = self._pool
+        size, idle = (0, 0) if pool is None else (pool.get_size(), pool.get_idle_size())
+        return PoolStats(size, idle, self.settings.max_connections, self._waiting)
 
     # Connections
 
@@ -230,7 +222,7 @@ class Database:
         The pool need not be open. `options` are those of `asyncpg.connect`.
         """
         try:
-            return await self._connect(application_name=application_name, **options)
+            return await self._connect(application_name, **options)
         except (*DRIVER_ERRORS, ValueError) as error:
             raise self._connection_error(error) from error
 
@@ -260,20 +252,16 @@ class Database:
         error, refused_at = self._refusal
         if isinstance(error, REFUSALS) and monotonic() - refused_at < REFUSED_PAUSE:
             raise error.with_traceback(None)
-        return await self._connect(**options)
+        return await self._connect(APPLICATION_NAME, **options)
 
-    async def _connect(
-        self, *, application_name: str = APPLICATION_NAME, ask_all: bool = False, **options: Any
-    ) -> Connection:
+    async def _connect(self, application_name: str, **options: Any) -> Connection:
         settings = session_settings(self.uri, read_only=self.read_only)
         settings["application_name"] = application_name
         if self.uri.is_pooled:
             settings = {name: settings[name] for name in _POOLER_SETTINGS}
-        options = {"connection_class": TimedConnection, **options}
+        options |= {"connection_class": TimedConnection, "server_settings": settings}
         try:
-            server, connection = await self.selector.connect(
-                ask_all=ask_all, server_settings=settings, **options
-            )
+            server, connection = await self.selector.connect(**options)
             if not self.uri.is_pooled and server.position.process != connection.get_server_pid():
                 connection.terminate()
                 raise asyncpg.ProtocolViolationError("a pooler answers in place of the server")
@@ -283,12 +271,18 @@ class Database:
                 pooled = (*self.uri.parameters, ("pgbouncer", "true"))
                 self.uri = replace(self.uri, parameters=pooled)
                 self.selector = self._create_selector()
-                return await self._connect(application_name=application_name, **options)
+                return await self._connect(application_name, **options)
             self._refusal = error, monotonic()
             if isinstance(error, _AWAY):
                 self._away_until = float("inf")
             raise
         self._refusal = None, 0.0
+        self._end_outdated(server)
+        self._servers[connection] = server
+        return connection
+
+    def _end_outdated(self, server: Server) -> None:
+        """End the connections that a new one, to `server`, shows to be of no more use."""
         self._servers = {one: its for one, its in self._servers.items() if not one.is_closed()}
         takes_writes = self.needs_primary and not server.position.is_read_only
         for other, its in self._servers.items():
@@ -300,8 +294,6 @@ class Database:
             elif its.position.is_read_only and takes_writes and other.lent_at > monotonic():
                 # A session keeps what `ALTER DATABASE` had set when it began.
                 other.terminate()
-        self._servers[connection] = server
-        return connection
 
     def explain(self, error: BaseException) -> str:
         """Return why the database refused something, and what helps where that is known."""
@@ -528,12 +520,12 @@ class DedicatedConnection:
     """A connection outside the pool, so that a full pool does not hold up its user.
 
     It is opened when first used, and again after a failure. One use at a time; each statement may
-    take `Database.patience`. While the server takes no new connection, one of the pool is used.
+    take `ServerSelector.patience`. While the server takes no new connection, the pool lends one.
     """
 
     def __init__(self, database: Database, application_name: str) -> None:
         self._database = database
-        self._application_name = application_name
+        self._name = application_name
         self._lock = asyncio.Lock()
         self._connection: Connection | None = None
 
@@ -546,41 +538,34 @@ class DedicatedConnection:
     async def use(self) -> AsyncIterator[Connection]:
         """Lend the connection. What the driver raises becomes a `MetastoreError`."""
         async with self._lock:
+            database, patience = self._database, self._database.selector.patience
             try:
-                async with self._connected() as connection:
-                    yield connection
-            except TimeoutError as error:
-                self.close()
-                text = f"the database did not answer within {self._database.patience:.1f} s"
-                raise errors.Timeout(self._database.selector.blame(text)) from error
+                if not self.is_open:
+                    await self._open(patience)
+                if self._connection is not None:
+                    yield self._connection
+                else:
+                    async with asyncio.timeout(patience), database.acquire() as connection:
+                        yield connection
             except DRIVER_ERRORS as error:
                 self.close()
-                raise errors.Db(self._database.explain(error)) from error
+                if isinstance(error, TimeoutError):
+                    text = f"the database did not answer within {patience:.1f} s"
+                    raise errors.Timeout(database.selector.blame(text)) from error
+                raise errors.Db(database.explain(error)) from error
 
-    @asynccontextmanager
-    async def _connected(self) -> AsyncIterator[Connection]:
-        if not self.is_open:
-            self.close()
-            patience = self._database.patience
-            try:
-                async with asyncio.timeout(patience):
-                    self._connection = await self._database.connect(
-                        self._application_name, command_timeout=patience
-                    )
-            except (errors.Connection, TimeoutError) as error:
-                # Connections that are open may go on.
-                is_answering = monotonic() - self._database.answered_at < patience
-                is_up = is_answering or isinstance(error.__cause__, REFUSALS)
-                if not is_up or not self._database.stats().idle:
-                    raise
-        if self._connection is not None:
-            yield self._connection
-            return
-        async with (
-            asyncio.timeout(self._database.patience),
-            self._database.acquire() as connection,
-        ):
-            yield connection
+    async def _open(self, patience: float) -> None:
+        """Connect. A failure is raised only where no connection of the pool can stand in."""
+        self.close()
+        database = self._database
+        try:
+            async with asyncio.timeout(patience):
+                self._connection = await database.connect(self._name, command_timeout=patience)
+        except (errors.Connection, TimeoutError) as error:
+            is_answering = monotonic() - database.answered_at < patience
+            is_up = is_answering or isinstance(error.__cause__, REFUSALS)
+            if not is_up or not database.stats().idle:
+                raise
 
     def close(self) -> None:
         """End the connection. Idempotent."""

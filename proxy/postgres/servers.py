@@ -39,10 +39,11 @@ class Server:
     host: int
     position: Position
 
-    @property
-    def system(self) -> str:
-        """The same on a primary and its standbys; "" is unknown."""
-        return self.position.identity.partition("/")[0]
+
+def _are_unrelated(*servers: Server | None) -> bool:
+    """Return whether servers are known to be other than one primary and its standbys."""
+    systems = {server.position.identity.partition("/")[0] for server in servers if server}
+    return len(systems - {""}) > 1
 
 
 def select_server(
@@ -67,7 +68,7 @@ def select_server(
             "the server is a standby in recovery: point `metastore_uri` at the primary, or wait "
             "for its promotion"
         )
-    if len({server.system for server in (*primaries, known or primaries[0])} - {""}) > 1:
+    if _are_unrelated(*primaries, known):
         raise ConnectionRefusedError(
             "the hosts of the URI belong to different clusters: name one primary and its standbys"
         )
@@ -121,17 +122,8 @@ class ServerSelector:
         chosen: Server | None = None
         try:
             await self._wait_for(attempts.values())
-            found: dict[Server, Connection] = {}
-            problems: dict[int, BaseException] = {}
-            for host, attempt in attempts.items():
-                if not attempt.done():
-                    problems[host] = TimeoutError()
-                elif error := attempt.exception():
-                    problems[host] = error
-                else:
-                    server, found[server] = attempt.result()
-            chosen = self.current = self._select(list(found), problems)
-            return chosen, found[chosen]
+            chosen = self.current = self._select(attempts)
+            return attempts[chosen.host].result()
         finally:
             for host, attempt in attempts.items():
                 if chosen is None or host != chosen.host:
@@ -164,13 +156,15 @@ class ServerSelector:
                 connection.terminate()
                 raise
 
-    def _select(self, servers: list[Server], problems: Mapping[int, BaseException]) -> Server:
-        """Return the server to use of those that answered; `problems` are the others', by host."""
+    def _select(self, attempts: Mapping[int, _Attempt]) -> Server:
+        """Return the server to use of those that answered. `attempts` are by host."""
+        ends = {n: one.exception() if one.done() else TimeoutError() for n, one in attempts.items()}
+        problems = {host: error for host, error in ends.items() if error}
+        servers = [attempts[host].result()[0] for host in attempts if host not in problems]
         if not self._has_choice and problems:
             raise problems[0]
         known = self.current
-        systems = {server.system for server in servers} | ({known.system} if known else set())
-        if len(systems - {""}) > 1 and not self._has_choice:
+        if not self._has_choice and _are_unrelated(*servers, known):
             # Restored or upgraded in its place: there is no other server that it could be.
             _log.warning("the database server belongs to another cluster than before")
             known = None
