@@ -30,7 +30,7 @@ class ClusterInfo:
     """
 
     def __init__(
-        self, config: NodeConfig, membership: Membership, client: RoutingClient | None = None
+        self, config: NodeConfig, membership: Membership, client: RoutingClient | None
     ) -> None:
         self._config = config
         self._membership = membership
@@ -71,7 +71,6 @@ class ClusterInfo:
         named = [one for one in members if _is_candidate(one) and not self._problem_of(one)]
         duplicates = view.duplicates if view else ()
         primaries = [_describe(member, duplicates) for member in named]
-        is_static = not (named and config.proxy.gossip)
         if not named:
             primaries = [
                 pb.ClusterMember(
@@ -91,7 +90,7 @@ class ClusterInfo:
         return pb.GetClusterInfoResponse(
             cluster_id=config.cluster_id,
             answered_by=config.node_id,
-            source="static" if is_static else "gossip",
+            source="gossip" if named and config.proxy.gossip else "static",
             primaries=primaries,
             members=[_describe(one, duplicates) for one in members if one not in named],
             problem=problem,
@@ -122,9 +121,8 @@ class ClusterInfo:
             )
         if view is None:
             return f"node `{self._config.node_id}` has not joined its cluster yet"
-        if self._membership.why_alone:
-            return self._membership.why_alone
-        return f"no member of cluster `{view.cluster_id}` has the service `metastore`: start one"
+        missing = f"no member of cluster `{view.cluster_id}` has the service `metastore`: start one"
+        return self._membership.why_alone or missing
 
 
 def _is_candidate(member: MemberView) -> bool:
@@ -159,12 +157,8 @@ def _describe(member: MemberView, duplicates: Collection[str]) -> pb.ClusterMemb
         grpc_address=member.grpc_address,
         rest_address=member.rest_address,
         gossip_address=member.gossip_address or None,
-        availability_zone=_short(member.availability_zone),
-        version=_short(member.version),
+        availability_zone=member.availability_zone and member.availability_zone[:_MAX_TEXT],
+        version=member.version and member.version[:_MAX_TEXT],
         lag_at_most=member.lag,
         problem=problem_of(member) or ("two processes have its node ID" if is_twice else ""),
     )
-
-
-def _short(text: str | None) -> str | None:
-    return None if text is None else text[:_MAX_TEXT]

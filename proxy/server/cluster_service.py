@@ -6,7 +6,6 @@ JSON of Quickwit's `ClusterError` in `qw-error-bin`.
 
 from __future__ import annotations
 
-import json
 from typing import Any, Final, cast
 
 import grpc
@@ -50,8 +49,7 @@ class ClusterService:
         the others.
         """
         if request.cluster_id != self._cluster_id:
-            payload = json.dumps({"internal": "wrong cluster"}, separators=(",", ":")).encode()
-            metadata = ((errors.ERROR_METADATA_KEY, payload),)
+            metadata = ((errors.ERROR_METADATA_KEY, b'{"internal":"wrong cluster"}'),)
             await context.abort(grpc.StatusCode.INTERNAL, "internal error: wrong cluster", metadata)
         states = [_node_state(member) for member in await self._membership.snapshot()]
         response = pb.FetchClusterStateResponse(cluster_id=self._cluster_id)
@@ -70,15 +68,7 @@ def _node_state(member: MemberSnapshot) -> pb.NodeState:
         chitchat_id=pb.ChitchatId(
             node_id=who.node_id, generation_id=who.generation, gossip_advertise_addr=who.address
         ),
-        key_values=[
-            pb.VersionedKeyValue(
-                key=one.key,
-                value=one.value,
-                version=one.version,
-                status=cast("pb.DeletionStatus.ValueType", one.status),
-            )
-            for one in member.records
-        ],
+        key_values=[pb.VersionedKeyValue(**record._asdict()) for record in member.records],
         max_version=member.max_version,
         last_gc_version=member.last_gc_version,
     )

@@ -119,8 +119,7 @@ class GrpcServer:
 class _SymbolPool:
     """The default descriptor pool, which does not find the file of a method by its name."""
 
-    def __init__(self) -> None:
-        self._pool = descriptor_pool.Default()
+    _pool = descriptor_pool.Default()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._pool, name)
@@ -143,9 +142,6 @@ def _add_reflection(server: grpc.aio.Server, services: tuple[str, ...]) -> None:
         response_serializer=reflection_pb2.ServerReflectionResponse.SerializeToString,
     )
     # v1 is v1alpha under another name; the library only knows the latter.
-    server.add_generic_rpc_handlers(
-        tuple(
-            grpc.method_handlers_generic_handler(name, {"ServerReflectionInfo": handler})
-            for name in (REFLECTION_V1, reflection.SERVICE_NAME)
-        )
-    )
+    for name in (REFLECTION_V1, reflection.SERVICE_NAME):
+        service = grpc.method_handlers_generic_handler(name, {"ServerReflectionInfo": handler})
+        server.add_generic_rpc_handlers((service,))

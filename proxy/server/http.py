@@ -97,7 +97,7 @@ class HttpServer:
         """Serve on a port, 0 for any; return its number. `key` is where the port is configured."""
         app = web.Application()
         app.add_routes(routes)
-        runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0, logger=_request_logger())
+        runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0, logger=_request_log)
         await runner.setup()
         self._runners.append(runner)
         host = self._config.listen_address
@@ -137,9 +137,9 @@ class HttpServer:
         return _answer(body, content_type)
 
     async def _get_page(self, _: web.Request) -> web.Response:
-        before, after, policy = _page()
+        page, policy = _page()
         text = html.escape(render_text(await self._status.read()))
-        response = _answer(f"{before}{text}{after}".encode(), "text/html; charset=utf-8")
+        response = _answer(page.replace("<!--text-->", text).encode(), "text/html; charset=utf-8")
         response.headers["Content-Security-Policy"] = policy
         return response
 
@@ -159,8 +159,8 @@ def _answer(body: bytes, content_type: str) -> web.Response:
 
 
 @cache
-def _page() -> tuple[str, str, str]:
-    """Return the page before and after the text for browsers without scripts, and its policy.
+def _page() -> tuple[str, str]:
+    """Return the page, with a mark for the text for browsers without scripts, and its policy.
 
     The policy lets a browser load nothing but `status.json` of the same node.
     """
@@ -168,15 +168,12 @@ def _page() -> tuple[str, str, str]:
     page, style, script = (
         (folder / name).read_text("utf-8") for name in ("index.html", "status.css", "status.js")
     )
-    before, _, after = (
-        page.replace("/*style*/", style).replace("/*script*/", script).partition("<!--text-->")
-    )
     policy = (
         f"default-src 'none'; script-src {_hash(script)}; style-src {_hash(style)}; "
         "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; "
         "frame-ancestors 'none'"
     )
-    return before, after, policy
+    return page.replace("/*style*/", style).replace("/*script*/", script), policy
 
 
 def _hash(text: str) -> str:
@@ -184,27 +181,21 @@ def _hash(text: str) -> str:
     return f"'sha256-{base64.b64encode(digest).decode()}'"
 
 
-class _BadRequestFilter(logging.Filter):
-    """Makes one line of the library's trace of a request that is not HTTP.
+def _shorten_bad_request(record: logging.LogRecord) -> bool:
+    """Make one line of the library's trace of a request that is not HTTP; a filter of a logger.
 
     The trace would show what was sent, which may be a token.
     """
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        """Change the record in place."""
-        error = record.exc_info[1] if record.exc_info else None
-        if isinstance(error, http_exceptions.HttpProcessingError):
-            reasons = (why for mark, why in _NOT_HTTP.items() if mark in error.message)
-            record.msg = f"HTTP request refused: {next(reasons, 'it is not HTTP/1.1')}"
-            record.args = record.exc_info = record.exc_text = None
-            record.levelno, record.levelname = logging.WARNING, "WARNING"
-        return log.isEnabledFor(record.levelno)
+    error = record.exc_info[1] if record.exc_info else None
+    if isinstance(error, http_exceptions.HttpProcessingError):
+        reasons = (why for mark, why in _NOT_HTTP.items() if mark in error.message)
+        record.msg = f"HTTP request refused: {next(reasons, 'it is not HTTP/1.1')}"
+        record.args = record.exc_info = record.exc_text = None
+        record.levelno, record.levelname = logging.WARNING, "WARNING"
+    return log.isEnabledFor(record.levelno)
 
 
-def _request_logger() -> logging.Logger:
-    logger = logging.getLogger(f"{__name__}.requests")
-    # The library logs what a client did wrong at debug level.
-    logger.setLevel(logging.DEBUG)
-    if not logger.filters:
-        logger.addFilter(_BadRequestFilter())
-    return logger
+_request_log = log.getChild("requests")
+# The library logs what a client did wrong at debug level.
+_request_log.setLevel(logging.DEBUG)
+_request_log.addFilter(_shorten_bad_request)

@@ -1,7 +1,7 @@
 """What a request asks for, as a short text for the logs.
 
 Names, states, times and limits are shown, lists are counted. Documents, tokens, tags and search
-queries are users' data and are left out, as is any field that a later version adds.
+queries are users' data and are left out, as is any text that a later version adds.
 """
 
 from __future__ import annotations
@@ -18,35 +18,12 @@ MAX_TEXT: Final = 512
 MAX_VALUE: Final = 80
 MAX_REQUEST: Final = 1024 * 1024
 
-_SHOWN: Final = frozenset(
-    {
-        "delete_opstamp",
-        "enable",
-        "end_timestamp",
-        "force",
-        "index_id",
-        "index_id_patterns",
-        "index_uid",
-        "interval_secs",
-        "max_age_secs",
-        "max_count",
-        "num_splits",
-        "opstamp_start",
-        "overwrite",
-        "source_id",
-        "start_timestamp",
-        "template_id",
-    }
-)
+# The fields that are shown beside numbers and switches.
+_NAMES: Final = ("index_id", "index_id_patterns", "index_uid", "source_id", "template_id")
 # Keys of the JSON query of a list of splits that are left out.
 _HIDDEN_IN_QUERY: Final = ("tags", "after_split", "after_split_id", "metric_names")
-_UNSET: Final[tuple[object, ...]] = (
-    None,
-    [],
-    "None",
-    "Unbounded",
-    {"start": "Unbounded", "end": "Unbounded"},
-)
+_OPEN_RANGE: Final = {"start": "Unbounded", "end": "Unbounded"}
+_UNSET: Final[tuple[object, ...]] = (None, [], "None", "Unbounded", _OPEN_RANGE)
 
 
 def describe_request(rpc: Rpc, request: bytes) -> str:
@@ -65,7 +42,7 @@ def _fields(message: Message) -> Iterator[str]:
     for field, value in message.ListFields():
         if field.name == "query_json":
             yield from _query(value)
-        elif field.name in _SHOWN:
+        elif isinstance(value, int) or field.name in _NAMES:
             shown = value.index_id if field.name == "index_uid" else value
             yield f"{field.name}={_short(list(shown) if field.is_repeated else shown)}"
         elif field.is_repeated:
@@ -74,8 +51,7 @@ def _fields(message: Message) -> Iterator[str]:
 
 def _query(text: str) -> Iterator[str]:
     try:
-        query = json.loads(text)
-        items = query.items()
+        items = json.loads(text).items()
     except (ValueError, RecursionError, AttributeError):
         yield "query does not parse"
         return

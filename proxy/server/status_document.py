@@ -168,10 +168,8 @@ def render_text(status: Status) -> str:
     """Return a status as text for a terminal, without the configuration."""
     up = format_duration(status.time - status.started)
     who = f"{status.node_id} ({status.role} {status.version}) of cluster {status.cluster_id}"
-    lines = [
-        f"{who}, up {up}, at {_clock(status.time)}",
-        f"{status.summary[:1].upper()}{status.summary[1:]}.",
-    ]
+    lines = [f"{who}, up {up}, at {datetime.fromtimestamp(status.time, UTC):%H:%M:%S} UTC"]
+    lines.append(f"{status.summary[:1].upper()}{status.summary[1:]}.")
     for finding in status.findings:
         lasted = format_duration(status.time - finding.since)
         lines.append(f"{finding.severity.upper()}: {finding.text} (for {lasted})")
@@ -183,8 +181,7 @@ def render_text(status: Status) -> str:
     if status.nodes_left_out:
         lines.append(f"and {status.nodes_left_out} more")
     lines += ["", *_table(_route_rows(status)), ""]
-    if status.limits is not None:
-        limits = status.limits
+    if (limits := status.limits) is not None:
         most = "no limit" if limits.fallback_limit is None else limits.fallback_limit
         bound = "none" if status.max_lag is None else format_duration(status.max_lag)
         lines.append(
@@ -221,22 +218,12 @@ def format_lag(node: NodeStatus) -> str:
     return f"{'up to ' if node.lag_is_coarse else ''}{format_duration(node.lag)}"
 
 
-def _clock(time: float) -> str:
-    return datetime.fromtimestamp(time, UTC).strftime("%H:%M:%S UTC")
-
-
 def _node_rows(status: Status) -> Iterator[tuple[str, ...]]:
     yield ("  node", "kind", "state", "lag", "calls/s", "gRPC address")
     for node in status.nodes:
-        calls = node.calls_per_second
-        yield (
-            f"{'*' if node.is_self else ' '} {node.name}",
-            node.kind,
-            node.state,
-            format_lag(node),
-            "-" if calls is None else f"{calls:.1f}",
-            node.grpc_address or "-",
-        )
+        name = f"{'*' if node.is_self else ' '} {node.name}"
+        calls = "-" if node.calls_per_second is None else f"{node.calls_per_second:.1f}"
+        yield (name, node.kind, node.state, format_lag(node), calls, node.grpc_address or "-")
 
 
 def _route_rows(status: Status) -> Iterator[tuple[str, ...]]:
@@ -249,7 +236,4 @@ def _route_rows(status: Status) -> Iterator[tuple[str, ...]]:
 def _table(rows: Iterator[tuple[str, ...]]) -> list[str]:
     table = list(rows)
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-    return [
-        "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
-        for row in table
-    ]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in table]

@@ -113,7 +113,25 @@ REASONS: Final = {
     "dead": Reason("down", ERROR, "gives no sign of life", _SEE_PROCESS),
     "unknown": Reason("not seen yet", NEUTRAL, "has not been seen alive", _SEE_PROCESS),
 }
+_STALE: Final = frozenset({"too_old", "unknown_lag"})
 _TAKES_CALLS: Final = frozenset({"eligible", "lagging", "ready"})
+
+
+def judge_lag(node: NodeStatus, max_lag: float | None, before: str, lasted: float) -> str:
+    """Return the reason of a node that was in a state for some seconds before."""
+    if node.kind != REPLICA or node.reason not in {"ready", "eligible"}:
+        return node.reason
+    if node.lag is None:
+        # A node that has just started has no lag yet, and one of Quickwit's never has.
+        is_settled = before == "unknown_lag" or lasted > SETTLING
+        shows_lag = node.version and not node.is_backend
+        return "unknown_lag" if is_settled and shows_lag else node.reason
+    bound = max_lag or LARGE_LAG
+    if node.lag_is_coarse:
+        bound = max(bound, LARGE_LAG)
+    if node.lag <= bound:
+        return node.reason
+    return "lagging" if node.is_backend else "too_old"
 
 
 def summarize(status: Status) -> str:
@@ -121,9 +139,8 @@ def summarize(status: Status) -> str:
     if status.is_draining:
         return "this node is shutting down and takes no new calls"
     if status.role == Role.ROUTER.value:
-        writers = [node.name for node in _of_kind(status, PRIMARY) if node.reason in _TAKES_CALLS]
         reads = _where_reads_go(status)
-        if writers:
+        if writers := _writers(status):
             return f"{reads}; writes go to {_join(writers)}"
         return "reads and writes fail" if reads == "reads fail" else f"writes fail; {reads}"
     if not status.is_ready:
@@ -141,9 +158,9 @@ def summarize(status: Status) -> str:
 
 def find_problems(
     status: Status,
-    *,
     warnings: Mapping[str, str],
     cluster_warnings: Iterable[str],
+    *,
     has_worked: bool,
 ) -> list[Finding]:
     """Return what is wrong as this node sees it, errors first.
@@ -155,26 +172,19 @@ def find_problems(
     if status.is_draining:
         text = f"{me} is shutting down and takes no new calls"
         return [Finding(_about(me), WARNING, text, "callers turn to other nodes by themselves")]
-    found = [
-        *(Finding(f"cluster/{_hash(text)}", ERROR, text) for text in cluster_warnings),
-        *_find_in_conditions(status, has_worked),
-        *(
-            Finding(_about(me, name), ERROR if name in _BLOCKS_WRITES else WARNING, f"{me}: {text}")
-            for name, text in warnings.items()
-        ),
-        *_find_in_nodes(status),
-        *_find_in_limits(status),
-    ]
+    found = [Finding(f"cluster/{crc32(one.encode()):08x}", ERROR, one) for one in cluster_warnings]
+    found += _find_in_conditions(status, has_worked)
+    for name, text in warnings.items():
+        severity = ERROR if name in _BLOCKS_WRITES else WARNING
+        found.append(Finding(_about(me, name), severity, f"{me}: {text}"))
+    found += _find_in_nodes(status)
+    found += _find_in_limits(status)
     return sorted(found, key=lambda finding: finding.severity != ERROR)
 
 
 def _about(node: str, what: str = "") -> str:
     """Return the ID of a finding about a node."""
     return f"node/{node}/{what}"
-
-
-def _hash(text: str) -> str:
-    return f"{crc32(text.encode()):08x}"
 
 
 def _find_in_conditions(status: Status, has_worked: bool) -> Iterator[Finding]:
@@ -191,19 +201,18 @@ def _find_in_conditions(status: Status, has_worked: bool) -> Iterator[Finding]:
     text = f"{me} {effect}"
     if not has_worked and not is_starting:
         text += ", and has never served from its own database"
-    is_only_primary = status.role == Role.METASTORE.value and not _takes_writes(status)
+    is_only_primary = status.role == Role.METASTORE.value and not _writers(status)
     is_error = not is_starting and (is_only_primary or not has_worked)
-    own = next((node.reason for node in status.nodes if node.is_self), "")
-    advice = REASONS[own].advice if own == "too_old" else ""
-    severity = ERROR if is_error else WARNING
-    yield Finding(_about(me), severity, f"{text}: {failed.problem}", advice)
+    is_old = any(node.is_self and node.reason == "too_old" for node in status.nodes)
+    advice = _SEE_REPLAY if is_old else ""
+    yield Finding(_about(me), ERROR if is_error else WARNING, f"{text}: {failed.problem}", advice)
 
 
 def _find_in_nodes(status: Status) -> Iterator[Finding]:
     primaries = _of_kind(status, PRIMARY)
     knows_cluster = bool(primaries or status.limits or status.alone)
     needs_primary = status.role != Role.METASTORE.value and not status.searches_only
-    lacks_primary = knows_cluster and needs_primary and not _takes_writes(status)
+    lacks_primary = knows_cluster and needs_primary and not _writers(status)
     if lacks_primary:
         yield _no_primary(status, primaries)
     elif status.alone and not _is_starting(status):
@@ -215,9 +224,7 @@ def _find_in_nodes(status: Status) -> Iterator[Finding]:
         yield Finding("stand_in", WARNING, "searchers load the primary", advice)
     for node in status.nodes:
         # Without a primary the lag of every replica grows, which says nothing of the replicas.
-        is_said = lacks_primary and (
-            node.kind == PRIMARY or node.reason in {"too_old", "unknown_lag"}
-        )
+        is_said = lacks_primary and (node.kind == PRIMARY or node.reason in _STALE)
         # A node that was ready and fell silent has crashed, however new that is.
         is_new = not node.is_backend and node.reason != "dead"
         is_new = is_new and status.time - node.since < SETTLING
@@ -229,8 +236,8 @@ def _find_in_nodes(status: Status) -> Iterator[Finding]:
         yield Finding(_about(node.name), WARNING, text, REASONS[node.reason].advice)
 
 
-def _takes_writes(status: Status) -> bool:
-    return any(node.reason in _TAKES_CALLS for node in _of_kind(status, PRIMARY))
+def _writers(status: Status) -> Sequence[str]:
+    return [node.name for node in _of_kind(status, PRIMARY) if node.reason in _TAKES_CALLS]
 
 
 def _is_starting(status: Status) -> bool:
@@ -290,17 +297,13 @@ def _describe(status: Status, node: NodeStatus) -> str:
     if node.lag is not None and node.reason == "lagging":
         return f"is {format_lag(node)} behind, and {trouble}"
     if node.lag is not None and node.reason == "too_old":
-        allowed = (
-            "" if status.max_lag is None else f"; {format_duration(status.max_lag)} are allowed"
-        )
+        allowed = f"; {format_duration(status.max_lag)} are allowed" if status.max_lag else ""
         return f"is {format_lag(node)} behind{allowed}"
     return f"{trouble} ({node.detail})" if node.detail else trouble
 
 
 def _where_reads_go(status: Status) -> str:
-    """Return where reads go that ask for nothing but the bound."""
-    if _serves_itself(status):
-        return "reads are served here"
+    """Return where a node that serves no reads itself sends those that ask only for the bound."""
     replicas = [node for node in _of_kind(status, REPLICA) if node.is_backend]
     names = [node.name for node in replicas if node.reason in _TAKES_CALLS]
     if names:
@@ -311,7 +314,7 @@ def _where_reads_go(status: Status) -> str:
     takes = _TAKES_CALLS | ({"standby"} if status.max_lag is None else set())
     if may_fall_back and any(node.reason in takes for node in _of_kind(status, PRIMARY)):
         return "all reads go to the primary"
-    names = [node.name for node in replicas if node.reason in {"too_old", "unknown_lag"}]
+    names = [node.name for node in replicas if node.reason in _STALE]
     if limits is not None and limits.serve_stale:
         if names:
             return f"reads get old answers from {_join(names)}"

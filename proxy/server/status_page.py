@@ -7,7 +7,6 @@ import logging
 import time
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import pairwise
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from msgspec.structs import replace
@@ -39,13 +38,7 @@ from proxy.server.status_document import (
     encode_findings,
     format_duration,
 )
-from proxy.server.status_findings import (
-    LARGE_LAG,
-    REASONS,
-    SETTLING,
-    find_problems,
-    summarize,
-)
+from proxy.server.status_findings import REASONS, SETTLING, find_problems, judge_lag, summarize
 from proxy.telemetry.metrics import SERVED, CallCount, Metrics
 from proxy.tls import TlsFiles
 
@@ -64,11 +57,6 @@ MAX_FINDINGS: Final = 50
 MAX_TEXT: Final = 600
 
 _KINDS: Final = (PRIMARY, REPLICA, ROUTER, OTHER)
-_KINDS_BY_ROLE: Final[dict[Role | None, str]] = {
-    Role.METASTORE: PRIMARY,
-    Role.READ_REPLICA: REPLICA,
-    Role.ROUTER: ROUTER,
-}
 _ROUTES: Final = ("replica", "primary", "fallback", "stale")
 _CONDITIONS: Final = {
     "database_connected": "Connected to the database",
@@ -81,32 +69,21 @@ _CONDITIONS: Final = {
 class StatusSource(Protocol):
     """The parts of a node; None for those that it does not have. `started` is in Unix seconds."""
 
-    @property
-    def config(self) -> NodeConfig: ...
-    @property
-    def readiness(self) -> Readiness: ...
-    @property
-    def metrics(self) -> Metrics: ...
-    @property
-    def membership(self) -> Membership: ...
-    @property
-    def client(self) -> RoutingClient | None: ...
-    @property
-    def database(self) -> Database | None: ...
-    @property
-    def monitor(self) -> DatabaseMonitor | None: ...
-    @property
-    def local_copy(self) -> LocalCopy | None: ...
-    @property
-    def grpc_tls(self) -> TlsFiles | None: ...
-    @property
-    def rest_tls(self) -> TlsFiles | None: ...
-    @property
-    def started(self) -> float: ...
+    config: NodeConfig
+    readiness: Readiness
+    metrics: Metrics
+    membership: Membership
+    client: RoutingClient | None
+    database: Database | None
+    monitor: DatabaseMonitor | None
+    local_copy: LocalCopy | None
+    grpc_tls: TlsFiles | None
+    rest_tls: TlsFiles | None
+    started: float
 
 
-# The calls since the start, and those that failed, by route and by the address of a backend.
-Calls: TypeAlias = Mapping[str, tuple[int, int]]
+# All calls and those that failed, since the start or per second, by route and backend's address.
+Calls: TypeAlias = Mapping[str, Sequence[float]]
 
 
 class Sample(NamedTuple):
@@ -115,6 +92,14 @@ class Sample(NamedTuple):
     time: float
     calls: Calls
     lags: Mapping[str, float | None]
+
+    def rates_since(self, earlier: Sample) -> Calls:
+        """Return the calls per second between an earlier sample and this one."""
+        seconds, rates = max(self.time - earlier.time, 1e-3), {}
+        for key, counts in self.calls.items():
+            pairs = zip(counts, earlier.calls.get(key, (0, 0)), strict=True)
+            rates[key] = [round((new - old) / seconds, 2) for new, old in pairs]
+        return rates
 
 
 class StatusPage:
@@ -126,6 +111,8 @@ class StatusPage:
         self._latest: Status | None = None
         self._has_worked = False
         self._samples: deque[Sample] = deque(maxlen=SAMPLES)
+        # The rates between each two samples.
+        self._history: deque[Calls] = deque(maxlen=SAMPLES - 1)
         # By name of the node: its reason, and since when. By ID of a finding: since when it holds.
         self._reasons: dict[str, tuple[str, float]] = {}
         self._findings: dict[str, float] = {}
@@ -144,7 +131,10 @@ class StatusPage:
         """Keep the figures at `now`, in Unix seconds."""
         status = self.record(now)
         lags = {node.name: node.lag for node in status.nodes if node.kind == REPLICA}
-        self._samples.append(Sample(now, self._count_calls(), lags))
+        sample = Sample(now, self._count_calls(), lags)
+        if self._samples:
+            self._history.append(sample.rates_since(self._samples[-1]))
+        self._samples.append(sample)
 
     async def read(self) -> Status:
         """Return the status now, once the backends have told how old their data is."""
@@ -165,10 +155,12 @@ class StatusPage:
         # Data that is too old was served before.
         is_usable = not any(why for name, why in conditions.items() if name != FRESH)
         self._has_worked |= is_usable
-        calls = self._count_calls()
-        nodes = [self._judge(one, now) for one in self._nodes(calls, now)]
+        rates = self._rates(now)
+        nodes = [self._judge(one, now) for one in self._nodes(rates)]
         nodes.sort(key=lambda one: (_KINDS.index(one.kind), one.name))
         self._reasons = {one.name: (one.reason, one.since) for one in nodes}
+        client, stale = node.client, config.proxy.serve_stale
+        limits = RoutingLimits(client.fallbacks, client.fallback_limit, stale) if client else None
         status = Status(
             cluster_id=config.cluster_id,
             node_id=config.node_id,
@@ -185,11 +177,8 @@ class StatusPage:
             ],
             nodes=nodes[:MAX_NODES],
             nodes_left_out=max(0, len(nodes) - MAX_NODES),
-            routes=[
-                RouteStatus(route, *self._rate(route, calls, now), self._history(route))
-                for route in self._routes()
-            ],
-            limits=self._limits(),
+            routes=[self._describe_route(one, rates) for one in (*_ROUTES, SERVED) if one in rates],
+            limits=limits,
             members=node.membership.member_counts if config.proxy.gossip else None,
             max_lag=config.proxy.max_lag,
             alone=self._clean(node.membership.why_alone),
@@ -198,22 +187,23 @@ class StatusPage:
             serves_copy=readiness.serves_copy,
             config=self._config,
         )
-        warnings = {f"config-{number}": text for number, text in enumerate(config.warnings)}
-        warnings = {**readiness.warnings, **warnings}
-        found = find_problems(
-            status,
-            warnings={name: self._clean(text) for name, text in warnings.items()},
-            cluster_warnings=map(self._clean, node.membership.warnings),
-            has_worked=self._has_worked,
-        )
+        findings = self._add_findings_of_others(self._publish_findings(status, now))
+        self._latest = replace(status, summary=summarize(status), findings=findings)
+        return self._latest
+
+    def _publish_findings(self, status: Status, now: float) -> Sequence[Finding]:
+        """Return what this node finds wrong, and tell the others."""
+        node, readiness = self._node, self._node.readiness
+        of_config = {f"config-{number}": text for number, text in enumerate(node.config.warnings)}
+        own = {name: self._clean(why) for name, why in {**readiness.warnings, **of_config}.items()}
+        of_cluster = map(self._clean, node.membership.warnings)
+        found = find_problems(status, own, of_cluster, has_worked=self._has_worked)
         self._findings = {one.id: self._findings.get(one.id, now) for one in found}
         found = [replace(one, since=round(self._findings[one.id], 3)) for one in found]
         # Nodes that start and end have troubles that nobody needs to know.
         is_settled = now - node.started >= SETTLING and not readiness.is_draining
         node.membership.publish_findings(encode_findings(found) if is_settled else "")
-        findings = self._add_findings_of_others(found)
-        self._latest = replace(status, summary=summarize(status), findings=findings)
-        return self._latest
+        return found
 
     def _add_findings_of_others(self, own: Sequence[Finding]) -> Sequence[Finding]:
         """Return all findings of the cluster, errors first.
@@ -231,51 +221,33 @@ class StatusPage:
 
     # Figures
 
-    def _routes(self) -> Sequence[str]:
-        routes = _ROUTES if self._node.client else ()
-        # Each call that a router takes shows on one of its routes.
-        return routes if self._node.config.role is Role.ROUTER else (*routes, SERVED)
-
     def _count_calls(self) -> Calls:
         metrics, client = self._node.metrics, self._node.client
-        counts = {route: metrics.routes[route] for route in self._routes()}
+        counts = {route: metrics.routes[route] for route in _ROUTES if client}
+        # Each call that a router takes shows on one of its routes.
+        if self._node.config.role is not Role.ROUTER:
+            counts[SERVED] = metrics.routes[SERVED]
         for backend in client.backends() if client else ():
             by_role = metrics.routing.backends
             counts[backend.address] = by_role.get((backend.address, backend.role), CallCount())
         return {key: (count.total, count.failed) for key, count in counts.items()}
 
-    def _rate(self, key: str, calls: Calls, now: float) -> tuple[float, float]:
+    def _rates(self, now: float) -> Calls:
         """Return calls and failed calls per second, over the last seconds."""
-        earlier = [sample for sample in self._samples if now - sample.time >= _RATE_TIME]
-        if not earlier:
-            return 0.0, 0.0
-        seconds, before = now - earlier[-1].time, earlier[-1].calls.get(key, (0, 0))
-        total, failed = (new - old for new, old in zip(calls[key], before, strict=True))
-        return round(total / seconds, 2), round(failed / seconds, 2)
+        current = Sample(now, self._count_calls(), {})
+        earlier = (one for one in reversed(self._samples) if now - one.time >= _RATE_TIME)
+        return current.rates_since(next(earlier, current))
 
-    def _history(self, route: str) -> Sequence[float]:
-        """Return the calls per second between each two samples, the oldest first."""
-        return [
-            round((new.calls[route][0] - old.calls[route][0]) / max(new.time - old.time, 1e-3), 2)
-            for old, new in pairwise(self._samples)
-        ]
-
-    def _limits(self) -> RoutingLimits | None:
-        client = self._node.client
-        if client is None:
-            return None
-        return RoutingLimits(
-            fallbacks=client.fallbacks,
-            fallback_limit=client.fallback_limit,
-            serve_stale=self._node.config.proxy.serve_stale,
-        )
+    def _describe_route(self, route: str, rates: Calls) -> RouteStatus:
+        calls, failed = rates[route]
+        return RouteStatus(route, calls, failed, [past[route][0] for past in self._history])
 
     # Nodes
 
     def _judge(self, node: NodeStatus, now: float) -> NodeStatus:
         """Return a node with what follows from its lag, and from what it was like before."""
         before, since = self._reasons.get(node.name, ("", now))
-        reason = self._judge_lag(node, before, now - since)
+        reason = judge_lag(node, self._node.config.proxy.max_lag, before, now - since)
         takes_writes = reason == "eligible" and node.kind == PRIMARY
         return replace(
             node,
@@ -286,78 +258,46 @@ class StatusPage:
             lag_history=[one.lags[node.name] for one in self._samples if node.name in one.lags],
         )
 
-    def _judge_lag(self, node: NodeStatus, before: str, lasted: float) -> str:
-        """Return the reason of a node that was in a state for some seconds before."""
-        if node.kind != REPLICA or node.reason not in {"ready", "eligible"}:
-            return node.reason
-        if node.lag is None:
-            # A node that has just started has no lag yet, and one of Quickwit's never has.
-            is_settled = before == "unknown_lag" or lasted > SETTLING
-            shows_lag = node.version and not node.is_backend
-            return "unknown_lag" if is_settled and shows_lag else node.reason
-        bound = self._node.config.proxy.max_lag or LARGE_LAG
-        if node.lag_is_coarse:
-            bound = max(bound, LARGE_LAG)
-        if node.lag <= bound:
-            return node.reason
-        return "lagging" if node.is_backend else "too_old"
-
-    def _nodes(self, calls: Calls, now: float) -> Iterator[NodeStatus]:
+    def _nodes(self, rates: Calls) -> Iterator[NodeStatus]:
         """Yield the members of the cluster and the backends, each node once."""
         backends = self._node.client.backends() if self._node.client else ()
-        by_address = {
-            one.address: self._describe_backend(one, self._rate(one.address, calls, now)[0])
-            for one in backends
-        }
-        by_name = {one.name: address for address, one in by_address.items()}
+        by_address = {one.address: one for one in backends}
+        addresses = {one.node_id: one.address for one in backends}
         view = self._node.membership.view
         for member in view.members if view else ():
             node = self._describe_member(member)
             address = node.grpc_address
             if address not in by_address:
-                address = by_name.get(node.name, "")
+                address = addresses.get(member.node_id, "")
             backend = by_address.pop(address, None)
-            if backend is None:
-                yield node
-                continue
-            # Gossip knows best who it is, and the client how it is.
-            was_stopped = node.reason in {"stopped", "not_ready"} and backend.reason == "down"
-            yield replace(
-                backend,
-                name=node.name,
-                kind=backend.kind if node.kind == OTHER else node.kind,
-                is_self=node.is_self,
-                reason="stopped" if was_stopped else backend.reason,
-                version=node.version,
-                zone=node.zone,
-                rest_address=node.rest_address,
-                gossip_address=node.gossip_address,
-            )
-        yield from by_address.values()
+            yield node if backend is None else self._as_backend(node, backend, rates)
+        for backend in by_address.values():
+            name = self._clean(backend.node_id) or backend.address
+            node = NodeStatus(name, OTHER, "unknown", zone=self._clean(backend.zone))
+            yield self._as_backend(node, backend, rates)
 
-    def _describe_backend(self, backend: BackendStatus, rate: float) -> NodeStatus:
-        return NodeStatus(
-            name=self._clean(backend.node_id) or backend.address,
-            kind=PRIMARY if backend.role is BackendRole.PRIMARY else REPLICA,
-            reason=backend.reason,
+    def _as_backend(self, node: NodeStatus, backend: BackendStatus, rates: Calls) -> NodeStatus:
+        """Add what the routing client knows. Gossip knows best who a node is, the client how."""
+        kind = PRIMARY if backend.role is BackendRole.PRIMARY else REPLICA
+        was_stopped = node.reason in {"stopped", "not_ready"} and backend.reason == "down"
+        return replace(
+            node,
+            kind=kind if node.kind == OTHER else node.kind,
+            reason="stopped" if was_stopped else backend.reason,
             detail=self._clean(backend.problem),
             is_backend=True,
-            calls_per_second=rate,
+            calls_per_second=rates[backend.address][0],
             in_flight=backend.in_flight,
             lag=backend.lag and round(backend.lag, 3),
-            zone=self._clean(backend.zone),
+            lag_is_coarse=False,
             grpc_address=backend.address,
         )
 
     def _describe_member(self, member: MemberView) -> NodeStatus:
-        kind = _KINDS_BY_ROLE.get(member.role, OTHER)
-        if kind == OTHER and (member.is_primary or member.is_replica):
-            kind = PRIMARY if member.is_primary else REPLICA
-        has_left = member.status is MemberStatus.LEFT
         node = NodeStatus(
             name=self._clean(member.node_id),
-            kind=kind,
-            reason="stopped" if has_left else member.status.value,
+            kind=_kind_of(member),
+            reason="stopped" if member.status is MemberStatus.LEFT else member.status.value,
             is_self=member.is_self,
             lag=member.lag if member.is_ready else None,
             lag_is_coarse=True,
@@ -374,12 +314,9 @@ class StatusPage:
         """Return the node itself, of which more is known than gossip says."""
         readiness, monitor = self._node.readiness, self._node.monitor
         reason = "ready" if readiness.is_ready else "not_ready"
-        return replace(
-            node,
-            reason="draining" if readiness.is_draining else reason,
-            lag=None if monitor is None or monitor.lag is None else round(monitor.lag, 3),
-            lag_is_coarse=False,
-        )
+        lag = None if monitor is None or monitor.lag is None else round(monitor.lag, 3)
+        reason = "draining" if readiness.is_draining else reason
+        return replace(node, reason=reason, lag=lag, lag_is_coarse=False)
 
     def _clean(self, text: str) -> str:
         """Return a text that others chose without secrets and control characters, and bounded."""
@@ -387,6 +324,14 @@ class StatusPage:
         if len(text) > MAX_TEXT:
             text = f"{text[:MAX_TEXT]}..."
         return "".join(one if one.isprintable() else "\N{REPLACEMENT CHARACTER}" for one in text)
+
+
+def _kind_of(member: MemberView) -> str:
+    if member.is_primary or member.role is Role.METASTORE:
+        return PRIMARY
+    if member.is_replica or member.role is Role.READ_REPLICA:
+        return REPLICA
+    return ROUTER if member.role is Role.ROUTER else OTHER
 
 
 def _describe_copy(copy: LocalCopy | None) -> str:

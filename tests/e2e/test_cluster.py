@@ -6,11 +6,13 @@ import asyncio
 import os
 import signal
 import time
+from typing import Any
 
 import grpc
 import pytest
 
 from proxy.proto.metastore_proxy.v1 import proxy_pb2
+from proxy.proto.quickwit import cluster_pb2
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.e2e.conftest import count_waiting, locked
@@ -150,3 +152,18 @@ async def test_sigterm_finishes_calls_and_a_second_one_does_not(cluster: Cluster
                     await call
         node.start()
         await node.wait_ready()
+
+
+async def test_a_starting_node_of_quickwit_gets_the_state_of_its_cluster(cluster: Cluster) -> None:
+    node, request = cluster.nodes[0], cluster_pb2.FetchClusterStateRequest
+    async with PlainClient(node.address) as client:
+        fetch: Any = client.channel.unary_unary(
+            "/quickwit.cluster.ClusterService/FetchClusterState",
+            request.SerializeToString,
+            cluster_pb2.FetchClusterStateResponse.FromString,
+        )
+        states = (await fetch(request(cluster_id=cluster.cluster_id))).node_states
+        keys = {(one.key, one.value) for state in states for one in state.key_values}
+        assert ("grpc_advertise_addr", node.address) in keys
+        with pytest.raises(grpc.aio.AioRpcError, match="wrong cluster"):
+            await fetch(request(cluster_id="another"))

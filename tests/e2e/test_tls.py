@@ -132,3 +132,18 @@ async def test_a_node_encrypts_its_connections_to_postgresql(tmp_path: Path) -> 
 async def test_a_server_that_speaks_no_tls_is_named(fresh_database: Scratch) -> None:
     with pytest.raises(errors.Connection, match="the server speaks no TLS, which `sslmode`"):
         await database_at(f"{fresh_database.primary_uri}?sslmode=require").open()
+
+
+async def test_the_status_says_whose_certificate_is_not_verified(
+    pg: PostgresPair, tmp_path: Path
+) -> None:
+    issued = Authority(tmp_path).issue("node")
+    tls = {"cert_path": str(issued.cert), "key_path": str(issued.key)}
+    async with cluster_of(pg, tmp_path, grpc={"tls": tls}) as made:
+        node = made.add("replica-1", Role.READ_REPLICA, f"{pg.standby_uri()}?sslmode=require")
+        node.start()
+        await node.wait_status(503)
+        async with aiohttp.request("GET", f"{node.rest_url}/status.txt") as answer:
+            text = await answer.text()
+    assert "certificates of other nodes cannot be verified" in text
+    assert "the certificate of the database is not verified" in text

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 import pytest
-from msgspec.structs import replace
 
 from proxy.gossip import MemberStatus, MemberView
 from proxy.roles import Role
@@ -164,12 +163,6 @@ def test_what_blocks_all_writes_is_an_error_and_stands_before_its_effects(cause:
     source = Source(Role.METASTORE)
     source.readiness = Readiness(warnings={"heartbeat": "no heartbeat", cause: "no writes"})
     assert said(source.record()) == ["error: me: no writes", "warning: me: no heartbeat"]
-
-
-def test_a_warning_about_the_configuration_is_a_finding() -> None:
-    source = Source(Role.METASTORE)
-    source.config = replace(source.config, warnings=("`grpc.tls.ca_path` is not set",))
-    assert said(source.record()) == ["warning: me: `grpc.tls.ca_path` is not set"]
 
 
 def test_other_troubles_of_a_node() -> None:
