@@ -54,4 +54,5 @@ async def test_a_call_whose_caller_had_to_give_up_is_a_failure(migrated_database
                 if counted == "cancelled":
                     waiting.cancel()
                 await until(lambda: not node.service.load_shedder.in_flight)
-                assert getattr(node.metrics.routes["served"], counted) == 1
+                served = node.metrics.routes["served"]
+                assert {**served.by_status, "failed": served.failed}[counted] == 1

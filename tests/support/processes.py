@@ -62,9 +62,13 @@ class PostgresServer(postgres.PostgresServer):
         # The server first: while it is frozen it starts no new processes.
         self.send_signal(number)
         with suppress(OSError):
+            if number is signal.SIGSTOP and (pid := self.pid) is not None:
+                # Until the signal has taken effect, the list of its children changes.
+                os.waitid(os.P_PID, pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
             children = Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text()
             for child in children.split():
-                os.kill(int(child), to_children)
+                with suppress(ProcessLookupError):
+                    os.kill(int(child), to_children)
 
     @asynccontextmanager
     async def connection(
