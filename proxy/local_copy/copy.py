@@ -121,7 +121,7 @@ class LocalCopy:
             return
         async with aclosing(searches.list_splits(store, request, self._max_message_size)) as found:
             async for message in found:
-                yield message.SerializeToString()
+                yield message
 
     # Following
 

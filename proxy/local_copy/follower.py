@@ -24,7 +24,8 @@ PAGE_ROWS: Final = 2000
 MAX_CHANGES: Final = 20_000
 # How long a transaction may have waited for locks before its first change.
 WAIT: Final = timedelta(seconds=10)
-# Seconds between two comparisons, at least. One of so many is thorough: it reads the whole table.
+# Seconds between two comparisons, at least. So many times as long is the pause between two thorough
+# ones, which read the whole table.
 COMPARE_INTERVAL: Final = 8.0
 THOROUGH_EVERY: Final = 30
 # The part of a core of the database that comparisons take at most, as do polls without the index on
@@ -75,8 +76,10 @@ class Follower:
         # Transactions from `last.xmin` on that the store has: an older one is still open.
         self._copied: set[int] = set()
         self._seconds = {"poll": 0.0, "comparison": 0.0}
-        self._comparisons = self._compared_xmin = 0
+        # Whether anything was written since the last comparison, and when the next ones are due.
+        self._is_written = False
         self._compare_at = monotonic() + COMPARE_INTERVAL
+        self._thorough_at = monotonic() + THOROUGH_EVERY * COMPARE_INTERVAL
 
     async def load(self, connection: Connection) -> None:
         """Read all indexes and published splits, in pages: a standby ends long statements.
@@ -103,7 +106,7 @@ class Follower:
 
     async def follow(self, connection: Connection) -> None:
         """Bring the store up to date. `LostTrackError` when everything has to be read again."""
-        if monotonic() < self._compare_at or self.last.xmax == self._compared_xmin:
+        if monotonic() < (self._compare_at if self._is_written else self._thorough_at):
             await self._poll(connection)
             return
         async with connection.transaction(isolation="repeatable_read", readonly=True):
@@ -116,7 +119,7 @@ class Follower:
         if changes is None:
             return
         new, last = Snapshot(*changes[:6]), self.last
-        has_index, index_uids, indexes, splits, seconds = changes[6:]
+        has_index, is_written, index_uids, indexes, splits, seconds = changes[6:]
         is_same = (new.server, new.splits_table) == (last.server, last.splits_table)
         if not is_same or new.xmax < last.xmax:
             raise LostTrackError("the database was restarted, restored or moved")
@@ -126,7 +129,9 @@ class Follower:
             await in_thread(self.store.write, indexes=indexes, splits=splits, kept=index_uids)
             self._copied.update(xid for *_, xid in (*indexes, *splits))
         self._advance(new)
-        self.pause = self._cost("poll", seconds) / (SHARE_WITH_INDEX if has_index else SHARE)
+        if is_written:
+            self._is_written = True
+            self.pause = self._cost("poll", seconds) / (SHARE_WITH_INDEX if has_index else SHARE)
 
     async def _read_changes(self, connection: Connection, *, limit: int) -> Any:
         last = self.last
@@ -149,10 +154,16 @@ class Follower:
 
     async def _compare(self, connection: Connection) -> None:
         """Read the splits again of each index whose totals differ from the database's."""
-        self._comparisons += 1
-        column, started = "size" if self._comparisons % THOROUGH_EVERY else "xmin", monotonic()
-        theirs = await connection.fetch(read_query(__package__, f"totals_by_{column}"))
-        cost = self._cost("comparison", monotonic() - started)
+        started = monotonic()
+        column = "size" if started < self._thorough_at else "xmin"
+        try:
+            theirs = await connection.fetch(read_query(__package__, f"totals_by_{column}"))
+        finally:
+            # Also after a failure: polls go on where the database is too slow for a comparison.
+            pause = max(COMPARE_INTERVAL, self._cost("comparison", monotonic() - started) / SHARE)
+            self._compare_at = started + pause
+            if column == "xmin":
+                self._thorough_at = started + THOROUGH_EVERY * pause
         ours = await in_thread(self.store.totals, column)
         for index_uid in {uid for uid, _, _ in ours.symmetric_difference(map(tuple, theirs))}:
             sql = f"{_PUBLISHED} AND index_uid = $1 LIMIT {MAX_CHANGES}"
@@ -160,5 +171,4 @@ class Follower:
             if len(splits) == MAX_CHANGES:
                 raise LostTrackError("a large index differs from the database")
             await in_thread(self.store.write, splits=splits, cleared=index_uid)
-        self._compare_at = started + max(COMPARE_INTERVAL, cost / SHARE)
-        self._compared_xmin = self.last.xmin
+        self._is_written = False

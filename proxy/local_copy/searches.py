@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
-from typing import Final
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import aclosing
+from typing import Any, Final
 
 import msgspec
+from google.protobuf.wrappers_pb2 import BytesValue
 
 from proxy import errors
 from proxy.local_copy.store import Store
 from proxy.metastore import documents
 from proxy.metastore.index_patterns import IndexPatterns
 from proxy.metastore.index_reads import Row
-from proxy.metastore.list_splits import BATCH_ROWS, split_messages
+from proxy.metastore.list_splits import BATCH_ROWS
 from proxy.metastore.split_query import ANY, Conditions, Limit, ListSplitsQuery, decode_query
 from proxy.postgres.queries import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 
+# Splits in a message. Searchers do not count them, and each message costs time.
+CHUNK_SPLITS: Final = 400
 # What searchers ask for, but for the index, the time range and the tags.
 _SEARCH: Final = ListSplitsQuery(
     split_states=["Published"],
@@ -36,10 +40,10 @@ def decode_search(request: pb.ListSplitsRequest) -> ListSplitsQuery | None:
     return query if query.index_uids is not None and search == _SEARCH else None
 
 
-def list_splits(
+async def list_splits(
     store: Store, query: ListSplitsQuery, max_message_size: int
-) -> AsyncGenerator[pb.ListSplitsResponse, None]:
-    """Stream the splits that a search asks for, from one snapshot."""
+) -> AsyncGenerator[bytes, None]:
+    """Yield the messages with the splits that a search asks for, from one snapshot."""
     where = _Conditions()
     where.bind(documents.encode(query.index_uids))
     where.add_range(query.time_range, "range_end > $", "range_start < $")
@@ -49,8 +53,26 @@ def list_splits(
         where.texts.append(where.tag_condition(query.tags))
     wanted = " AND ".join(where.texts) or "TRUE"
     sql = read_query(__package__, "find_splits").replace(":wanted", wanted)
-    rows = store.read(sql, where.values, batch_rows=BATCH_ROWS)
-    return split_messages(rows, _split_json, max_message_size)
+    async with aclosing(store.read(sql, where.values, batch_rows=BATCH_ROWS)) as batches:
+        async for rows in batches:
+            for message in _messages([row[0] for row in rows], CHUNK_SPLITS, max_message_size):
+                yield message
+
+
+def _messages(splits: list[Any], size: int, max_message_size: int) -> Iterator[bytes]:
+    """Yield messages of `size` splits, or of fewer where those would be too large."""
+    for start in range(0, len(splits), size):
+        part = splits[start : start + size]
+        try:
+            # On the wire this is a `ListSplitsResponse`, which would take text and encode it again.
+            message = BytesValue(value=b"[%b]" % b",".join(part)).SerializeToString()
+        except TypeError:
+            problem = next(split for split in part if isinstance(split, str))
+            raise errors.Internal("failed to convert `PgSplit` to `Split`", problem) from None
+        if len(message) > max_message_size and len(part) > 1:
+            yield from _messages(part, len(part) // 2, max_message_size)
+        else:
+            yield message
 
 
 class _Conditions(Conditions):
@@ -64,14 +86,6 @@ class _Conditions(Conditions):
         """Return the condition that a split has all of some tags, or any of them."""
         name = "has_all_tags" if all_of else "has_any_tag"
         return read_query(__package__, name).replace(":tags", self.bind(documents.encode(tags)))
-
-
-def _split_json(row: Sequence[str]) -> str:
-    """Return the text of a split. `Internal` where the database has something else."""
-    (text,) = row
-    if not text.startswith("{"):
-        raise errors.Internal("failed to convert `PgSplit` to `Split`", text)
-    return text
 
 
 class CopiedIndexRows:

@@ -156,7 +156,7 @@ async def in_thread(function: Callable[..., T], *arguments: object, **options: o
 def _split_values(row: Any) -> tuple[object, ...]:
     """Return the values of a published split for the table `splits`."""
     try:
-        text = render_split(row[:5])
+        text: bytes | str = render_split(row[:5]).encode()
     except errors.JsonDeserializeError as error:
         # Lists that have the split fail with this reason.
         text = str(error)

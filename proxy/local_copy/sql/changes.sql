@@ -12,6 +12,14 @@ WITH snapshot AS MATERIALIZED (
         age(($3::bigint % 4294967296)::text::xid) AS oldest
 ),
 
+-- On an idle database the one transaction since the last poll is a heartbeat: no table is read then.
+written AS MATERIALIZED (
+    SELECT FROM snapshot
+    WHERE $6::bigint IS NULL OR xmax <> $3::bigint + 1 OR NOT EXISTS (
+        SELECT FROM kv WHERE key = 'metastore-proxy/heartbeat' AND age(kv.xmin) = oldest
+    )
+),
+
 changes_index AS MATERIALIZED (
     SELECT FROM pg_index
     WHERE indexrelid = to_regclass('metastore_proxy_splits_update_timestamp_idx') AND indisvalid
@@ -19,12 +27,16 @@ changes_index AS MATERIALIZED (
 
 all_indexes AS MATERIALIZED (
     SELECT
-        coalesce(bit_xor(hashtextextended(index_uid, 0)), 0) AS checksum,
+        CASE
+            WHEN EXISTS (TABLE written) THEN coalesce(bit_xor(hashtextextended(index_uid, 0)), 0)
+            ELSE $6::bigint
+        END AS checksum,
         array_agg(index_uid) FILTER (
             WHERE age(xmin) <= (SELECT oldest FROM snapshot) AND age(xmin) >= 0
             AND xmin NOT IN (SELECT unnest($4::xid[]))
         ) AS changed
     FROM indexes
+    WHERE EXISTS (TABLE written)
 )
 
 SELECT
@@ -48,6 +60,7 @@ SELECT
     END AS data_time,
     (SELECT checksum FROM all_indexes) AS checksum,
     EXISTS (TABLE changes_index) AS has_index,
+    EXISTS (TABLE written) AS is_written,
     CASE
         WHEN $6::bigint IS DISTINCT FROM (SELECT checksum FROM all_indexes)
             THEN ARRAY(SELECT index_uid::text FROM indexes)
@@ -62,7 +75,8 @@ SELECT
         SELECT found FROM (
             :splits
             WHERE
-                update_timestamp BETWEEN (SELECT coalesce($5::timestamp, '-infinity'))
+                EXISTS (TABLE written)
+                AND update_timestamp BETWEEN (SELECT coalesce($5::timestamp, '-infinity'))
                 AND (SELECT 'infinity'::timestamp)
                 AND age(xmin) <= oldest AND age(xmin) >= 0
                 AND xmin NOT IN (SELECT unnest($4::xid[]))

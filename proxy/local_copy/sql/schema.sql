@@ -20,7 +20,8 @@ CREATE TABLE splits (
     tags        TEXT NOT NULL,
     size        INTEGER NOT NULL,
     xmin        INTEGER NOT NULL,
-    split_json  TEXT NOT NULL,
+    -- The split as it is sent; or, as TEXT, why the database's row is no split.
+    split_json  BLOB NOT NULL,
     UNIQUE (index_uid, split_id)
 );
 
