@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from struct import Struct
 from typing import Any, Final
@@ -20,7 +20,7 @@ import asyncpg
 from proxy import errors
 from proxy.metastore import documents
 from proxy.metastore.requests import required_index_uid
-from proxy.metastore.split_query import ANY, I64_MAX, decode_query
+from proxy.metastore.split_query import ANY, FEW, I64_MAX, decode_query
 from proxy.metastore.splits import SplitMetadata, with_new_names
 from proxy.postgres.pool import Database
 from proxy.postgres.queries import read_query
@@ -54,7 +54,7 @@ _STATES: Final = {
 }
 
 
-def list_splits(
+async def list_splits(
     db: Database,
     request: pb.ListSplitsRequest,
     *,
@@ -62,27 +62,15 @@ def list_splits(
 ) -> AsyncGenerator[pb.ListSplitsResponse, None]:
     """Stream the splits that match a query, from one snapshot.
 
-    `JsonDeserializeError` for the query comes before the first message; a row that is no split ends
-    the stream with `Internal`.
-    """
-    return split_messages(_read_splits(db, request), render_split, max_message_size)
-
-
-async def split_messages(
-    batches: AsyncGenerator[Sequence[Any], None],
-    render: Callable[[Any], str],
-    max_message_size: int,
-) -> AsyncGenerator[pb.ListSplitsResponse, None]:
-    """Yield the messages of a list, whose rows `render` turns into the text of a split.
-
     No message at all when there are none. A message holds fewer splits where it would exceed
-    `max_message_size` bytes.
+    `max_message_size` bytes. `JsonDeserializeError` for the query comes before the first message; a
+    row that is no split ends the stream with `Internal`.
     """
     size = CHUNK_SPLITS
-    async with aclosing(batches):
+    async with aclosing(_read_splits(db, request)) as batches:
         async for rows in batches:
             try:
-                for message in _messages(rows, size, render, max_message_size):
+                for message in _messages(rows, size, max_message_size):
                     yield message
             except errors.JsonDeserializeError as error:
                 raise errors.Internal(
@@ -120,6 +108,13 @@ async def _read_splits(
         yield await db.fetch(sql, *values, plan_anew=has_range)
         return
     if query.sort_by == "None" and query.offset is None:
+        if has_range and query.limit is None:
+            # To plan a statement takes longer than to read all splits of small indexes.
+            few, few_values = query.to_sql_of_few()
+            rows = await db.fetch(few, *few_values)
+            if len(rows) <= FEW:
+                yield [row for (row,) in rows if row is not None]
+                return
         # Most lists are short and take one round trip. The first rows of a long one are read twice.
         first = sql
         if has_range or query.limit is not None:
@@ -154,15 +149,15 @@ async def read_ahead(
 
 
 def _messages(
-    rows: Sequence[Any], size: int, render: Callable[[Any], str], max_message_size: int
+    rows: Sequence[Any], size: int, max_message_size: int
 ) -> Iterator[pb.ListSplitsResponse]:
     """Yield messages of `size` splits, or of fewer where those would be too large."""
     for start in range(0, len(rows), size):
         part = rows[start : start + size]
-        text = f"[{','.join(map(render, part))}]"
+        text = f"[{','.join(map(render_split, part))}]"
         length = len(text) if text.isascii() else len(text.encode())
         if len(part) > 1 and length + _OVERHEAD > max_message_size:
-            yield from _messages(part, (len(part) + 1) // 2, render, max_message_size)
+            yield from _messages(part, (len(part) + 1) // 2, max_message_size)
         else:
             yield pb.ListSplitsResponse(splits_serialized_json=text)
 

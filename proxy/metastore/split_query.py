@@ -21,6 +21,8 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 
 STRUCT: Final = "quickwit_metastore::metastore::ListSplitsQuery"
 I64_MAX: Final = 2**63 - 1
+# So many splits are read sooner than a statement is planned.
+FEW: Final = 200
 # Unix seconds as a value for a timestamp column, which holds UTC without a zone.
 _MOMENT: Final = "(to_timestamp($::bigint) AT TIME ZONE 'UTC')"
 # Splits that are always mature have the epoch.
@@ -118,8 +120,7 @@ class ListSplitsQuery(msgspec.Struct, kw_only=True):
     limit: Unsigned | None = None
     offset: Unsigned | None = None
 
-    def to_sql(self) -> tuple[str, list[object]]:
-        """Return the SELECT of the rows that `list_splits.render_split` takes, and its values."""
+    def _conditions(self) -> Conditions:
         where = Conditions()
         where.add_any_of("index_uid", self.index_uids)
         where.add("node_id = $::text", self.node_id)
@@ -144,7 +145,19 @@ class ListSplitsQuery(msgspec.Struct, kw_only=True):
             where.add(IS_IMMATURE, self.mature.excluded)
         if self.tags is not None:
             where.texts.append(where.tag_condition(self.tags))
+        return where
 
+    def to_sql_of_few(self) -> tuple[str, list[object]]:
+        """Return the statement `splits/few` and its values. Over `FEW` rows are not all."""
+        where = self._conditions()
+        sql = read_query(__package__, "splits/few").replace(":wanted", " AND ".join(where.texts))
+        if self.index_uids is not None:
+            sql += f"WHERE {where.texts[0]}\n"
+        return f"{sql}LIMIT {where.bind(FEW + 1)}::bigint", where.values
+
+    def to_sql(self) -> tuple[str, list[object]]:
+        """Return the SELECT of the rows that `list_splits.render_split` takes, and its values."""
+        where = self._conditions()
         sql = read_query(__package__, "splits/list")
         if where.texts:
             sql += f"WHERE {' AND '.join(where.texts)}\n"
