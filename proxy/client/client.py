@@ -110,7 +110,7 @@ class Client(RpcMethods):
 
     def judge(self, report: ReplicationReport) -> Freshness | None:
         """Return how fresh a database is, by its report and the positions of the primary."""
-        return self._pool.tracker.judge(report)
+        return self._pool.judge(report)
 
     async def refresh(self) -> None:
         """Ask all backends for their positions now. An idle client seldom asks by itself."""

@@ -67,7 +67,7 @@ class Listener(Protocol):
     async def wait_for_primaries(self) -> None:
         """Give primaries that were just discovered time to answer."""
 
-    async def wait_for_turn(self) -> None:
+    async def wait_for_turn(self, role: BackendRole) -> None:
         """Wait until the position of a backend is to be asked for again."""
 
 
@@ -210,7 +210,7 @@ class Endpoint(Backend):
                 await self._listener.wait_for_primaries()
             self._silence = silence
             self._tell_state()
-            await self._listener.wait_for_turn()
+            await self._listener.wait_for_turn(self.role)
 
     async def _get_replication(self) -> str:
         """Ask once; return why the backend cannot serve, "" when it can."""

@@ -37,6 +37,7 @@ class ClientOptions:
     connect_timeout       how long a call waits while no backend can take it
     busy_timeout          how long a read is tried again while every backend is too busy for it
     settle_timeout        how long `open` waits for the first answers of the backends
+    ping_interval         of silence until a backend is pinged; at least `freshness_interval`
     resolve_interval      between two resolutions of a `dns:///` name
     drain_timeout         how long calls may go on with a backend that left
     """
@@ -51,6 +52,7 @@ class ClientOptions:
     connect_timeout: float = 5.0
     busy_timeout: float = 2.0
     settle_timeout: float = 0.5
+    ping_interval: float = 1.0
     resolve_interval: float = 5.0
     drain_timeout: float = 30.0
 
@@ -69,6 +71,8 @@ class ClientOptions:
             serve_stale=proxy.serve_stale,
             fallback_concurrency=proxy.fallback_concurrency,
             freshness_interval=proxy.freshness_interval,
+            # A replica's node seldom forwards, and pings would be a sixth of its idle work.
+            ping_interval=5.0 if config.role.has_database else cls.ping_interval,
             availability_zone=config.availability_zone,
             max_message_size=config.grpc.max_message_size,
         )
@@ -78,6 +82,7 @@ class ClientOptions:
     ) -> grpc.aio.Channel:
         """Return a channel to `address`; `authority` is the name that it was resolved from."""
         message_size = min(self.max_message_size + _FRAMING, _MAX_INT)
+        ping_interval = max(self.ping_interval, self.freshness_interval)
         arguments: list[tuple[str, Any]] = [
             ("grpc.max_receive_message_length", message_size),
             ("grpc.max_send_message_length", message_size),
@@ -88,8 +93,10 @@ class ClientOptions:
             # Despite its name this bounds one attempt to connect.
             ("grpc.min_reconnect_backoff_ms", 1500),
             ("grpc.max_reconnect_backoff_ms", 1000),
-            # As seldom as positions are requested from a node, where that is over a second.
-            ("grpc.keepalive_time_ms", max(1000, round(1000 * self.freshness_interval))),
+            (
+                "grpc.keepalive_time_ms",
+                round(1000 * ping_interval),
+            ),
             ("grpc.http2.ping_timeout_ms", 1000),
             ("grpc.keepalive_permit_without_calls", 1),
             ("grpc.http2.max_pings_without_data", 0),

@@ -31,6 +31,7 @@ from proxy.routing.backends import (
 )
 from proxy.routing.circuit_breaker import CircuitBreaker
 from proxy.routing.consistency import parse_lsn
+from proxy.routing.freshness import Freshness, Proof
 from proxy.routing.replication import ReplicationTracker
 from proxy.routing.requirements import Session
 from proxy.routing.retries import PROBE_INTERVAL, Failure, Next, Progress, after, count_failed
@@ -93,7 +94,7 @@ class BackendPool:
         self._observer = observer
         self._endpoints: dict[str, Endpoint] = {}
         self._attempts: set[Attempt] = set()
-        self.tracker = ReplicationTracker(self._endpoints)
+        self._tracker = ReplicationTracker(self._endpoints)
         self._changed = asyncio.Event()
         # When the backends were last asked out of turn.
         self._refreshed_at = 0.0
@@ -103,6 +104,8 @@ class BackendPool:
         # An idle client that is watched asks often enough for replicas not to look too old.
         watched_interval = min(options.max_lag or _LARGE_LAG, _LARGE_LAG) / 4
         self._idle_interval = _IDLE_INTERVAL if on_change is None else watched_interval
+        # Whether the heartbeat proves this node's database fresh, without positions of a primary.
+        self._has_heartbeat = False
         self._last_call_at = 0.0
         self._is_idle = False
         self._hurried = asyncio.Event()
@@ -164,23 +167,28 @@ class BackendPool:
                     # A defect must not end the work unseen.
                     log.exception("work of the client failed and is repeated")
                     interval = _RETRY_INTERVAL
-                await self.wait_for_turn(interval)
+                await self._sleep(interval or self._options.freshness_interval, self._idle_interval)
 
         self._workers.append(asyncio.create_task(run(), name="metastore-client work"))
 
-    async def wait_for_turn(self, interval: float | None = None) -> None:
-        """Wait `interval` seconds, by default `freshness_interval`; an idle client waits longer."""
-        interval = interval or self._options.freshness_interval
+    async def wait_for_turn(self, role: BackendRole) -> None:
+        """Wait until the position of a backend is to be asked for again."""
+        is_needless = role is BackendRole.PRIMARY and self._has_heartbeat
+        idle_interval = _IDLE_INTERVAL if is_needless else self._idle_interval
+        await self._sleep(self._options.freshness_interval, idle_interval)
+
+    async def _sleep(self, interval: float, idle_interval: float) -> None:
+        """Wait `interval` seconds; an idle client waits at least `idle_interval` seconds."""
         self._is_idle = time.monotonic() - self._last_call_at > _IDLE_AFTER and not self._attempts
         if self._is_idle:
-            interval = max(interval, self._idle_interval)
+            interval = max(interval, idle_interval)
         with suppress(TimeoutError):
             # Drawn at random, so that clients do not ask together.
             async with asyncio.timeout(interval * random.uniform(0.8, 1.2)):  # noqa: S311
                 await self._hurried.wait()
 
     def _hurry(self) -> None:
-        """End every `wait_for_turn` now."""
+        """End every `_sleep` now."""
         self._is_idle = False
         self._hurried.set()
         self._hurried.clear()
@@ -285,7 +293,7 @@ class BackendPool:
                 endpoint.breaker = CircuitBreaker()
             elif state is BackendState.DOWN:
                 if endpoint.role is BackendRole.REPLICA:
-                    self.tracker.forget(endpoint)
+                    self._tracker.forget(endpoint)
                 # Another address may have taken its place.
                 self._hurry()
             _log_change(endpoint, state.value, problem)
@@ -295,13 +303,23 @@ class BackendPool:
     def record(self, endpoint: Endpoint, report: ReplicationReport) -> None:
         """Record what a backend reports of its database."""
         trusted = [each for each in self._all() if not each.is_foreign]
-        replacements = self.tracker.replacements
-        self.tracker.record(endpoint, report)
-        if replacements != self.tracker.replacements:
+        replacements = self._tracker.replacements
+        self._tracker.record(endpoint, report)
+        if replacements != self._tracker.replacements:
             self.session.forget()
         for found in (each for each in trusted if each.is_foreign):
             log.error("backend refused: it serves another cluster's database", extra=_named(found))
         self._wake()
+
+    def judge(self, report: ReplicationReport) -> Freshness | None:
+        """Return how fresh this node's own database is, by its report and those of primaries."""
+        own, had_heartbeat = report.freshness, self._has_heartbeat
+        self._has_heartbeat = False
+        if own is not None and own.proof is Proof.HEARTBEAT:
+            self._has_heartbeat = own.lag(report.answered_at) < self._idle_interval
+        if had_heartbeat and not self._has_heartbeat:
+            self._hurry()
+        return self._tracker.judge(report)
 
     def _notify(self) -> None:
         self._wake()

@@ -31,11 +31,13 @@ class HealthService(health.aio.HealthServicer):
     def __init__(self) -> None:
         super().__init__()
         self._drained = asyncio.Event()
+        self._published: Mapping[str, bool] = {}
 
     async def publish(self, services: Mapping[str, bool]) -> None:
         """Publish which services serve; watchers hear of changes at once."""
-        for service, is_serving in services.items():
+        for service, is_serving in services.items() - self._published.items():
             await self.set(service, _SERVING if is_serving else _NOT_SERVING)
+        self._published = services
 
     def end_watches(self) -> None:
         """End all watches with UNAVAILABLE, and refuse new ones."""
