@@ -355,14 +355,19 @@ class Node:
         self._changed.set()
 
     def _get_freshness(self) -> Freshness | None:
-        """Return as of when the data is fresh that the node serves: the database's, or a copy's."""
-        freshness = None if self.monitor is None else self.monitor.freshness
-        if freshness is None and self.local_copy is not None:
-            return self.local_copy.freshness
-        return freshness
+        """Return how fresh the data is that searches get: the copy's, or else the database's."""
+        database = None if self.monitor is None else self.monitor.freshness
+        copy, bound = self.local_copy, self.config.proxy.max_lag or math.inf
+        if copy is None or copy.freshness is None:
+            return database
+        is_first = copy.is_following and copy.freshness.lag(time.monotonic()) <= bound
+        if database is None or (is_first and copy.freshness.as_of < database.as_of):
+            return copy.freshness
+        return database
 
     @property
-    def _lag(self) -> float | None:
+    def lag(self) -> float | None:
+        """How old the data that searches get may be now, in seconds; None is unknown."""
         freshness = self._get_freshness()
         return None if freshness is None else freshness.lag(time.monotonic())
 
@@ -386,7 +391,7 @@ class Node:
             stale, fresh, write = ready, has_primary, has_primary
         else:
             stale = own or self.readiness.serves_copy
-            fresh = stale and not self.readiness.why_stale and self._lag is not None
+            fresh = stale and not self.readiness.why_stale and self.lag is not None
             write = own and not self.config.role.is_read_only
         return {
             "": ready,
@@ -403,7 +408,7 @@ class Node:
             self._changed.clear()
             ready = self.readiness.is_ready
             await self.grpc.health.publish(self._services())
-            self.membership.publish(ready, self._lag)
+            self.membership.publish(ready, self.lag)
             if ready is not published and (ready or published is not None):
                 reason = "; ".join(self.readiness.problems.values())
                 if ready:

@@ -71,9 +71,11 @@ class Membership:
             return ""
         problem = problem or "`peer_seeds` (or QW_PEER_SEEDS) names none"
         if is_loopback(view.me.gossip_address) and "`127.0.0.1:" not in problem:
+            key, where = "listen_address", f"listens on {config.listen_address} only"
+            if config.advertise_address and config.advertise_address != config.listen_address:
+                key, where = "advertise_address", f"advertises {config.advertise_address}"
             problem += (
-                f"; this node listens on {config.listen_address} only: set `listen_address` (or "
-                "QW_LISTEN_ADDRESS) to reach other hosts"
+                f"; this node {where}: set `{key}` (or QW_{key.upper()}) to reach other hosts"
             )
         return f"no other member of cluster `{view.cluster_id}` was found: {problem}"
 

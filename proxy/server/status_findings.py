@@ -147,7 +147,9 @@ def summarize(status: Status) -> str:
         return "this node serves nothing now"
     if status.role == Role.METASTORE.value:
         why = f"; searchers read from it, too, as {status.stand_in}" if status.stand_in else ""
-        return f"this node serves reads and writes from the primary's database{why}"
+        blocking = {_about(status.node_id, name) for name in _BLOCKS_WRITES}
+        writes = "" if any(one.id in blocking for one in status.findings) else " and writes"
+        return f"this node serves reads{writes} from the primary's database{why}"
     cluster = "this cluster searches only: " if status.searches_only else ""
     if _serves_itself(status):
         return f"{cluster}this node serves reads from its replica and refuses writes"
@@ -204,7 +206,7 @@ def _find_in_conditions(status: Status, has_worked: bool) -> Iterator[Finding]:
     is_only_primary = status.role == Role.METASTORE.value and not _writers(status)
     is_error = not is_starting and (is_only_primary or not has_worked)
     is_old = any(node.is_self and node.reason == "too_old" for node in status.nodes)
-    advice = _SEE_REPLAY if is_old else ""
+    advice = _SEE_REPLAY if is_old and not status.serves_copy else ""
     yield Finding(_about(me), ERROR if is_error else WARNING, f"{text}: {failed.problem}", advice)
 
 

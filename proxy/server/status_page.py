@@ -47,8 +47,6 @@ log = logging.getLogger(__name__)
 # Seconds between two samples, and how many are kept: three minutes.
 INTERVAL: Final = 5.0
 SAMPLES: Final = 36
-# Whoever asks within so many seconds gets the same answer.
-_MAX_AGE: Final = 0.5
 # A current rate is an average over at least so many seconds.
 _RATE_TIME: Final = 3.0
 # Nodes and findings that a status has at most, and the length of a text that others choose.
@@ -81,6 +79,9 @@ class StatusSource(Protocol):
     rest_tls: TlsFiles | None
     started: float
 
+    @property
+    def lag(self) -> float | None: ...
+
 
 # All calls and those that failed, since the start or per second, by route and backend's address.
 Calls: TypeAlias = Mapping[str, Sequence[float]]
@@ -108,7 +109,6 @@ class StatusPage:
     def __init__(self, node: StatusSource) -> None:
         self._node = node
         self._config = render(node.config)
-        self._latest: Status | None = None
         self._has_worked = False
         self._samples: deque[Sample] = deque(maxlen=SAMPLES)
         # The rates between each two samples.
@@ -140,10 +140,7 @@ class StatusPage:
         """Return the status now, once the backends have told how old their data is."""
         if self._node.client is not None:
             await self._node.client.refresh()
-        now = time.time()
-        if self._latest is None or not 0 <= now - self._latest.time < _MAX_AGE:
-            return self.record(now)
-        return self._latest
+        return self.record(time.time())
 
     def record(self, now: float) -> Status:
         """Return the status at `now`, and publish what this node finds wrong."""
@@ -188,8 +185,8 @@ class StatusPage:
             config=self._config,
         )
         findings = self._add_findings_of_others(self._publish_findings(status, now))
-        self._latest = replace(status, summary=summarize(status), findings=findings)
-        return self._latest
+        status = replace(status, findings=findings)
+        return replace(status, summary=summarize(status))
 
     def _publish_findings(self, status: Status, now: float) -> Sequence[Finding]:
         """Return what this node finds wrong, and tell the others."""
@@ -312,11 +309,10 @@ class StatusPage:
 
     def _describe_self(self, node: NodeStatus) -> NodeStatus:
         """Return the node itself, of which more is known than gossip says."""
-        readiness, monitor = self._node.readiness, self._node.monitor
+        readiness, lag = self._node.readiness, self._node.lag
         reason = "ready" if readiness.is_ready else "not_ready"
-        lag = None if monitor is None or monitor.lag is None else round(monitor.lag, 3)
         reason = "draining" if readiness.is_draining else reason
-        return replace(node, reason=reason, lag=lag, lag_is_coarse=False)
+        return replace(node, reason=reason, lag=lag and round(lag, 3), lag_is_coarse=False)
 
     def _clean(self, text: str) -> str:
         """Return a text that others chose without secrets and control characters, and bounded."""

@@ -6,15 +6,18 @@ import asyncio
 import re
 import time
 from collections.abc import AsyncIterator
+from typing import Any
 
 import aiohttp
 import grpc
 import pytest
 
+from proxy.proto.metastore_proxy.v1.proxy_pb2 import GetReplicationResponse
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
+from tests.client.fake_node import FakeNode
 from tests.e2e.conftest import wait_reason
-from tests.support.cluster import DATABASE, Cluster, create_request
+from tests.support.cluster import DATABASE, Cluster, create_request, own_cluster
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
@@ -122,3 +125,40 @@ async def test_reads_stay_with_a_replica_while_the_primary_is_read_only(cluster:
         await primary.execute("SELECT pg_reload_conf()")
         await node.terminate()
         cluster.nodes.remove(node)
+
+
+async def test_beside_quickwits_node_replicas_serve_and_tell_one_age() -> None:
+    """Quickwit's node writes no heartbeat, and tells no position."""
+    request = pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
+    async with own_cluster() as cluster, FakeNode("quickwit") as quickwit:
+        known = {"discovery": "static", "primary": [quickwit.address], "probe_interval": "1s"}
+        replica = cluster.add_replica(proxy=known)
+        router = cluster.add_router(known | {"replicas": [replica.address]})
+        await cluster.start()
+
+        async def read_status(node: NodeProcess) -> Any:
+            async with aiohttp.request("GET", f"{node.rest_url}/status.json") as answer:
+                return await answer.json()
+
+        async def is_well() -> bool:
+            return not any([(await read_status(node))["findings"] for node in cluster.nodes])
+
+        await until(is_well)
+        async with PlainClient(router.address) as routed, PlainClient(replica.address) as direct:
+            ask = direct.channel.unary_unary("/metastore.proxy.v1.ProxyService/GetReplication")
+
+            async def has_copy() -> bool:
+                return "x-metastore-copy" in (await routed.call("ListIndexesMetadata", request))[1]
+
+            await until(has_copy)
+            for _ in range(100):
+                started = time.monotonic()
+                before = GetReplicationResponse.FromString(await ask(b"")).lag
+                _, facts = await routed.call("ListIndexesMetadata", request)
+                (own,) = (one for one in (await read_status(replica))["nodes"] if one["is_self"])
+                after = GetReplicationResponse.FromString(await ask(b"")).lag
+                assert facts["x-metastore-served-by"] == replica.node_id
+                # An age grows with the time, and falls with each probe.
+                slack = 0.1 + time.monotonic() - started
+                for lag in (own["lag"], float(facts["x-metastore-lag"])):
+                    assert after - slack < lag < before + slack

@@ -64,7 +64,7 @@ class Source:
         self.metrics = Metrics(role)
         self.published: list[str] = []
         self.client: Any = None
-        self.monitor: Any = None
+        self.lag: float | None = None
         self.database: Any = None
         self.local_copy: Any = None
         self.grpc_tls: Any = None

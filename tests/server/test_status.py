@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -71,11 +70,11 @@ def test_lags_and_calls_are_shown_with_their_last_three_minutes() -> None:
 
 def test_a_node_with_a_database_shows_its_own_calls_and_lag() -> None:
     source = Source(Role.READ_REPLICA, max_lag=2.0)
-    source.monitor = SimpleNamespace(lag=0.25)
+    source.lag = 0.25
     assert source.record(20).findings == []
     source.metrics.call_began(LIST_SPLITS)
     source.metrics.call_ended(LIST_SPLITS, Code.OK, 0.1)
-    source.monitor.lag = 4.0
+    source.lag = 4.0
     status = source.record(4)
     assert (status.routes[-1].route, status.routes[-1].calls_per_second) == ("served", 0.25)
     (finding,) = source.record(20).findings
