@@ -1,7 +1,4 @@
-"""How fast a node is beside the least that does the same work: `make bench`.
-
-On two cores that have nothing else to do the times count, on others the processor time.
-"""
+"""How fast a node is beside the least that does the same work: `make bench`."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ class Searches:
         await self._compare("100,000 splits", corpus.LARGE, at_most=1.0, calls=1)
         await self._compare("10 splits", corpus.SMALL, at_most=1.0, calls=400)
         await self._compare("an hour of 10 splits", corpus.SMALL, MIDDLE, at_most=1.0, calls=400)
-        written = await self._medians(self._written_with_index, self._written_without_index)
+        written = await self._medians(self._written, self._written_without_index)
         title = "WAL of 1,000 splits: with our index / without"
         self._table.compare(title, written, "MB", at_most=1.1)
 
@@ -125,11 +125,8 @@ class Searches:
         ended = server.cpu_times()
         return sum(running) / 1e9 + ended.children_user + ended.children_system
 
-    async def _written_with_index(self) -> float:
-        return await self._written()
-
     async def _written_without_index(self) -> float:
-        """Return the same without the index by which copies find changes."""
+        """Return `_written` without the index by which copies find changes."""
         await self._servers.sql.execute(f"DROP INDEX {migrations.CHANGES_INDEX}")
         try:
             return await self._written()

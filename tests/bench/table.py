@@ -1,6 +1,7 @@
 """Compares two ways to do the same work, in turn, several times, and prints what came out.
 
-A busy machine shifts the times, and far less the processor time of all processes together.
+A busy machine shifts the times, and far less the processor time of all processes together: so
+bounds are set on that.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Table:
         measured = " / ".join(f"{one * 1000:,.0f}" for one in seconds) + " ms"
         ratio = seconds[0] / seconds[1]
         self._print(title, f"{ratio:.2f}", bound, f"{processor[0] / processor[1]:.2f}", measured)
-        if at_most is not None and ratio > at_most:
+        if at_most is not None and processor[0] / processor[1] > at_most:
             self.missed.append(title)
 
     async def compare_rates(
@@ -44,7 +45,7 @@ class Table:
         measured = " / ".join(f"{calls / one:,.0f}" for one in seconds) + " calls/s"
         ratio = seconds[1] / seconds[0]
         self._print(title, f"{ratio:.2f}", bound, f"{processor[1] / processor[0]:.2f}", measured)
-        if at_least is not None and ratio < at_least:
+        if at_least is not None and processor[1] / processor[0] < at_least:
             self.missed.append(title)
 
     def compare(self, title: str, costs: Sequence[float], unit: str, *, at_most: float) -> None:
@@ -57,7 +58,7 @@ class Table:
 
     def add(self, title: str, value: float, unit: str, *, at_most: float) -> None:
         """Print a figure that is compared with nothing."""
-        self._print(title, "", f"<= {at_most:g}", "", f"{value:.1f} {unit}")
+        self._print(title, "", f"<= {at_most:g}", "", f"{value:.2f} {unit}")
         if value > at_most:
             self.missed.append(title)
 
