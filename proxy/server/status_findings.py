@@ -51,7 +51,7 @@ _SEE_SEEDS: Final = (
 _SEE_REPLAY: Final = (
     "see `pg_stat_wal_receiver`, `pg_is_wal_replay_paused()` and `pg_stat_activity` on its "
     "database: the connection to the primary is lost, or a paused replay, a long query or a slow "
-    "disk holds it back"
+    "disk holds it back. The data looks old, too, when the last `metastore` node has stopped"
 )
 
 
@@ -155,7 +155,12 @@ def summarize(status: Status) -> str:
         return f"{cluster}this node serves reads from its replica and refuses writes"
     if status.serves_copy:
         return f"{cluster}this node serves searches from its local copy, without a database"
-    return f"{cluster}this node cannot serve reads itself; {_where_reads_go(status)}"
+    trouble = "has old data" if _has_old_data(status) else "cannot serve reads itself"
+    return f"{cluster}this node {trouble}; {_where_reads_go(status)}"
+
+
+def _has_old_data(status: Status) -> bool:
+    return any(node.is_self and node.reason == "too_old" for node in status.nodes)
 
 
 def find_problems(
@@ -205,8 +210,7 @@ def _find_in_conditions(status: Status, has_worked: bool) -> Iterator[Finding]:
         text += ", and has never served from its own database"
     is_only_primary = status.role == Role.METASTORE.value and not _writers(status)
     is_error = not is_starting and (is_only_primary or not has_worked)
-    is_old = any(node.is_self and node.reason == "too_old" for node in status.nodes)
-    advice = _SEE_REPLAY if is_old and not status.serves_copy else ""
+    advice = _SEE_REPLAY if _has_old_data(status) and not status.serves_copy else ""
     yield Finding(_about(me), ERROR if is_error else WARNING, f"{text}: {failed.problem}", advice)
 
 
@@ -320,7 +324,7 @@ def _where_reads_go(status: Status) -> str:
     if limits is not None and limits.serve_stale:
         if names:
             return f"reads get old answers from {_join(names)}"
-        if any(node.is_self and node.reason == "too_old" for node in status.nodes):
+        if _has_old_data(status):
             return "reads get old answers from this node"
     return "reads fail"
 
