@@ -143,7 +143,6 @@ class LocalCopy:
                         _log.exception("unexpected error while following the database")
                 await asyncio.sleep(pause)
         finally:
-            self.freshness = None
             await self._replace(None)
 
     def _report(self, problem: str) -> None:
@@ -170,13 +169,11 @@ class LocalCopy:
 
     async def _update(self, connection: Connection) -> Follower:
         """Bring the copy up to date, or make a new one."""
-        # Before a poll, which then finds at least what the database had.
-        follower, freshness = self._follower, self._get_freshness()
+        follower = self._follower
         if follower is not None and not follower.store.is_broken:
             try:
-                await follower.follow(connection)
                 # A copy loses nothing when the age of the database becomes unknown.
-                self.freshness = freshness or self.freshness
+                self.freshness = await self._poll(follower, connection) or self.freshness
                 return follower
             except LostTrackError as reason:
                 _log.info("loading the local copy anew", extra={"reason": str(reason)})
@@ -185,18 +182,26 @@ class LocalCopy:
         try:
             follower = Follower(store)
             await follower.load(connection)
-            freshness = self._get_freshness()
-            await follower.follow(connection)
-        except BaseException:
+            freshness = await self._poll(follower, connection)
+        except BaseException as error:
             await in_thread(store.close)
+            if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
+                # There may be room for one copy, and the old one will never follow again.
+                await self._replace(None)
             raise
-        self.freshness = freshness
-        await self._replace(follower)
+        await self._replace(follower, freshness)
         facts = {"splits": store.splits, "seconds": round(monotonic() - started, 2)}
         _log.info("the local copy is loaded", extra=facts)
         return follower
 
-    async def _replace(self, follower: Follower | None) -> None:
-        previous, self._follower = self._follower, follower
+    async def _poll(self, follower: Follower, connection: Connection) -> Freshness | None:
+        """Follow once, and return as of when the store then has everything; None is unknown."""
+        # Before the poll, which then finds at least what the database had, if it is that server.
+        freshness = self._get_freshness() if self._database.is_on(follower.last.server) else None
+        await follower.follow(connection)
+        return freshness
+
+    async def _replace(self, follower: Follower | None, freshness: Freshness | None = None) -> None:
+        previous, self._follower, self.freshness = self._follower, follower, freshness
         if previous is not None:
             await in_thread(previous.store.close)

@@ -37,7 +37,9 @@ def decode_search(request: pb.ListSplitsRequest) -> ListSplitsQuery | None:
     """Return the query of a request; None unless searchers ask so. Errors as of `decode_query`."""
     query = decode_query(request)
     search = msgspec.structs.replace(query, index_uids=None, time_range=ANY, tags=None)
-    return query if query.index_uids is not None and search == _SEARCH else None
+    # SQLite's JSON ends a text at this character; the database refuses it.
+    has_nul = "\\u0000" in request.query_json
+    return query if query.index_uids is not None and search == _SEARCH and not has_nul else None
 
 
 async def list_splits(
@@ -84,8 +86,9 @@ class _Conditions(Conditions):
 
     def has_tags(self, tags: list[str], *, all_of: bool) -> str:
         """Return the condition that a split has all of some tags, or any of them."""
-        name = "has_all_tags" if all_of else "has_any_tag"
-        return read_query(__package__, name).replace(":tags", self.bind(documents.encode(tags)))
+        # A list, unlike a chain of operators, may be of any length.
+        found = ", ".join("instr(tags, " + self.bind(f"\0{tag}\0") + ") > 0" for tag in tags)
+        return f"0 NOT IN ({found})" if all_of else f"1 IN ({found})"
 
 
 class CopiedIndexRows:
@@ -104,8 +107,8 @@ class CopiedIndexRows:
         return await self._fetch(
             "SELECT * FROM indexes WHERE index_id IN (SELECT value FROM json_each(?))"
             " OR index_uid IN (SELECT value FROM json_each(?))",
-            documents.encode(index_ids),
-            documents.encode(index_uids),
+            documents.encode([name for name in index_ids if "\0" not in name]),
+            documents.encode([name for name in index_uids if "\0" not in name]),
         )
 
     async def _fetch(self, sql: str, *values: str) -> list[Row]:

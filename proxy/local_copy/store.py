@@ -80,14 +80,17 @@ class Store:
         """Yield the rows of a statement, all of one snapshot. `Unavailable` when that fails."""
         try:
             with self._lend_cursor() as cursor:
-                rows = await in_thread(lambda: cursor.execute(sql, values).fetchmany(batch_rows))
+                run = partial(in_thread, stop=cursor.connection.interrupt)
+                rows = await run(lambda: cursor.execute(sql, values).fetchmany(batch_rows))
                 while len(rows) == batch_rows:
                     yield rows
-                    rows = await in_thread(cursor.fetchmany, batch_rows)
+                    rows = await run(cursor.fetchmany, batch_rows)
                 if rows:
                     yield rows
-        except sqlite3.Error as error:
-            self.is_broken = True
+        except (sqlite3.Error, OverflowError) as error:
+            # This code blames the statement, as for too deep a filter, unless the file is gone.
+            code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
+            self.is_broken |= code != sqlite3.SQLITE_ERROR or "no such table" in str(error)
             raise errors.Unavailable(f"the local copy cannot be read: {error}") from error
 
     @contextmanager
@@ -142,14 +145,24 @@ class Store:
         return set(map(tuple, self._writer.execute(sql)))
 
 
-async def in_thread(function: Callable[..., T], *arguments: object, **options: object) -> T:
-    """Run a function in a thread. Waits for its end also when cancelled: it uses a connection."""
+async def in_thread(
+    function: Callable[..., T],
+    *arguments: object,
+    stop: Callable[[], None] = lambda: None,
+    **options: object,
+) -> T:
+    """Run a function in a thread. Cancelled, call `stop` until it ends: it uses a connection."""
     work = partial(function, *arguments, **options)
     running = asyncio.get_running_loop().run_in_executor(None, work)
     try:
         return await asyncio.shield(running)
     except asyncio.CancelledError:
-        await asyncio.wait({running})
+        while not running.done():
+            stop()
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait({running}, timeout=0.1)
+        # Of no interest any more, but logged unless it is taken.
+        running.exception()
         raise
 
 
@@ -157,20 +170,20 @@ def _split_values(row: Any) -> tuple[object, ...]:
     """Return the values of a published split for the table `splits`."""
     try:
         text: bytes | str = render_split(row[:5]).encode()
-    except errors.JsonDeserializeError as error:
+    except errors.MetastoreError as error:
         # Lists that have the split fail with this reason.
         text = str(error)
     _, _, index_uid, _, _, split_id, start, end, tags, size, xmin = row
     start, end = -math.inf if start is None else start, math.inf if end is None else end
     reach = 1 << int(max(0, end - start)).bit_length() if end - start < 2**62 else math.inf
     # The database stores no text with this character.
-    all_tags = "\0".join(("", *tags, ""))
+    all_tags = "\0".join(("", *(tag for tag in tags if isinstance(tag, str)), ""))
     return index_uid, split_id, reach, end, start, all_tags, size, xmin, text
 
 
 def _delete_leftovers(folder: str) -> None:
     """Delete the files of processes that were killed: nobody has locked them."""
     for directory in Path(folder).glob(f"{PREFIX}*"):
-        with suppress(OSError), (directory / "lock").open("w") as lock:
+        with suppress(OSError), (directory / "lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             shutil.rmtree(directory)

@@ -81,6 +81,10 @@ class ReplicaHandler:
                 report = CopyReport(lag, copy.is_following, proxy.max_lag, proxy.serve_stale)
         headers, readiness = consistency.read_headers(rpc, call.metadata), self.readiness()
         sources = order_sources(rpc, headers, readiness, report, is_forwarded=call.is_forwarded)
+        problem = self.database.monitor.report.problem
+        if search and problem and call.is_forwarded and sources == [Source.DATABASE]:
+            # The sender counted on the copy, and must not wait for a database that is silent.
+            raise errors.Unavailable(f"node {self.config.node_id} has no database: {problem}")
         return sources, search
 
     async def _begin_in_time(

@@ -20,11 +20,11 @@ OUTAGE: Final = scaled(60)
 LATE: Final = 0.3 if SCALE >= 1 else 2.0
 
 
-async def _read(node: NodeProcess) -> dict[str, Any]:
+async def _read(node: NodeProcess, **metadata: Any) -> dict[str, Any]:
     """Return the metadata of a node's answer, or the text of its error."""
     async with PlainClient(node.address) as client:
         try:
-            _, facts = await client.call("IndexMetadata", INDEX)
+            _, facts = await client.call("IndexMetadata", INDEX, **metadata)
         except grpc.aio.AioRpcError as error:
             return {"error": error.details()}
         return facts
@@ -67,6 +67,8 @@ async def test_searches_go_on_without_a_database() -> None:
             await until(is_stale)
             facts = await _read(replica)
             assert 5 < float(facts["x-metastore-lag"]) < time.monotonic() - stopped + 3
+            bounded = await _read(replica, x_metastore_forwarded="1", x_metastore_max_lag="5")
+            assert "has no database" in bounded["error"]
             await restarted.wait_ready()
             assert (await _read(restarted))["x-metastore-served-by"] == replica.node_id
             for server in (cluster.pair.primary, cluster.pair.standby):

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import shutil
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from proxy.postgres.migrations import CHANGES_INDEX
 from proxy.rpcs import RPCS
 from tests.local_copy.support import Copied, answer, list_request, read
 from tests.postgres.support import Network
+from tests.support.documents import compact, split_query, uid_text
 from tests.support.pairs import QuickPair
 from tests.support.postgres import create_schema
 from tests.support.waiting import until
@@ -222,3 +224,52 @@ async def test_a_file_that_is_gone_is_made_anew(copied: Copied, tmp_path: Path) 
             return isinstance(found, list) and len(found) == 1
 
         await until(is_read)
+
+
+async def test_odd_rows_and_requests_do_not_cost_the_copy(
+    copied: Copied, caplog: pytest.LogCaptureFixture
+) -> None:
+    uid = await copied.create_index("logs")
+    await copied.publish(uid, "a")
+    await copied.primary.database.execute("UPDATE splits SET tags = '{x,NULL}'")
+    await copied.follow()
+    caplog.set_level("INFO")
+    caplog.clear()
+    query = split_query(index_uids=[uid_text(uid)], split_states=["Published"])
+    too_early = {"start": {"Included": -(2**63) - 1}, "end": "Unbounded"}
+    for odd in ({"tags": {"Or": [{"And": []}] * 20_000}}, {"time_range": too_early}):
+        error, _ = await answer(copied.copy, "ListSplits", query_json=compact(query | odd))
+        assert "Unavailable" in error
+    found, _ = await answer(copied.copy, "IndexesMetadata", subrequests=[{"index_id": "logs\0"}])
+    assert not found
+    await copied.follow()
+    assert "is loaded" not in caplog.text
+
+
+async def test_a_cancelled_read_ends_its_statement(tmp_path: Path) -> None:
+    endless = "WITH RECURSIVE r AS (SELECT 1 UNION ALL SELECT 1 FROM r) SELECT count(*) FROM r"
+    with closing(store.Store(str(tmp_path))) as file:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(file.read(endless, (), batch_rows=1)), 0.05)
+        assert [rows[0][0] async for rows in file.read("SELECT 7", (), batch_rows=2)] == [7]
+
+
+async def test_an_old_copy_makes_room_for_a_new_one(
+    copied: Copied, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    uid = await copied.create_index("logs")
+    await copied.follow()
+    monkeypatch.setattr(store, "SETTINGS", f"{store.SETTINGS} PRAGMA max_page_count = 40;")
+    monkeypatch.setattr(follower, "MAX_CHANGES", 2500)
+    await copied.publish(uid, *MANY)
+    await until(lambda: "full" in copied.copy.problem)
+    assert copied.copy.freshness is None
+
+
+async def test_the_age_of_one_server_is_not_taken_for_that_of_another(
+    copied: Copied, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(copied.standby.database, "is_on", lambda _: False)
+    async with copied.another() as other:
+        await until(lambda: not other.problem)
+        assert other.freshness is None
