@@ -39,6 +39,7 @@ class ReplicaHandler:
     async def answer(self, rpc: Rpc, request: bytes, call: ServerCall) -> Messages:
         """Yield the messages of the first source that begins to answer."""
         sources, search = self._find_sources(rpc, request, call)
+        has_copy = sources[-1] in (Source.COPY, Source.STALE_COPY)
         for source in sources:
             is_last = source is sources[-1]
             # A call waits for a database that is away only where nobody else can serve it.
@@ -56,7 +57,7 @@ class ReplicaHandler:
                     if is_last or messages is search:
                         first = await anext(messages, None)
                     else:
-                        first = await self._begin_in_time(source, messages, call)
+                        first = await self._begin_in_time(source, messages, call, has_copy)
                 except errors.MetastoreError as error:
                     # Other errors of the copy are those that the database would give.
                     is_final = messages is search and not isinstance(error, errors.Unavailable)
@@ -88,13 +89,13 @@ class ReplicaHandler:
         return sources, search
 
     async def _begin_in_time(
-        self, source: Source, messages: Messages, call: ServerCall
+        self, source: Source, messages: Messages, call: ServerCall, has_copy: bool
     ) -> bytes | None:
         """Return the first message of a source that is not the last. `Timeout` when it is late.
 
         Other nodes get a second: an old answer is at hand, and better than a late one. The database
-        gets half of the caller's time, and more while it answers probes: then it is only slow, and
-        other nodes may be as slow.
+        gets half of the caller's time, or a second where the copy comes after it, and more while it
+        answers probes: then it is only slow, and other nodes may be as slow.
         """
         loop, is_database = asyncio.get_running_loop(), source is Source.DATABASE
         timer: asyncio.TimerHandle
@@ -106,7 +107,7 @@ class ReplicaHandler:
             else:
                 limit.reschedule(loop.time())
 
-        seconds = min(call.time_left, CALLER_TIMEOUT) / 2 if is_database else 0.0
+        seconds = min(call.time_left, CALLER_TIMEOUT) / 2 if is_database and not has_copy else 0.0
         timer = loop.call_later(max(MIN_ATTEMPT, seconds), give_up)
         try:
             async with asyncio.timeout(None) as limit:
