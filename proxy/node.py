@@ -343,6 +343,7 @@ class Node:
         report = NodeReport(
             database=database,
             local_copy=None if copy is None else copy.freshness,
+            has_copy=copy is not None and copy.is_loaded,
             backends=None if client is None else client.backends(),
             is_searching=not (self._was_ready or proxy.search_only or now >= self._search_ends),
             is_draining=self._is_draining,

@@ -77,6 +77,7 @@ class Endpoint(Backend):
     makes_reports   it tells its position, as nodes of this project do; None before its answer
     answered_at     when it last answered a call, if only with an error of the request; monotonic
                     seconds
+    asked_at        when the last request for its position began that has ended since
     is_closed       it gets no further calls
     """
 
@@ -91,7 +92,7 @@ class Endpoint(Backend):
         super().__init__(address, member.role, member.node_id, member.zone)
         self.member = member
         self.makes_reports: bool | None = None
-        self.answered_at = 0.0
+        self.answered_at = self.asked_at = 0.0
         self.is_closed = False
         self.tls_generation = 0 if tls is None else tls.generation
         self._listener = listener
@@ -204,7 +205,9 @@ class Endpoint(Backend):
     async def _ask_for_position(self) -> None:
         """Ask for the position of the node's database again and again, if it tells one."""
         while self.makes_reports is not False:
-            silence = await self._get_replication()
+            requested_at = time.monotonic()
+            silence = await self._get_replication(requested_at)
+            self.asked_at = requested_at
             if self._silence is None and self.role is BackendRole.REPLICA:
                 # A replica of another cluster is recognised only once a primary has reported.
                 await self._listener.wait_for_primaries()
@@ -212,9 +215,8 @@ class Endpoint(Backend):
             self._tell_state()
             await self._listener.wait_for_turn(self.role)
 
-    async def _get_replication(self) -> str:
+    async def _get_replication(self, requested_at: float) -> str:
         """Ask once; return why the backend cannot serve, "" when it can."""
-        requested_at = time.monotonic()
         try:
             answer = pb.GetReplicationResponse.FromString(await self._ask("GetReplication"))
         except grpc.aio.AioRpcError as error:

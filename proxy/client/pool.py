@@ -38,10 +38,12 @@ from proxy.routing.retries import PROBE_INTERVAL, Failure, Next, Progress, after
 from proxy.routing.selection import (
     ELIGIBLE,
     STANDBY,
+    TOO_OLD,
     Route,
     RoutingPolicy,
     Selection,
     describe,
+    eligibility,
     select,
 )
 from proxy.telemetry.calls import ClientObserver, current_call
@@ -173,6 +175,8 @@ class BackendPool:
 
     async def wait_for_turn(self, role: BackendRole) -> None:
         """Wait until the position of a backend is to be asked for again."""
+        # Also an answer without a position ends the wait of `refresh`.
+        self._wake()
         is_needless = role is BackendRole.PRIMARY and self._has_heartbeat
         idle_interval = _IDLE_INTERVAL if is_needless else self._idle_interval
         await self._sleep(self._options.freshness_interval, idle_interval)
@@ -357,7 +361,7 @@ class BackendPool:
         return not any(
             endpoint.state is BackendState.SERVING
             and endpoint.report is not None
-            and endpoint.report.requested_at < self._refreshed_at
+            and endpoint.asked_at < self._refreshed_at
             for endpoint in self._all()
         )
 
@@ -437,6 +441,10 @@ class BackendPool:
                 return attempt
             except AttemptError as error:
                 self._prepare_next(call, endpoint, error)
+                reason = eligibility(endpoint, call.requirements, time.monotonic())
+                if route is Route.REPLICA and reason == TOO_OLD:
+                    # Its data passed the bound during the call. It may still give a stale answer.
+                    call.failures.pop(endpoint, None)
             finally:
                 if attempt.is_complete or not attempt.has_begun:
                     self.release(attempt)

@@ -79,6 +79,11 @@ class LocalCopy:
         self._due = monotonic() + SLACK
 
     @property
+    def is_loaded(self) -> bool:
+        """Whether there is a copy, of whatever age."""
+        return self._follower is not None
+
+    @property
     def splits(self) -> int:
         """How many splits the copy has."""
         return 0 if self._follower is None else self._follower.store.splits

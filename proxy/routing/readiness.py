@@ -42,7 +42,7 @@ class NodeReport:
     """What the parts of a node report, and the settings that they are judged by.
 
     database       None for a router
-    local_copy     how old the local copy is; None while there is none
+    local_copy     how old the local copy is; None is unknown. `has_copy`: whether there is one
     backends       the nodes that calls are forwarded to; None where none are
     is_searching   the node has just started, and may not know all backends yet
     is_draining    the node is shutting down
@@ -52,6 +52,7 @@ class NodeReport:
 
     database: DatabaseReport | None = None
     local_copy: Freshness | None = None
+    has_copy: bool = False
     backends: Sequence[BackendStatus] | None = None
     is_searching: bool = False
     is_draining: bool = False
@@ -125,7 +126,7 @@ def judge(report: NodeReport, now: float) -> Readiness:
     if not database.problem:
         conditions[SCHEMA] = database.schema_problem
     is_usable = not any(conditions.values())
-    has_data = is_usable or report.local_copy is not None
+    has_data = is_usable or report.has_copy
     freshness = database.freshness if is_usable else report.local_copy
     why_old = _why_old(freshness, report.max_lag, now) if has_data else ""
     # A node that forwards can answer with old data when nobody else does.

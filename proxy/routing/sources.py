@@ -41,7 +41,10 @@ class Source(Enum):
 
 
 class CopyReport(NamedTuple):
-    """A local copy that can answer a call, and the settings that it is judged by; in seconds."""
+    """A local copy that can answer a call, and the settings that it is judged by.
+
+    Times are in seconds. A lag that is unknown is infinite.
+    """
 
     lag: float
     is_following: bool

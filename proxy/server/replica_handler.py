@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -76,9 +77,10 @@ class ReplicaHandler:
         """Return the sources of a call in their order, and the copy's answer, not begun yet."""
         copy, proxy = self.copy, self.config.proxy
         search = report = None
-        if rpc.is_stale_tolerant and copy and (lag := copy.lag) is not None:
+        if rpc.is_stale_tolerant and copy and copy.is_loaded:
             search = copy.search(rpc, decode_request(rpc, request))
             if search:
+                lag = math.inf if copy.lag is None else copy.lag
                 report = CopyReport(lag, copy.is_following, proxy.max_lag, proxy.serve_stale)
         headers, readiness = consistency.read_headers(rpc, call.metadata), self.readiness()
         sources = order_sources(rpc, headers, readiness, report, is_forwarded=call.is_forwarded)

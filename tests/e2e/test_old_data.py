@@ -96,6 +96,8 @@ async def test_reads_stay_with_a_replica_while_the_primary_is_read_only(cluster:
     writer = cluster.of(Role.METASTORE)[0]
     try:
         node.start()
+        # It may be ready sooner, by forwarding.
+        await until(lambda: "the local copy is loaded" in node.log_tail(100))
         await node.wait_ready()
         await primary.execute("ALTER SYSTEM SET default_transaction_read_only = on")
         await primary.execute("SELECT pg_reload_conf()")

@@ -77,6 +77,7 @@ CASES: list[tuple[dict[str, Any], str, list[str]]] = [
         "ready copy stale",
         ["refused"],
     ),
+    ({"database": AWAY, "local_copy": None}, "ready copy", ["refused"]),
     # A router
     ({"backends": [PRIMARY, DOWN]}, "ready itself forwards primary", []),
     ({"backends": [UNPROMOTED]}, "ready itself forwards", []),
@@ -87,7 +88,7 @@ CASES: list[tuple[dict[str, Any], str, list[str]]] = [
 
 @pytest.mark.parametrize(("report", "expected", "problems"), CASES)
 def test_readiness(report: dict[str, Any], expected: str, problems: list[str]) -> None:
-    found = judge(NodeReport(**report), NOW)
+    found = judge(NodeReport(**report, has_copy="local_copy" in report), NOW)
     facts = {
         "ready": found.is_ready,
         "itself": found.serves_itself,

@@ -59,9 +59,8 @@ CASES: list[tuple[dict[str, Any], str]] = [
 def test_sources(changes: dict[str, Any], expected: str) -> None:
     case = USUAL | changes
     settings, copy = {"max_lag": 10.0, "serve_stale": case["serve_stale"]}, case["copy"]
-    report = NodeReport(
-        database=case["database"], local_copy=copy, backends=case["backends"], **settings
-    )
+    parts = {name: case[name] for name in ("database", "backends")}
+    report = NodeReport(local_copy=copy, has_copy=bool(copy), **parts, **settings)
     sources = order_sources(
         RPCS[case["rpc"]],
         RequestHeaders(**case["headers"]),
