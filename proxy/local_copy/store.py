@@ -130,9 +130,9 @@ class Store:
             writer.executemany("INSERT OR REPLACE INTO indexes VALUES (?, ?, ?, ?, ?)", indexes)
             keys = ((index_uid, split_id) for _, _, index_uid, _, _, split_id, *_ in splits)
             writer.executemany("DELETE FROM splits WHERE index_uid = ? AND split_id = ?", keys)
-            published = (_split_values(row) for row in splits if row[0] == "Published")
-            # `OR FAIL` saves SQLite a journal for each row: the whole transaction is rolled back.
-            writer.executemany("INSERT OR FAIL INTO splits VALUES (?,?,?,?,?,?,?,?,?)", published)
+            published = [_split_values(row) for row in splits if row[0] == "Published"]
+            writer.executemany("INSERT INTO splits VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", published)
+            writer.execute(read_query(__package__, "add_to_totals"), (len(published),))
             if kept is not None:
                 sql = read_query(__package__, "find_deleted")
                 gone = writer.execute(sql, (documents.encode(kept),)).fetchall()

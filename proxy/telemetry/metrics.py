@@ -14,7 +14,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cache, cached_property
 from importlib import resources
 from typing import Final
 
@@ -129,6 +129,7 @@ class Metrics:
         self._durations = _histogram("quickwit_grpc_request_duration_seconds", registry)
         self._shed = _counter("metastore_proxy_shed_requests_total", database)
         self._pool_wait = _histogram("metastore_proxy_pool_wait_seconds", database)
+        self._call_series = cache(self._find_call_series)
         self._database_time = _counter("metastore_proxy_database_seconds_total", database)
         self._loop_lag = _histogram("metastore_proxy_event_loop_lag_seconds", registry)
         self._migrations = _gauge("metastore_proxy_migrations", database)
@@ -150,10 +151,14 @@ class Metrics:
     def call_ended(self, rpc: Rpc, code: Code, seconds: float) -> None:
         """Count the end of a call. `CANCELLED`: the caller gave up."""
         self._in_flight[rpc.name].dec()
-        labels = (*self._call_labels, rpc.metric_name, _status(code), code.name.lower())
-        self._requests.labels(*labels).inc()
-        self._durations.labels(*labels).observe(seconds)
+        requests, durations = self._call_series(rpc.metric_name, code)
+        requests.inc()
+        durations.observe(seconds)
         self.routes[SERVED].add(code)
+
+    def _find_call_series(self, rpc: str, code: Code) -> tuple[Counter, Histogram]:
+        labels = (*self._call_labels, rpc, _status(code), code.name.lower())
+        return self._requests.labels(*labels), self._durations.labels(*labels)
 
     def call_shed(self, rpc: Rpc) -> None:
         """Count a call that was refused before any work. `call_began` must not have counted it."""

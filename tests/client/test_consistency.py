@@ -13,7 +13,7 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.backends import BackendStatus
 from proxy.rpcs import RPCS
 from tests.client.conftest import Nodes
-from tests.client.fake_node import FakeNode, at, failing
+from tests.client.fake_node import FakeNode, at, empty, failing
 from tests.support.waiting import until
 
 REQUEST = pb.IndexMetadataRequest(index_id="hdfs-logs")
@@ -63,6 +63,20 @@ async def test_without_a_primary_old_data_is_labelled_so(nodes: Nodes) -> None:
         answer = await client.index_metadata(REQUEST)
         assert answer.route == "stale"
         assert (answer.lag or 0.0) > 0.3
+
+
+async def test_a_replica_that_passes_the_bound_during_a_call_answers_stale(nodes: Nodes) -> None:
+    async def refuse(*call: Any) -> bytes:
+        nodes.one.unary = empty
+        await nodes.primary.stop()
+        await until(lambda: status(client, nodes.one).reason == "too_old")
+        return await failing(errors.Unavailable("too old"))(*call)
+
+    await nodes.two.stop()
+    async with nodes.client(max_lag=2.0) as client:
+        await known(client, nodes.one)
+        nodes.one.unary = refuse
+        assert (await client.index_metadata(REQUEST)).route == "stale"
 
 
 async def test_beside_quickwits_own_primary_replicas_serve_by_their_own_lag(nodes: Nodes) -> None:

@@ -241,3 +241,6 @@ async def test_answers_as_the_database(copied: Copied, monkeypatch: pytest.Monke
                     await reader.compare([*late_uids, *writer.uids])
         for task in late:
             task.cancel()
+    await copied.follow()
+    count = "SELECT count(*) FROM splits WHERE split_state = 'Published'"
+    assert copied.copy.splits == await copied.standby.database.fetchval(count)

@@ -65,6 +65,7 @@ class Source:
         self.published: list[str] = []
         self.client: Any = None
         self.lag: float | None = None
+        self.monitor: Any = None
         self.database: Any = None
         self.local_copy: Any = None
         self.grpc_tls: Any = None

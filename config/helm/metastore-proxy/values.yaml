@@ -43,7 +43,7 @@ readReplica:
     # and the Secret with the password.
     uri: ""
     passwordSecret: {name: "", key: password}
-  # The most that the local copy of the metastore may take on a machine's disk. A million splits take 1.6Gi,
+  # The most that the local copy of the metastore may take on a machine's disk. A million splits take 1.7Gi,
   # and twice that while the copy is loaded anew. Kubernetes evicts a pod that takes more.
   localCopyLimit: 4Gi
   resources:

@@ -28,18 +28,13 @@ CREATE TABLE splits (
 -- Has all that a search compares, so that only the splits that it finds are read.
 CREATE INDEX splits_by_time ON splits (index_uid, reach, range_end, range_start, tags);
 
--- What is compared with the database. Triggers keep it, so that a comparison reads no splits.
+-- What is compared with the database. Each write keeps it, so that a comparison reads no splits.
 CREATE TABLE totals (
     index_uid TEXT PRIMARY KEY,
     splits    INTEGER NOT NULL,
     size      INTEGER NOT NULL,
     xmin      INTEGER NOT NULL
 ) WITHOUT ROWID;
-
-CREATE TRIGGER split_added AFTER INSERT ON splits BEGIN
-    INSERT INTO totals VALUES (new.index_uid, 1, new.size, new.xmin)
-    ON CONFLICT (index_uid) DO UPDATE SET splits = splits + 1, size = size + new.size, xmin = xmin + new.xmin;
-END;
 
 CREATE TRIGGER split_removed AFTER DELETE ON splits BEGIN
     UPDATE totals SET splits = splits - 1, size = size - old.size, xmin = xmin - old.xmin
