@@ -60,7 +60,8 @@ class ReplicationTracker:
         if backend.role is BackendRole.PRIMARY:
             self._settle_identity()
             self._add_position(report)
-        for each in self._backends.values():
+        # A backend that is about to replace another is not among them yet.
+        for each in {backend, *self._backends.values()}:
             self._judge(each)
 
     def forget(self, backend: Backend) -> None:

@@ -79,5 +79,5 @@ def test_a_tag_releases_image_chart_and_notes(tmp_path: Path) -> None:
     pod = named(template(chart=chart), "Deployment")["spec"]["template"]["spec"]
     assert pod["containers"][0]["image"] == image
     notes = (checkout / "notes.md").read_text()
-    assert notes.startswith("\n### New\n")
+    assert notes.startswith("\n### Before you upgrade\n")
     assert "\n## " not in notes

@@ -33,9 +33,11 @@ MAX_WAITING: Final = 100
 
 @pytest.fixture
 async def lonely(cluster: Cluster) -> AsyncIterator[NodeProcess]:
-    """A replica's node that knows no other."""
+    """A replica's node that knows no other, and has no local copy."""
     uri = cluster.pair.standby_uri("quickwit")
-    node = cluster.add("lonely", Role.READ_REPLICA, uri, proxy={"gossip": False})
+    node = cluster.add(
+        "lonely", Role.READ_REPLICA, uri, proxy={"gossip": False, "local_copy": False}
+    )
     try:
         node.start()
         await node.wait_ready()

@@ -7,6 +7,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from typing import Any
 from unittest.mock import create_autospec
 
 from proxy.client import Answer, ClientObserver, ClientOptions, RoutingClient
@@ -27,9 +28,9 @@ READS = 20_000
 INDEX = pb.IndexMetadataRequest(index_id="web-logs")
 
 
-def reader(client: RoutingClient) -> Callable[[int], Awaitable[Answer[pb.IndexMetadataResponse]]]:
+def reader(client: RoutingClient, **options: Any) -> Callable[[int], Awaitable[Answer[Any]]]:
     async def read(_number: int) -> Answer[pb.IndexMetadataResponse]:
-        return await client.index_metadata(INDEX, timeout=10)
+        return await client.index_metadata(INDEX, timeout=10, **options)
 
     return read
 
@@ -158,10 +159,12 @@ async def test_failing_databases_cause_neither_a_storm_nor_flapping(cluster: Clu
     observer, options = create_autospec(ClientObserver, instance=True), ClientOptions(max_lag=10.0)
     async with cluster.client(observer=observer, options=options) as client:
         await cluster.wait_connected(client)
+        # The local copy would answer other reads.
+        read = reader(client, metadata=[("x-metastore-want-lsn", "true")])
         for servers in (cluster.pair.standbys[:1], (*cluster.pair.standbys, cluster.pair.primary)):
             observer.reset_mock()
             started = time.monotonic()
-            async with failing(cluster, *servers), Load(reader(client)).running() as load:
+            async with failing(cluster, *servers), Load(read).running() as load:
                 await load.reach(scaled(READS) // 4)
             attempts = observer.attempt_ended.call_count
             ejections = observer.ejected.call_count
@@ -177,7 +180,8 @@ async def test_failing_databases_cause_neither_a_storm_nor_flapping(cluster: Clu
                 # The first ones are in flight together.
                 assert attempts < 1.02 * load.calls + 30
                 # Each ejection is twice as long as the last one, up to the longest.
-                assert ejections < 8 + (time.monotonic() - started) / (MAX_PAUSE / 2)
+                assert 0 < ejections < 8 + (time.monotonic() - started) / (MAX_PAUSE / 2)
             else:
                 assert attempts < 1.2 * load.calls + 3 * MAX_FAILURES
                 assert ejections == 0
+                assert load.failures

@@ -19,6 +19,7 @@ from tests.support.documents import (
     ULID_TEXT,
     Document,
     compact,
+    index_config,
     source_config,
     split_metadata,
     split_query,
@@ -67,7 +68,7 @@ class Writer:
                     self._mark: 2,
                     self._delete: 2,
                     self._stamp: 2,
-                    self._add_source: 1,
+                    self._change_index: 2,
                     self._delete_index: 0.3,
                 }
                 (chosen,) = self._dice.choices([*changes], [*changes.values()])
@@ -83,9 +84,19 @@ class Writer:
     async def _delete_index(self, uid: Any, _: list[str]) -> None:
         await self._copied.write("DeleteIndex", index_uid=uid)
 
-    async def _add_source(self, uid: Any, split_ids: list[str]) -> None:
-        source = compact(source_config(split_ids[0]))
-        await self._copied.write("AddSource", index_uid=uid, source_config_json=source)
+    async def _change_index(self, uid: Any, split_ids: list[str]) -> None:
+        config, source = index_config(uid.index_id), {"source_id": "kafka-a"}
+        config["indexing_settings"]["commit_timeout_secs"] = len(split_ids)
+        parts = ("search_settings", "indexing_settings", "doc_mapping", "ingest_settings")
+        changed = {"source_config_json": compact(source_config(num_pipelines=len(split_ids)))}
+        requests = {
+            "UpdateIndex": {f"{part}_json": compact(config[part]) for part in parts},
+            "ToggleSource": source | {"enable": self._dice.random() < 0.5},
+            **dict.fromkeys(("AddSource", "UpdateSource"), changed),
+            **dict.fromkeys(("DeleteSource", "ResetSourceCheckpoint"), source),
+        }
+        name = self._dice.choice([*requests])
+        await self._copied.write(name, index_uid=uid, **requests[name])
 
     async def _stage(self, uid: Any, split_ids: list[str]) -> None:
         splits = compact([random_split(self._dice, split_id) for split_id in split_ids])
