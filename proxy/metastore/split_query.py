@@ -153,7 +153,11 @@ class ListSplitsQuery(msgspec.Struct, kw_only=True):
         sql = read_query(__package__, "splits/few").replace(":wanted", " AND ".join(where.texts))
         if self.index_uids is not None:
             sql += f"WHERE {where.texts[0]}\n"
-        return f"{sql}LIMIT {where.bind(FEW + 1)}::bigint", where.values
+        # Without an order PostgreSQL may search the whole table for the first rows of an index.
+        return (
+            f"{sql}ORDER BY index_uid, split_id LIMIT {where.bind(FEW + 1)}::bigint",
+            where.values,
+        )
 
     def to_sql(self) -> tuple[str, list[object]]:
         """Return the SELECT of the rows that `list_splits.render_split` takes, and its values."""

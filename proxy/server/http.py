@@ -97,6 +97,8 @@ class HttpServer:
         """Serve on a port, 0 for any; return its number. `key` is where the port is configured."""
         app = web.Application()
         app.add_routes(routes)
+        # The library logs what a client did wrong at debug level.
+        _request_log.setLevel(logging.DEBUG)
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0, logger=_request_log)
         await runner.setup()
         self._runners.append(runner)
@@ -196,6 +198,4 @@ def _shorten_bad_request(record: logging.LogRecord) -> bool:
 
 
 _request_log = log.getChild("requests")
-# The library logs what a client did wrong at debug level.
-_request_log.setLevel(logging.DEBUG)
 _request_log.addFilter(_shorten_bad_request)

@@ -21,7 +21,7 @@ from proxy.server.database_handler import DatabaseHandler, decode_request
 
 # The least time that a source gets before the next one is asked, in seconds.
 MIN_ATTEMPT: Final = 1.0
-# Seconds between two checks whether a slow database still answers probes.
+# Seconds between two checks whether a slow source is still worth the wait.
 PROBE_PAUSE: Final = 0.5
 
 Messages = AsyncGenerator[bytes, None]
@@ -95,21 +95,30 @@ class ReplicaHandler:
     ) -> bytes | None:
         """Return the first message of a source that is not the last. `Timeout` when it is late.
 
-        Other nodes get a second: an old answer is at hand, and better than a late one. The database
-        gets half of the caller's time, or a second where the copy comes after it, and more while it
-        answers probes: then it is only slow, and other nodes may be as slow.
+        The database gets half of the caller's time, or a second where the copy comes after it, and
+        more while it answers probes: then it is only slow, and other nodes may be as slow.
+
+        Other nodes get a second, as an old answer is at hand. Where that answer would come from a
+        copy that no longer follows, they get half of the caller's time while one of them is fresh.
         """
         loop, is_database = asyncio.get_running_loop(), source is Source.DATABASE
+        started, half = loop.time(), min(call.time_left, CALLER_TIMEOUT) / 2
         timer: asyncio.TimerHandle
+
+        def is_only_slow() -> bool:
+            if is_database:
+                return self.database.monitor.freshness is not None
+            readiness, has_time = self.readiness(), loop.time() < started + half
+            return readiness.serves_copy and readiness.has_fresh_backend and has_time
 
         def give_up() -> None:
             nonlocal timer
-            if is_database and self.database.monitor.freshness is not None:
+            if is_only_slow():
                 timer = loop.call_later(PROBE_PAUSE, give_up)
             else:
                 limit.reschedule(loop.time())
 
-        seconds = min(call.time_left, CALLER_TIMEOUT) / 2 if is_database and not has_copy else 0.0
+        seconds = half if is_database and not has_copy else 0.0
         timer = loop.call_later(max(MIN_ATTEMPT, seconds), give_up)
         try:
             async with asyncio.timeout(None) as limit:

@@ -182,14 +182,16 @@ def render_text(status: Status) -> str:
         lines.append(f"and {status.nodes_left_out} more")
     lines += ["", *_table(_route_rows(status)), ""]
     if (limits := status.limits) is not None:
-        most = "no limit" if limits.fallback_limit is None else limits.fallback_limit
+        most = "any number" if limits.fallback_limit is None else limits.fallback_limit
         bound = "none" if status.max_lag is None else format_duration(status.max_lag)
         lines.append(
             f"fallbacks in flight: {limits.fallbacks} of {most}; bound of the lag: {bound}"
         )
     if status.copy:
         lines.append(f"local copy: {status.copy}")
-    lines += [f"{one.name}: {one.problem or 'yes'}" for one in status.conditions]
+    lines += [
+        f"{one.name}: {'no, ' + one.problem if one.problem else 'yes'}" for one in status.conditions
+    ]
     return "\n".join(lines)
 
 

@@ -9,6 +9,8 @@ from typing import Any, Final
 import grpc
 
 from proxy.roles import Role
+from proxy.server.replica_handler import MIN_ATTEMPT
+from tests.e2e.conftest import locked
 from tests.e2e.searcher import INDEX, Searcher
 from tests.support.cluster import SCALE, create_request, own_cluster, scaled
 from tests.support.plain import PlainClient
@@ -82,3 +84,23 @@ async def test_searches_go_on_without_a_database() -> None:
         searches = searcher.since(stopped)
         assert not [search for search in searches if search.error], searcher.cost(stopped)
         assert max(search.seconds for search in searches) < LATE, searcher.cost(stopped)
+
+
+async def test_a_slow_primary_is_better_than_a_stale_copy() -> None:
+    async with own_cluster() as cluster:
+        primary, replica = cluster.add_metastore(), cluster.add_replica(proxy={"max_lag": "1s"})
+        await cluster.start()
+        await until(lambda: "the local copy is loaded" in replica.log_tail(100))
+        await cluster.pair.standby.kill()
+        await until(lambda: "cannot serve from the database" in replica.log_tail(100))
+        async with PlainClient(primary.address) as client:
+            await client.call("CreateIndex", create_request("web-logs"))
+
+        async def is_forwarded() -> bool:
+            return (await _read(replica)).get("x-metastore-served-by") == primary.node_id
+
+        await until(is_forwarded)
+        async with locked(cluster):
+            read = asyncio.create_task(is_forwarded())
+            await asyncio.sleep(2 * MIN_ATTEMPT)
+        assert await read

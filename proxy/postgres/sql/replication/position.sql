@@ -50,7 +50,9 @@ SELECT
     current_setting('synchronous_standby_names') <> ''
     AND current_setting('synchronous_commit') NOT IN ('off', 'local')
     AND NOT EXISTS (
-        SELECT FROM pg_stat_replication, lower(current_setting('synchronous_standby_names')) AS names
+        -- The functions behind `pg_stat_replication`: some databases close that view.
+        SELECT FROM pg_stat_get_wal_senders() AS sender, pg_stat_get_activity(sender.pid),
+            lower(current_setting('synchronous_standby_names')) AS names
         WHERE strpos(names, '*') > 0 OR strpos(names, lower(application_name)) > 0
     ) AS lacks_standby,
     extract(EPOCH FROM clock_timestamp())::float8 AS clock,
