@@ -182,9 +182,9 @@ class LocalCopy:
                 return follower
             except LostTrackError as reason:
                 _log.info("loading the local copy anew", extra={"reason": str(reason)})
-        started = monotonic()
-        store = await in_thread(Store, self._folder)
+        started, store = monotonic(), Store()
         try:
+            await in_thread(store.open, self._folder)
             follower = Follower(store)
             await follower.load(connection)
             freshness = await self._poll(follower, connection)

@@ -9,7 +9,7 @@ import shutil
 import sqlite3
 import tempfile
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -38,22 +38,22 @@ class Store:
     could not be read. `splits` is how many it has.
     """
 
-    def __init__(self, folder: str | None) -> None:
-        """Make a file in `folder`; None is the system's folder for temporary files."""
+    def __init__(self) -> None:
+        self.is_broken = self._is_closed = False
+        self.splits = 0
+        self._idle: list[sqlite3.Connection] = []
+        self._resources = ExitStack()
+
+    def open(self, folder: str | None) -> None:
+        """Make the file in `folder`; None is the system's folder for temporary files."""
         folder = folder or tempfile.gettempdir()
         _delete_leftovers(folder)
         self._directory = Path(tempfile.mkdtemp(prefix=PREFIX, dir=folder))
-        self._lock = (self._directory / "lock").open("w")
-        fcntl.flock(self._lock, fcntl.LOCK_EX)
-        self.is_broken = self._is_closed = False
-        self._idle: list[sqlite3.Connection] = []
-        self.splits = 0
-        try:
-            self._writer = self._connect()
-            self._writer.executescript(read_query(__package__, "schema"))
-        except BaseException:
-            self._delete()
-            raise
+        self._resources.callback(shutil.rmtree, self._directory, ignore_errors=True)
+        lock = self._resources.enter_context((self._directory / "lock").open("w"))
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        self._writer = self._resources.enter_context(closing(self._connect()))
+        self._writer.executescript(read_query(__package__, "schema"))
 
     def _connect(self) -> sqlite3.Connection:
         connection = sqlite3.connect(
@@ -64,15 +64,11 @@ class Store:
         return connection
 
     def close(self) -> None:
-        """Delete the file. Lists that have begun go on reading it."""
+        """Delete the file, also after `open` has failed. Lists that have begun go on reading it."""
         self._is_closed = True
-        self._delete()
-        for connection in (self._writer, *self._idle):
-            connection.close()
-
-    def _delete(self) -> None:
-        shutil.rmtree(self._directory, ignore_errors=True)
-        self._lock.close()
+        while self._idle:
+            self._idle.pop().close()
+        self._resources.close()
 
     async def read(
         self, sql: str, values: Sequence[object], *, batch_rows: int

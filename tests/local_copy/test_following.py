@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import shutil
+import time
 from contextlib import aclosing, closing
 from pathlib import Path
 from typing import Any
@@ -206,6 +207,28 @@ async def test_files_are_deleted(copied: Copied, tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == []
 
 
+async def test_a_copy_that_ends_as_its_file_is_made_leaves_nothing(
+    copied: Copied, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    slow = "WITH RECURSIVE r AS (SELECT 1 UNION ALL SELECT 1 FROM r LIMIT 5e5) SELECT * FROM r;"
+    monkeypatch.setattr(store, "SETTINGS", store.SETTINGS + slow)
+    async with copied.another(tmp_path):
+        await until(lambda: os.listdir(tmp_path))
+    assert os.listdir(tmp_path) == []
+
+
+async def test_a_copy_that_cannot_follow_warns_long_before_it_is_30_minutes_old(
+    copied: Copied, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await copied.follow()
+    await copied.primary.database.execute("ALTER TABLE splits RENAME TO gone")
+    await until(lambda: copied.copy.problem)
+    assert not copied.copy.warning
+    monkeypatch.setattr(copy, "monotonic", lambda: time.monotonic() + 90)
+    assert "When it is 30 minutes old" in copied.copy.warning
+    assert '"splits" does not exist' in copied.copy.warning
+
+
 async def test_a_file_that_is_gone_is_made_anew(copied: Copied, tmp_path: Path) -> None:
     uid = await copied.create_index("logs")
     await copied.publish(uid, "a")
@@ -248,7 +271,8 @@ async def test_odd_rows_and_requests_do_not_cost_the_copy(
 
 async def test_a_cancelled_read_ends_its_statement(tmp_path: Path) -> None:
     endless = "WITH RECURSIVE r AS (SELECT 1 UNION ALL SELECT 1 FROM r) SELECT count(*) FROM r"
-    with closing(store.Store(str(tmp_path))) as file:
+    with closing(store.Store()) as file:
+        file.open(str(tmp_path))
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(anext(file.read(endless, (), batch_rows=1)), 0.05)
         assert [rows[0][0] async for rows in file.read("SELECT 7", (), batch_rows=2)] == [7]
