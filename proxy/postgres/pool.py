@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -183,7 +184,7 @@ class Database:
         if self._pool is not None:
             return
         pool = asyncpg.create_pool(
-            connect=self._add_connection,
+            connect=partial(self._connect, APPLICATION_NAME),
             setup=self._test,
             # In place of the driver's reset, which takes a round trip.
             reset=self._take_back,
@@ -191,6 +192,8 @@ class Database:
             # The last one stays: the server may refuse another one by then.
             min_size=max(1, self.settings.min_connections),
             max_size=self.settings.max_connections,
+            # Only `_test` replaces connections: it first asks whether the server takes new ones.
+            max_queries=sys.maxsize,
             max_inactive_connection_lifetime=self.settings.idle_timeout or 0,
         )
         try:
@@ -247,14 +250,15 @@ class Database:
             if not connection.is_closed()
         )
 
-    async def _add_connection(self, *_: object, **options: Any) -> Connection:
-        """Open a connection for the pool."""
-        error, refused_at = self._refusal
-        if isinstance(error, REFUSALS) and monotonic() - refused_at < REFUSED_PAUSE:
-            raise error.with_traceback(None)
-        return await self._connect(APPLICATION_NAME, **options)
+    @property
+    def _is_refused(self) -> bool:
+        """Whether the server has refused the last attempt to connect."""
+        return isinstance(self._refusal[0], REFUSALS)
 
-    async def _connect(self, application_name: str, **options: Any) -> Connection:
+    async def _connect(self, application_name: str, *_: object, **options: Any) -> Connection:
+        refusal, refused_at = self._refusal
+        if isinstance(refusal, REFUSALS) and monotonic() - refused_at < REFUSED_PAUSE:
+            raise refusal.with_traceback(None)
         settings = session_settings(self.uri, read_only=self.read_only)
         settings["application_name"] = application_name
         if self.uri.is_pooled:
@@ -421,22 +425,23 @@ class Database:
         """End a connection that is too old, or died while it was idle; the pool opens another.
 
         One that is to write is always tested: a server that is frozen would run a statement that
-        its caller has given up, once it goes on.
+        its caller has given up, once it goes on. While the server refuses new connections, a slow
+        answer is no reason to end one.
         """
         now, lifetime = monotonic(), self.settings.max_lifetime
         idle_seconds = now - connection.idle_since
         connection.set_idle(False)
-        if lifetime is not None and now - connection.opened_at > lifetime:
+        if lifetime is not None and now - connection.opened_at > lifetime and not self._is_refused:
             # It stays for another while where the server takes no new one.
             connection.renew()
             with suppress(errors.Connection):
                 await self.check_access()
                 connection.terminate()
                 raise _ConnectionReplaced
-        if idle_seconds <= TEST_AFTER and not _is_write():
+        if (idle_seconds <= TEST_AFTER or self._is_refused) and not _is_write():
             return
         try:
-            async with asyncio.timeout(TEST_AFTER):
+            async with asyncio.timeout(MAX_WAIT if self._is_refused else TEST_AFTER):
                 await connection.execute("SELECT 1")
         except BaseException as error:
             # The driver's own `close` would wait for an answer.
@@ -445,7 +450,7 @@ class Database:
                 raise
             # Others that were idle as long are dead as well, most likely. But the server may refuse
             # new ones.
-            for other in () if isinstance(self._refusal[0], REFUSALS) else [*self._servers]:
+            for other in () if self._is_refused else [*self._servers]:
                 if now - other.idle_since > TEST_AFTER:
                     other.terminate()
             raise _ConnectionReplaced from error

@@ -20,7 +20,7 @@ from proxy.roles import Role
 from proxy.telemetry.calls import CallRecord, current_call
 from tests.postgres.monitoring import monitoring
 from tests.postgres.support import SMALL, Network, has_no_sessions, opened
-from tests.support.postgres import Scratch
+from tests.support.postgres import Credentials, Scratch
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
@@ -174,6 +174,21 @@ async def test_a_server_that_has_no_connection_left_is_waited_for(fresh_database
         await until(lambda: has_no_sessions(fresh_database))
     finally:
         await fresh_database.execute("DROP OWNED BY few; DROP ROLE few")
+
+
+async def test_the_last_connection_is_kept_while_the_server_refuses_new_ones(
+    migrated_database: Scratch, readonly_user: Credentials, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Although it is old, has run many statements, and answers late."""
+    monkeypatch.setitem(asyncpg.create_pool.__kwdefaults__, "max_queries", 1)
+    monkeypatch.setattr("proxy.postgres.pool.TEST_AFTER", 0.0)
+    async with (
+        Network(migrated_database.uris_as(readonly_user)[0], delay=0.01).run() as network,
+        opened(network.uri, PoolSettings(max_lifetime=0.001)) as database,
+    ):
+        await migrated_database.execute(f"ALTER ROLE {readonly_user.user} PASSWORD 'another'")
+        for _ in range(3):
+            assert await database.fetchval("SELECT 1") == 1
 
 
 async def test_a_frozen_server_does_not_hold_a_cancelled_call(module_pair: PostgresPair) -> None:
