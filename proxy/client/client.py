@@ -16,7 +16,7 @@ from proxy.client.discovery import Discovery
 from proxy.client.failures import AttemptError
 from proxy.client.methods import CallOptions, RpcMethods, Unary
 from proxy.client.options import DEFAULT_OPTIONS, ClientOptions
-from proxy.client.pool import BackendPool, closed
+from proxy.client.pool import BackendPool
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.backends import BackendRole, BackendStatus, MemberSource, ReplicationReport
 from proxy.routing.consistency import Consistency
@@ -123,13 +123,7 @@ class Client(RpcMethods):
 
         `Unavailable` after `timeout` seconds, saying what is wrong with them.
         """
-        pool = self._pool
-        await pool.wait_until(lambda: not pool.is_open or condition(pool.status()), timeout)
-        if not pool.is_open:
-            raise closed()
-        if not condition(backends := pool.status()):
-            raise errors.Unavailable(f"not ready after {timeout:g} s: {pool.describe()}")
-        return backends
+        return await self._pool.watch(condition, timeout)
 
     @property
     def max_lag(self) -> float | None:

@@ -344,6 +344,20 @@ class BackendPool:
                 while not condition():
                     await self._changed.wait()
 
+    async def watch(
+        self, condition: Callable[[tuple[BackendStatus, ...]], bool], timeout: float
+    ) -> tuple[BackendStatus, ...]:
+        """Return the backends once they meet a condition. The client is not idle meanwhile."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                while self.is_open:
+                    if condition(backends := self.status()):
+                        return backends
+                    self._last_call_at = time.monotonic()
+                    await (self.refresh() if self._is_idle else self._changed.wait())
+                raise closed()
+        raise errors.Unavailable(f"not ready after {timeout:g} s: {self.describe()}")
+
     async def _settle(self, condition: Callable[[], bool]) -> None:
         await self.wait_until(condition, self._options.settle_timeout)
 

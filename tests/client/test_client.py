@@ -216,6 +216,15 @@ async def test_a_listener_that_fails_hides_no_change(nodes: Nodes) -> None:
             )
 
 
+async def test_an_idle_client_asks_its_backends_for_whoever_waits(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("proxy.client.pool._IDLE_AFTER", 0.1)
+    async with nodes.client(max_lag=1.0) as client:
+        await until(lambda: all(one.reason != "eligible" for one in client.backends()[1:]))
+        await client.wait_until(lambda backends: any(b.reason == "eligible" for b in backends[1:]))
+
+
 def test_targets_and_options_are_checked() -> None:
     with pytest.raises(ValueError, match="name at least one target"):
         RoutingClient()
