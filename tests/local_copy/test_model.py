@@ -48,6 +48,8 @@ class Writer:
         self._dice = dice
         self._deletable: dict[str, list[str]] = {}
         self.uids: list[Any] = []
+        # Held from the start of a transaction to its first change, however busy the machine is.
+        self.turn = asyncio.Lock()
 
     async def change(self, count: int) -> None:
         """Make some changes, one after the other.
@@ -74,7 +76,8 @@ class Writer:
                 (chosen,) = self._dice.choices([*changes], [*changes.values()])
                 change = chosen(uid, self._dice.sample(SPLIT_IDS, self._dice.randrange(1, 12)))
             with suppress(MetastoreError):
-                await change
+                async with self.turn:
+                    await change
 
     async def _create_index(self) -> None:
         self.uids.append(await self._copied.create_index(self._dice.choice(INDEX_IDS)))
@@ -149,15 +152,15 @@ def random_split(dice: random.Random, split_id: str) -> Document:
 
 
 async def commit_late(
-    copied: Copied, dice: random.Random, uid: Any, is_quiet: asyncio.Lock
+    copied: Copied, dice: random.Random, uid: Any, turn: asyncio.Lock, is_quiet: asyncio.Lock
 ) -> None:
     """Go on changing the splits of an index in transactions that take up to a second.
 
     They end in another order than they began, and not while `is_quiet` is held.
     """
-    await copied.publish(uid, *SPLIT_IDS)
     while True:
         async with AsyncExitStack() as stack:
+            await turn.acquire()
             transaction = copied.primary.database.transaction()
             connection = await stack.enter_async_context(transaction)
             await connection.execute(
@@ -170,6 +173,7 @@ async def commit_late(
                 uid_text(uid),
                 dice.sample(SPLIT_IDS, 9),
             )
+            turn.release()
             await asyncio.sleep(dice.random())
             await is_quiet.acquire()
         is_quiet.release()
@@ -236,13 +240,16 @@ async def test_answers_as_the_database(copied: Copied, monkeypatch: pytest.Monke
     monkeypatch.setattr(follower, "SHARE_WITH_INDEX", 1)
     # The copy has to keep up by following alone.
     monkeypatch.setattr(follower, "COMPARE_INTERVAL", 1e9)
-    monkeypatch.setattr(follower, "WAIT", timedelta(seconds=0.1))
+    monkeypatch.setattr(follower, "WAIT", timedelta(0))
     dice = random.Random()
     writer, reader = Writer(copied, dice), Reader(copied, dice)
     is_quiet = asyncio.Lock()
     late_uids = [await copied.create_index(f"late-{number}") for number in range(3)]
+    for uid in late_uids:
+        await copied.publish(uid, *SPLIT_IDS)
+    locks = writer.turn, is_quiet
     async with asyncio.timeout(SECONDS + 120), asyncio.TaskGroup() as tasks:
-        late = [tasks.create_task(commit_late(copied, dice, uid, is_quiet)) for uid in late_uids]
+        late = [tasks.create_task(commit_late(copied, dice, uid, *locks)) for uid in late_uids]
         deadline = time.monotonic() + SECONDS
         while time.monotonic() < deadline or reader.found <= 5 * SECONDS:
             await writer.change(dice.randrange(1, 30))
