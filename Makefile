@@ -13,6 +13,9 @@ WORKERS ?= 3
 # Ends make with one line when Python is too old, before pip spends minutes on it.
 CHECK_PYTHON = $(if $(shell $(PYTHON) -c 'import sys; print(sys.version_info >= (3, 11) or "")'),,\
   $(error metastore-proxy needs Python 3.11 or newer: name one, as in PYTHON=python3.11))
+# Installs from conda-forge what a few tests need. Without it they look in PATH, or are skipped.
+INSTALLER ?= $(shell command -v micromamba || command -v conda)
+PROGRAMS := actionlint=1.7 docker-compose=5 kubernetes-helm=4 postgresql=18
 DEMO_ARGS ?=
 TEST_ARGS ?=
 BENCH_ARGS ?=
@@ -40,7 +43,12 @@ $(VENV)/.demo: pyproject.toml
 	    case $$verb in Collecting) printf '%s ' "$${name%%[<>=[]*}" ;; esac; done
 	@echo && test -e $@
 
-test: $(STAMP) ## the whole test suite (TEST_ARGS="-k name" for a part)
+$(VENV)/programs: | $(STAMP)
+	@echo "installing $(PROGRAMS) into $@ (first run only)"
+	@$(INSTALLER) create --quiet --yes --prefix $(abspath $@) --override-channels --channel conda-forge \
+	  $(PROGRAMS) || { rm -rf $@; echo "tests that need them look in PATH, or are skipped" >&2; }
+
+test: $(STAMP) $(if $(INSTALLER),$(VENV)/programs) ## the whole test suite (TEST_ARGS="-k name" for a part)
 	@if [ -n "$(TEST_ARGS)" ]; then $(BIN)/pytest $(TEST_ARGS); else \
 	  $(BIN)/pytest -n $(WORKERS) --durations=15 $(LOADS:%=--ignore=%) \
 	  && $(BIN)/pytest --durations=15 $(LOADS); fi

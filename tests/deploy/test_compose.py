@@ -6,7 +6,6 @@ import json
 import os
 import re
 import subprocess
-import sys
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ import pytest
 
 from proxy.config import load_config
 from tests.deploy.containers import IMAGE, ROOT, instructions
+from tests.support.programs import find_program
 
 NODES = ["migrate", "metastore", "replica-1", "replica-2", "router"]
 
@@ -22,7 +22,7 @@ NODES = ["migrate", "metastore", "replica-1", "replica-2", "router"]
 @cache
 def services() -> dict[str, Any]:
     """Return all services. Nothing is set that the file could take its values from."""
-    program = Path(sys.executable).with_name("docker-compose")
+    program = find_program("docker-compose")
     options = ("--env-file", os.devnull, "--profile", "*")
     done = subprocess.run(
         [program, *options, "config", "--format", "json"],

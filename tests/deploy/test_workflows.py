@@ -6,32 +6,23 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 from typing import Final
 
-import pytest
 from ruamel.yaml import YAML
 
 from proxy import __version__
 from tests.deploy.containers import ROOT
-from tests.deploy.helm import named, program, template
+from tests.deploy.helm import named, template
+from tests.support.programs import find_program
 
 WORKFLOWS: Final = ROOT / ".github" / "workflows"
-ACTIONLINT: Final = "github.com/rhysd/actionlint/cmd/actionlint@v1.7.12"
 # Says what it was called with, and does nothing.
 STUB: Final = '#!/bin/sh\necho "$(basename "$0") $*" >>"$CALLS"\n'
 
 
 def test_actionlint() -> None:
-    """By `actionlint` of PATH, else built by Go."""
-    if not (found := shutil.which("actionlint")):
-        if not shutil.which("go"):
-            pytest.skip("needs actionlint, or Go to build it")
-        found = f"{sys.prefix}/cache/actionlint"
-        if not Path(found).exists():
-            environment = {**os.environ, "GOBIN": str(Path(found).parent)}
-            subprocess.run(["go", "install", ACTIONLINT], check=True, env=environment)
+    found = find_program("actionlint")
     done = subprocess.run([found], cwd=ROOT, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout + done.stderr) == (0, "")
 
@@ -54,7 +45,7 @@ def test_a_tag_releases_image_chart_and_notes(tmp_path: Path) -> None:
         stub.write_text(STUB)
         stub.chmod(0o755)
     with (tmp_path / "helm").open("a") as stub:
-        stub.write(f'[ "$1" != package ] || exec {program()} "$@"\n')
+        stub.write(f'[ "$1" != package ] || exec {find_program("helm")} "$@"\n')
     variables = {
         "PATH": f"{tmp_path}:{os.environ['PATH']}",
         "CALLS": str(tmp_path / "calls"),

@@ -20,11 +20,11 @@ import msgspec
 
 from proxy.demo.processes import ChildProcess, free_port
 from proxy.server.status_document import Status
-from tests.deploy.helm import program as helm
 from tests.docs.pages import ROOT, Block
 from tests.support.local import fill
 from tests.support.plain import wait_copied
 from tests.support.processes import PostgresPair
+from tests.support.programs import find_program
 from tests.support.waiting import until
 
 # `run` goes on in the background, as it does in a terminal of its own.
@@ -80,7 +80,9 @@ class Machine:
         file = self._checkout / f"block-{len(self._has_run)}"
         file.write_text(self.localize(block.text))
         command = [sys.executable] if block.language == "python" else ["bash", "-eu"]
-        programs = (self._checkout / ".venv" / "bin", self._pair.binaries, helm().parent)
+        programs = [self._checkout / ".venv" / "bin", self._pair.binaries]
+        if "helm " in block.text:
+            programs.append(find_program("helm").parent)
         environment = {
             "PATH": ":".join([*map(str, programs), os.environ["PATH"]]),
             "PYTHONPATH": str(ROOT),

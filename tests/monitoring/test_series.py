@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -12,6 +11,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from proxy.telemetry.metrics import SERIES
+from tests.support.programs import find_program
 
 CONFIG = Path(__file__).parents[2] / "config"
 PROMETHEUS = CONFIG / "prometheus"
@@ -121,11 +121,8 @@ def test_each_alert_has_a_section_of_the_runbook_and_each_section_an_alert() -> 
 
 def run_promtool(*arguments: str) -> None:
     """Run promtool where the configuration is; skip the test where there is none."""
-    if shutil.which("promtool") is None:
-        pytest.skip("there is no promtool")
-    done = subprocess.run(
-        ["promtool", *arguments], cwd=PROMETHEUS, capture_output=True, text=True, check=False
-    )
+    command = [find_program("promtool"), *arguments]
+    done = subprocess.run(command, cwd=PROMETHEUS, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
