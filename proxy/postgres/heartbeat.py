@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+import asyncpg
 import msgspec
 
 from proxy.postgres.pool import Database, DedicatedConnection
@@ -104,6 +105,11 @@ class HeartbeatStamper:
         facts = (last, who.node_id, who.cluster_id, who.generation, who.gossip_address)
         try:
             self._value = await connection.fetchval(_query(self._stamp), HEARTBEAT_KEY, *facts)
+        except asyncpg.ReadOnlySQLTransactionError:
+            # Replicas now prove their age by the primary's position. A refused call can move that,
+            # but only a commit sends the WAL: an empty one will do.
+            await connection.execute("SELECT pg_current_xact_id() WHERE NOT pg_is_in_recovery()")
+            raise
         except REFUSALS:
             # It may be the position that was refused: a stamp is of use without it.
             self._stamp = _WITHOUT_WAL

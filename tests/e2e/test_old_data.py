@@ -98,7 +98,7 @@ async def test_reads_stay_with_a_replica_while_the_primary_is_read_only(cluster:
         node.start()
         # It may be ready sooner, by forwarding.
         await until(lambda: "the local copy is loaded" in node.log_tail(100))
-        await node.wait_ready()
+        await cluster.wait_recovered()
         await primary.execute("ALTER SYSTEM SET default_transaction_read_only = on")
         await primary.execute("SELECT pg_reload_conf()")
         async with PlainClient(writer.address) as client:
@@ -112,6 +112,8 @@ async def test_reads_stay_with_a_replica_while_the_primary_is_read_only(cluster:
                 return False
 
             await until(is_refused)
+        # A refused call may have pruned a page. No commit takes that WAL to the standby.
+        await primary.execute("BEGIN; SELECT pg_logical_emit_message(false, 'test', ''); ROLLBACK")
         ends = time.monotonic() + 4
         async with PlainClient(node.address) as client:
             while time.monotonic() < ends:

@@ -10,6 +10,7 @@ import os
 import secrets
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,11 +19,13 @@ from proxy.demo.processes import free_port, scratch_directory
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import BackendStatus
+from proxy.routing.consistency import LAG, SERVED_BY
 from tests.support.documents import compact, index_config
 from tests.support.pairs import QuickPair
-from tests.support.plain import wait_copied
+from tests.support.plain import PlainClient, wait_copied
 from tests.support.postgres import create_schema
 from tests.support.processes import NodeProcess, PostgresPair
+from tests.support.waiting import until
 
 SCALE: Final = float(os.environ.get("METASTORE_PROXY_TEST_SCALE", "0.1"))
 DATABASE: Final = "quickwit"
@@ -136,6 +139,19 @@ class Cluster:
         await self.pair.wait_caught_up()
         for node in self.of(Role.READ_REPLICA):
             await wait_copied(node.address)
+
+    async def wait_recovered(self) -> None:
+        """Wait until each node with a database answers from it, after a server was away."""
+        request = pb.ListIndexesMetadataRequest(index_id_patterns=["none"])
+
+        async def serves_itself(node: NodeProcess) -> bool:
+            async with PlainClient(node.address) as client:
+                _, facts = await client.call("ListIndexesMetadata", request)
+            return facts[SERVED_BY] == node.node_id and float(facts.get(LAG, "inf")) < 2
+
+        for node in (*self.of(Role.METASTORE), *self.of(Role.READ_REPLICA)):
+            await node.wait_ready()
+            await until(partial(serves_itself, node))
 
 
 def create_request(index_id: str) -> pb.CreateIndexRequest:
