@@ -187,7 +187,7 @@ class NodeProcess(ChildProcess):
                 if time.monotonic() > deadline:
                     log = self.log_tail()
                     raise ProcessError(f"{self.name} does not answer {status}: {answer}, {log}")
-                await asyncio.sleep(0.02)
+                await asyncio.sleep(0.05)
                 with suppress(aiohttp.ClientError, TimeoutError):
                     async with http.get(f"{self.rest_url}/health/readyz") as response:
                         answer = response.status, await response.text()

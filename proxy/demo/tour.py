@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from proxy.client import MetastoreClient, MetastoreError, RoutingClient
+from proxy.client import MetastoreClient, MetastoreError, NotFound, RoutingClient
 from proxy.demo.postgres import PostgresPair
 from proxy.demo.processes import NodeProcess, ProcessError
 from proxy.ids import new_ulid
@@ -61,7 +61,8 @@ async def run_tour(*, leave_running: bool) -> int:
         async with MetastoreClient(cluster.router.address, allow_writes=True) as metastore:
             await metastore.primary()
             await _publish(metastore)
-            _say(f"   {await _find_splits(metastore)} lists {SPLITS:,} splits")
+            await _wait_for_splits(metastore)
+            _say(f"   both replica nodes list {SPLITS:,} splits")
         _say("4. Read through the router all the time, and kill the nodes that answer\n")
         client = RoutingClient([cluster.router.address])
         load = ReadLoad(await stack.enter_async_context(client), cluster.nodes[:-1])
@@ -209,15 +210,15 @@ async def _publish(metastore: MetastoreClient) -> None:
     await metastore.publish_splits(pb.PublishSplitsRequest(index_uid=uid, staged_split_ids=ids))
 
 
-async def _find_splits(metastore: MetastoreClient) -> str:
-    """Wait until a replica's node lists all splits, and return its name."""
+async def _wait_for_splits(metastore: MetastoreClient) -> None:
+    """Wait until both replica nodes list all splits."""
+    complete: set[str] = set()
     async with asyncio.timeout(PATIENCE):
-        while True:
-            splits = metastore.list_splits(INDEX, states=["Published"])
-            count = len([split async for split in splits])
-            served = splits.served
-            if served and served.role == Role.READ_REPLICA.value and count == SPLITS:
-                return served.served_by
+        while not complete >= {"replica-1", "replica-2"}:
+            with suppress(NotFound):
+                splits = metastore.list_splits(INDEX, states=["Published"])
+                if len([split async for split in splits]) == SPLITS and splits.served:
+                    complete.add(splits.served.served_by)
             await asyncio.sleep(0.1)
 
 

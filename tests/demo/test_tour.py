@@ -84,7 +84,7 @@ async def demo(*arguments: str, **variables: str) -> AsyncIterator[Demo]:
 
 def counts(output: str, event: str) -> list[int]:
     """Return how many reads replica-1, replica-2 and metastore-1 answered, and how many failed."""
-    found = re.search(rf"{event}((?: +\d+){{4}})\n", output)
+    found = re.search(rf"{event}(?:((?: +\d+){{4}})\n)+", output)
     assert found, output
     return [int(count) for count in found[1].split()]
 
@@ -97,7 +97,7 @@ async def test_the_tour_shows_who_answers_and_leaves_nothing() -> None:
         assert tour.files() == []
         # The shell that removed them has closed its output, and ends in this moment.
         await until(lambda: not tour.leftovers(), tour.leftovers, timeout=5)
-    assert re.search(r"replica-[12] lists 1,000 splits\n", tour.output)
+    assert "both replica nodes list 1,000 splits\n" in tour.output
     first, second, primary, _ = counts(tour.output, "replica-1 is killed")
     assert second > first + primary
     first, second, primary, _ = counts(tour.output, "replica-2 is killed")
