@@ -183,8 +183,8 @@ class BackendPool:
 
     async def _sleep(self, interval: float, idle_interval: float) -> None:
         """Wait `interval` seconds; an idle client waits at least `idle_interval` seconds."""
-        self._is_idle = time.monotonic() - self._last_call_at > _IDLE_AFTER and not self._attempts
-        if self._is_idle:
+        if time.monotonic() - self._last_call_at > _IDLE_AFTER and not self._attempts:
+            self._is_idle = True
             interval = max(interval, idle_interval)
         with suppress(TimeoutError):
             # Drawn at random, so that clients do not ask together.
