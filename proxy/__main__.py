@@ -11,6 +11,7 @@ signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
 import asyncio
+import gc
 import sys
 from collections.abc import Sequence
 from importlib import import_module
@@ -35,7 +36,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parse(arguments)
     try:
         # Only what the subcommand needs is loaded, which takes longer than most of them run.
+        # Modules stay until the end, so the garbage collector need never look at them.
+        gc.disable()
         command = import_module(f"proxy.commands.{options.command.replace('-', '_')}")
+        gc.freeze()
+        gc.enable()
         status: int = asyncio.run(command.run(options))
         sys.stdout.flush()
     except KeyboardInterrupt:

@@ -19,6 +19,8 @@ def clean_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Let no variable of the caller's reach a command, and none of its logging the next test."""
     for name in [name for name in os.environ if name.startswith("QW_")]:
         monkeypatch.delenv(name)
+    # What is frozen is never collected, so its leaks would not show.
+    monkeypatch.setattr("gc.freeze", lambda: None)
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     yield
