@@ -14,6 +14,8 @@ looking at the standby, and `wait_copied` before asking a replica's node. Who ca
 
 from __future__ import annotations
 
+import gc
+import os
 from collections.abc import AsyncIterator
 
 import asyncpg
@@ -32,8 +34,17 @@ from tests.support.postgres import (
 from tests.support.processes import PostgresPair
 
 # Hypothesis fails an example that takes 200 ms, which on a busy machine any may.
-hypothesis.settings.register_profile("unhurried", deadline=None)
+hypothesis.settings.register_profile(
+    "unhurried", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
 hypothesis.settings.load_profile("unhurried")
+# No test trusts the system's certificates, and to read them takes a tenth of a node's start.
+os.environ["SSL_CERT_FILE"] = os.devnull
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from pausing a test to look at all modules and tests."""
+    gc.freeze()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

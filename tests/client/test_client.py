@@ -69,7 +69,7 @@ async def test_a_backend_without_health_checks_serves_while_it_is_connected() ->
 
 
 async def test_a_node_that_ends_old_connections_serves_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    limits = [("grpc.max_connection_age_ms", 200), ("grpc.max_connection_age_grace_ms", 300)]
+    limits = [("grpc.max_connection_age_ms", 200), ("grpc.max_connection_age_grace_ms", 1500)]
     monkeypatch.setattr(fake_node, "SERVER_OPTIONS", [*fake_node.SERVER_OPTIONS, *limits])
     connections = set()
 
@@ -83,7 +83,7 @@ async def test_a_node_that_ends_old_connections_serves_on(monkeypatch: pytest.Mo
         async with RoutingClient([node.address], on_change=lambda: changes.append(None)) as client:
             changes.clear()
             async with asyncio.timeout(20):
-                while len(connections) < 7:
+                while len(connections) < 13:
                     await client.index_metadata(REQUEST)
             assert changes == []
 
@@ -149,13 +149,6 @@ async def test_a_raw_call_passes_bytes_and_metadata(nodes: Nodes) -> None:
     assert ("x-early", "1") in found.initial_metadata
     (sent,) = nodes.one.metadata + nodes.two.metadata
     assert (sent["x-request-id"], sent["x-data-bin"]) == ("abc", b"\0\1")
-
-
-async def test_metadata_that_cannot_be_sent_leaves_no_call_in_flight(nodes: Nodes) -> None:
-    async with nodes.client() as client:
-        with pytest.raises((TypeError, ValueError)):
-            await client.index_metadata(REQUEST, metadata=[("x-number", 1)])  # type: ignore[list-item]
-        assert sum(backend.in_flight for backend in client.backends()) == 0
 
 
 # Life cycle

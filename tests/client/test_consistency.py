@@ -26,7 +26,7 @@ def status(client: RoutingClient, node: FakeNode) -> BackendStatus:
 
 async def known(client: RoutingClient, node: FakeNode) -> None:
     """Wait until the lag of a replica is known."""
-    await until(lambda: status(client, node).lag is not None)
+    await client.wait_until(lambda _: status(client, node).lag is not None)
 
 
 async def served_by(client: RoutingClient, count: int = 20, **options: Any) -> set[str]:
@@ -196,7 +196,7 @@ async def test_no_read_waits_for_a_write_that_was_lost_with_its_database(
     nodes.primary.position = at("0/80", in_recovery=False, **facts)
     nodes.one.position, nodes.two.position = at("0/80", **facts), at("0/70", **facts)
     asked = nodes.primary.questions
-    await until(lambda: nodes.primary.questions > asked + 2)
+    await session.wait_until(lambda _: nodes.primary.questions > asked + 2)
     assert (await session.index_metadata(REQUEST)).served_by == "p"
     assert "x-metastore-min-lsn" not in nodes.primary.metadata[-1]
     await known(session, nodes.one)

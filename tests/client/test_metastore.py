@@ -33,7 +33,7 @@ from tests.support.postgres import Scratch, scratch_database
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
-IMPATIENT = ClientOptions(connect_timeout=0.1)
+IMPATIENT = ClientOptions(connect_timeout=0.1, settle_timeout=5.0)
 CREATE = pb.CreateIndexRequest(index_config_json=compact(index_config("web-logs")))
 
 

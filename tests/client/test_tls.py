@@ -79,7 +79,7 @@ async def test_a_name_that_led_to_a_member_is_expected_in_its_certificate(
 
 async def test_what_is_wrong_with_files_is_told(tmp_path: Path, node: FakeNode) -> None:
     stranger = Files(tmp_path, "theirs")
-    options = ClientOptions(connect_timeout=0.1)
+    options = ClientOptions(connect_timeout=0.1, settle_timeout=5.0)
     async with RoutingClient([node.address], tls=stranger.load(), options=options) as client:
         with pytest.raises(errors.Unavailable, match=r"(?i)certificate"):
             await client.index_metadata(REQUEST)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
-from proxy.client import RoutingClient
+from proxy.client import NotFound, RoutingClient
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.deploy.containers import Container, Machine
 from tests.deploy.helm import Manifest, named, template
@@ -65,6 +65,7 @@ async def test_a_cluster_of_pods(pg: PostgresPair, tmp_path: Path) -> None:
         }
         migration = start_pod(host, named(manifests, "Job"), "", secret)
         assert await migration.wait(60) == 0, migration.log
+        await pg.wait_caught_up()
         # The names of Services are those of pods here.
         for name in ("quickwit-headless", "metastore-proxy-metastore"):
             config = config.replace(name, host.next_address())
@@ -88,8 +89,11 @@ async def test_a_cluster_of_pods(pg: PostgresPair, tmp_path: Path) -> None:
             await client.create_index(request, timeout=30)
 
             async def is_served_by_the_replica() -> bool:
-                answer = await client.index_metadata(pb.IndexMetadataRequest(index_id="web-logs"))
-                return answer.served_by == replica.name
+                read = pb.IndexMetadataRequest(index_id="web-logs")
+                try:
+                    return (await client.index_metadata(read)).served_by == replica.name
+                except NotFound:
+                    return False
 
             await until(is_served_by_the_replica)
         await until(lambda: router.execute("metastore-proxy", "status").returncode == 0)

@@ -13,7 +13,7 @@ from tests.support.waiting import until
 
 
 @pytest.fixture(scope="session")
-async def cluster() -> AsyncIterator[Cluster]:
+async def shared_cluster() -> AsyncIterator[Cluster]:
     """Two nodes on the primary, two on the standby, and a router; with the index `web-logs`.
 
     The replicas' nodes forward what they cannot serve; the second has no local copy. A test that
@@ -29,6 +29,13 @@ async def cluster() -> AsyncIterator[Cluster]:
         async with made.client() as client:
             await made.create_index(client)
         yield made
+
+
+@pytest.fixture
+async def cluster(shared_cluster: Cluster) -> Cluster:
+    """The shared cluster, once it has got over what the last test did."""
+    await shared_cluster.wait_recovered()
+    return shared_cluster
 
 
 @asynccontextmanager

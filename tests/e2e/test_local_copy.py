@@ -46,7 +46,8 @@ async def test_searches_go_on_without_a_database() -> None:
 
         async def all_have_copies() -> bool:
             answers = [await _read(node) for node in cluster.of(Role.READ_REPLICA)]
-            return all("x-metastore-copy" in facts for facts in answers)
+            names = {one["x-metastore-served-by"] for one in answers if "x-metastore-copy" in one}
+            return len(names) == len(answers)
 
         await until(all_have_copies)
         async with Searcher(replica.address).running() as searcher:

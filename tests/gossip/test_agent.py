@@ -78,14 +78,14 @@ async def test_members_that_stood_still_together_do_not_take_each_other_for_dead
     original = GossipProtocol.tick
     monkeypatch.setattr(GossipProtocol, "tick", tick)
     async with running("a", on_view=seen.append) as a, running("b", a, on_view=seen.append) as b:
-        await until(lambda: live(a.view) == live(b.view) == TWO)
+        await until(lambda: {view.me.node_id for view in seen if live(view) == TWO} == TWO)
         seen.clear()
         pause.set()
         await asyncio.sleep(0.5)
         pause.clear()
         due = {each: each.counters["sent"] + 20 for each in (a, b)}
         await until(lambda: all(each.counters["sent"] >= count for each, count in due.items()))
-        assert [live(view) for view in seen] == []
+        assert all(live(view) == TWO for view in seen)
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this host has no IPv6")

@@ -146,6 +146,7 @@ async def failing(cluster: Cluster, *servers: PostgresServer) -> AsyncIterator[N
     for server in servers:
         await server.execute("ALTER SYSTEM SET search_path = 'partial'")
         await server.execute("SELECT pg_reload_conf()")
+        await server.wait_until("SELECT current_setting('search_path') = 'partial'")
     try:
         yield
     finally:

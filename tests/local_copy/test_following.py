@@ -30,6 +30,7 @@ MANY = [f"{number:04}" for number in range(5000)]
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have the copy ask more often."""
     monkeypatch.setattr(copy, "PAUSE", 0.05)
+    monkeypatch.setattr(follower, "SHARE", 1)
     monkeypatch.setattr(copy, "RECONNECT_INTERVAL", 0.5)
 
 

@@ -120,7 +120,7 @@ class Writer:
         await self._copied.write("MarkSplitsForDeletion", index_uid=uid, split_ids=split_ids)
 
     async def _delete(self, uid: Any, _: list[str]) -> None:
-        split_ids = self._deletable.get(uid_text(uid))
+        split_ids = self._deletable.pop(uid_text(uid), None)
         await self._copied.write("DeleteSplits", index_uid=uid, split_ids=split_ids)
 
     async def _stamp(self, uid: Any, split_ids: list[str]) -> None:

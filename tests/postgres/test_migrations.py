@@ -177,7 +177,7 @@ class TestSeveralNodes:
         self, fresh_database: Scratch
     ) -> None:
         await fresh_database.execute(
-            f"ALTER DATABASE {fresh_database.name} SET statement_timeout = '200ms';"
+            f"ALTER DATABASE {fresh_database.name} SET statement_timeout = '1s';"
             f"ALTER DATABASE {fresh_database.name} SET lock_timeout = '200ms'"
         )
         database, key = (
@@ -189,7 +189,7 @@ class TestSeveralNodes:
             await other.execute("SELECT pg_advisory_lock($1)", key)
             waiting = asyncio.create_task(migrations.apply(database, from_0_8=True))
             overdue = (
-                "query LIKE '%try_advisory%' AND clock_timestamp() - xact_start > interval '300 ms'"
+                "query LIKE '%try_advisory%' AND clock_timestamp() - xact_start > interval '1.1 s'"
             )
             await until(lambda: count_sessions(fresh_database, overdue))
             assert await migrations.apply(database, lock=False, migrations=REQUIRED[:1])

@@ -121,6 +121,7 @@ async def test_a_control_file_that_may_not_be_read_is_done_without(
         await migrated_database.execute(
             f"REVOKE EXECUTE ON FUNCTION pg_control_{name}() FROM PUBLIC"
         )
+    await migrated_database.pair.wait_caught_up()
     uri = migrated_database.uris_as(readonly_user)[1]
     async with (
         monitoring(Role.METASTORE, migrated_database.primary_uri),

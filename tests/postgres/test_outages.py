@@ -50,12 +50,12 @@ async def test_a_server_that_fell_silent_is_not_taken_for_an_exhausted_pool(
         writer.close()
 
     silent = await asyncio.start_server(read_only, "127.0.0.1", 0)
-    settings = PoolSettings(min_connections=0, acquire_timeout=0.3)
     async with (
         silent,
         Network(fresh_database.primary_uri).run() as network,
-        opened(network.uri, settings) as database,
+        opened(network.uri, PoolSettings()) as database,
     ):
+        database.settings = PoolSettings(acquire_timeout=0.3)
         network.targets = [silent.sockets[0].getsockname()]
         async with database.acquire() as connection:
             connection.terminate()
@@ -272,8 +272,10 @@ async def test_writes_that_wait_for_a_standby_leave_connections_for_reads(
         try:
             said = "synchronous_standby"
             await until(lambda: said in monitor.report.warnings, lambda: monitor.report)
-            async with asyncio.timeout(1):
-                assert await database.fetchval("SELECT 1") == 1
+            await server.wait_until(
+                "SELECT count(*) >= 8 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+            )
+            assert await database.fetchval("SELECT 1") == 1
         finally:
             await server.execute("ALTER SYSTEM RESET synchronous_standby_names")
             await server.execute("SELECT pg_reload_conf()")

@@ -187,20 +187,20 @@ class TestHeartbeat:
     async def test_one_node_stamps_and_another_takes_over(self, migrated_database: Scratch) -> None:
         async with opened(migrated_database.primary_uri) as database:
             writers = [HeartbeatWriter(name, "cluster", 7, "10.0.0.1:7280") for name in "ab"]
-            first, second = (HeartbeatStamper(database, each, interval=BEAT) for each in writers)
+            first, second = (HeartbeatStamper(database, each, interval=1) for each in writers)
             assert await first.beat() is None
             for _ in range(3):
                 seen = await second.beat()
                 assert seen is not None
                 assert (seen.writer, seen.timeline) == (writers[0], 1)
+                started = time.monotonic()
                 assert await first.beat() is None
 
             async def takes_over() -> bool:
                 return await second.beat() is None
 
-            started = time.monotonic()
             await until(takes_over)
-            assert time.monotonic() - started > 0.9
+            assert time.monotonic() - started > 1.9
             assert (await first.beat() or Heartbeat(0.0)).writer == writers[1]
             first.connection.close()
             second.connection.close()
@@ -208,7 +208,7 @@ class TestHeartbeat:
     async def test_nodes_that_start_at_once_agree(self, migrated_database: Scratch) -> None:
         async with opened(migrated_database.primary_uri) as database:
             stampers = [
-                HeartbeatStamper(database, HeartbeatWriter(str(each), "", 1), interval=BEAT)
+                HeartbeatStamper(database, HeartbeatWriter(str(each), "", 1), interval=60)
                 for each in range(5)
             ]
             await asyncio.gather(*(each.beat() for each in stampers))
@@ -228,8 +228,8 @@ class TestHeartbeat:
 
                 async def is_young() -> bool:
                     shown = await server.value("SHOW synchronous_standby_names")
-                    age = float(str(await server.value(AGE, HEARTBEAT_KEY)))
-                    return shown == "nobody" and age < BEAT
+                    age = await server.value(AGE, HEARTBEAT_KEY)
+                    return shown == "nobody" and age is not None and age < BEAT
 
                 await until(is_young)
             finally:

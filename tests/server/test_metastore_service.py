@@ -16,7 +16,7 @@ from tests.support.waiting import until
 async def test_a_caller_that_takes_no_message_does_not_count_as_in_flight(
     migrated_database: Scratch,
 ) -> None:
-    config = local_config("node", Role.METASTORE, migrated_database, stalled_stream_timeout=0.2)
+    config = local_config("node", Role.METASTORE, migrated_database, stalled_stream_timeout=1.0)
     request = pb.ListSplitsRequest(query_json=compact(split_query())).SerializeToString()
     async with running(config) as node:
         await fill(node, splits=400)
@@ -42,13 +42,14 @@ async def test_a_call_whose_caller_had_to_give_up_is_a_failure(migrated_database
     config = local_config("node", Role.METASTORE, migrated_database)
     request = pb.IndexMetadataRequest(index_id="hdfs-logs").SerializeToString()
     async with running(config) as node, grpc.aio.insecure_channel(address(node)) as channel:
+        await channel.channel_ready()
         call = channel.unary_unary(RPCS["IndexMetadata"].path)
         async with (
             migrated_database.pair.primary.connection(migrated_database.name) as session,
             session.transaction(),
         ):
             await session.execute("LOCK TABLE indexes IN ACCESS EXCLUSIVE MODE")
-            for end, counted in ((0.3, "failed"), (60.0, "cancelled")):
+            for end, counted in ((1.5, "failed"), (60.0, "cancelled")):
                 waiting = call(request, timeout=end)
                 await until(lambda: node.service.load_shedder.in_flight)
                 if counted == "cancelled":

@@ -40,7 +40,6 @@ CHANNEL_OPTIONS = (
     ("grpc.max_send_message_length", -1),
     # A node that was restarted is called again as soon as it listens.
     ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 200),
 )
 

@@ -98,13 +98,21 @@ class PostgresServer(postgres.PostgresServer):
             while not await connection.fetchval(condition):
                 if time.monotonic() > deadline:
                     raise ProcessError(f"{self.name}: not true within {timeout:g} s: {condition}")
-                await asyncio.sleep(0.001)
+                await asyncio.sleep(0.005)
 
 
 class PostgresPair(postgres.PostgresPair):
     """A pair with databases that come and go, and a replication that can be held up."""
 
     server_class = PostgresServer
+
+    async def start(self) -> None:
+        """Start both servers. The password gets a cheap hash, as tests log in very often."""
+        await super().start()
+        await self.primary.execute(
+            "SELECT set_config(name, '1', true) FROM pg_settings WHERE name = 'scram_iterations';"
+            f"ALTER ROLE {SUPERUSER} PASSWORD '{self.password}'"
+        )
 
     @property
     def standbys(self) -> list[PostgresServer]:
@@ -122,7 +130,9 @@ class PostgresPair(postgres.PostgresPair):
     async def create_database(self, name: str, *, template: str | None = None) -> None:
         """Create a database on the primary; `wait_caught_up` makes it visible on the standbys."""
         source = quoted(template or "template1")
-        await self.primary.execute(f"CREATE DATABASE {quoted(name)} TEMPLATE {source}")
+        await self.primary.execute(
+            f"CREATE DATABASE {quoted(name)} TEMPLATE {source} STRATEGY FILE_COPY"
+        )
 
     async def drop_database(self, name: str) -> None:
         """Drop a database if it exists, and end the connections to it on all servers."""

@@ -15,13 +15,14 @@ async def until(
     timeout: float = 20.0,
 ) -> object:
     """Return the first true value of `condition` (which may be async); fail after `timeout` s."""
-    deadline = time.monotonic() + timeout
+    started = time.monotonic()
     while True:
         value = condition()
         if inspect.isawaitable(value):
             value = await value
         if value:
             return value
-        if time.monotonic() > deadline:
+        if (waited := time.monotonic() - started) > timeout:
             raise AssertionError(f"condition not met within {timeout:g} s: {describe()}")
-        await asyncio.sleep(0.01)
+        # Seldom in a long wait: to ask takes processor time from what is waited for.
+        await asyncio.sleep(min(0.01 + waited / 10, 0.1))
