@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from typing import Any, Final
 
 import msgspec
-from google.protobuf.wrappers_pb2 import BytesValue
 
 from proxy import errors
 from proxy.local_copy.store import Store
 from proxy.metastore import documents
 from proxy.metastore.index_patterns import IndexPatterns
 from proxy.metastore.index_reads import Row
-from proxy.metastore.list_splits import BATCH_ROWS
+from proxy.metastore.list_splits import BATCH_ROWS, NO_SPLIT, encode_messages
 from proxy.metastore.split_query import ANY, Conditions, Limit, ListSplitsQuery, decode_query
 from proxy.postgres.queries import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -57,24 +56,16 @@ async def list_splits(
     sql = read_query(__package__, "find_splits").replace(":wanted", wanted)
     async with aclosing(store.read(sql, where.values, batch_rows=BATCH_ROWS)) as batches:
         async for rows in batches:
-            for message in _messages([row[0] for row in rows], CHUNK_SPLITS, max_message_size):
+            for message in encode_messages(rows, _join, CHUNK_SPLITS, max_message_size):
                 yield message
 
 
-def _messages(splits: list[Any], size: int, max_message_size: int) -> Iterator[bytes]:
-    """Yield messages of `size` splits, or of fewer where those would be too large."""
-    for start in range(0, len(splits), size):
-        part = splits[start : start + size]
-        try:
-            # On the wire this is a `ListSplitsResponse`, which would take text and encode it again.
-            message = BytesValue(value=b"[%b]" % b",".join(part)).SerializeToString()
-        except TypeError:
-            problem = next(split for split in part if isinstance(split, str))
-            raise errors.Internal("failed to convert `PgSplit` to `Split`", problem) from None
-        if len(message) > max_message_size and len(part) > 1:
-            yield from _messages(part, len(part) // 2, max_message_size)
-        else:
-            yield message
+def _join(rows: Sequence[Any]) -> bytes:
+    try:
+        return b",".join([row[0] for row in rows])
+    except TypeError:
+        problem = next(split for (split,) in rows if isinstance(split, str))
+        raise errors.Internal(NO_SPLIT, problem) from None
 
 
 class _Conditions(Conditions):

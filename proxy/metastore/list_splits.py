@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from struct import Struct
 from typing import Any, Final
@@ -32,8 +32,7 @@ LARGE_CHUNK_SPLITS: Final = 200
 # How many splits are read from the database at once; what a node holds of a list is twice that.
 BATCH_ROWS: Final = 2000
 DEFAULT_MAX_MESSAGE_SIZE: Final = 20 * 1024 * 1024
-# Bytes of a message beside its splits.
-_OVERHEAD: Final = 16
+NO_SPLIT: Final = "failed to convert `PgSplit` to `Split`"
 
 # Three timestamps in PostgreSQL's binary form: microseconds since 2000; the smallest is -infinity.
 _TIMES: Final = Struct(">qqq")
@@ -42,7 +41,7 @@ _NEVER: Final = -(2**63)
 
 # How documents begin that were staged here: `splits.SplitMetadata` puts these keys first.
 _STAGED_HERE: Final = re.compile(
-    r'\{"index_uid":"[^"]*","create_timestamp":[0-9]+,"delete_opstamp":[0-9]+'
+    r'\{"index_uid":"[^"]*+","create_timestamp":[0-9]++,"delete_opstamp":[0-9]++'
 )
 _STATES: Final = {
     "Staged": "Staged",
@@ -59,8 +58,8 @@ async def list_splits(
     request: pb.ListSplitsRequest,
     *,
     max_message_size: int = DEFAULT_MAX_MESSAGE_SIZE,
-) -> AsyncGenerator[pb.ListSplitsResponse, None]:
-    """Stream the splits that match a query, from one snapshot.
+) -> AsyncGenerator[bytes, None]:
+    """Yield serialized messages with the splits that match a query, from one snapshot.
 
     No message at all when there are none. A message holds fewer splits where it would exceed
     `max_message_size` bytes. `JsonDeserializeError` for the query comes before the first message; a
@@ -69,13 +68,8 @@ async def list_splits(
     size = CHUNK_SPLITS
     async with aclosing(_read_splits(db, request)) as batches:
         async for rows in batches:
-            try:
-                for message in _messages(rows, size, max_message_size):
-                    yield message
-            except errors.JsonDeserializeError as error:
-                raise errors.Internal(
-                    "failed to convert `PgSplit` to `Split`", str(error)
-                ) from error
+            for message in encode_messages(rows, _join, size, max_message_size):
+                yield message
             size = LARGE_CHUNK_SPLITS
 
 
@@ -148,18 +142,33 @@ async def read_ahead(
         await batches.aclose()
 
 
-def _messages(
-    rows: Sequence[Any], size: int, max_message_size: int
-) -> Iterator[pb.ListSplitsResponse]:
-    """Yield messages of `size` splits, or of fewer where those would be too large."""
+def encode_messages(
+    rows: Sequence[Any], join: Callable[[Sequence[Any]], bytes], size: int, max_message_size: int
+) -> Iterator[bytes]:
+    """Yield serialized `ListSplitsResponse`s of `size` splits, or fewer where those are too large.
+
+    `join` returns the JSON of the splits of some rows, with commas between them.
+    """
     for start in range(0, len(rows), size):
         part = rows[start : start + size]
-        text = f"[{','.join(map(render_split, part))}]"
-        length = len(text) if text.isascii() else len(text.encode())
-        if len(part) > 1 and length + _OVERHEAD > max_message_size:
-            yield from _messages(part, (len(part) + 1) // 2, max_message_size)
+        splits = join(part)
+        # Field 1 and its length as a varint. The protobuf library would copy the text three times.
+        head, length = bytearray(b"\n"), len(splits) + 2
+        while length > 0x7F:
+            head.append(length & 0x7F | 0x80)
+            length >>= 7
+        message = b"".join((head, b"%c[" % length, splits, b"]"))
+        if len(message) > max_message_size and len(part) > 1:
+            yield from encode_messages(part, join, (len(part) + 1) // 2, max_message_size)
         else:
-            yield pb.ListSplitsResponse(splits_serialized_json=text)
+            yield message
+
+
+def _join(rows: Sequence[Any]) -> bytes:
+    try:
+        return ",".join(map(render_split, rows)).encode()
+    except errors.JsonDeserializeError as error:
+        raise errors.Internal(NO_SPLIT, str(error)) from error
 
 
 def render_split(row: Iterable[Any]) -> str:

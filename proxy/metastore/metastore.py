@@ -96,8 +96,8 @@ class Metastore:
                     raise _translate(rpc, request, error) from error
                 may_repeat = False
 
-    async def stream(self, rpc: Rpc, request: Any) -> AsyncGenerator[Message, None]:
-        """Serve `ListSplits`. Close the generator to release its connection early."""
+    async def stream(self, rpc: Rpc, request: Any) -> AsyncGenerator[bytes, None]:
+        """Yield the serialized messages of `ListSplits`. `aclose` releases the connection early."""
         may_repeat = True
         while True:
             answers = list_splits(self.database, request, max_message_size=self._max_message_size)

@@ -51,7 +51,7 @@ class DatabaseHandler:
             if rpc.is_streaming:
                 async with aclosing(self.metastore.stream(rpc, message)) as answers:
                     async for answer in answers:
-                        yield answer.SerializeToString()
+                        yield answer
             else:
                 yield (await self.metastore.unary(rpc, message)).SerializeToString()
         finally:

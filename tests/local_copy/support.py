@@ -123,8 +123,8 @@ async def read(source: Metastore | LocalCopy, rpc: Rpc, request: Any) -> AsyncGe
         async for raw in search:
             yield rpc.response_type.FromString(raw)
     elif rpc.is_streaming:
-        async for message in source.stream(rpc, request):
-            yield message
+        async for raw in source.stream(rpc, request):
+            yield rpc.response_type.FromString(raw)
     else:
         yield await source.unary(rpc, request)
 

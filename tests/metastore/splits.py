@@ -43,17 +43,15 @@ def list_request(**filters: Any) -> pb.ListSplitsRequest:
     return pb.ListSplitsRequest(query_json=compact(split_query(**filters)))
 
 
-def ids(message: pb.ListSplitsResponse) -> list[str]:
-    """Return the split IDs in a message."""
-    return [split["split_id"] for split in json.loads(message.splits_serialized_json)]
+def splits_in(message: bytes, **options: Any) -> Any:
+    """Return the splits in a serialized message. `options` are those of `json.loads`."""
+    return json.loads(pb.ListSplitsResponse.FromString(message).splits_serialized_json, **options)
 
 
 async def listed(database: Database, **filters: Any) -> list[Document]:
     """Return the splits that a query finds, in the order of the answer."""
     async with aclosing(list_splits(database, list_request(**filters))) as messages:
-        return [
-            split async for each in messages for split in json.loads(each.splits_serialized_json)
-        ]
+        return [split async for each in messages for split in splits_in(each)]
 
 
 async def states(database: Database) -> dict[str, str]:

@@ -12,7 +12,7 @@ import pytest
 
 from proxy.metastore.list_splits import list_splits
 from proxy.postgres.pool import Database
-from tests.metastore.splits import UID, fill, ids, list_request, listed, numbered
+from tests.metastore.splits import UID, fill, list_request, listed, numbered, splits_in
 from tests.support.documents import Document, compact, split_metadata
 from tests.support.waiting import until
 
@@ -53,7 +53,7 @@ class TestText:
             pairs[:] = [key for key, _ in members]
             return dict(members)
 
-        (split,) = json.loads(message.splits_serialized_json, object_pairs_hook=collect)
+        (split,) = splits_in(message, object_pairs_hook=collect)
         assert len(pairs) == len(set(pairs)), "a key that comes twice is an error for clients"
         assert isinstance(split.pop("update_timestamp"), int)
         return dict(split)
@@ -99,7 +99,7 @@ class TestStream:
         tracemalloc.start()
         try:
             async for message in list_splits(database, list_request()):
-                sizes.append(message.splits_serialized_json.count('"split_id"'))
+                sizes.append(message.count(b'"split_id"'))
             _, peak = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
@@ -135,5 +135,7 @@ class TestStream:
         limit = 20_000
         stream = list_splits(database, list_request(), max_message_size=limit)
         messages = [message async for message in stream]
-        assert all(message.ByteSize() <= limit for message in messages)
-        assert sorted(name for message in messages for name in ids(message)) == numbered(300)
+        assert all(len(message) <= limit for message in messages)
+        assert sorted(one["split_id"] for each in messages for one in splits_in(each)) == numbered(
+            300
+        )
