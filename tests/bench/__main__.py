@@ -20,7 +20,7 @@ from tests.bench.table import Table
 
 MIB = 1024 * 1024
 CALLERS = 16
-CALLS = 1_000
+CALLS = 400
 COPY = """
 SELECT split_state, update_timestamp, publish_timestamp, create_timestamp, index_uid,
     delete_opstamp, split_metadata_json
@@ -133,7 +133,7 @@ async def main(rounds: int, *, with_memory: bool) -> int:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--rounds", type=int, default=12)
     parser.add_argument("--without-memory", action="store_true", help="skip the list of 1,000,000")
     options = parser.parse_args()
     sys.exit(asyncio.run(main(options.rounds, with_memory=not options.without_memory)))

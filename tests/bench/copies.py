@@ -6,7 +6,7 @@ import asyncio
 import time
 from contextlib import AsyncExitStack
 from pathlib import Path
-from statistics import median, quantiles
+from statistics import fmean, quantiles
 
 from proxy.demo.processes import scratch_directory
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -18,7 +18,7 @@ from tests.support.cluster import cluster_of
 from tests.support.documents import compact, split_metadata, uid_message
 from tests.support.waiting import until
 
-CALLS = 100
+CALLS = 40
 # Seconds for which the database is watched.
 WATCHED = 20.0
 SETTINGS = {"gossip": False, "probe_interval": "1s"}
@@ -58,7 +58,7 @@ async def measure(servers: Servers, table: Table, rounds: int) -> None:
                         await node.list_splits(corpus.LARGE, hour)
                     found.append((_processor_time(pid) - before) / CALLS * 1000)
             line = f"node, {title}: from the copy / by SQL"
-            table.compare(line, [*map(median, costs)], "ms", at_most=0.6)
+            table.compare(line, [*map(fmean, costs)], "ms", at_most=0.6)
 
         backend, since = await servers.sql.fetchrow(BACKEND)
         started, before = time.monotonic(), _processor_time(backend)

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from itertools import count
 from pathlib import Path
-from statistics import median
+from statistics import fmean
 from typing import Any
 
 import asyncpg
@@ -56,9 +56,9 @@ class Searches:
         await self._compare("the last hour", corpus.LARGE, LAST_HOUR, at_most=0.2)
         await self._compare("an hour in the middle", corpus.LARGE, MIDDLE, at_most=1.0)
         await self._compare("100,000 splits", corpus.LARGE, at_most=1.0, calls=1)
-        await self._compare("10 splits", corpus.SMALL, at_most=1.0, calls=400)
-        await self._compare("an hour of 10 splits", corpus.SMALL, MIDDLE, at_most=1.0, calls=400)
-        written = await self._medians(self._written, self._written_without_index)
+        await self._compare("10 splits", corpus.SMALL, at_most=1.0, calls=200)
+        await self._compare("an hour of 10 splits", corpus.SMALL, MIDDLE, at_most=1.0, calls=200)
+        written = await self._means(self._written, self._written_without_index)
         title = "WAL of 1,000 splits: with our index / without"
         self._table.compare(title, written, "MB", at_most=1.1)
 
@@ -69,7 +69,7 @@ class Searches:
         hour: int | None = None,
         *,
         at_most: float,
-        calls: int = 40,
+        calls: int = 16,
     ) -> None:
         """Compare a list by the node with Quickwit's statement on sessions that know it."""
         sql, values = QUICKWIT, [index_uid, "Published"]
@@ -92,16 +92,18 @@ class Searches:
             async def list_splits() -> None:
                 await self._servers.node.list_splits(index_uid, hour)
 
-            costs = await self._medians(
+            costs = await self._means(
                 partial(self._cost, calls, list_splits), partial(self._cost, calls, execute)
             )
         costs = [cost * 1000 for cost in costs]
         self._table.compare(f"database, {title} / Quickwit's SQL", costs, "ms", at_most=at_most)
 
-    async def _medians(self, *costs: Callable[[], Awaitable[float]]) -> list[float]:
-        """Measure each cost in turn, several times, and return the medians."""
+    async def _means(self, *costs: Callable[[], Awaitable[float]]) -> list[float]:
+        """Measure each cost in turn, several times, and return the means."""
+        for warm_up in costs:
+            await warm_up()
         rounds = [[await one() for one in costs] for _ in range(self._rounds)]
-        return [median(found) for found in zip(*rounds, strict=True)]
+        return [fmean(found) for found in zip(*rounds, strict=True)]
 
     async def _cost(self, calls: int, call: Callable[[], Awaitable[None]]) -> float:
         """Return the processor time that a call costs PostgreSQL, in seconds."""

@@ -1,7 +1,7 @@
 """Compares two ways to do the same work, in turn, several times, and prints what came out.
 
 A busy machine shifts the times, and far less the processor time of all processes together: so
-bounds are set on that.
+bounds are set on that. Turns are short and all count, so that both ways meet the same machine.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from statistics import median
+from statistics import fmean
 
 import psutil
 
@@ -63,13 +63,13 @@ class Table:
             self.missed.append(title)
 
     async def _measure(self, work: Work, other: Work) -> tuple[list[float], list[float]]:
-        """Return the medians of both works: their seconds, and their processor time."""
+        """Return the means of both works: their seconds, and their processor time."""
         # The first time warms up caches, plans and connections.
         await work()
         await other()
         rounds = [(await _run(work), await _run(other)) for _ in range(self._rounds)]
         seconds, processor = (
-            [median(one[side][kind] for one in rounds) for side in (0, 1)] for kind in (0, 1)
+            [fmean(one[side][kind] for one in rounds) for side in (0, 1)] for kind in (0, 1)
         )
         return seconds, processor
 
