@@ -47,6 +47,12 @@ _ADVICE: Final = {
 _DENIED: Final = re.compile(
     r"permission denied for (table|sequence|schema|function|database) (\S+)"
 )
+# What a database answers that serves others, but this user not, or no more of them.
+LOGIN_REFUSALS: Final = (
+    asyncpg.InvalidAuthorizationSpecificationError,
+    asyncpg.InsufficientPrivilegeError,
+    asyncpg.TooManyConnectionsError,
+)
 
 
 def translate(error: BaseException, index_id: str | None = None) -> errors.MetastoreError:

@@ -28,7 +28,7 @@ import asyncpg
 
 from proxy import errors
 from proxy.config import PoolSettings, PostgresUri
-from proxy.postgres.errors import DRIVER_ERRORS, explain
+from proxy.postgres.errors import DRIVER_ERRORS, LOGIN_REFUSALS, explain
 from proxy.postgres.servers import Connection, Server, ServerSelector
 from proxy.redaction import redact
 from proxy.rpcs import RPCS
@@ -65,12 +65,6 @@ _POOLER_SIGNS: Final = (
     asyncpg.ProtocolViolationError,
     asyncpg.InvalidSQLStatementNameError,
     asyncpg.DuplicatePreparedStatementError,
-)
-# What a database answers that serves others, but this user not, or no more of them.
-REFUSALS: Final = (
-    asyncpg.InvalidAuthorizationSpecificationError,
-    asyncpg.InsufficientPrivilegeError,
-    asyncpg.TooManyConnectionsError,
 )
 # What a database answers that is away, starting, stopping or full. The driver raises
 # `InternalClientError` for a connection that the server ends as soon as it is open.
@@ -252,12 +246,15 @@ class Database:
 
     @property
     def _is_refused(self) -> bool:
-        """Whether the server has refused the last attempt to connect."""
-        return isinstance(self._refusal[0], REFUSALS)
+        """Whether the server refuses new connections. A full server soon takes them again."""
+        refusal, refused_at = self._refusal
+        if isinstance(refusal, asyncpg.TooManyConnectionsError):
+            return monotonic() - refused_at < 2 * REFUSED_PAUSE
+        return isinstance(refusal, LOGIN_REFUSALS)
 
     async def _connect(self, application_name: str, *_: object, **options: Any) -> Connection:
         refusal, refused_at = self._refusal
-        if isinstance(refusal, REFUSALS) and monotonic() - refused_at < REFUSED_PAUSE:
+        if isinstance(refusal, LOGIN_REFUSALS) and monotonic() - refused_at < REFUSED_PAUSE:
             raise refusal.with_traceback(None)
         settings = session_settings(self.uri, read_only=self.read_only)
         settings["application_name"] = application_name
@@ -410,7 +407,7 @@ class Database:
                         continue
                     except DRIVER_ERRORS as error:
                         reason = self.explain(error)
-                        if not (isinstance(error, REFUSALS) and pool.get_size()):
+                        if not (isinstance(error, LOGIN_REFUSALS) and pool.get_size()):
                             if not isinstance(error, _AWAY) or (call and not call.may_wait):
                                 raise
                             limit.reschedule(min(limit.when() or 0, started + MAX_WAIT))
@@ -568,7 +565,7 @@ class DedicatedConnection:
                 self._connection = await database.connect(self._name, command_timeout=patience)
         except (errors.Connection, TimeoutError) as error:
             is_answering = monotonic() - database.answered_at < patience
-            is_up = is_answering or isinstance(error.__cause__, REFUSALS)
+            is_up = is_answering or isinstance(error.__cause__, LOGIN_REFUSALS)
             if not is_up or not database.stats().idle:
                 raise
 

@@ -18,7 +18,7 @@ import asyncpg
 
 from proxy.addresses import join_address
 from proxy.config import PostgresUri
-from proxy.postgres.errors import DRIVER_ERRORS, describe
+from proxy.postgres.errors import DRIVER_ERRORS, LOGIN_REFUSALS, describe
 from proxy.postgres.position import Position, read_position
 
 # How long a connection may take to open.
@@ -169,8 +169,13 @@ class ServerSelector:
             _log.warning("the database server belongs to another cluster than before")
             known = None
         silent = "; ".join(f"{self._name(host)}: {describe(problems[host])}" for host in problems)
+        if known and isinstance(refusal := problems.get(known.host), LOGIN_REFUSALS):
+            # The pool keeps its connections to a server that only refuses new ones.
+            failure: type[Exception] = type(refusal)
+        else:
+            failure = ConnectionRefusedError
         if not servers:
-            raise ConnectionRefusedError(silent)
+            raise failure(silent)
         try:
             return select_server(
                 servers, known, needs_primary=self._needs_primary, only_standby=self._only_standby
@@ -180,7 +185,7 @@ class ServerSelector:
                 raise
             # Without its advice: the right server is one that does not answer, most likely.
             reason = str(error).partition(":")[0]
-            raise ConnectionRefusedError(f"{silent}; of those that answer: {reason}") from None
+            raise failure(f"{silent}; of those that answer: {reason}") from None
 
     def blame(self, problem: str) -> str:
         """Return a problem of the current server, with its name where the URI has several."""

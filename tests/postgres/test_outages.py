@@ -176,15 +176,20 @@ async def test_a_server_that_has_no_connection_left_is_waited_for(fresh_database
         await fresh_database.execute("DROP OWNED BY few; DROP ROLE few")
 
 
+@pytest.mark.parametrize("other_host", ["", "127.0.0.1:1,"])
 async def test_the_last_connection_is_kept_while_the_server_refuses_new_ones(
-    migrated_database: Scratch, readonly_user: Credentials, monkeypatch: pytest.MonkeyPatch
+    migrated_database: Scratch,
+    readonly_user: Credentials,
+    monkeypatch: pytest.MonkeyPatch,
+    other_host: str,
 ) -> None:
     """Although it is old, has run many statements, and answers late."""
     monkeypatch.setitem(asyncpg.create_pool.__kwdefaults__, "max_queries", 1)
     monkeypatch.setattr("proxy.postgres.pool.TEST_AFTER", 0.0)
+    settings = PoolSettings(max_lifetime=0.001)
     async with (
         Network(migrated_database.uris_as(readonly_user)[0], delay=0.01).run() as network,
-        opened(network.uri, PoolSettings(max_lifetime=0.001)) as database,
+        opened(network.uri.replace("@", f"@{other_host}"), settings) as database,
     ):
         await migrated_database.execute(f"ALTER ROLE {readonly_user.user} PASSWORD 'another'")
         for _ in range(3):
