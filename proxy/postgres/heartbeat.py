@@ -6,6 +6,7 @@ data is at most `now - T` old.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -106,9 +107,9 @@ class HeartbeatStamper:
         try:
             self._value = await connection.fetchval(_query(self._stamp), HEARTBEAT_KEY, *facts)
         except asyncpg.ReadOnlySQLTransactionError:
-            # Replicas now prove their age by the primary's position. A refused call can move that,
-            # but only a commit sends the WAL: an empty one will do.
-            await connection.execute("SELECT pg_current_xact_id() WHERE NOT pg_is_in_recovery()")
+            # Replicas now prove their age by the primary's position. A refused call can move that.
+            with suppress(*REFUSALS):
+                await connection.execute(_query("flush"))
             raise
         except REFUSALS:
             # It may be the position that was refused: a stamp is of use without it.
