@@ -354,7 +354,10 @@ class BackendPool:
                     if condition(backends := self.status()):
                         return backends
                     self._last_call_at = time.monotonic()
-                    await (self.refresh() if self._is_idle else self._changed.wait())
+                    if self._is_idle:
+                        self._hurry()
+                        self._refreshed_at = self._last_call_at
+                    await self._changed.wait()
                 raise closed()
         raise errors.Unavailable(f"not ready after {timeout:g} s: {self.describe()}")
 
