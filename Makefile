@@ -47,12 +47,14 @@ $(VENV)/.demo: pyproject.toml
 	    case $$verb in Collecting) printf '%s ' "$${name%%[<>=[]*}" ;; esac; done
 	@echo && test -e $@
 
-$(VENV)/programs: | $(STAMP)
-	@echo "installing $(PROGRAMS) into $@ (first run only)"
-	@$(INSTALLER) create --quiet --yes --prefix $(abspath $@) --override-channels --channel conda-forge \
-	  $(PROGRAMS) || { rm -rf $@; echo "tests that need them look in PATH, or are skipped" >&2; }
+$(VENV)/.programs: Makefile | $(STAMP)
+	@echo "installing $(PROGRAMS) into $(VENV) (first run only)"
+	@rm -rf $(VENV)/programs
+	@$(INSTALLER) create --quiet --yes --prefix $(abspath $(VENV))/programs --override-channels \
+	  --channel conda-forge $(PROGRAMS) && touch $@ \
+	  || echo "tests that need them look in PATH, or are skipped" >&2
 
-test: $(STAMP) $(if $(INSTALLER),$(VENV)/programs) ## the whole test suite (TEST_ARGS="-k name" for a part)
+test: $(STAMP) $(if $(INSTALLER),$(VENV)/.programs) ## the whole test suite (TEST_ARGS="-k name" for a part)
 ifdef TEST_ARGS
 	@$(BIN)/pytest $(TEST_ARGS)
 else

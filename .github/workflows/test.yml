@@ -33,4 +33,6 @@ jobs:
           sudo /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y
           sudo apt-get install --yes --no-install-recommends "postgresql-$VERSION"
           echo "METASTORE_PROXY_PG_BIN=/usr/lib/postgresql/$VERSION/bin" >> "$GITHUB_ENV"
+      - name: Install the programs without which tests would be skipped
+        run: make .venv/.programs && test -e .venv/.programs
       - run: .ci/run

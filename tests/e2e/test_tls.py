@@ -102,7 +102,7 @@ def install(server: PostgresServer, issued: Issued) -> None:
 async def test_a_node_encrypts_its_connections_to_postgresql(tmp_path: Path) -> None:
     """The embedded PostgreSQL has no TLS."""
     authority = Authority(tmp_path)
-    async with PostgresPair(binaries=find_program("postgres").parent) as pair:
+    async with PostgresPair(binaries=find_program("postgres").resolve().parent) as pair:
         server = pair.primary
         install(server, authority.issue("server"))
         await server.execute("ALTER SYSTEM SET ssl = on")

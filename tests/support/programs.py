@@ -17,4 +17,4 @@ INSTALLED: Final = Path(sys.prefix) / "programs" / "bin"
 def find_program(name: str) -> Path:
     """Return an installed program, else that of PATH. Skips the test where there is none."""
     found = shutil.which(name, path=f"{INSTALLED}:{os.environ['PATH']}")
-    return Path(found or pytest.skip(f"there is no {name}: see docs/develop.md")).resolve()
+    return Path(found or pytest.skip(f"there is no {name}: see docs/develop.md"))
