@@ -16,7 +16,7 @@ RUN = [block for block in BLOCKS if block.language in ("sh", "python") and not b
 CONFIGURATIONS = [block for block in BLOCKS if block.language == "yaml" and not block.needs]
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 async def machine() -> AsyncIterator[Machine]:
     """The machine with all nodes that the documentation starts, and an index."""
     async with reader_machine() as machine:

@@ -12,7 +12,7 @@ from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 async def shared_cluster() -> AsyncIterator[Cluster]:
     """Two nodes on the primary, two on the standby, and a router; with the index `web-logs`.
 

@@ -10,7 +10,7 @@ from proxy.client import RoutingClient
 from tests.support.cluster import Cluster, own_cluster
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 async def cluster() -> AsyncIterator[Cluster]:
     """A cluster on a primary and two standbys, with the index `web-logs`.
 
