@@ -21,6 +21,8 @@ _STANDARD: Final = {*vars(logging.makeLogRecord({})), "message", "asctime"}
 _LEVELS: Final = logging.getLevelNamesMapping() | {"TRACE": logging.DEBUG, "OFF": logging.FATAL + 1}
 # At debug level these repeat what our own lines say.
 _NOISY: Final = ("asyncio", "aiohttp")
+# asyncio reports this as an error after asyncpg was told to give up an attempt to connect.
+_ABANDONED: Final = "exception=ConnectionError('unexpected connection_lost() call')"
 # A warning that repeats is written once in so many seconds.
 _REPEAT_INTERVAL: Final = 10.0
 
@@ -37,6 +39,7 @@ def configure_logs(
     """
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(_Formatter(is_json=log_format == "json", secrets=tuple(secrets)))
+    handler.addFilter(lambda record: _ABANDONED not in str(record.msg))
     handler.addFilter(_RepeatFilter())
     logging.basicConfig(handlers=[handler], force=True)
     ours = [name for name in logging.root.manager.loggerDict if name.startswith("proxy")]
