@@ -8,12 +8,12 @@ PROTOC := $(BIN)/python -m grpc_tools.protoc -I . --plugin=protoc-gen-mypy=$(BIN
 PROTOS := $(wildcard proxy/proto/quickwit/*.proto proxy/proto/metastore_proxy/v1/*.proto)
 # Promises under load, and those that name a time. Beside them run only tests that can wait.
 TIMED := tests/load $(addprefix tests/e2e/test_,searchers.py stand_in.py)
-UNTIMED := tests/e2e/test_footprint.py tests/config tests/routing tests/deploy/test_chart.py \
+UNTIMED := tests/config tests/routing tests/deploy/test_chart.py \
   $(addprefix tests/gossip/test_,codec.py fuzz.py simulation.py) \
   $(addprefix tests/contract/test_,malformed_requests.py random_calls.py random_queries.py)
+IDLE := tests/e2e/test_footprint.py
 # Processes that share the other tests, each with a PostgreSQL pair of its own.
 WORKERS ?= 3
-PARALLEL := $(BIN)/pytest --dist loadfile --no-loadscope-reorder
 # Ends make with one line when Python is too old, before pip spends minutes on it.
 CHECK_PYTHON = $(if $(shell $(PYTHON) -c 'import sys; print(sys.version_info >= (3, 11) or "")'),,\
   $(error metastore-proxy needs Python 3.11 or newer: name one, as in PYTHON=python3.11))
@@ -58,15 +58,17 @@ test: $(STAMP) $(if $(INSTALLER),$(VENV)/.programs) ## the whole test suite (TES
 ifdef TEST_ARGS
 	@$(BIN)/pytest $(TEST_ARGS)
 else
-	@$(PARALLEL) -n $(WORKERS) $(addprefix --ignore=,$(TIMED) $(UNTIMED))
-	@$(MAKE) --no-print-directory --jobs=2 test-timed test-untimed
+	@$(BIN)/pytest --dist loadgroup -n $(WORKERS) $(addprefix --ignore=,$(TIMED) $(UNTIMED) $(IDLE))
+	@$(MAKE) --no-print-directory --jobs=3 test-timed test-untimed test-idle
 endif
 
-.PHONY: test-timed test-untimed
+.PHONY: test-timed test-untimed test-idle
 test-timed:
 	@$(BIN)/pytest $(TIMED)
 test-untimed:
-	@nice $(PARALLEL) -n 2 $(UNTIMED)
+	@nice $(BIN)/pytest $(UNTIMED)
+test-idle:
+	@$(BIN)/pytest $(IDLE)
 
 bench: $(STAMP) ## how fast it is, beside the least that does the same (BENCH_ARGS=--help)
 	@$(BIN)/python -m tests.bench $(BENCH_ARGS)

@@ -33,6 +33,8 @@ from tests.support.postgres import (
 )
 from tests.support.processes import PostgresPair
 
+SHARED_NODES = {"shared_cluster", "channels", "machine", "module_pair"}
+
 # Hypothesis fails an example that takes 200 ms, which on a busy machine any may.
 hypothesis.settings.register_profile(
     "unhurried", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
@@ -40,6 +42,14 @@ hypothesis.settings.register_profile(
 hypothesis.settings.load_profile("unhurried")
 # No test trusts the system's certificates, and to read them takes a tenth of a node's start.
 os.environ["SSL_CERT_FILE"] = os.devnull
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Have one process run all tests that share nodes, so that these start once."""
+    for item in items:
+        for name in SHARED_NODES.intersection(item.fixturenames):
+            item.add_marker(pytest.mark.xdist_group(name))
 
 
 def pytest_collection_finish() -> None:

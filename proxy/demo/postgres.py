@@ -44,7 +44,7 @@ def find_binaries() -> Path:
     return binaries.resolve()
 
 
-def _is_open(directory: Path) -> bool:
+def is_open(directory: Path) -> bool:
     """Return whether every user may enter a directory."""
     return all(path.stat().st_mode & 1 for path in (directory, *directory.parents))
 
@@ -152,12 +152,12 @@ class PostgresPair:
             return
         self.directory = scratch_directory()
         if IS_ROOT:
-            if not _is_open(self.directory.parent):
+            if not is_open(self.directory.parent):
                 raise ProcessError(
                     f"PostgreSQL, as the user `nobody`, cannot enter {self.directory.parent}: set "
                     "TMPDIR to a directory that is open to everybody"
                 )
-            if not _is_open(self.binaries):
+            if not is_open(self.binaries):
                 self.binaries = _copy_programs(self.binaries, self.directory)
             self.own(self.directory)
         self.servers.append(self.server_class("primary", self))

@@ -23,7 +23,7 @@ from tests.support.load import Load
 from tests.support.plain import PlainClient
 from tests.support.postgres import Scratch
 from tests.support.processes import NodeProcess, PostgresPair, PostgresServer
-from tests.support.programs import find_program
+from tests.support.programs import find_postgresql
 from tests.support.waiting import until
 
 INDEX = pb.IndexMetadataRequest(index_id="web-logs")
@@ -102,7 +102,7 @@ def install(server: PostgresServer, issued: Issued) -> None:
 async def test_a_node_encrypts_its_connections_to_postgresql(tmp_path: Path) -> None:
     """The embedded PostgreSQL has no TLS."""
     authority = Authority(tmp_path)
-    async with PostgresPair(binaries=find_program("postgres").resolve().parent) as pair:
+    async with PostgresPair(binaries=find_postgresql()) as pair:
         server = pair.primary
         install(server, authority.issue("server"))
         await server.execute("ALTER SYSTEM SET ssl = on")

@@ -10,6 +10,8 @@ from typing import Final
 
 import pytest
 
+from proxy.demo.postgres import IS_ROOT, is_open
+
 # Where `make test` installs them from conda-forge.
 INSTALLED: Final = Path(sys.prefix) / "programs" / "bin"
 
@@ -18,3 +20,13 @@ def find_program(name: str) -> Path:
     """Return an installed program, else that of PATH. Skips the test where there is none."""
     found = shutil.which(name, path=f"{INSTALLED}:{os.environ['PATH']}")
     return Path(found or pytest.skip(f"there is no {name}: see docs/develop.md"))
+
+
+def find_postgresql() -> Path:
+    """Return the programs of a PostgreSQL with TLS: Debian's, else as of `find_program`."""
+    debian = max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=None)
+    binaries = (debian or find_program("postgres")).resolve().parent
+    if IS_ROOT and not is_open(binaries):
+        # Unlike the embedded one, it does not run from a copy.
+        pytest.skip(f"PostgreSQL, as the user `nobody`, cannot enter {binaries}")
+    return binaries
