@@ -152,7 +152,9 @@ async def test_beside_quickwits_node_replicas_serve_and_tell_one_age() -> None:
             ask = direct.channel.unary_unary("/metastore.proxy.v1.ProxyService/GetReplication")
 
             async def has_copy() -> bool:
-                return "x-metastore-copy" in (await routed.call("ListIndexesMetadata", request))[1]
+                _, facts = await routed.call("ListIndexesMetadata", request)
+                # Until its second probe a standby counts as being as old as its last commit.
+                return "x-metastore-copy" in facts and float(facts["x-metastore-lag"]) < 2
 
             await until(has_copy)
             for _ in range(100):
