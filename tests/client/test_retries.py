@@ -191,7 +191,7 @@ async def test_a_node_that_answers_calls_is_slow_and_not_frozen(
         async with asyncio.timeout(20):
             while nodes.one.questions < asked + 4:
                 await client.index_metadata(REQUEST)
-                assert all(backend.is_serving for backend in client.backends()[1:])
+                assert all(backend.is_serving for backend in client.backends())
 
 
 # Nodes that keep failing

@@ -102,8 +102,7 @@ async def test_calls(pg: PostgresPair, replica: Node, examples: Examples, execut
             assert bool(out) is (is_filled and "--since" not in line) or "Delete" in line
 
     # On a terminal.
-    line = "metastore-proxy call ListSplits --index hdfs-logs --state Staged"
-    assert await show(f"{line} --node {address(replica)}") == [
+    assert await show("metastore-proxy call ListSplits --index hdfs-logs --state Staged") == [
         "SPLIT    STATE          DOCS        BYTES  FROM (UTC)        TO (UTC)          INDEX",
         "split-2  Staged          200        2,000  2023-11-14 22:15  2023-11-14 22:16  hdfs-logs",
         "1 found, served by replica-1, route replica, lag",

@@ -84,7 +84,7 @@ async def demo(*arguments: str, **variables: str) -> AsyncIterator[Demo]:
 
 def counts(output: str, event: str) -> list[int]:
     """Return how many reads replica-1, replica-2 and metastore-1 answered, and how many failed."""
-    found = re.search(rf"{event}(?:((?: +\d+){{4}})\n)+", output)
+    found = re.search(rf"{event}((?: +\d+){{4}})\n", output)
     assert found, output
     return [int(count) for count in found[1].split()]
 

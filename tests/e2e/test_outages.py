@@ -12,6 +12,7 @@ import pytest
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.e2e.conftest import locked, wait_reason
+from tests.postgres.support import Network
 from tests.support.cluster import DATABASE, Cluster, create_request, own_cluster, scaled
 from tests.support.load import Load
 from tests.support.plain import PlainClient
@@ -67,6 +68,31 @@ async def test_nodes_whose_standby_is_away_complain_of_nothing_else(cluster: Clu
         await cluster.pair.standby.start()
     await cluster.pair.wait_caught_up()
     assert [line for found in warnings() for line in found if "proxy.postgres" not in line] == []
+
+
+async def test_connections_that_a_nat_dropped_cost_a_second(cluster: Cluster) -> None:
+    async with Network(cluster.pair.primary_uri(DATABASE)).run() as network:
+        node = cluster.add("behind-nat", Role.METASTORE, network.uri, proxy={"gossip": False})
+        try:
+            node.start()
+            await node.wait_ready()
+            async with PlainClient(node.address) as client:
+
+                async def slowest_call() -> float:
+                    started = time.monotonic()
+                    await client.call("IndexMetadata", INDEX)
+                    return time.monotonic() - started
+
+                # So many that several connections are open.
+                usual = max(await asyncio.gather(*(slowest_call() for _ in range(20))))
+                # The pool tests connections that were idle for more than a second.
+                await asyncio.sleep(1.2)
+                network.drop_connections()
+                for _ in range(12):
+                    assert await slowest_call() < 1.5 + 2 * usual
+        finally:
+            await node.terminate()
+            cluster.nodes.remove(node)
 
 
 async def test_a_read_stays_with_a_database_that_is_slow_but_not_with_a_frozen_one(

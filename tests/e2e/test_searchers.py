@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 RESTART: Final = 3.0
 OUTAGE: Final = max(6, scaled(60))
 # The bound of the lag where there is no heartbeat; 10 s is what configurations have.
-MAX_LAG: Final = 10 if SCALE >= 1 else 2
+MAX_LAG: Final = 10 if SCALE >= 1 else 1
 # The calls that wait for a database at once.
 MAX_WAITING: Final = 100
 

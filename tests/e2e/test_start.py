@@ -48,9 +48,17 @@ async def test_a_node_whose_port_is_taken_ends_with_one_line(
         assert f"cannot listen on {node.host}:{port} for {protocol}" in line
 
 
-async def test_a_node_that_its_database_refuses_says_why(cluster: Cluster) -> None:
-    password, reason = "wrong-secret", 'password authentication failed for user "postgres"'
-    uri = cluster.pair.primary_uri(DATABASE, password=password)
+@pytest.mark.parametrize(
+    ("database", "password", "reason"),
+    [
+        ("nowhere", None, 'database "nowhere" does not exist'),
+        (DATABASE, "wrong-secret", 'password authentication failed for user "postgres"'),
+    ],
+)
+async def test_a_node_that_its_database_refuses_says_why(
+    cluster: Cluster, database: str, password: str | None, reason: str
+) -> None:
+    uri = cluster.pair.primary_uri(database, password=password)
     async with aiohttp.ClientSession() as http:
 
         async def status() -> str | None:
@@ -70,7 +78,7 @@ async def test_a_node_that_its_database_refuses_says_why(cluster: Cluster) -> No
             shown.append(node.log_tail(1000))
     for text in shown:
         assert reason in text.replace('\\"', '"')
-        assert password not in text
+        assert (password or cluster.pair.password) not in text
     assert "Traceback" not in shown[-1]
 
 
@@ -90,19 +98,22 @@ async def wait_for_error(node: NodeProcess, cause: str) -> None:
     assert (await asyncio.to_thread(subprocess.run, command, capture_output=True)).returncode == 1
 
 
-async def test_a_replica_node_that_only_ever_forwarded_is_an_error_with_its_cause() -> None:
-    causes = {
-        "wrong-secret": "password authentication failed",
-        "right-secret": 'GRANT SELECT ON ALL TABLES IN SCHEMA public TO "reader"',
-    }
+@pytest.mark.parametrize(
+    ("password", "cause"),
+    [
+        ("wrong-secret", "password authentication failed"),
+        ("right-secret", 'GRANT SELECT ON ALL TABLES IN SCHEMA public TO "reader"'),
+    ],
+    ids=["password", "grants"],
+)
+async def test_a_replica_node_that_only_ever_forwarded_is_an_error_with_its_cause(
+    password: str, cause: str
+) -> None:
     async with own_cluster() as cluster:
         await cluster.pair.primary.execute("CREATE ROLE reader LOGIN PASSWORD 'right-secret'")
         await cluster.pair.wait_caught_up()
-        primary = {"discovery": "static", "primary": [cluster.add_metastore().address]}
-        for number, password in enumerate(causes):
-            uri = cluster.pair.standby_uri(DATABASE, user="reader", password=password)
-            cluster.add(
-                f"replica-{number}", Role.READ_REPLICA, uri, proxy=primary | {"gossip": False}
-            )
+        cluster.add_metastore()
+        uri = cluster.pair.standby_uri(DATABASE, user="reader", password=password)
+        replica = cluster.add("replica-1", Role.READ_REPLICA, uri)
         await cluster.start()
-        await asyncio.gather(*map(wait_for_error, cluster.nodes[1:], causes.values()))
+        await wait_for_error(replica, cause)

@@ -85,7 +85,7 @@ async def test_members_that_stood_still_together_do_not_take_each_other_for_dead
         pause.clear()
         due = {each: each.counters["sent"] + 20 for each in (a, b)}
         await until(lambda: all(each.counters["sent"] >= count for each, count in due.items()))
-        assert all(live(view) == TWO for view in seen)
+        assert [live(view) for view in seen] == []
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this host has no IPv6")

@@ -79,7 +79,7 @@ async def counting(cluster: Cluster) -> AsyncIterator[Counter]:
 
 
 async def test_no_read_is_older_than_its_bound_while_replay_pauses(cluster: Cluster) -> None:
-    options = ClientOptions(max_lag=BOUND, serve_stale=False)
+    options = ClientOptions(max_lag=BOUND)
     async with cluster.client(options=options) as client, counting(cluster) as counter:
         await cluster.wait_connected(client)
         ages: list[float] = []

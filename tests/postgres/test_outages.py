@@ -280,7 +280,8 @@ async def test_writes_that_wait_for_a_standby_leave_connections_for_reads(
             await server.wait_until(
                 "SELECT count(*) >= 8 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
             )
-            assert await database.fetchval("SELECT 1") == 1
+            async with asyncio.timeout(1):
+                assert await database.fetchval("SELECT 1") == 1
         finally:
             await server.execute("ALTER SYSTEM RESET synchronous_standby_names")
             await server.execute("SELECT pg_reload_conf()")
