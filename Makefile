@@ -11,6 +11,7 @@ TIMED := tests/load $(addprefix tests/e2e/test_,searchers.py stand_in.py)
 UNTIMED := tests/config tests/routing tests/deploy/test_chart.py \
   $(addprefix tests/gossip/test_,codec.py fuzz.py simulation.py) \
   $(addprefix tests/contract/test_,malformed_requests.py random_calls.py random_queries.py)
+# Mostly sleeps, so it runs beside both.
 IDLE := tests/e2e/test_footprint.py
 # Processes that share the other tests, each with a PostgreSQL pair of its own.
 WORKERS ?= 3

@@ -33,6 +33,7 @@ from tests.support.postgres import (
 )
 from tests.support.processes import PostgresPair
 
+# Fixtures that start nodes or servers for several tests.
 SHARED_NODES = {"shared_cluster", "channels", "machine", "module_pair"}
 
 # Hypothesis fails an example that takes 200 ms, which on a busy machine any may.

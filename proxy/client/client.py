@@ -123,7 +123,7 @@ class Client(RpcMethods):
 
         `Unavailable` after `timeout` seconds, saying what is wrong with them.
         """
-        return await self._pool.watch(condition, timeout)
+        return await self._pool.wait_for_status(condition, timeout)
 
     @property
     def max_lag(self) -> float | None:

@@ -344,7 +344,7 @@ class BackendPool:
                 while not condition():
                     await self._changed.wait()
 
-    async def watch(
+    async def wait_for_status(
         self, condition: Callable[[tuple[BackendStatus, ...]], bool], timeout: float
     ) -> tuple[BackendStatus, ...]:
         """Return the backends once they meet a condition. The client is not idle meanwhile."""

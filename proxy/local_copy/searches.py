@@ -13,7 +13,7 @@ from proxy.local_copy.store import Store
 from proxy.metastore import documents
 from proxy.metastore.index_patterns import IndexPatterns
 from proxy.metastore.index_reads import Row
-from proxy.metastore.list_splits import BATCH_ROWS, NO_SPLIT, encode_messages
+from proxy.metastore.list_splits import BATCH_ROWS, INVALID_SPLIT, encode_messages
 from proxy.metastore.split_query import ANY, Conditions, Limit, ListSplitsQuery, decode_query
 from proxy.postgres.queries import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -65,7 +65,7 @@ def _join(rows: Sequence[Any]) -> bytes:
         return b",".join([row[0] for row in rows])
     except TypeError:
         problem = next(split for (split,) in rows if isinstance(split, str))
-        raise errors.Internal(NO_SPLIT, problem) from None
+        raise errors.Internal(INVALID_SPLIT, problem) from None
 
 
 class _Conditions(Conditions):

@@ -32,7 +32,7 @@ LARGE_CHUNK_SPLITS: Final = 200
 # How many splits are read from the database at once; what a node holds of a list is twice that.
 BATCH_ROWS: Final = 2000
 DEFAULT_MAX_MESSAGE_SIZE: Final = 20 * 1024 * 1024
-NO_SPLIT: Final = "failed to convert `PgSplit` to `Split`"
+INVALID_SPLIT: Final = "failed to convert `PgSplit` to `Split`"
 
 # Three timestamps in PostgreSQL's binary form: microseconds since 2000; the smallest is -infinity.
 _TIMES: Final = Struct(">qqq")
@@ -168,7 +168,7 @@ def _join(rows: Sequence[Any]) -> bytes:
     try:
         return ",".join(map(render_split, rows)).encode()
     except errors.JsonDeserializeError as error:
-        raise errors.Internal(NO_SPLIT, str(error)) from error
+        raise errors.Internal(INVALID_SPLIT, str(error)) from error
 
 
 def render_split(row: Iterable[Any]) -> str:

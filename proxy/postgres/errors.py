@@ -47,7 +47,7 @@ _ADVICE: Final = {
 _DENIED: Final = re.compile(
     r"permission denied for (table|sequence|schema|function|database) (\S+)"
 )
-# What a database answers that serves others, but this user not, or no more of them.
+# The server is up but refuses the login: a wrong password, a missing right, or no free connection.
 LOGIN_REFUSALS: Final = (
     asyncpg.InvalidAuthorizationSpecificationError,
     asyncpg.InsufficientPrivilegeError,

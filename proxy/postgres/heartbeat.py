@@ -107,7 +107,7 @@ class HeartbeatStamper:
         try:
             self._value = await connection.fetchval(_query(self._stamp), HEARTBEAT_KEY, *facts)
         except asyncpg.ReadOnlySQLTransactionError:
-            # Replicas now prove their age by the primary's position. A refused call can move that.
+            # A refused write can leave WAL unsent, and replicas look old until they have it.
             with suppress(*REFUSALS):
                 await connection.execute(_query("flush"))
             raise

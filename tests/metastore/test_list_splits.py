@@ -136,6 +136,5 @@ class TestStream:
         stream = list_splits(database, list_request(), max_message_size=limit)
         messages = [message async for message in stream]
         assert all(len(message) <= limit for message in messages)
-        assert sorted(one["split_id"] for each in messages for one in splits_in(each)) == numbered(
-            300
-        )
+        found = [split["split_id"] for message in messages for split in splits_in(message)]
+        assert sorted(found) == numbered(300)

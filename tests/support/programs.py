@@ -23,7 +23,7 @@ def find_program(name: str) -> Path:
 
 
 def find_postgresql() -> Path:
-    """Return the programs of a PostgreSQL with TLS: Debian's, else as of `find_program`."""
+    """Return the programs of a PostgreSQL with TLS: from Debian, conda-forge or PATH."""
     debian = max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=None)
     binaries = (debian or find_program("postgres")).resolve().parent
     if IS_ROOT and not is_open(binaries):

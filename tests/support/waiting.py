@@ -24,5 +24,5 @@ async def until(
             return value
         if (waited := time.monotonic() - started) > timeout:
             raise AssertionError(f"condition not met within {timeout:g} s: {describe()}")
-        # Seldom in a long wait: to ask takes processor time from what is waited for.
+        # Back off: each check takes processor time from the nodes under test.
         await asyncio.sleep(min(0.01 + waited / 10, 0.1))
