@@ -7,7 +7,7 @@ STAMP := $(VENV)/.installed
 PROTOC := $(BIN)/python -m grpc_tools.protoc -I . --plugin=protoc-gen-mypy=$(BIN)/protoc-gen-mypy
 PROTOS := $(wildcard proxy/proto/quickwit/*.proto proxy/proto/metastore_proxy/v1/*.proto)
 # Promises under load, and those that name a time. Beside them run only tests that can wait.
-TIMED := tests/load $(addprefix tests/e2e/test_,searchers.py stand_in.py)
+TIMED := tests/load $(addprefix tests/e2e/test_,searchers.py searcher_fallback.py)
 UNTIMED := tests/config tests/routing tests/deploy/test_chart.py \
   $(addprefix tests/gossip/test_,codec.py fuzz.py simulation.py) \
   $(addprefix tests/contract/test_,malformed_requests.py random_calls.py random_queries.py)

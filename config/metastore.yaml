@@ -92,7 +92,7 @@ proxy:
   gossip: true
   # Whether searchers with `use_metastore_read_replica: true` read from this node while no replica's
   # node is ready. Without it their searches wait for one.
-  stand_in: true
+  searcher_fallback: true
   # How often the database is probed.
   probe_interval: 1s
   # How often the primary's node writes its heartbeat, by which misconfigured clusters are noticed.

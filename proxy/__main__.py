@@ -16,7 +16,7 @@ import sys
 from collections.abc import Sequence
 from importlib import import_module
 
-from proxy.commands.parser import parse
+from proxy.cli.parser import parse
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -38,7 +38,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         # Only what the subcommand needs is loaded, which takes longer than most of them run.
         # Modules stay until the end, so the garbage collector need never look at them.
         gc.disable()
-        command = import_module(f"proxy.commands.{options.command.replace('-', '_')}")
+        command = import_module(f"proxy.cli.{options.command.replace('-', '_')}")
         gc.freeze()
         gc.enable()
         status: int = asyncio.run(command.run(options))
@@ -50,7 +50,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
     except Exception as error:
-        problems = import_module("proxy.commands.problems")
+        problems = import_module("proxy.cli.problems")
         if (problem := problems.explain(error)) is None:
             raise
         sys.stderr.write(f"metastore-proxy: {problem.text}\n")

@@ -13,7 +13,6 @@
 messages. All errors of both are a `MetastoreError`.
 """
 
-from proxy.client.answers import Answer, AnswerStream, Served
 from proxy.client.client import RoutingClient
 from proxy.client.metastore import MetastoreClient
 from proxy.client.models import (
@@ -26,6 +25,7 @@ from proxy.client.models import (
     Split,
 )
 from proxy.client.options import ClientOptions
+from proxy.client.responses import Response, ResponseStream, Served
 from proxy.errors import (
     AlreadyExists,
     Forbidden,
@@ -43,8 +43,6 @@ from proxy.tls import TlsError, TlsFiles, TlsSettings
 
 __all__ = [
     "AlreadyExists",
-    "Answer",
-    "AnswerStream",
     "BackendStatus",
     "ClientObserver",
     "ClientOptions",
@@ -60,6 +58,8 @@ __all__ = [
     "MetastoreClient",
     "MetastoreError",
     "NotFound",
+    "Response",
+    "ResponseStream",
     "RoutingClient",
     "Served",
     "Source",

@@ -11,10 +11,10 @@ from typing import Any, Final
 import grpc
 
 from proxy import errors
-from proxy.client.answers import Served
 from proxy.client.call import Call
 from proxy.client.endpoint import Endpoint
 from proxy.client.failures import AttemptError, read_failure
+from proxy.client.responses import Served
 from proxy.errors import Code
 from proxy.routing import consistency
 from proxy.routing.backends import Backend, BackendRole

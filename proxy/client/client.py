@@ -10,13 +10,13 @@ from google.protobuf.message import DecodeError, Message
 
 from proxy import errors
 from proxy.addresses import parse_target
-from proxy.client.answers import Answer, AnswerStream, Served
 from proxy.client.call import Call
 from proxy.client.discovery import Discovery
 from proxy.client.failures import AttemptError
 from proxy.client.methods import CallOptions, RpcMethods, Unary
 from proxy.client.options import DEFAULT_OPTIONS, ClientOptions
 from proxy.client.pool import BackendPool
+from proxy.client.responses import Response, ResponseStream, Served
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.backends import BackendRole, BackendStatus, MemberSource, ReplicationReport
 from proxy.routing.consistency import Consistency
@@ -144,7 +144,7 @@ class Client(RpcMethods):
 
     async def call(
         self, rpc_name: str, request: Message, **options: Unpack[CallOptions]
-    ) -> Answer[Any]:
+    ) -> Response[Any]:
         """Make a unary call by the name of its RPC, such as `IndexMetadata`."""
         rpc = _find_rpc(rpc_name, request, is_streaming=False)
         begin = partial(self._begin, rpc, request.SerializeToString(), self._pool.session, options)
@@ -152,24 +152,24 @@ class Client(RpcMethods):
 
     async def call_raw(
         self, rpc: Rpc, request: bytes, **options: Unpack[CallOptions]
-    ) -> Answer[bytes]:
+    ) -> Response[bytes]:
         """Make a unary call for another client. It does not count for this client's session."""
         return await self._unary(partial(self._begin, rpc, request, None, options), bytes)
 
     def stream(
         self, rpc_name: str, request: Message, **options: Unpack[CallOptions]
-    ) -> AnswerStream[Any]:
+    ) -> ResponseStream[Any]:
         """Return the answer of a streaming RPC. The call begins when the answer is first read."""
         rpc = _find_rpc(rpc_name, request, is_streaming=True)
         begin = partial(self._begin, rpc, request.SerializeToString(), self._pool.session, options)
-        return AnswerStream(self._messages(begin, rpc.response_type.FromString))
+        return ResponseStream(self._messages(begin, rpc.response_type.FromString))
 
     def stream_raw(
         self, rpc: Rpc, request: bytes, **options: Unpack[CallOptions]
-    ) -> AnswerStream[bytes]:
+    ) -> ResponseStream[bytes]:
         """Return the streamed answer of a call for another client; see `call_raw`."""
         begin = partial(self._begin, rpc, request, None, options)
-        return AnswerStream(self._messages(begin, bytes))
+        return ResponseStream(self._messages(begin, bytes))
 
     def _begin(self, rpc: Rpc, raw: bytes, session: Session | None, options: CallOptions) -> Call:
         if not rpc.is_read and not self._allow_writes:
@@ -178,10 +178,10 @@ class Client(RpcMethods):
             )
         return Call(rpc, raw, session, default=self._consistency, bound=self.max_lag, **options)
 
-    async def _unary(self, begin: Callable[[], Call], decode: Callable[[bytes], T]) -> Answer[T]:
+    async def _unary(self, begin: Callable[[], Call], decode: Callable[[bytes], T]) -> Response[T]:
         attempt = await self._pool.send(begin())
         response = _decode(await attempt.read() or b"", decode, attempt.served)
-        return Answer(**vars(attempt.served), response=response)
+        return Response(**vars(attempt.served), response=response)
 
     async def _messages(
         self, begin: Callable[[], Call], decode: Callable[[bytes], T]
@@ -218,7 +218,7 @@ class RoutingClient(Client):
 
     def list_splits(
         self, request: pb.ListSplitsRequest, **options: Unpack[CallOptions]
-    ) -> AnswerStream[pb.ListSplitsResponse]:
+    ) -> ResponseStream[pb.ListSplitsResponse]:
         """Return the splits that a query selects, as they arrive."""
         return self.stream("ListSplits", request, **options)
 

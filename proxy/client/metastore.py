@@ -17,7 +17,6 @@ from typing import Any, Final, Literal, Unpack
 
 import msgspec
 
-from proxy.client.answers import AnswerStream, Served
 from proxy.client.client import Client
 from proxy.client.methods import CallOptions
 from proxy.client.models import (
@@ -33,6 +32,7 @@ from proxy.client.models import (
     read_list,
 )
 from proxy.client.options import DEFAULT_OPTIONS, ClientOptions
+from proxy.client.responses import ResponseStream, Served
 from proxy.ids import index_uid_message, index_uid_text
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.backends import BackendStatus
@@ -122,7 +122,7 @@ class MetastoreClient(Client):
         limit: int | None = None,
         sort_by: SortBy | None = None,
         **options: Unpack[CallOptions],
-    ) -> AnswerStream[Split]:
+    ) -> ResponseStream[Split]:
         """Return the splits that meet all conditions, as they arrive, from one snapshot.
 
         index        ID or UID; an ID costs one more read, and is `NotFound` when there is no such
@@ -142,7 +142,7 @@ class MetastoreClient(Client):
                 print(split.split_id, split.num_docs)
         """
         query = split_query(states, time_range, tags, node_id=node_id, limit=limit, sort_by=sort_by)
-        return AnswerStream(self._list_splits(index, query, options))
+        return ResponseStream(self._list_splits(index, query, options))
 
     async def _list_splits(
         self, index: str | None, query: dict[str, Any], options: CallOptions

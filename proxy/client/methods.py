@@ -12,7 +12,7 @@ from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar, Unpack
 
 from google.protobuf.message import Message
 
-from proxy.client.answers import Answer
+from proxy.client.responses import Response
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.consistency import Consistency
 from proxy.rpcs import RPCS
@@ -47,7 +47,9 @@ class CallOptions(TypedDict, total=False):
 class UnaryMethod(Protocol[Q_contra, R_co]):
     """A method that returns one response."""
 
-    async def __call__(self, request: Q_contra, **options: Unpack[CallOptions]) -> Answer[R_co]: ...
+    async def __call__(
+        self, request: Q_contra, **options: Unpack[CallOptions]
+    ) -> Response[R_co]: ...
 
 
 class Unary(Generic[Q_contra, R_co]):

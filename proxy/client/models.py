@@ -8,7 +8,7 @@ from typing import Any, Literal, TypeVar
 import msgspec
 import zstandard
 
-from proxy.client.answers import Served
+from proxy.client.responses import Served
 from proxy.errors import JsonDeserializeError
 
 T = TypeVar("T")

@@ -152,7 +152,7 @@ class ProxySettings(Struct, frozen=True):
     stalled_stream_timeout  ends a stream whose caller takes no message for so long
     slow_query_threshold    calls that take longer are logged; None logs none
     forward                 lets a replica's node pass on what it cannot serve, if it knows others
-    stand_in                lets a `metastore` node serve searchers while no replica's node is ready
+    searcher_fallback       lets a primary node serve searchers while no replica node is ready
     local_copy              lets a replica's node keep a copy of what searches ask for in `data_dir`
     search_only             whether the cluster has no primary: its nodes only serve searches
     log_format              `console` or `json`
@@ -177,7 +177,7 @@ class ProxySettings(Struct, frozen=True):
     stalled_stream_timeout: OptionalDuration = 30.0
     slow_query_threshold: OptionalDuration = 1.0
     forward: bool = True
-    stand_in: bool = True
+    searcher_fallback: bool = True
     local_copy: bool = True
     search_only: bool = False
     max_lag: PositiveDuration | None = 10.0

@@ -16,9 +16,9 @@ from proxy.gossip.advertised_address import find_advertise_address, resolve_sett
 from proxy.gossip.agent import GossipAgent, ViewListener
 from proxy.gossip.members import MemberSnapshot
 from proxy.gossip.misconfiguration import MisconfigurationDetector
-from proxy.gossip.stand_in import StandIn
+from proxy.gossip.searcher_fallback import SearcherFallback
 from proxy.gossip.view import ClusterView, MemberView, is_loopback, member_status
-from proxy.postgres.heartbeat import Heartbeat, HeartbeatWriter
+from proxy.replication.heartbeat import Heartbeat, HeartbeatWriter
 from proxy.roles import Role
 
 log = logging.getLogger(__name__)
@@ -41,9 +41,9 @@ class Membership:
         self._logged_warnings: tuple[str, ...] = ()
         self._is_ready = False
         self._status_keys = _status_keys(config.role, ready=False, lag=None)
-        self._stand_in: StandIn | None = None
-        self._stand_in_id = f"{config.node_id}-reads"
-        self._stand_in_timer: asyncio.TimerHandle | None = None
+        self._searcher_fallback: SearcherFallback | None = None
+        self._searcher_fallback_id = f"{config.node_id}-reads"
+        self._searcher_fallback_timer: asyncio.TimerHandle | None = None
         # `ip:port`, "" without gossip and before `open`.
         self.gossip_address = ""
         # The cluster as this node knows it now; None before `open`.
@@ -80,9 +80,9 @@ class Membership:
         return f"no other member of cluster `{view.cluster_id}` was found: {problem}"
 
     @property
-    def why_stand_in(self) -> str:
+    def fallback_reason(self) -> str:
         """Why searchers read from this node, which is no replica's; "" while they do not."""
-        return "" if self._stand_in is None else self._stand_in.reason
+        return "" if self._searcher_fallback is None else self._searcher_fallback.reason
 
     @property
     def writer(self) -> HeartbeatWriter:
@@ -132,13 +132,13 @@ class Membership:
         own_keys = initial_keys(config, grpc=grpc, rest=rest) | self._status_keys
         if config.proxy.gossip:
             members = {config.node_id: own_keys}
-            if config.role is Role.METASTORE and config.proxy.stand_in:
-                self._stand_in = StandIn(time.monotonic())
-                members[self._stand_in_id] = own_keys | {
+            if config.role is Role.METASTORE and config.proxy.searcher_fallback:
+                self._searcher_fallback = SearcherFallback(time.monotonic())
+                members[self._searcher_fallback_id] = own_keys | {
                     keys.ENABLED_SERVICES: Role.READ_REPLICA.value,
                     # So no node of this project takes it for a replica's.
                     keys.ROLE: Role.ROUTER.value,
-                    keys.STAND_IN: config.node_id,
+                    keys.SEARCHER_FALLBACK: config.node_id,
                 }
             self._agent = GossipAgent(
                 config,
@@ -158,8 +158,8 @@ class Membership:
 
     async def close(self) -> None:
         """Leave the cluster; the others notice the silence. Idempotent."""
-        if self._stand_in_timer is not None:
-            self._stand_in_timer.cancel()
+        if self._searcher_fallback_timer is not None:
+            self._searcher_fallback_timer.cancel()
         if self._agent is not None:
             await self._agent.close()
 
@@ -174,7 +174,7 @@ class Membership:
         self._is_ready, self._status_keys = ready, status_keys
         if self._agent is not None:
             self._agent.set_keys(self._status_keys)
-            self._update_stand_in()
+            self._update_searcher_fallback()
         elif self.view is not None:
             self._show_own_view({**self.view.me.keys, **self._status_keys})
 
@@ -204,24 +204,26 @@ class Membership:
         me = MemberView(node_id, self._generation, "", status, now, own_keys, is_self=True)
         self._on_view(ClusterView(self._config.cluster_id, (me,)))
 
-    def _update_stand_in(self) -> None:
+    def _update_searcher_fallback(self) -> None:
         """Stand in for the nodes of replicas, or cease to."""
-        if self._stand_in is None or self._agent is None:
+        if self._searcher_fallback is None or self._agent is None:
             return
-        if self._stand_in_timer is not None:
-            self._stand_in_timer.cancel()
-        before = self._stand_in.reason
-        wait = self._stand_in.update(self._agent.view, time.monotonic(), is_ready=self._is_ready)
-        reason = self._stand_in.reason
+        if self._searcher_fallback_timer is not None:
+            self._searcher_fallback_timer.cancel()
+        before = self._searcher_fallback.reason
+        wait = self._searcher_fallback.update(
+            self._agent.view, time.monotonic(), is_ready=self._is_ready
+        )
+        reason = self._searcher_fallback.reason
         if wait is not None:
             loop = asyncio.get_running_loop()
-            self._stand_in_timer = loop.call_later(wait, self._update_stand_in)
+            self._searcher_fallback_timer = loop.call_later(wait, self._update_searcher_fallback)
         self._agent.set_keys(
-            {keys.READINESS: keys.READY if reason else keys.NOT_READY}, self._stand_in_id
+            {keys.READINESS: keys.READY if reason else keys.NOT_READY}, self._searcher_fallback_id
         )
         if reason and not before:
             # In a cluster that starts, or has no such nodes, nothing was lost.
-            level = logging.WARNING if self._stand_in.had_replica else logging.INFO
+            level = logging.WARNING if self._searcher_fallback.had_replica else logging.INFO
             log.log(level, "searchers read from the primary", extra={"reason": reason})
         elif before and not reason and self._is_ready:
             log.info("searchers read from replicas again")
@@ -229,7 +231,7 @@ class Membership:
     def _on_view(self, view: ClusterView) -> None:
         self.view = view
         self._log_warnings()
-        self._update_stand_in()
+        self._update_searcher_fallback()
         for listener in self._listeners:
             listener(view)
 

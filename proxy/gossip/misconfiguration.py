@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from proxy.gossip.view import ClusterView, is_loopback
-from proxy.postgres.heartbeat import Heartbeat, HeartbeatWriter
+from proxy.replication.heartbeat import Heartbeat, HeartbeatWriter
 
 # Older heartbeats say nothing of now: a standby may replay those of earlier runs.
 MAX_HEARTBEAT_AGE: Final = 30.0

@@ -287,14 +287,14 @@ class GossipProtocol:
         duplicates = [runs for runs in nodes if len(self.members.find_running(runs)) > 1]
         current = map(self.members.find_current, nodes)
         found = [each.view(now, is_self=each is self._me) for each in current]
-        members = [each for each in found if not each.is_stand_in]
+        members = [each for each in found if not each.is_fallback]
         gone = find_gone(members, now)
         gone_ids = {each.node_id for each in gone}
         view = ClusterView(
             self.settings.cluster_id,
             tuple(each for each in members if each.node_id not in gone_ids),
             gone=gone,
-            stand_ins=tuple(each for each in found if each.is_stand_in),
+            fallback_members=tuple(each for each in found if each.is_fallback),
             duplicates=tuple(runs[0].id.node_id for runs in duplicates),
             refused_by=self._list_faults("refused_by"),
             misplaced=self._list_faults("misplaced"),

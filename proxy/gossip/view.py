@@ -27,7 +27,7 @@ ROLE: Final = "metastore_proxy.role"
 VERSION: Final = "metastore_proxy.version"
 REST_ADVERTISE_ADDR: Final = "metastore_proxy.rest_advertise_addr"
 LAG_AT_MOST: Final = "metastore_proxy.lag_at_most"
-STAND_IN: Final = "metastore_proxy.stand_in"
+SEARCHER_FALLBACK: Final = "metastore_proxy.searcher_fallback"
 FINDINGS: Final = "metastore_proxy.findings"
 
 READY: Final = "READY"
@@ -103,9 +103,9 @@ class MemberView:
         return Role.READ_REPLICA.value in self.services
 
     @property
-    def is_stand_in(self) -> bool:
+    def is_fallback(self) -> bool:
         """Whether it is no node, but one more member that a `metastore` node speaks for."""
-        return STAND_IN in self.keys
+        return SEARCHER_FALLBACK in self.keys
 
     @property
     def grpc_address(self) -> str | None:
@@ -163,7 +163,7 @@ class ClusterView:
     """The members of a cluster, one per node ID, sorted by it; the node itself included.
 
     gone         former members, see `find_gone`
-    stand_ins    what `metastore` nodes add to the members, see `proxy.gossip.stand_in`
+    fallback_members  replica members that primary nodes advertise
     duplicates   node IDs that two running processes share
     refused_by   gossip addresses of peers that belong to another cluster, as they said lately
     misplaced    node IDs that other hosts know by a loopback address
@@ -175,7 +175,7 @@ class ClusterView:
     duplicates: tuple[str, ...] = ()
     refused_by: tuple[str, ...] = ()
     misplaced: tuple[str, ...] = ()
-    stand_ins: tuple[MemberView, ...] = ()
+    fallback_members: tuple[MemberView, ...] = ()
 
     @property
     def me(self) -> MemberView:

@@ -32,10 +32,10 @@ from typing import Final
 import asyncpg
 
 from proxy import errors
+from proxy.postgres.connector import Connection
 from proxy.postgres.errors import CONNECTION_LOST, DRIVER_ERRORS, explain
 from proxy.postgres.pool import Database
 from proxy.postgres.queries import read_query
-from proxy.postgres.servers import Connection
 
 RUN_FAILED: Final = "failed to run PostgreSQL migrations"
 CHECK_FAILED: Final = "failed to validate PostgreSQL migrations"

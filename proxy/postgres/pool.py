@@ -28,8 +28,8 @@ import asyncpg
 
 from proxy import errors
 from proxy.config import PoolSettings, PostgresUri
+from proxy.postgres.connector import Connection, Server, ServerSelector
 from proxy.postgres.errors import DRIVER_ERRORS, LOGIN_REFUSALS, explain
-from proxy.postgres.servers import Connection, Server, ServerSelector
 from proxy.redaction import redact
 from proxy.rpcs import RPCS
 from proxy.telemetry.calls import current_call

@@ -12,7 +12,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from proxy import errors
 from proxy.config import NodeConfig
 from proxy.metastore import Metastore
-from proxy.postgres.monitor import DatabaseMonitor
+from proxy.replication.monitor import DatabaseMonitor
 from proxy.routing import consistency
 from proxy.routing.consistency import Consistency, RequestHeaders
 from proxy.routing.readiness import Readiness

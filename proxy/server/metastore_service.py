@@ -22,9 +22,9 @@ from proxy.errors import Code
 from proxy.postgres.pool import Database
 from proxy.routing import consistency
 from proxy.rpcs import RPCS, SERVICE, Rpc
+from proxy.server.admission import LoadShedder
 from proxy.server.call import CALLER_TIMEOUT, Handler, ServerCall
 from proxy.server.cluster_info import ClusterInfo
-from proxy.server.load_shedding import LoadShedder
 from proxy.server.request_text import describe_request
 from proxy.telemetry import traces
 from proxy.telemetry.calls import REQUEST_ID, Metadata, current_call

@@ -12,8 +12,8 @@ import grpc
 
 from proxy import errors
 from proxy.config import NodeConfig
-from proxy.postgres.monitor import DatabaseMonitor
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
+from proxy.replication.monitor import DatabaseMonitor
 from proxy.routing.consistency import format_lsn
 from proxy.routing.freshness import Freshness
 from proxy.server.cluster_info import ClusterInfo

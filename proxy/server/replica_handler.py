@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from proxy import errors
+from proxy.cache import Cache
 from proxy.config import NodeConfig
-from proxy.local_copy import LocalCopy
 from proxy.routing import consistency
 from proxy.routing.readiness import Readiness
 from proxy.routing.sources import CopyReport, Source, order_sources
@@ -32,7 +32,7 @@ class ReplicaHandler:
     """A `Handler` that asks one source after the other: see `proxy.routing.sources`."""
 
     config: NodeConfig
-    copy: LocalCopy | None
+    copy: Cache | None
     database: DatabaseHandler
     forwarding: Handler | None
     readiness: Callable[[], Readiness]

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from statistics import fmean, quantiles
 
-from proxy.demo.processes import scratch_directory
+from proxy.cli.demo.processes import scratch_directory
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.bench import corpus
 from tests.bench.searches import LAST_HOUR, MIDDLE
@@ -22,7 +22,7 @@ CALLS = 40
 # Seconds for which the database is watched.
 WATCHED = 20.0
 SETTINGS = {"gossip": False, "probe_interval": "1s"}
-BACKEND = "SELECT pid, now() FROM pg_stat_activity WHERE application_name = 'metastore-proxy-copy'"
+BACKEND = "SELECT pid, now() FROM pg_stat_activity WHERE application_name = 'metastore-proxy-cache'"
 USED = """
 SELECT count(*) FROM pg_stat_activity
 WHERE application_name = 'quickwit-metastore' AND query_start > $1 AND query ~ 'splits|indexes'

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 import asyncpg
 import grpc
 
+from proxy.cli.demo.processes import HOST, ChildProcess, free_port, scratch_directory
 from proxy.client import RoutingClient
-from proxy.demo.processes import HOST, ChildProcess, free_port, scratch_directory
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
 from tests.bench import corpus
@@ -73,7 +73,7 @@ class Server:
         """Return whether the node answers from its local copy."""
         call = self._index_metadata(corpus.metadata_request(1))
         await call
-        return "x-metastore-copy" in dict(await call.trailing_metadata())
+        return "x-metastore-cache" in dict(await call.trailing_metadata())
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ from proxy.client import (
     NotFound,
     Unavailable,
 )
-from proxy.node import Node
+from proxy.node.lifecycle import Node
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import BackendRole, BackendStatus

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from proxy import errors
-from proxy.client import AnswerStream, RoutingClient
+from proxy.client import ResponseStream, RoutingClient
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
 from tests.client.conftest import Nodes
@@ -144,19 +144,19 @@ async def test_no_more_is_read_than_the_caller_takes(client: RoutingClient, node
     await until(lambda: nodes.one.cancelled == 1)
 
 
-async def close(stream: AnswerStream[Any]) -> None:
+async def close(stream: ResponseStream[Any]) -> None:
     await anext(stream)
     await stream.aclose()
     await stream.aclose()
     assert [m async for m in stream] == []
 
 
-async def drop(stream: AnswerStream[Any]) -> None:
+async def drop(stream: ResponseStream[Any]) -> None:
     async for _ in stream:
         break
 
 
-async def cancel(stream: AnswerStream[Any]) -> None:
+async def cancel(stream: ResponseStream[Any]) -> None:
     await anext(stream)
     reading = asyncio.ensure_future(anext(stream))
     await asyncio.sleep(0.05)
@@ -167,7 +167,7 @@ async def cancel(stream: AnswerStream[Any]) -> None:
 
 @pytest.mark.parametrize("end", [close, drop, cancel])
 async def test_who_reads_no_further_ends_the_call(
-    client: RoutingClient, nodes: Nodes, end: Callable[[AnswerStream[Any]], Awaitable[None]]
+    client: RoutingClient, nodes: Nodes, end: Callable[[ResponseStream[Any]], Awaitable[None]]
 ) -> None:
     nodes.one.stream = sending(LARGE, then=hang)
     gc.disable()

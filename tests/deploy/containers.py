@@ -18,7 +18,7 @@ from typing import Final
 import aiohttp
 from dockerfile_parse import DockerfileParser
 
-from proxy.demo.processes import ChildProcess
+from proxy.cli.demo.processes import ChildProcess
 from tests.support.waiting import until
 
 ROOT: Final = Path(__file__).parents[2]

@@ -13,7 +13,7 @@ from typing import Final
 
 from proxy.client import RoutingClient
 from proxy.proto.quickwit import metastore_pb2 as pb
-from proxy.server.status_page import INTERVAL, SAMPLES
+from proxy.status.page import INTERVAL, SAMPLES
 from tests.docs.pages import ROOT
 from tests.support.cluster import own_cluster
 

@@ -18,8 +18,8 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from proxy.demo.processes import ChildProcess, free_port
-from proxy.server.status_document import Status
+from proxy.cli.demo.processes import ChildProcess, free_port
+from proxy.status.model import Status
 from tests.docs.pages import ROOT, Block
 from tests.support.local import fill
 from tests.support.plain import wait_copied

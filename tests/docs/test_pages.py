@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.commands.parser import create_parser
+from proxy.cli.parser import create_parser
 from proxy.routing import consistency
 from proxy.telemetry.metrics import SERIES
 from tests.docs import configuration

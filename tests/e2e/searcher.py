@@ -50,7 +50,9 @@ class ServicePool:
 
     def update(self, view: ClusterView) -> None:
         """Follow a change of the cluster. Quickwit knows nothing of stand-ins."""
-        members = {one.node_id: one for one in (*view.members, *view.stand_ins) if one.is_ready}
+        members = {
+            one.node_id: one for one in (*view.members, *view.fallback_members) if one.is_ready
+        }
         addresses = set(self.addresses)
         for node_id, old in tuple(self._ready.items()):
             new = members.get(node_id)

@@ -12,7 +12,7 @@ import aiohttp
 import grpc
 import pytest
 
-from proxy.demo.processes import scratch_directory
+from proxy.cli.demo.processes import scratch_directory
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.e2e.searcher import INDEX, service_pool

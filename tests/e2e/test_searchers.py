@@ -11,7 +11,7 @@ from typing import Any, Final
 import grpc
 import pytest
 
-from proxy.demo.processes import scratch_directory
+from proxy.cli.demo.processes import scratch_directory
 from proxy.roles import Role
 from tests.e2e.searcher import INDEX, Searcher
 from tests.support.cluster import SCALE, Cluster, cluster_of, create_request, scaled

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from proxy import errors
-from proxy.client import Answer, RoutingClient
+from proxy.client import Response, RoutingClient
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.tls import TlsFiles, TlsSettings
@@ -69,7 +69,7 @@ async def test_an_authority_is_replaced_while_calls_run(cluster: Cluster, tmp_pa
         async with encrypted.client(tls=tls) as client, by_router:
             await encrypted.wait_connected(client)
 
-            async def read(number: int) -> Answer[pb.IndexMetadataResponse]:
+            async def read(number: int) -> Response[pb.IndexMetadataResponse]:
                 by = client if number % 2 else by_router
                 return await by.index_metadata(INDEX, timeout=10)
 

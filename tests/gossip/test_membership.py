@@ -15,7 +15,7 @@ from proxy.config import NodeConfig, ProxySettings
 from proxy.config.model import RouterSettings
 from proxy.gossip import Membership, MemberStatus
 from proxy.gossip.membership import initial_keys
-from proxy.postgres.heartbeat import Heartbeat, HeartbeatWriter
+from proxy.replication.heartbeat import Heartbeat, HeartbeatWriter
 from proxy.roles import Role
 from tests.gossip.support import INTERVAL, get, live
 from tests.support.waiting import until

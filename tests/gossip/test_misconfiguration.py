@@ -12,7 +12,7 @@ from proxy.gossip.misconfiguration import (
     MisconfigurationDetector,
 )
 from proxy.gossip.view import ClusterView, MemberStatus
-from proxy.postgres.heartbeat import Heartbeat, HeartbeatWriter
+from proxy.replication.heartbeat import Heartbeat, HeartbeatWriter
 from tests.gossip.support import cluster_view, member_view
 
 ME = HeartbeatWriter("me", "cluster-a", 100, "10.0.0.1:7280")

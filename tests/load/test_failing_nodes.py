@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 from unittest.mock import create_autospec
 
-from proxy.client import Answer, ClientObserver, ClientOptions, RoutingClient
+from proxy.client import ClientObserver, ClientOptions, Response, RoutingClient
 from proxy.config import NodeConfig
 from proxy.gossip import Membership
 from proxy.gossip.discovery import MembershipDiscovery
@@ -28,8 +28,8 @@ READS = 20_000
 INDEX = pb.IndexMetadataRequest(index_id="web-logs")
 
 
-def reader(client: RoutingClient, **options: Any) -> Callable[[int], Awaitable[Answer[Any]]]:
-    async def read(_number: int) -> Answer[pb.IndexMetadataResponse]:
+def reader(client: RoutingClient, **options: Any) -> Callable[[int], Awaitable[Response[Any]]]:
+    async def read(_number: int) -> Response[pb.IndexMetadataResponse]:
         return await client.index_metadata(INDEX, timeout=10, **options)
 
     return read
@@ -102,8 +102,8 @@ async def test_no_call_fails_while_all_nodes_are_restarted(
         await cluster.wait_connected(finder)
         numbers = itertools.count()
 
-        def read_and_write(by: RoutingClient) -> Callable[[int], Awaitable[Answer[object]]]:
-            async def call(number: int) -> Answer[object]:
+        def read_and_write(by: RoutingClient) -> Callable[[int], Awaitable[Response[object]]]:
+            async def call(number: int) -> Response[object]:
                 if number % 4:
                     return await by.index_metadata(INDEX, timeout=10)
                 request = create_request(f"restart-{next(numbers)}")

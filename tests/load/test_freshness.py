@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 import asyncpg
 
 from proxy import errors
-from proxy.client import Answer, ClientOptions, Consistency, RoutingClient
+from proxy.client import ClientOptions, Consistency, Response, RoutingClient
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.support.cluster import DATABASE, Cluster, create_request, scaled
@@ -54,7 +54,7 @@ class Counter:
             await self.count()
             await asyncio.sleep(0.02)
 
-    def age(self, answer: Answer[pb.IndexMetadataResponse], called_at: float) -> float:
+    def age(self, answer: Response[pb.IndexMetadataResponse], called_at: float) -> float:
         """Return how long what the answer lacks had been committed when it was asked for."""
         metadata = json.loads(answer.response.index_metadata_serialized_json)
         value = metadata["index_config"]["indexing_settings"]["commit_timeout_secs"]
@@ -84,7 +84,7 @@ async def test_no_read_is_older_than_its_bound_while_replay_pauses(cluster: Clus
         await cluster.wait_connected(client)
         ages: list[float] = []
 
-        async def read(_number: int) -> Answer[pb.IndexMetadataResponse]:
+        async def read(_number: int) -> Response[pb.IndexMetadataResponse]:
             called_at = time.monotonic()
             answer = await client.index_metadata(INDEX, timeout=10)
             ages.append(counter.age(answer, called_at))

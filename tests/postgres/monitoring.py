@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from proxy.config import NodeConfig, PoolSettings, PostgresFlags, ProxySettings, parse_postgres_uri
-from proxy.postgres.heartbeat import HeartbeatWriter
-from proxy.postgres.monitor import DatabaseMonitor
 from proxy.postgres.pool import Database
+from proxy.replication.heartbeat import HeartbeatWriter
+from proxy.replication.monitor import DatabaseMonitor
 from proxy.roles import Role
 from proxy.telemetry.metrics import Metrics
 from tests.support.waiting import until

@@ -15,7 +15,7 @@ from urllib.parse import SplitResult, urlsplit
 
 import pytest
 
-from proxy.demo.processes import free_port
+from proxy.cli.demo.processes import free_port
 from tests.support.waiting import until
 
 CACHE = Path(sys.prefix) / "cache" / "pgbouncer"

@@ -9,7 +9,7 @@ import pytest
 from proxy import errors
 from proxy.config import PoolSettings, PostgresFlags
 from proxy.postgres import migrations
-from proxy.postgres.heartbeat import HEARTBEAT_KEY, HeartbeatWriter
+from proxy.replication.heartbeat import HEARTBEAT_KEY, HeartbeatWriter
 from proxy.roles import Role
 from proxy.routing.readiness import NodeReport, judge
 from tests.postgres.monitoring import create_monitor, is_ready, lag_is, monitoring, stays_ready
@@ -49,7 +49,7 @@ async def test_a_migration_that_fails_ends_the_node(migrated_database: Scratch) 
 
 @pytest.fixture
 def _checks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("proxy.postgres.monitor.SCHEMA_INTERVAL", 0.5)
+    monkeypatch.setattr("proxy.replication.monitor.SCHEMA_INTERVAL", 0.5)
 
 
 @pytest.mark.usefixtures("_checks_often")
@@ -178,7 +178,7 @@ class TestHiddenPositions:
     async def test_a_position_that_is_told_later_is_taken_up(
         self, blind: Scratch, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("proxy.postgres.replication.ASK_AGAIN", 0.1)
+        monkeypatch.setattr("proxy.replication.lag.ASK_AGAIN", 0.1)
         async with monitoring(Role.READ_REPLICA, blind.standby_uri) as (_, monitor):
             assert "position" in monitor.report.warnings
             for name in ("pg_last_wal_replay_lsn", "pg_current_wal_insert_lsn"):
@@ -212,8 +212,8 @@ async def test_a_node_that_has_connections_serves_while_the_server_takes_no_new_
     monkeypatch: pytest.MonkeyPatch,
     change: str,
 ) -> None:
-    monkeypatch.setattr("proxy.postgres.monitor.ACCESS_INTERVAL", 0.3)
-    monkeypatch.setattr("proxy.postgres.monitor.SCHEMA_INTERVAL", 0.3)
+    monkeypatch.setattr("proxy.replication.monitor.ACCESS_INTERVAL", 0.3)
+    monkeypatch.setattr("proxy.replication.monitor.SCHEMA_INTERVAL", 0.3)
     uri = migrated_database.uris_as(readonly_user)[0]
     pool = PoolSettings(max_connections=3, max_lifetime=0.5)
     async with monitoring(Role.READ_REPLICA, uri, pool=pool) as (database, monitor):

@@ -12,10 +12,10 @@ import pytest
 
 from proxy import errors
 from proxy.config import PoolSettings
+from proxy.postgres.connector import Connection
 from proxy.postgres.errors import CONNECTION_LOST
 from proxy.postgres.pool import TimedConnection
 from proxy.postgres.position import Position, read_position
-from proxy.postgres.servers import Connection
 from proxy.roles import Role
 from proxy.telemetry.calls import CallRecord, current_call
 from tests.postgres.monitoring import monitoring
@@ -93,7 +93,7 @@ async def test_a_connection_that_the_server_ends_as_it_opens_is_replaced(
         return await read_position(connection)
 
     async with opened(fresh_database.primary_uri) as database, database.acquire():
-        monkeypatch.setattr("proxy.postgres.servers.read_position", read)
+        monkeypatch.setattr("proxy.postgres.connector.read_position", read)
         assert await database.fetchval("SELECT 1") == 1
     assert not problems
 

@@ -11,15 +11,15 @@ from dataclasses import replace
 import pytest
 
 from proxy import errors
-from proxy.postgres.heartbeat import (
+from proxy.postgres.position import Position
+from proxy.replication.heartbeat import (
     HEARTBEAT_KEY,
     Heartbeat,
     HeartbeatStamper,
     HeartbeatWriter,
     parse_heartbeat,
 )
-from proxy.postgres.position import Position
-from proxy.postgres.replication import FreshnessEstimator, StandbyView
+from proxy.replication.lag import FreshnessEstimator, StandbyView
 from proxy.roles import Role
 from proxy.routing.freshness import Freshness, Proof
 from tests.postgres.monitoring import BEAT, lag_is, monitoring

@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from proxy.cli.demo.processes import free_port, scratch_directory
 from proxy.client import RoutingClient
-from proxy.demo.processes import free_port, scratch_directory
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import BackendStatus

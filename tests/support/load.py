@@ -13,7 +13,7 @@ from typing import Any, Final
 import grpc
 
 from proxy import errors
-from proxy.client.answers import Served
+from proxy.client.responses import Served
 from tests.support.cluster import SCALE
 from tests.support.waiting import until
 

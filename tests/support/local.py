@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
+from proxy.cli.demo.processes import free_port
 from proxy.client import MetastoreClient
 from proxy.config import NodeConfig, ProxySettings, parse_postgres_uri
-from proxy.demo.processes import free_port
-from proxy.node import Node
+from proxy.node.lifecycle import Node
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.support.documents import (

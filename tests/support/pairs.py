@@ -10,8 +10,8 @@ import subprocess
 from functools import cache
 from pathlib import Path
 
-from proxy.demo.postgres import SUPERUSER
-from proxy.demo.processes import HOST, scratch_directory
+from proxy.cli.demo.postgres import SUPERUSER
+from proxy.cli.demo.processes import HOST, scratch_directory
 from tests.support.postgres import SETUP
 from tests.support.processes import PostgresPair, PostgresServer
 

@@ -62,7 +62,7 @@ async def wait_copied(address: str) -> None:
     async def has_all() -> bool:
         waited = time.monotonic() - now
         _, facts = await client.call("ListIndexesMetadata", request)
-        return "x-metastore-copy" not in facts or float(facts["x-metastore-lag"]) < waited
+        return "x-metastore-cache" not in facts or float(facts["x-metastore-lag"]) < waited
 
     async with PlainClient(address) as client:
         await until(has_all)

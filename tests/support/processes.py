@@ -14,9 +14,9 @@ from urllib.parse import quote
 
 import asyncpg
 
-from proxy.demo import postgres, processes
-from proxy.demo.postgres import SUPERUSER
-from proxy.demo.processes import HOST, ProcessError
+from proxy.cli.demo import postgres, processes
+from proxy.cli.demo.postgres import SUPERUSER
+from proxy.cli.demo.processes import HOST, ProcessError
 
 
 def quoted(name: str) -> str:

@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from proxy.demo.postgres import IS_ROOT, is_open
+from proxy.cli.demo.postgres import IS_ROOT, is_open
 
 # Where `make test` installs them from conda-forge.
 INSTALLED: Final = Path(sys.prefix) / "programs" / "bin"

@@ -16,9 +16,9 @@ from proxy.roles import Role
 from proxy.routing.backends import BackendRole
 from proxy.routing.readiness import Readiness
 from proxy.rpcs import RPCS
-from proxy.server.gauges import NodeGauges
+from proxy.status.gauges import NodeGauges
 from proxy.telemetry.metrics import SERIES, Metrics
-from tests.server.status_source import Source, backend
+from tests.status.status_source import Source, backend
 
 LIST_SPLITS = RPCS["ListSplits"]
 PRIMARY, REPLICA = backend("primary"), backend("replica", "too_old", lag=12.5, lsn=7, in_flight=2)
@@ -42,7 +42,7 @@ def node_of(role: Role) -> Source:
         node.database = SimpleNamespace(stats=lambda: pool)
         node.monitor = SimpleNamespace(lag=0.25, lsn=99, heartbeat_age=None, is_promoted=True)
     if role is Role.READ_REPLICA:
-        node.local_copy = SimpleNamespace(lag=0.4, splits=7, answered=3)
+        node.cache = SimpleNamespace(lag=0.4, splits=7, answered=3)
     node.route(PRIMARY, REPLICA)
     node.client.max_lag = None
     node.membership.member_counts = {"live": 3, "ready": 2, "dead": 1, "zombie": 0}

@@ -1,0 +1,1 @@
+"""A running node: composition per role, lifecycle and drain."""

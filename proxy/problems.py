@@ -1,0 +1,48 @@
+"""Problems that a node's components report.
+
+Decisions and gossip use only the code. The wording that operators read is chosen by
+`proxy.status.diagnostics`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum, auto
+
+
+class ProblemCode(StrEnum):
+    """The cause of a problem. The values appear in gossip and in `status.json`."""
+
+    # Node
+    DRAINING = auto()
+    NO_BACKEND = auto()
+
+    # Database
+    DATABASE_UNREACHABLE = auto()
+    PRIVILEGES_MISSING = auto()
+    SCHEMA_INCOMPLETE = auto()
+    SYNC_INDEX_MISSING = auto()
+
+    # Replication
+    DATA_STALE = auto()
+    HEARTBEAT_FAILED = auto()
+    LAG_UNKNOWN = auto()
+
+    # Cache
+    CACHE_LOADING = auto()
+    CACHE_SYNC_FAILED = auto()
+    CACHE_TOO_LARGE = auto()
+    CACHE_DIRECTORY_UNUSABLE = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """A problem observed on this node.
+
+    Attributes:
+        code: The cause.
+        detail: Supporting text, such as the server's error message. Never parsed or gossiped.
+    """
+
+    code: ProblemCode
+    detail: str = ""

@@ -1,0 +1,1 @@
+"""WAL positions, the heartbeat and replication lag."""
