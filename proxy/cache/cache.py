@@ -19,6 +19,8 @@ from proxy.metastore.list_splits import DEFAULT_MAX_MESSAGE_SIZE
 from proxy.postgres.connector import Connection
 from proxy.postgres.errors import DRIVER_ERRORS
 from proxy.postgres.pool import Database
+from proxy.problems import Problem, ProblemCode
+from proxy.routing.cache_status import CacheState, CacheStatus
 from proxy.routing.freshness import Freshness
 from proxy.rpcs import Rpc
 
@@ -104,6 +106,18 @@ class Cache:
         if not self.problem or monotonic() < self._due + WARN_AFTER:
             return ""
         return f"{_NO_COPY if self._follower is None else _OLD_COPY}: {self.problem}"
+
+    @property
+    def status(self) -> CacheStatus:
+        """The current state of the cache."""
+        code = ProblemCode.CACHE_SYNC_FAILED if self.is_loaded else ProblemCode.CACHE_LOADING
+        return CacheStatus(
+            state=CacheState.AVAILABLE if self.is_loaded else CacheState.LOADING,
+            problem=Problem(code, self.problem) if self.problem else None,
+            freshness=self.freshness,
+            is_in_sync=self.is_following,
+            split_count=self.splits,
+        )
 
     # Answers
 

@@ -53,7 +53,7 @@ class Store:
         lock = self._resources.enter_context((self._directory / "lock").open("w"))
         fcntl.flock(lock, fcntl.LOCK_EX)
         self._writer = self._resources.enter_context(closing(self._connect()))
-        self._writer.executescript(read_query("proxy.postgres", "schema"))
+        self._writer.executescript(read_query(__package__, "schema"))
 
     def _connect(self) -> sqlite3.Connection:
         connection = sqlite3.connect(
