@@ -45,10 +45,11 @@ proxy:
   min_lsn_wait: 100ms
 
   # Whether the node keeps a copy of the metadata that searches ask for: indexes and published splits.
-  local_copy: true
+  cache:
+    enabled: true
 
   # Set this in all replica nodes of a cluster that has no primary and only searches.
   search_only: false
 
-# Where the copy is. By default the system's folder for temporary files.
+# Directory for the cache. Defaults to `qwdata` in the working directory.
 # data_dir: /var/lib/metastore

@@ -47,6 +47,7 @@ class Store:
     def open(self, folder: str | None) -> None:
         """Make the file in `folder`; None is the system's folder for temporary files."""
         folder = folder or tempfile.gettempdir()
+        Path(folder).mkdir(parents=True, exist_ok=True)
         _delete_leftovers(folder)
         self._directory = Path(tempfile.mkdtemp(prefix=PREFIX, dir=folder))
         self._resources.callback(shutil.rmtree, self._directory, ignore_errors=True)

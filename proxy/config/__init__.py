@@ -3,6 +3,7 @@
 from proxy.config.keys import render
 from proxy.config.load import config_path, load_config
 from proxy.config.model import (
+    CacheSettings,
     GrpcSettings,
     NodeConfig,
     PoolSettings,
@@ -14,6 +15,7 @@ from proxy.config.uri import PostgresUri, parse_postgres_uri
 from proxy.config.values import ConfigError
 
 __all__ = [
+    "CacheSettings",
     "ConfigError",
     "GrpcSettings",
     "NodeConfig",

@@ -29,6 +29,7 @@ from proxy.config.values import (
     Port,
     PositiveDuration,
     Seeds,
+    Size,
     Targets,
     one_of,
 )
@@ -125,6 +126,17 @@ class RouterSettings(Struct, frozen=True):
     )
 
 
+class CacheSettings(Struct, frozen=True):
+    """The cache of a replica node.
+
+    enabled   whether replica nodes cache index and split metadata in `data_dir`
+    max_size  disk space limit for all cache files
+    """
+
+    enabled: bool = True
+    max_size: Size = 16 * 1024**3
+
+
 _LEVEL: Final = r"(?:proxy[\w.]*=)?(?:trace|debug|info|warn|error|off)"
 
 
@@ -153,7 +165,7 @@ class ProxySettings(Struct, frozen=True):
     slow_query_threshold    calls that take longer are logged; None logs none
     forward                 lets a replica's node pass on what it cannot serve, if it knows others
     searcher_fallback       lets a primary node serve searchers while no replica node is ready
-    local_copy              lets a replica's node keep a copy of what searches ask for in `data_dir`
+    allowed_writers         client certificate identities that may call write RPCs
     search_only             whether the cluster has no primary: its nodes only serve searches
     log_format              `console` or `json`
     log_level               `info`, `debug` and so on; also by module: `info,proxy.client=debug`
@@ -178,7 +190,8 @@ class ProxySettings(Struct, frozen=True):
     slow_query_threshold: OptionalDuration = 1.0
     forward: bool = True
     searcher_fallback: bool = True
-    local_copy: bool = True
+    cache: CacheSettings = CacheSettings()
+    allowed_writers: tuple[str, ...] | None = None
     search_only: bool = False
     max_lag: PositiveDuration | None = 10.0
     serve_stale: bool = True
@@ -249,7 +262,7 @@ class NodeConfig(Struct, frozen=True):
     data_dir                    where a replica's node keeps its local copy
 
     `advertise_address` is None when the node listens on every interface and none was given: the
-    node then looks for one. A `data_dir` of None is the system's folder for temporary files. A port
+    node then looks for one. A port
     of 0 lets the system choose. `secrets` are tokens that no log may show; a `PostgresUri` hides
     its password itself. `origins` tells which keys are not defaults, and where their values come
     from.
@@ -278,7 +291,7 @@ class NodeConfig(Struct, frozen=True):
     postgres: PostgresFlags = PostgresFlags()
     tracing: TracingSettings = TracingSettings()
     metrics_labels: Labels = ()
-    data_dir: Folder | None = None
+    data_dir: Folder = "qwdata"
     warnings: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
     origins: Mapping[str, str] = {}

@@ -161,6 +161,7 @@ OptionalDuration: TypeAlias = Annotated[
     float | None,
     Form(str | int, lambda raw: parse_duration(str(raw or 0)) or None, render_duration),
 ]
+Size: TypeAlias = Annotated[int, Form(str | int, _message_size, render_size)]
 MessageSize: TypeAlias = Annotated[int, Form(str | int, _message_size, render_size)]
 Targets: TypeAlias = Annotated[tuple[str, ...], _items(parse_target, TARGET_FORMS)]
 Seeds: TypeAlias = Annotated[

@@ -146,7 +146,7 @@ class Node:
 
     def _create_copy(self) -> Cache | None:
         config, monitor = self.config, self.monitor
-        if not (config.role is Role.READ_REPLICA and config.proxy.local_copy):
+        if not (config.role is Role.READ_REPLICA and config.proxy.cache.enabled):
             return None
         if self.database is None or monitor is None:
             return None

@@ -39,7 +39,7 @@ async def measure(servers: Servers, table: Table, rounds: int) -> None:
         pids, nodes = [], []
         for has_copy in (False, True):
             started = time.monotonic()
-            process = cluster.add_replica(proxy={"local_copy": has_copy, **SETTINGS})
+            process = cluster.add_replica(proxy={"cache": {"enabled": has_copy}, **SETTINGS})
             process.start()
             await process.wait_ready()
             nodes.insert(0, Server(process.address))

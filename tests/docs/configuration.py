@@ -24,7 +24,6 @@ _DEPENDENT: Final = {
     "advertise_address": "`listen_address`, or a private address of the host",
     "grpc_listen_port": "`rest.listen_port` + 1",
     "gossip_listen_port": "`rest.listen_port`",
-    "data_dir": "the system's folder for temporary files",
 }
 # Tables by the beginning of their keys, in the order of the page.
 _SECTIONS: Final = {

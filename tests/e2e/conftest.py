@@ -23,7 +23,7 @@ async def shared_cluster() -> AsyncIterator[Cluster]:
         made.add_metastore()
         made.add_metastore()
         made.add_replica()
-        made.add_replica(proxy={"local_copy": False})
+        made.add_replica(proxy={"cache": {"enabled": False}})
         made.add_router()
         await made.start()
         async with made.client() as client:

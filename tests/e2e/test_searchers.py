@@ -36,7 +36,7 @@ async def lonely(cluster: Cluster) -> AsyncIterator[NodeProcess]:
     """A replica's node that knows no other, and has no local copy."""
     uri = cluster.pair.standby_uri("quickwit")
     node = cluster.add(
-        "lonely", Role.READ_REPLICA, uri, proxy={"gossip": False, "local_copy": False}
+        "lonely", Role.READ_REPLICA, uri, proxy={"gossip": False, "cache": {"enabled": False}}
     )
     try:
         node.start()

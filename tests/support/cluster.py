@@ -53,7 +53,6 @@ class Cluster:
             "version": "0.8",
             "cluster_id": self.cluster_id,
             "gossip_interval_ms": GOSSIP_INTERVAL_MS,
-            "data_dir": str(directory),
             "peer_seeds": [f"127.0.0.1:{port}" for port in self._seed_ports],
             **sections,
         }
@@ -78,6 +77,8 @@ class Cluster:
         config.write_text(json.dumps(document))
         seeds = self._seed_ports[len(self.nodes) :]
         variables = {"QW_CONFIG": str(config)}
+        if "data_dir" in document:
+            variables["QW_DATA_DIR"] = document["data_dir"]
         node = NodeProcess(node_id, role, self.directory, variables, seeds[0] if seeds else 0)
         self.nodes.append(node)
         return node

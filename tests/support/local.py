@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from proxy.cli.demo.processes import free_port
+from proxy.cli.demo.processes import free_port, scratch_directory
 from proxy.client import MetastoreClient
 from proxy.config import NodeConfig, ProxySettings, parse_postgres_uri
 from proxy.node.lifecycle import Node
@@ -32,6 +32,7 @@ def local_config(
     return NodeConfig(
         role,
         node_id=node_id,
+        data_dir=str(scratch_directory()),
         rest_listen_port=0,
         grpc_listen_port=0,
         gossip_listen_port=free_port(),

@@ -159,7 +159,9 @@ class NodeProcess(ChildProcess):
         self.address = f"{HOST}:{self.grpc_port}"
         self.gossip_address = f"{HOST}:{self.rest_port}"
         self.rest_url = f"http://{self.gossip_address}"
+        self.data_dir = Path(variables.get("QW_DATA_DIR", directory / f"{node_id}-data"))
         self._variables = {
+            "QW_DATA_DIR": str(self.data_dir),
             "QW_NODE_ID": node_id,
             "QW_LISTEN_ADDRESS": HOST,
             "QW_REST_LISTEN_PORT": str(self.rest_port),

@@ -88,7 +88,6 @@ class DemoCluster:
             "QW_METASTORE_URI": pair.primary.uri(DATABASE),
             "QW_METASTORE_READ_REPLICA_URI": pair.standby.uri(DATABASE),
             "QW_GOSSIP_INTERVAL_MS": "200",
-            "QW_DATA_DIR": str(pair.directory),
         }
         self.router = NodeProcess("router-1", Role.ROUTER, pair.directory, variables)
         variables["QW_PEER_SEEDS"] = self.router.gossip_address
