@@ -40,14 +40,14 @@ async def run(options: Namespace) -> int:
         if options.index and "index_id_patterns" not in request.DESCRIPTOR.fields_by_name:
             await _set_index(client, request, options.index)
         if rpc.is_streaming:
-            async with client.stream(rpc.name, request, timeout=options.timeout) as stream:
+            async with client.rpc.stream(rpc.name, request, timeout=options.timeout) as stream:
                 async for message in stream:
                     printer.print(message)
-                served = stream.served
+                served = stream.info
         else:
-            answer = await client.call(rpc.name, request, timeout=options.timeout)
-            printer.print(answer.response)
-            served = answer.served
+            answer = await client.rpc.call(rpc.name, request, timeout=options.timeout)
+            printer.print(answer.message)
+            served = answer.info
     if served is not None:
         printer.finish(describe_origin(served))
     return 0

@@ -10,7 +10,7 @@ from proxy.redaction import redact
 from proxy.tls import TlsError
 
 if TYPE_CHECKING:
-    from proxy.client import Served
+    from proxy.client import ResponseInfo
 
 
 class Problem(NamedTuple):
@@ -20,7 +20,7 @@ class Problem(NamedTuple):
     status: int
 
 
-def describe_origin(answer: Served | errors.MetastoreError) -> str:
+def describe_origin(answer: ResponseInfo | errors.MetastoreError) -> str:
     """Return who gave an answer or an error, why it was that node, and how old its data is."""
     lag = "unknown" if answer.lag is None else f"{answer.lag:.3f} s"
     return f"served by {answer.served_by}, route {answer.route}, lag {lag}"

@@ -13,7 +13,6 @@
 messages. All errors of both are a `MetastoreError`.
 """
 
-from proxy.client.client import RoutingClient
 from proxy.client.metastore import MetastoreClient
 from proxy.client.models import (
     DeleteTask,
@@ -25,7 +24,7 @@ from proxy.client.models import (
     Split,
 )
 from proxy.client.options import ClientOptions
-from proxy.client.responses import Response, ResponseStream, Served
+from proxy.client.responses import Response, ResponseInfo, ResponseStream
 from proxy.errors import (
     AlreadyExists,
     Forbidden,
@@ -36,13 +35,14 @@ from proxy.errors import (
     TooManyRequests,
     Unavailable,
 )
-from proxy.routing.backends import BackendStatus, MemberSource
+from proxy.routing.backends import BackendSource, BackendStatus
 from proxy.routing.consistency import Consistency
 from proxy.telemetry.calls import ClientObserver
 from proxy.tls import TlsError, TlsFiles, TlsSettings
 
 __all__ = [
     "AlreadyExists",
+    "BackendSource",
     "BackendStatus",
     "ClientObserver",
     "ClientOptions",
@@ -54,14 +54,12 @@ __all__ = [
     "IndexTemplate",
     "InvalidArgument",
     "Listing",
-    "MemberSource",
     "MetastoreClient",
     "MetastoreError",
     "NotFound",
     "Response",
+    "ResponseInfo",
     "ResponseStream",
-    "RoutingClient",
-    "Served",
     "Source",
     "Split",
     "Timeout",

@@ -14,7 +14,7 @@ from proxy import errors
 from proxy.client.call import Call
 from proxy.client.endpoint import Endpoint
 from proxy.client.failures import AttemptError, read_failure
-from proxy.client.responses import Served
+from proxy.client.responses import ResponseInfo
 from proxy.errors import Code
 from proxy.routing import consistency
 from proxy.routing.backends import Backend, BackendRole
@@ -39,7 +39,7 @@ class Attempt:
     served       who answers; complete once the answer is
     """
 
-    served: Served
+    info: ResponseInfo
 
     def __init__(
         self, call: Call, endpoint: Endpoint, route: Route, observer: ClientObserver
@@ -75,7 +75,7 @@ class Attempt:
                 self._messages.append(message)
                 size += len(message)
             if not self.is_complete:
-                self.served = self._served(await self._sent.initial_metadata(), ())
+                self.info = self._served(await self._sent.initial_metadata(), ())
         else:
             self._messages.append(await self._result(self._sent))
             await self._complete()
@@ -123,21 +123,23 @@ class Attempt:
 
     async def _complete(self) -> None:
         initial = await self._sent.initial_metadata()
-        self.served = self._served(initial, await self._sent.trailing_metadata())
+        self.info = self._served(initial, await self._sent.trailing_metadata())
         self.is_complete, self._code = True, Code.OK
         self.endpoint.answered_at = time.monotonic()
 
-    def _served(self, initial: Iterable[Any] | None, trailing: Iterable[Any] | None) -> Served:
+    def _served(
+        self, initial: Iterable[Any] | None, trailing: Iterable[Any] | None
+    ) -> ResponseInfo:
         initial, trailing = tuple(initial or ()), tuple(trailing or ())
         found = dict((*initial, *trailing))
         route, lsn = found.get(consistency.ROUTE), found.get(consistency.LSN)
-        is_copy = consistency.COPY in found
+        is_copy = consistency.CACHE in found
         if route not in _ROUTES and self._freshness is not None and not is_copy:
             lag: float | None = self._freshness.lag(self._started)
         else:
             # The node knows the lag better if it routed the call, or answered from its local copy.
             lag = consistency.parse_lag(found.get(consistency.LAG))
-        return Served(
+        return ResponseInfo(
             served_by=found.get(consistency.SERVED_BY) or self.endpoint.address,
             role=found.get(consistency.ROLE) or self.endpoint.role.value,
             route=route if route in _ROUTES else self.route.value,

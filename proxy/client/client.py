@@ -16,21 +16,21 @@ from proxy.client.failures import AttemptError
 from proxy.client.methods import CallOptions, RpcMethods, Unary
 from proxy.client.options import DEFAULT_OPTIONS, ClientOptions
 from proxy.client.pool import BackendPool
-from proxy.client.responses import Response, ResponseStream, Served
+from proxy.client.responses import Response, ResponseInfo, ResponseStream
 from proxy.proto.quickwit import metastore_pb2 as pb
-from proxy.routing.backends import BackendRole, BackendStatus, MemberSource, ReplicationReport
+from proxy.routing.backends import BackendRole, BackendSource, BackendStatus, ReplicationReport
 from proxy.routing.consistency import Consistency
 from proxy.routing.freshness import Freshness
 from proxy.routing.requirements import Session
 from proxy.routing.retries import Failure
 from proxy.rpcs import RPCS, Rpc
 from proxy.telemetry.calls import ClientObserver
-from proxy.tls import TlsFiles
+from proxy.tls import TlsFiles, TlsSettings
 
 T = TypeVar("T")
 
 
-class Client(RpcMethods):
+class Client:
     """Routes calls to the nodes that `primary`, `replicas`, `nodes` and `members` name.
 
     A target is `host:port`, `[v6]:port` or `dns:///name:port`; every address of a name is a
@@ -57,30 +57,32 @@ class Client(RpcMethods):
 
     def __init__(
         self,
-        primary: Sequence[str] = (),
+        *nodes: str,
+        primaries: Sequence[str] = (),
         replicas: Sequence[str] = (),
-        *,
-        nodes: Sequence[str] = (),
         allow_writes: bool = False,
         consistency: Consistency = Consistency.EVENTUAL,
         options: ClientOptions = DEFAULT_OPTIONS,
         observer: ClientObserver | None = None,
-        members: MemberSource | None = None,
-        tls: TlsFiles | None = None,
+        backend_source: BackendSource | None = None,
+        tls: TlsSettings | TlsFiles | None = None,
         on_change: Callable[[], None] | None = None,
     ) -> None:
         # A target that is named twice gets the later role.
         targets = dict.fromkeys(map(parse_target, nodes), BackendRole.UNKNOWN)
         targets |= dict.fromkeys(map(parse_target, replicas), BackendRole.REPLICA)
-        targets |= dict.fromkeys(map(parse_target, primary), BackendRole.PRIMARY)
-        if members is None and not targets:
+        targets |= dict.fromkeys(map(parse_target, primaries), BackendRole.PRIMARY)
+        if backend_source is None and not targets:
             raise ValueError("no node is named: name at least one target, such as `metastore:7281`")
+        if isinstance(tls, TlsSettings):
+            tls = TlsFiles(tls, "tls")
         self.options = options
         self._allow_writes = allow_writes
         self._consistency = consistency
         observer = observer or ClientObserver()
-        discovery = Discovery(targets, members, observer)
+        discovery = Discovery(targets, backend_source, observer)
         self._pool = BackendPool(discovery, options, tls, observer, on_change)
+        self.rpc = RpcClient(self._pool, allow_writes, consistency, options.max_lag)
 
     # Life cycle
 
@@ -112,10 +114,6 @@ class Client(RpcMethods):
         """Return how fresh a database is, by its report and the positions of the primary."""
         return self._pool.judge(report)
 
-    async def refresh(self) -> None:
-        """Ask all backends for their positions now. An idle client seldom asks by itself."""
-        await self._pool.refresh()
-
     async def wait_until(
         self, condition: Callable[[tuple[BackendStatus, ...]], bool], timeout: float = 10.0
     ) -> tuple[BackendStatus, ...]:
@@ -140,7 +138,17 @@ class Client(RpcMethods):
         """The limit of `fallbacks`; None without replicas, as primaries then serve all reads."""
         return self._pool.policy.max_fallbacks
 
-    # Calls
+
+class RpcClient(RpcMethods):
+    """The metastore RPCs, with protobuf requests and responses."""
+
+    def __init__(
+        self, pool: BackendPool, allow_writes: bool, consistency: Consistency, max_lag: float | None
+    ) -> None:
+        self._pool = pool
+        self._allow_writes = allow_writes
+        self._consistency = consistency
+        self.max_lag = max_lag
 
     async def call(
         self, rpc_name: str, request: Message, **options: Unpack[CallOptions]
@@ -180,19 +188,19 @@ class Client(RpcMethods):
 
     async def _unary(self, begin: Callable[[], Call], decode: Callable[[bytes], T]) -> Response[T]:
         attempt = await self._pool.send(begin())
-        response = _decode(await attempt.read() or b"", decode, attempt.served)
-        return Response(**vars(attempt.served), response=response)
+        response = _decode(await attempt.read() or b"", decode, attempt.info)
+        return Response(**vars(attempt.info), message=response)
 
     async def _messages(
         self, begin: Callable[[], Call], decode: Callable[[bytes], T]
-    ) -> AsyncGenerator[tuple[T | None, Served], None]:
+    ) -> AsyncGenerator[tuple[T | None, ResponseInfo], None]:
         """Yield each message with what is known of the answer, and None at the end."""
         call = begin()
         attempt = await self._pool.send(call)
         count = 0
         try:
             while (message := await attempt.read()) is not None:
-                yield _decode(message, decode, attempt.served), attempt.served
+                yield _decode(message, decode, attempt.info), attempt.info
                 count += 1
         except AttemptError as broken:
             if broken.failure in (Failure.REQUEST, Failure.LATE):
@@ -203,15 +211,7 @@ class Client(RpcMethods):
             ) from broken.error.__cause__
         finally:
             self._pool.release(attempt)
-        yield None, attempt.served
-
-
-class RoutingClient(Client):
-    """A `Client` with a method for each of the 43 RPCs, with their protobuf messages. ::
-
-    async with RoutingClient(["primary:7281"], ["dns:///replicas:7281"]) as client:
-        answer = await client.index_metadata(IndexMetadataRequest(index_id="hdfs-logs"))
-    """
+        yield None, attempt.info
 
     list_delete_tasks = Unary(pb.ListDeleteTasksRequest, pb.ListDeleteTasksResponse)
     list_index_templates = Unary(pb.ListIndexTemplatesRequest, pb.ListIndexTemplatesResponse)
@@ -235,7 +235,7 @@ def _find_rpc(name: str, request: Message, *, is_streaming: bool) -> Rpc:
     return rpc
 
 
-def _decode(raw: bytes, decode: Callable[[bytes], T], served: Served) -> T:
+def _decode(raw: bytes, decode: Callable[[bytes], T], served: ResponseInfo) -> T:
     try:
         return decode(raw)
     except DecodeError as error:

@@ -16,7 +16,7 @@ from proxy.client.endpoint import Endpoint
 from proxy.client.failures import explain
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.roles import Role
-from proxy.routing.backends import BackendRole, Member, MemberSource
+from proxy.routing.backends import BackendRole, BackendSource, DiscoveredBackend
 from proxy.telemetry.calls import ClientObserver
 
 log = logging.getLogger(__name__)
@@ -44,7 +44,7 @@ class Discovery:
     def __init__(
         self,
         targets: Mapping[Target, BackendRole],
-        source: MemberSource | None,
+        source: BackendSource | None,
         observer: ClientObserver,
     ) -> None:
         self.problems: dict[Target, str] = {}
@@ -57,15 +57,15 @@ class Discovery:
         self._has_resolved = self._has_asked = False
         self._source = source
         self._observer = observer
-        self._found: Mapping[str, Member] = {}
+        self._found: Mapping[str, DiscoveredBackend] = {}
         self._problem = ""
         # The members that a router told of, which get no calls from here.
-        self.behind_router: Mapping[str, Member] = {}
+        self.behind_router: Mapping[str, DiscoveredBackend] = {}
 
     async def open(self, on_change: Callable[[], None]) -> None:
         """Call `on_change` after each change of the members that the source knows."""
 
-        def update(members: Mapping[str, Member]) -> None:
+        def update(members: Mapping[str, DiscoveredBackend]) -> None:
             self._found = members
             on_change()
 
@@ -78,10 +78,10 @@ class Discovery:
             await self._source.close()
         self._found = {}
 
-    def members(self, endpoints: Iterable[Endpoint]) -> dict[str, Member]:
+    def members(self, endpoints: Iterable[Endpoint]) -> dict[str, DiscoveredBackend]:
         """Return all backends by address. A connected node is listed once, as it was named."""
         members = {
-            address: Member(role, authority=target.address if target.is_name else None)
+            address: DiscoveredBackend(role, authority=target.address if target.is_name else None)
             for target, role in self._roles.items()
             for address in (self._resolved.get(target, ()) if target.is_name else [target.address])
         }
@@ -150,16 +150,18 @@ class Discovery:
         if self._source is not None:
             return self._source.problem
         if self.asks_nodes:
-            return self._problem.removeprefix("no primary is known: ") or "no node was reached"
+            return self._problem or "no node was reached"
         return "its name does not resolve" if self.problems else "none was named"
 
 
-def _read_members(answer: pb.GetClusterInfoResponse) -> dict[str, Member]:
+def _read_members(answer: pb.GetClusterInfoResponse) -> dict[str, DiscoveredBackend]:
     """Return the primaries and the replicas that are ready, by address."""
     replicas = [node for node in answer.members if node.ready and _is_replica(node)]
     roles = {BackendRole.REPLICA: replicas, BackendRole.PRIMARY: answer.primaries}
     return {
-        node.grpc_address: Member(role, node_id=node.node_id, zone=node.availability_zone)
+        node.grpc_address: DiscoveredBackend(
+            role, node_id=node.node_id, zone=node.availability_zone
+        )
         for role, nodes in roles.items()
         for node in nodes
     }

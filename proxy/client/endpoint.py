@@ -30,7 +30,13 @@ from proxy.client.failures import explain
 from proxy.client.options import ClientOptions
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.roles import Role
-from proxy.routing.backends import Backend, BackendRole, BackendState, Member, ReplicationReport
+from proxy.routing.backends import (
+    Backend,
+    BackendRole,
+    BackendState,
+    DiscoveredBackend,
+    ReplicationReport,
+)
 from proxy.routing.consistency import parse_lsn
 from proxy.routing.freshness import Freshness, Proof
 from proxy.rpcs import Rpc
@@ -84,7 +90,7 @@ class Endpoint(Backend):
     def __init__(
         self,
         address: str,
-        member: Member,
+        member: DiscoveredBackend,
         options: ClientOptions,
         tls: TlsFiles | None,
         listener: Listener,

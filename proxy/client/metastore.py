@@ -31,13 +31,10 @@ from proxy.client.models import (
     read,
     read_list,
 )
-from proxy.client.options import DEFAULT_OPTIONS, ClientOptions
-from proxy.client.responses import ResponseStream, Served
+from proxy.client.responses import ResponseInfo, ResponseStream
 from proxy.ids import index_uid_message, index_uid_text
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.backends import BackendStatus
-from proxy.routing.consistency import Consistency
-from proxy.tls import TlsFiles, TlsSettings
 
 Time = int | datetime
 SortBy = Literal["IndexUid", "Staleness", "MaturityTimestamp"]
@@ -56,22 +53,6 @@ class MetastoreClient(Client):
     With `allow_writes=True` the RPCs that write can be called, too; a write is sent to the primary,
     once. Failed calls raise a `MetastoreError`, which says who answered.
     """
-
-    def __init__(
-        self,
-        *nodes: str,
-        allow_writes: bool = False,
-        consistency: Consistency = Consistency.EVENTUAL,
-        options: ClientOptions = DEFAULT_OPTIONS,
-        tls: TlsSettings | None = None,
-    ) -> None:
-        super().__init__(
-            nodes=nodes,
-            allow_writes=allow_writes,
-            consistency=consistency,
-            options=options,
-            tls=None if tls is None else TlsFiles(tls, "tls"),
-        )
 
     async def primary(self, timeout: float = 10.0) -> BackendStatus:
         """Return the node that takes writes now: its `node_id`, `address`, `zone` and so on.
@@ -93,10 +74,10 @@ class MetastoreClient(Client):
             await metastore.list_indexes("logs-*", "-logs-test-*", max_lag=5.0)
         """
         request = pb.ListIndexesMetadataRequest(index_id_patterns=patterns or ("*",))
-        answer = await self.list_indexes_metadata(request, **options)
-        found = answer.response
+        answer = await self.rpc.list_indexes_metadata(request, **options)
+        found = answer.message
         text = decompress(found.indexes_metadata_json_zstd) or found.indexes_metadata_json_opt
-        return read_list(Index, text, answer.served)
+        return read_list(Index, text, answer.info)
 
     async def get_index(self, index: str, **options: Unpack[CallOptions]) -> Index:
         """Return the index with this ID or UID. `NotFound` when there is none.
@@ -108,8 +89,8 @@ class MetastoreClient(Client):
         """
         uid = index_uid_message(index) if ":" in index else None
         request = pb.IndexMetadataRequest(index_id=None if uid else index, index_uid=uid)
-        answer = await self.index_metadata(request, **options)
-        return read(Index, answer.response.index_metadata_serialized_json.encode(), answer.served)
+        answer = await self.rpc.index_metadata(request, **options)
+        return read(Index, answer.message.index_metadata_serialized_json.encode(), answer.info)
 
     def list_splits(
         self,
@@ -146,16 +127,16 @@ class MetastoreClient(Client):
 
     async def _list_splits(
         self, index: str | None, query: dict[str, Any], options: CallOptions
-    ) -> AsyncGenerator[tuple[Split | None, Served], None]:
+    ) -> AsyncGenerator[tuple[Split | None, ResponseInfo], None]:
         if index is not None:
             query["index_uids"] = [await self._uid(index, options)]
         request = pb.ListSplitsRequest(query_json=msgspec.json.encode(query).decode())
-        async with self.stream("ListSplits", request, **options) as messages:
+        async with self.rpc.stream("ListSplits", request, **options) as messages:
             async for message in messages:
-                if served := messages.served:
+                if served := messages.info:
                     for split in read_list(Split, message.splits_serialized_json, served):
                         yield split, served
-            if served := messages.served:
+            if served := messages.info:
                 yield None, served
 
     async def list_sources(self, index: str, **options: Unpack[CallOptions]) -> Listing[Source]:
@@ -178,9 +159,9 @@ class MetastoreClient(Client):
         """
         uid = index_uid_message(await self._uid(index, options))
         request = pb.ListDeleteTasksRequest(index_uid=uid, opstamp_start=after_opstamp)
-        answer = await self.call("ListDeleteTasks", request, **options)
-        tasks = [_describe(task) for task in answer.response.delete_tasks]
-        return read_list(DeleteTask, msgspec.json.encode(tasks), answer.served)
+        answer = await self.rpc.call("ListDeleteTasks", request, **options)
+        tasks = [_describe(task) for task in answer.message.delete_tasks]
+        return read_list(DeleteTask, msgspec.json.encode(tasks), answer.info)
 
     async def list_index_templates(self, **options: Unpack[CallOptions]) -> Listing[IndexTemplate]:
         """Return all index templates. They come from the primary unless `allow_replica=True`.
@@ -189,9 +170,11 @@ class MetastoreClient(Client):
 
             templates = await metastore.list_index_templates()
         """
-        answer = await self.call("ListIndexTemplates", pb.ListIndexTemplatesRequest(), **options)
-        text = ",".join(answer.response.index_templates_json)
-        return read_list(IndexTemplate, f"[{text}]", answer.served)
+        answer = await self.rpc.call(
+            "ListIndexTemplates", pb.ListIndexTemplatesRequest(), **options
+        )
+        text = ",".join(answer.message.index_templates_json)
+        return read_list(IndexTemplate, f"[{text}]", answer.info)
 
     async def _uid(self, index: str, options: CallOptions) -> str:
         return index if ":" in index else (await self.get_index(index, **options)).uid

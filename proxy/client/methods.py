@@ -2,7 +2,7 @@
 
 ::
 
-    answer = await client.index_metadata(IndexMetadataRequest(index_id="hdfs-logs"), timeout=2.0)
+    answer = await client.rpc.index_metadata(IndexMetadataRequest(index_id="hdfs-logs"))
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Unary(Generic[Q_contra, R_co]):
 class RpcMethods:
     """The RPCs by name, with the types of their request and response.
 
-    Three more are in `RoutingClient`, because `MetastoreClient` uses their names for typed reads.
+    Three more are in `MetastoreClient`, because `MetastoreClient` uses their names for typed reads.
     """
 
     # Writes

@@ -8,7 +8,7 @@ from typing import Any, Literal, TypeVar
 import msgspec
 import zstandard
 
-from proxy.client.responses import Served
+from proxy.client.responses import ResponseInfo
 from proxy.errors import JsonDeserializeError
 
 T = TypeVar("T")
@@ -20,9 +20,9 @@ SplitState = Literal["Staged", "Published", "MarkedForDeletion"]
 class Listing(list[T]):
     """A list, with what is known of the node that `served` it."""
 
-    def __init__(self, items: list[T], served: Served) -> None:
+    def __init__(self, items: list[T], served: ResponseInfo) -> None:
         super().__init__(items)
-        self.served = served
+        self.info = served
 
 
 class Document(msgspec.Struct, frozen=True, dict=True):
@@ -40,9 +40,9 @@ class Document(msgspec.Struct, frozen=True, dict=True):
         return bytes(vars(self)["_text"])
 
     @property
-    def served(self) -> Served:
+    def info(self) -> ResponseInfo:
         """Who served the document."""
-        served: Served = vars(self)["_served"]
+        served: ResponseInfo = vars(self)["_served"]
         return served
 
     @cached_property
@@ -117,7 +117,7 @@ class Index(Document, frozen=True):
     @property
     def sources(self) -> Listing[Source]:
         """The sources of the index."""
-        return read_list(Source, msgspec.json.encode(self.json["sources"]), self.served)
+        return read_list(Source, msgspec.json.encode(self.json["sources"]), self.info)
 
 
 class IndexTemplate(Document, frozen=True):
@@ -144,7 +144,7 @@ class DeleteTask(Document, frozen=True):
     end_timestamp: int | None = None
 
 
-def read(cls: type[D], text: bytes | msgspec.Raw, served: Served) -> D:
+def read(cls: type[D], text: bytes | msgspec.Raw, served: ResponseInfo) -> D:
     """Return the JSON `text` as a `cls`. `JsonDeserializeError` if it has another form."""
     try:
         document = msgspec.json.decode(text, type=cls)
@@ -154,7 +154,7 @@ def read(cls: type[D], text: bytes | msgspec.Raw, served: Served) -> D:
     return document
 
 
-def read_list(cls: type[D], text: bytes | str, served: Served) -> Listing[D]:
+def read_list(cls: type[D], text: bytes | str, served: ResponseInfo) -> Listing[D]:
     """Return the documents of a JSON array; `b""` is an empty one. Errors are as above."""
     try:
         items = msgspec.json.decode(text or b"[]", type=list[msgspec.Raw])

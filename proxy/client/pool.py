@@ -27,6 +27,7 @@ from proxy.routing.backends import (
     BackendRole,
     BackendState,
     BackendStatus,
+    Eligibility,
     ReplicationReport,
 )
 from proxy.routing.circuit_breaker import CircuitBreaker
@@ -36,9 +37,6 @@ from proxy.routing.replication import ReplicationTracker
 from proxy.routing.requirements import Session
 from proxy.routing.retries import PROBE_INTERVAL, Failure, Next, Progress, after, count_failed
 from proxy.routing.selection import (
-    ELIGIBLE,
-    STANDBY,
-    TOO_OLD,
     Route,
     RoutingPolicy,
     Selection,
@@ -393,21 +391,28 @@ class BackendPool:
         for address, node in self._discovery.behind_router.items():
             if node.role is BackendRole.PRIMARY:
                 return BackendStatus(
-                    address, node.role, BackendState.SERVING, ELIGIBLE, node.node_id, node.zone
+                    address,
+                    node.role,
+                    BackendState.SERVING,
+                    Eligibility.ELIGIBLE,
+                    node.node_id,
+                    node.zone,
                 )
         primaries = [one for one in self.status() if one.role is BackendRole.PRIMARY]
-        return next((one for one in primaries if one.reason == ELIGIBLE), None)
+        return next((one for one in primaries if one.reason == Eligibility.ELIGIBLE), None)
 
     def describe(self) -> str:
         """Return what keeps each backend from serving, on one line."""
         status = self.status()
         backends = [
             f"{one.role.value} " * (one.role is not BackendRole.UNKNOWN)
-            + f"{one.address}: {one.problem or one.reason.replace(ELIGIBLE, 'serving')}"
+            + f"{one.address}: {one.problem or one.reason.replace(Eligibility.ELIGIBLE, 'serving')}"
             for one in status
         ]
         names = [f"{name}: {problem}" for name, problem in self._discovery.problems.items()]
-        if not any(one.role is BackendRole.PRIMARY and one.reason != STANDBY for one in status):
+        if not any(
+            one.role is BackendRole.PRIMARY and one.reason != Eligibility.STANDBY for one in status
+        ):
             names.insert(0, f"no primary is known: {self._discovery.why_no_primary}")
         return "; ".join((*names, *backends))
 
@@ -459,7 +464,7 @@ class BackendPool:
             except AttemptError as error:
                 self._prepare_next(call, endpoint, error)
                 reason = eligibility(endpoint, call.requirements, time.monotonic())
-                if route is Route.REPLICA and reason == TOO_OLD:
+                if route is Route.REPLICA and reason == Eligibility.TOO_OLD:
                     # Its data passed the bound during the call. It may still give a stale answer.
                     call.failures.pop(endpoint, None)
             finally:
@@ -507,10 +512,10 @@ class BackendPool:
         attempt.end()
         if attempt.has_begun and attempt.call.in_session:
             # The position comes at the end of an answer, so that of a partial answer is unknown.
-            lsn = attempt.served.lsn if attempt.is_complete else None
+            lsn = attempt.info.lsn if attempt.is_complete else None
             self.session.record(
                 None if lsn is None else parse_lsn(lsn),
-                by_primary=attempt.served.route in (Route.PRIMARY, Route.FALLBACK),
+                by_primary=attempt.info.route in (Route.PRIMARY, Route.FALLBACK),
                 called_at=attempt.call.started,
                 now=time.monotonic(),
             )

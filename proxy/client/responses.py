@@ -12,7 +12,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 @dataclass
-class Served:
+class ResponseInfo:
     """Who served a call, and how fresh the data was.
 
     served_by   the node's ID, or its address when it does not say (Quickwit's own nodes)
@@ -35,15 +35,17 @@ class Served:
 
 
 @dataclass
-class Response(Served, Generic[T_co]):
+class Response(ResponseInfo, Generic[T_co]):
     """A response and who served it."""
 
-    response: T_co
+    message: T_co
 
     @property
-    def served(self) -> Served:
+    def info(self) -> ResponseInfo:
         """Who served it, without the response."""
-        return Served(**{name: value for name, value in vars(self).items() if name != "response"})
+        return ResponseInfo(
+            **{name: value for name, value in vars(self).items() if name != "message"}
+        )
 
 
 class ResponseStream(Generic[T_co]):
@@ -58,15 +60,15 @@ class ResponseStream(Generic[T_co]):
     the last one.
     """
 
-    def __init__(self, messages: AsyncGenerator[tuple[T_co | None, Served], None]) -> None:
-        self.served: Served | None = None
+    def __init__(self, messages: AsyncGenerator[tuple[T_co | None, ResponseInfo], None]) -> None:
+        self.info: ResponseInfo | None = None
         self._messages = messages
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> T_co:
-        message, self.served = await anext(self._messages)
+        message, self.info = await anext(self._messages)
         if message is None:
             await self._messages.aclose()
             raise StopAsyncIteration

@@ -13,10 +13,10 @@ from collections.abc import Mapping
 
 from proxy.gossip.membership import Membership
 from proxy.gossip.view import ClusterView
-from proxy.routing.backends import BackendRole, Member, MembersListener
+from proxy.routing.backends import BackendRole, BackendsListener, DiscoveredBackend
 
 
-def find_backends(view: ClusterView) -> dict[str, Member]:
+def find_backends(view: ClusterView) -> dict[str, DiscoveredBackend]:
     """Return the backends among the members, by gRPC address.
 
     Of two members with one address the one that started last counts; a member with the address of
@@ -25,7 +25,7 @@ def find_backends(view: ClusterView) -> dict[str, Member]:
     backends = {}
     for member in sorted(view.members, key=lambda member: member.generation):
         if member.grpc_address and member.is_ready and (member.is_primary or member.is_replica):
-            backends[member.grpc_address] = Member(
+            backends[member.grpc_address] = DiscoveredBackend(
                 BackendRole.PRIMARY if member.is_primary else BackendRole.REPLICA,
                 node_id=member.node_id,
                 zone=member.availability_zone or "",
@@ -35,12 +35,12 @@ def find_backends(view: ClusterView) -> dict[str, Member]:
 
 
 class MembershipDiscovery:
-    """A `MemberSource` for a node that is itself a member."""
+    """A `BackendSource` for a node that is itself a member."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
-        self._backends: Mapping[str, Member] = {}
-        self._on_members: MembersListener | None = None
+        self._backends: Mapping[str, DiscoveredBackend] = {}
+        self._on_members: BackendsListener | None = None
 
     @property
     def problem(self) -> str:
@@ -49,7 +49,7 @@ class MembershipDiscovery:
             "no ready member of the cluster has the service `metastore`"
         )
 
-    async def open(self, on_members: MembersListener, /) -> None:
+    async def open(self, on_members: BackendsListener, /) -> None:
         """Call `on_members` now, if there are backends, and after each change."""
         if self._on_members is None:
             self._on_members = on_members

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from proxy import errors
 from proxy.cache import Cache
-from proxy.client import ClientOptions, RoutingClient
+from proxy.client import ClientOptions, MetastoreClient
 from proxy.config import NodeConfig, TlsSettings
 from proxy.gossip import Membership
 from proxy.gossip.discovery import MembershipDiscovery
@@ -112,15 +112,15 @@ class Node:
         self._stopping = asyncio.Event()
         self._hurrying = asyncio.Event()
 
-    def _create_client(self) -> RoutingClient:
+    def _create_client(self) -> MetastoreClient:
         config = self.config
-        return RoutingClient(
-            config.proxy.primary,
-            config.proxy.replicas,
+        return MetastoreClient(
+            primaries=config.proxy.primary,
+            replicas=config.proxy.replicas,
             allow_writes=True,
             options=ClientOptions.from_config(config),
             observer=self.metrics.routing,
-            members=MembershipDiscovery(self.membership) if config.finds_backends else None,
+            backend_source=MembershipDiscovery(self.membership) if config.finds_backends else None,
             tls=self.grpc_tls,
             on_change=self.refresh,
         )

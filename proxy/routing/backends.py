@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import Enum, StrEnum, auto
 from typing import Protocol
 
 from proxy.routing.circuit_breaker import CircuitBreaker
@@ -32,8 +32,36 @@ class BackendState(Enum):
     DOWN = "down"
 
 
+class Eligibility(StrEnum):
+    """Whether a backend can serve a call and, if not, why. The values are metric labels.
+
+    Attributes:
+        ELIGIBLE: The backend can serve the call.
+        CONNECTING: See `BackendState`.
+        NOT_SERVING: See `BackendState`.
+        DOWN: See `BackendState`.
+        FOREIGN: Its database belongs to a different cluster.
+        EJECTED: Its circuit breaker is open.
+        UNKNOWN_LAG: The call depends on a lag or WAL position that is unknown.
+        TOO_OLD: Its lag exceeds the limit.
+        STANDBY: It is a primary node whose database is in recovery.
+        BEHIND: It has not replayed the WAL position that the call requires.
+    """
+
+    ELIGIBLE = auto()
+    CONNECTING = auto()
+    NOT_SERVING = auto()
+    DOWN = auto()
+    FOREIGN = auto()
+    EJECTED = auto()
+    UNKNOWN_LAG = auto()
+    TOO_OLD = auto()
+    STANDBY = auto()
+    BEHIND = auto()
+
+
 @dataclass(frozen=True, slots=True)
-class Member:
+class DiscoveredBackend:
     """A backend as discovery knows it. `authority` is the name that led to its address."""
 
     role: BackendRole
@@ -42,10 +70,10 @@ class Member:
     zone: str = ""
 
 
-MembersListener = Callable[[Mapping[str, Member]], None]
+BackendsListener = Callable[[Mapping[str, DiscoveredBackend]], None]
 
 
-class MemberSource(Protocol):
+class BackendSource(Protocol):
     """Discovers backends, such as the members of a cluster.
 
     `problem` is the reason to give when no primary is known.
@@ -54,7 +82,7 @@ class MemberSource(Protocol):
     @property
     def problem(self) -> str: ...
 
-    async def open(self, on_members: MembersListener, /) -> None:
+    async def open(self, on_members: BackendsListener, /) -> None:
         """Call `on_members` with all backends by address, soon and after each change."""
 
     async def close(self) -> None:
@@ -126,13 +154,13 @@ class BackendStatus:
     address: str
     role: BackendRole
     state: BackendState
-    reason: str
+    reason: Eligibility
     node_id: str = ""
     zone: str = ""
     lag: float | None = None
     lsn: int | None = None
     in_flight: int = 0
-    problem: str = ""
+    problem: str | None = None
 
     @property
     def is_serving(self) -> bool:

@@ -26,7 +26,7 @@ SERVED_BY: Final = "x-metastore-served-by"  # the ID of the node that served the
 ROLE: Final = "x-metastore-role"
 LAG: Final = "x-metastore-lag"  # upper bound of the age of the data, in seconds
 ROUTE: Final = "x-metastore-route"  # `replica`, `primary`, `fallback` or `stale`
-COPY: Final = "x-metastore-cache"  # `true`: from the node's local copy, whose age is the lag
+CACHE: Final = "x-metastore-cache"  # `true`: from the node's local copy, whose age is the lag
 LSN: Final = "x-metastore-lsn"  # a position at or after everything that the call wrote or saw
 PRIMARY: Final = "x-metastore-primary"  # in errors: the gRPC address of a primary
 

@@ -10,9 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from proxy.routing.backends import BackendRole, BackendStatus
+from proxy.routing.backends import BackendRole, BackendStatus, Eligibility
 from proxy.routing.freshness import Freshness
-from proxy.routing.selection import STANDBY
 
 # The conditions under which a node serves. Each needs those before it.
 DATABASE: Final = "database_connected"
@@ -108,7 +107,8 @@ def judge(report: NodeReport, now: float) -> Readiness:
     backends = report.backends or ()
     serving = [backend for backend in backends if backend.is_serving]
     has_primary = any(
-        backend.role is BackendRole.PRIMARY and backend.reason != STANDBY for backend in serving
+        backend.role is BackendRole.PRIMARY and backend.reason != Eligibility.STANDBY
+        for backend in serving
     )
     # The first that a new node finds may be replicas that are as old as its own.
     has_found_all = has_primary or not report.is_searching

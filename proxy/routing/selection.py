@@ -24,25 +24,20 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from proxy.routing.backends import Backend, BackendRole, BackendState, BackendStatus
+from proxy.routing.backends import Backend, BackendRole, BackendState, BackendStatus, Eligibility
 from proxy.routing.requirements import ANY_REPLICA, Requirements
 from proxy.routing.retries import MAX_FAILURES, Failure, count_failed
 
 B = TypeVar("B", bound=Backend)
 
-# Why a backend takes reads or not: `BackendStatus.reason`, and one that only concerns `min_lsn`.
-ELIGIBLE: Final = "eligible"
-UNREADY: Final = BackendState.NOT_SERVING.value
-FOREIGN: Final = "foreign"
-EJECTED: Final = "ejected"
-UNKNOWN_LAG: Final = "unknown_lag"
-TOO_OLD: Final = "too_old"
-STANDBY: Final = "standby"
-BEHIND: Final = "behind"
 
 # A replica with a lag below this (seconds) is asked for a position that it has not reported yet.
 # It has probably replayed the position by now, and otherwise waits a moment for it.
 _KEEPS_UP: Final = 0.75
+
+# Lags that differ by less than this count as equal. Nodes are polled at different times, so the
+# lags of two nodes with the same data are never identical.
+LAG_TOLERANCE_SECONDS: Final = 1.0
 
 
 class Route(StrEnum):
@@ -102,24 +97,35 @@ def select(
     primaries, replicas = groups[BackendRole.PRIMARY], groups[BackendRole.REPLICA]
     routers, serving = _serving(groups[BackendRole.ROUTER]), _serving(primaries)
     if routers or not requirements.allows_replica:
-        return _least_loaded(routers or serving or primaries[UNREADY], Route.PRIMARY)
+        return _least_loaded(
+            routers or serving or primaries[Eligibility.NOT_SERVING], Route.PRIMARY
+        )
 
     has_room = policy.has_room(backends)
     is_last_try = bool(failures) and count_failed(failures.values()) == MAX_FAILURES - 1
-    if replicas[ELIGIBLE] and not (is_last_try and serving and has_room):
-        near = [one for one in replicas[ELIGIBLE] if policy.zone and one.zone == policy.zone]
-        return _least_loaded(near or replicas[ELIGIBLE], Route.REPLICA)
+    if replicas[Eligibility.ELIGIBLE] and not (is_last_try and serving and has_room):
+        near = [
+            one for one in replicas[Eligibility.ELIGIBLE] if policy.zone and one.zone == policy.zone
+        ]
+        return _least_loaded(near or replicas[Eligibility.ELIGIBLE], Route.REPLICA)
     if not serving and requirements == ANY_REPLICA:
         # The database behind a primary's node may have been demoted: it is as good as a replica.
-        serving = primaries[STANDBY]
+        serving = primaries[Eligibility.STANDBY]
     if serving and has_room:
         return _least_loaded(serving, Route.FALLBACK)
-    old = replicas[TOO_OLD] + replicas[UNKNOWN_LAG]
+    old = replicas[Eligibility.TOO_OLD] + replicas[Eligibility.UNKNOWN_LAG]
     if old and policy.serve_stale and requirements.min_lsn is None and not requirements.needs_lsn:
         return _least_loaded(old, Route.STALE)
-    if replicas[EJECTED] and not serving:
-        return _least_loaded(replicas[EJECTED], Route.REPLICA)
-    return _least_loaded(primaries[UNREADY], Route.FALLBACK) if has_room else None
+    if replicas[Eligibility.EJECTED] and not serving:
+        return _least_loaded(replicas[Eligibility.EJECTED], Route.REPLICA)
+    return _least_loaded(primaries[Eligibility.NOT_SERVING], Route.FALLBACK) if has_room else None
+
+
+def is_newer(lag: float | None, other_lag: float | None) -> bool:
+    """Return whether `lag` is clearly lower than `other_lag`. Unknown lag (None) is the highest."""
+    if lag is None:
+        return False
+    return other_lag is None or lag + LAG_TOLERANCE_SECONDS < other_lag
 
 
 def _serving(group: Mapping[str, list[B]]) -> list[B]:
@@ -127,10 +133,10 @@ def _serving(group: Mapping[str, list[B]]) -> list[B]:
 
     Leaves out a primary whose standby was promoted.
     """
-    serving = group[ELIGIBLE] + group[EJECTED]
+    serving = group[Eligibility.ELIGIBLE] + group[Eligibility.EJECTED]
     newest = max(map(_timeline, serving), default=0)
     current = [backend for backend in serving if _timeline(backend) in (0, newest)]
-    return [backend for backend in current if backend in group[ELIGIBLE]] or current
+    return [backend for backend in current if backend in group[Eligibility.ELIGIBLE]] or current
 
 
 def _timeline(primary: Backend) -> int:
@@ -140,27 +146,27 @@ def _timeline(primary: Backend) -> int:
 
 def eligibility(
     backend: Backend, requirements: Requirements, now: float, *, may_wait: bool = True
-) -> str:
+) -> Eligibility:
     """Return `eligible` when a backend can take a call at `now`, else why it cannot.
 
     With `may_wait` a replica that keeps up is eligible for a position that it may not have yet.
     """
     if backend.is_foreign:
-        return FOREIGN
+        return Eligibility.FOREIGN
     if backend.state is not BackendState.SERVING:
-        return str(backend.state.value)
+        return Eligibility(backend.state.value)
     if backend.role is BackendRole.PRIMARY and backend.report and backend.report.in_recovery:
-        return STANDBY
+        return Eligibility.STANDBY
     if backend.role is BackendRole.REPLICA and requirements != ANY_REPLICA:
         lag, bound, lsn = backend.lag(now), requirements.max_lag, requirements.min_lsn
         if bound is not None and (lag is None or lag > bound):
-            return UNKNOWN_LAG if lag is None else TOO_OLD
+            return Eligibility.UNKNOWN_LAG if lag is None else Eligibility.TOO_OLD
         if backend.replayed is None and (lsn is not None or requirements.needs_lsn):
-            return UNKNOWN_LAG
+            return Eligibility.UNKNOWN_LAG
         keeps_up = lag is not None and lag <= _KEEPS_UP
         if (backend.replayed or 0) < (lsn or 0) and not (may_wait and keeps_up):
-            return BEHIND
-    return EJECTED if backend.breaker.open_until > now else ELIGIBLE
+            return Eligibility.BEHIND
+    return Eligibility.EJECTED if backend.breaker.open_until > now else Eligibility.ELIGIBLE
 
 
 def describe(backend: Backend, max_lag: float | None, now: float) -> BackendStatus:
@@ -175,7 +181,7 @@ def describe(backend: Backend, max_lag: float | None, now: float) -> BackendStat
         lag=backend.lag(now),
         lsn=None if backend.report is None else backend.report.lsn,
         in_flight=backend.in_flight,
-        problem=backend.problem,
+        problem=backend.problem or None,
     )
 
 

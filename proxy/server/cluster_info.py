@@ -10,14 +10,13 @@ from collections.abc import Collection
 from typing import Final
 
 from proxy import errors
-from proxy.client import RoutingClient
+from proxy.client import MetastoreClient
 from proxy.config import NodeConfig
 from proxy.gossip import Membership
 from proxy.gossip.view import ClusterView, MemberStatus, MemberView
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.roles import Role
-from proxy.routing.backends import BackendRole, BackendStatus
-from proxy.routing.selection import STANDBY
+from proxy.routing.backends import BackendRole, BackendStatus, Eligibility
 
 # Characters of a text that another node wrote.
 _MAX_TEXT: Final = 128
@@ -30,7 +29,7 @@ class ClusterInfo:
     """
 
     def __init__(
-        self, config: NodeConfig, membership: Membership, client: RoutingClient | None
+        self, config: NodeConfig, membership: Membership, client: MetastoreClient | None
     ) -> None:
         self._config = config
         self._membership = membership
@@ -59,7 +58,7 @@ class ClusterInfo:
     def _reached_primaries(self) -> list[BackendStatus]:
         backends = () if self._client is None else self._client.backends()
         primaries = [backend for backend in backends if backend.role is BackendRole.PRIMARY]
-        return [one for one in primaries if one.is_serving and one.reason != STANDBY]
+        return [one for one in primaries if one.is_serving and one.reason != Eligibility.STANDBY]
 
     def answer(self, *, without_primary: bool = False) -> pb.GetClusterInfoResponse:
         """Return who the primary is, and who else is there.
@@ -84,9 +83,9 @@ class ClusterInfo:
                 )
                 for backend in self._reached_primaries()
             ]
-        problem = "" if primaries else f"no primary is known: {self._why_none(view)}"
+        problem = "" if primaries else self._why_none(view)
         if problem and not without_primary:
-            raise errors.Unavailable(problem)
+            raise errors.Unavailable(f"no primary is known: {problem}")
         return pb.GetClusterInfoResponse(
             cluster_id=config.cluster_id,
             answered_by=config.node_id,

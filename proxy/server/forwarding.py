@@ -10,7 +10,7 @@ from secrets import token_hex
 from typing import Final
 
 from proxy import errors
-from proxy.client import RoutingClient, Served
+from proxy.client import MetastoreClient, ResponseInfo
 from proxy.config import NodeConfig
 from proxy.roles import Role
 from proxy.routing import consistency
@@ -40,7 +40,7 @@ class ForwardingHandler:
     offers `metastore` for a primary, so it answers from one unless a call's metadata says more.
     """
 
-    def __init__(self, config: NodeConfig, client: RoutingClient) -> None:
+    def __init__(self, config: NodeConfig, client: MetastoreClient) -> None:
         self._client = client
         # Unique to the process, also where two nodes have one ID by mistake.
         self._name = f"{config.node_id}/{token_hex(4)}"
@@ -54,16 +54,18 @@ class ForwardingHandler:
         client, metadata = self._client, self._metadata(call)
         timeout = min(call.time_left, NO_DEADLINE)
         if not rpc.is_streaming:
-            answer = await client.call_raw(rpc, request, timeout=timeout, metadata=metadata)
+            answer = await client.rpc.call_raw(rpc, request, timeout=timeout, metadata=metadata)
             _describe(call, answer)
-            yield answer.response
+            yield answer.message
             return
-        async with client.stream_raw(rpc, request, timeout=timeout, metadata=metadata) as messages:
+        async with client.rpc.stream_raw(
+            rpc, request, timeout=timeout, metadata=metadata
+        ) as messages:
             async for message in messages:
                 if call.messages == 0:
-                    _describe(call, messages.served)
+                    _describe(call, messages.info)
                 yield message
-            _describe(call, messages.served)
+            _describe(call, messages.info)
 
     def _metadata(self, call: ServerCall) -> Metadata:
         """Return the metadata to send on. `Unavailable` for a call that came back."""
@@ -92,7 +94,7 @@ class ForwardingHandler:
         return any(one.role is BackendRole.PRIMARY for one in self._client.backends())
 
 
-def _describe(call: ServerCall, served: Served | None) -> None:
+def _describe(call: ServerCall, served: ResponseInfo | None) -> None:
     """Pass on what the other node says, with what only the routing client knows."""
     if served is None:
         return

@@ -50,7 +50,7 @@ class ReplicaHandler:
                 messages = self.forwarding.answer(rpc, request, call)
             elif source is not Source.DATABASE and self.copy and search:
                 messages = search
-                call.describe(self.config, self.copy.freshness, (consistency.COPY, "true"))
+                call.describe(self.config, self.copy.freshness, (consistency.CACHE, "true"))
             else:
                 messages = self.database.answer(rpc, request, call)
             async with aclosing(messages):

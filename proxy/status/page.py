@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from proxy import __version__
 from proxy.cache import Cache
-from proxy.client import RoutingClient
+from proxy.client import MetastoreClient
 from proxy.config import NodeConfig, render
 from proxy.gossip import Membership, MemberStatus, MemberView
 from proxy.postgres.pool import Database
@@ -71,7 +71,7 @@ class StatusSource(Protocol):
     readiness: Readiness
     metrics: Metrics
     membership: Membership
-    client: RoutingClient | None
+    client: MetastoreClient | None
     database: Database | None
     monitor: DatabaseMonitor | None
     cache: Cache | None
@@ -138,8 +138,6 @@ class StatusPage:
 
     async def read(self) -> Status:
         """Return the status now, once the backends have told how old their data is."""
-        if self._node.client is not None:
-            await self._node.client.refresh()
         return self.record(time.time())
 
     def record(self, now: float) -> Status:
@@ -281,7 +279,7 @@ class StatusPage:
             node,
             kind=kind if node.kind == OTHER else node.kind,
             reason="stopped" if was_stopped else backend.reason,
-            detail=self._clean(backend.problem),
+            detail=self._clean(backend.problem or ""),
             is_backend=True,
             calls_per_second=rates[backend.address][0],
             in_flight=backend.in_flight,

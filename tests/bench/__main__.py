@@ -72,7 +72,9 @@ async def measure(servers: Servers, table: Table) -> None:
     await table.compare_rates(
         "IndexMetadata: the routing client / a plain channel",
         CALLS,
-        partial(_at_once, lambda number: client.index_metadata(corpus.metadata_request(number))),
+        partial(
+            _at_once, lambda number: client.rpc.index_metadata(corpus.metadata_request(number))
+        ),
         partial(_at_once, node.index_metadata),
     )
     await table.compare_times(

@@ -85,10 +85,10 @@ async def _publish(servers: Servers, node: Server, number: int) -> float:
     uid, hour = uid_message(corpus.LARGE), 2 * corpus.PERIOD + 7200 * number
     ids = [f"new-{number}-{one}" for one in range(10)]
     splits = compact([split_metadata(one, time_range={"start": hour, "end": hour}) for one in ids])
-    await servers.client.stage_splits(
+    await servers.client.rpc.stage_splits(
         pb.StageSplitsRequest(index_uid=uid, split_metadata_list_serialized_json=splits)
     )
-    await servers.client.publish_splits(
+    await servers.client.rpc.publish_splits(
         pb.PublishSplitsRequest(index_uid=uid, staged_split_ids=ids)
     )
     published = time.monotonic()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncpg
 
-from proxy.client import RoutingClient
+from proxy.client import MetastoreClient
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.support.documents import compact, index_config, split_metadata, split_query
 
@@ -51,14 +51,14 @@ WHERE split_id = 'template'
 """
 
 
-async def fill(client: RoutingClient, connection: asyncpg.Connection[asyncpg.Record]) -> None:
+async def fill(client: MetastoreClient, connection: asyncpg.Connection[asyncpg.Record]) -> None:
     """Create the indexes, and the splits of all but the third."""
     config = compact(index_config("template"))
-    created = await client.create_index(pb.CreateIndexRequest(index_config_json=config))
+    created = await client.rpc.create_index(pb.CreateIndexRequest(index_config_json=config))
     split = split_metadata("template", tags=_TAGS, time_range={"start": 0, "end": 59}, more=_TEXT)
-    await client.stage_splits(
+    await client.rpc.stage_splits(
         pb.StageSplitsRequest(
-            index_uid=created.response.index_uid,
+            index_uid=created.message.index_uid,
             split_metadata_list_serialized_json=compact([split]),
         )
     )

@@ -146,13 +146,13 @@ class Searches:
             ]
         )
         before = await self._servers.sql.fetchval(WAL)
-        await client.stage_splits(
+        await client.rpc.stage_splits(
             pb.StageSplitsRequest(index_uid=uid, split_metadata_list_serialized_json=splits)
         )
-        await client.publish_splits(
+        await client.rpc.publish_splits(
             pb.PublishSplitsRequest(index_uid=uid, staged_split_ids=split_ids)
         )
-        await client.mark_splits_for_deletion(
+        await client.rpc.mark_splits_for_deletion(
             pb.MarkSplitsForDeletionRequest(index_uid=uid, split_ids=split_ids)
         )
         return float(await self._servers.sql.fetchval(WAL) - before) / 1e6

@@ -13,7 +13,7 @@ import asyncpg
 import grpc
 
 from proxy.cli.demo.processes import HOST, ChildProcess, free_port, scratch_directory
-from proxy.client import RoutingClient
+from proxy.client import MetastoreClient
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
 from tests.bench import corpus
@@ -85,7 +85,7 @@ class Servers:
     node_process: NodeProcess
     router: Server
     bare: Server
-    client: RoutingClient
+    client: MetastoreClient
     sql: asyncpg.Connection[asyncpg.Record]
 
 

@@ -9,7 +9,7 @@ from unittest.mock import create_autospec
 
 import pytest
 
-from proxy.client import ClientObserver, ClientOptions, RoutingClient
+from proxy.client import ClientObserver, ClientOptions, MetastoreClient
 from tests.client.fake_node import FakeNode, at
 
 
@@ -30,7 +30,7 @@ class Nodes:
     def all(self) -> list[FakeNode]:
         return [self.primary, self.one, self.two]
 
-    def client(self, **arguments: Any) -> RoutingClient:
+    def client(self, **arguments: Any) -> MetastoreClient:
         """Return a client; arguments that it does not take are its options.
 
         On a busy machine too it knows all nodes once it is open.
@@ -40,9 +40,9 @@ class Nodes:
             for name in ("consistency", "allow_writes", "on_change")
             if name in arguments
         }
-        return RoutingClient(
-            [self.primary.address],
-            [node.address for node in self.replicas],
+        return MetastoreClient(
+            primaries=[self.primary.address],
+            replicas=[node.address for node in self.replicas],
             observer=self.observer,
             options=ClientOptions(
                 **{"freshness_interval": 0.05, "settle_timeout": 10.0, **arguments}

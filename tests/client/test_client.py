@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from proxy import errors
-from proxy.client import ClientOptions, RoutingClient
+from proxy.client import ClientOptions, MetastoreClient
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.backends import BackendState
 from proxy.rpcs import RPCS
@@ -27,13 +27,13 @@ REQUEST = pb.IndexMetadataRequest(index_id="hdfs-logs")
 WRITE = pb.CreateIndexRequest(index_config_json="{}")
 
 
-async def served(client: RoutingClient, count: int = 30) -> set[tuple[str, str]]:
+async def served(client: MetastoreClient, count: int = 30) -> set[tuple[str, str]]:
     """Return by whom and by which route a number of reads are served."""
-    answers = [await client.index_metadata(REQUEST) for _ in range(count)]
+    answers = [await client.rpc.index_metadata(REQUEST) for _ in range(count)]
     return {(answer.served_by, answer.route) for answer in answers}
 
 
-def state(client: RoutingClient, node: FakeNode) -> BackendState | None:
+def state(client: MetastoreClient, node: FakeNode) -> BackendState | None:
     return next((b.state for b in client.backends() if b.address == node.address), None)
 
 
@@ -41,25 +41,28 @@ def state(client: RoutingClient, node: FakeNode) -> BackendState | None:
 async def test_every_rpc_goes_where_the_table_says(nodes: Nodes, name: str) -> None:
     rpc = RPCS[name]
     async with nodes.client() as client:
-        answer = await getattr(client, rpc.metric_name)(rpc.request_type())
+        answer = await getattr(client.rpc, rpc.metric_name)(rpc.request_type())
     assert answer.route == ("replica" if rpc.is_stale_tolerant else "primary")
-    assert type(answer.response) is rpc.response_type
+    assert type(answer.message) is rpc.response_type
     assert sum((node.calls for node in nodes.all), Counter()) == {name: 1}
 
 
 async def test_quickwits_own_node_works_as_a_primary() -> None:
     async with (
         FakeNode("q", is_quickwit=True) as node,
-        RoutingClient([node.address], allow_writes=True) as client,
+        MetastoreClient(primaries=[node.address], allow_writes=True) as client,
     ):
-        read, write = await client.index_metadata(REQUEST), await client.create_index(WRITE)
+        read, write = await client.rpc.index_metadata(REQUEST), await client.rpc.create_index(WRITE)
     assert read.served_by == write.served_by == node.address
     assert (read.role, read.route, read.lag) == ("primary", "fallback", None)
     assert node.questions == 1
 
 
 async def test_a_backend_without_health_checks_serves_while_it_is_connected() -> None:
-    async with FakeNode("q", has_health=False) as node, RoutingClient([], [node.address]) as client:
+    async with (
+        FakeNode("q", has_health=False) as node,
+        MetastoreClient(replicas=[node.address]) as client,
+    ):
         assert await served(client, 1) == {("q", "replica")}
         await node.stop()
         await until(lambda: state(client, node) is BackendState.DOWN)
@@ -80,11 +83,13 @@ async def test_a_node_that_ends_old_connections_serves_on(monkeypatch: pytest.Mo
     changes: list[None] = []
     async with FakeNode("p") as node:
         node.unary = answer
-        async with RoutingClient([node.address], on_change=lambda: changes.append(None)) as client:
+        async with MetastoreClient(
+            primaries=[node.address], on_change=lambda: changes.append(None)
+        ) as client:
             changes.clear()
             async with asyncio.timeout(20):
                 while len(connections) < 13:
-                    await client.index_metadata(REQUEST)
+                    await client.rpc.index_metadata(REQUEST)
             assert changes == []
 
 
@@ -114,9 +119,9 @@ async def test_reads_go_where_somebody_serves(nodes: Nodes) -> None:
 async def test_writes_are_refused_unless_they_are_allowed(nodes: Nodes) -> None:
     async with nodes.client(allow_writes=False) as client:
         with pytest.raises(errors.Forbidden, match="allow_writes=True"):
-            await client.create_index(WRITE)
+            await client.rpc.create_index(WRITE)
         with pytest.raises(errors.Forbidden):
-            await client.call_raw(RPCS["GetClusterIdentity"], b"")
+            await client.rpc.call_raw(RPCS["GetClusterIdentity"], b"")
     assert nodes.primary.calls.total() == 0
 
 
@@ -128,9 +133,9 @@ async def test_calls_are_checked_before_they_are_sent(nodes: Nodes) -> None:
             ("CreateIndex", REQUEST, "takes a CreateIndexRequest, got a IndexMetadata"),
         ):
             with pytest.raises((TypeError, ValueError), match=expected):
-                await client.call(name, request)
+                await client.rpc.call(name, request)
         with pytest.raises((TypeError, ValueError)):
-            await client.index_metadata(REQUEST, metadata=[("x-number", 1)])  # type: ignore[list-item]
+            await client.rpc.index_metadata(REQUEST, metadata=[("x-number", 1)])  # type: ignore[list-item]
         assert sum(backend.in_flight for backend in client.backends()) == 0
 
 
@@ -142,10 +147,10 @@ async def test_a_raw_call_passes_bytes_and_metadata(nodes: Nodes) -> None:
     nodes.one.unary = nodes.two.unary = answer
     async with nodes.client(allow_writes=False) as client:
         metadata: Metadata = [("x-request-id", "abc"), ("x-data-bin", b"\0\1")]
-        found = await client.call_raw(
+        found = await client.rpc.call_raw(
             RPCS["IndexMetadata"], b"\xff\0", timeout=5.0, metadata=metadata
         )
-    assert found.response == b"\0\xff"
+    assert found.message == b"\0\xff"
     assert ("x-early", "1") in found.initial_metadata
     (sent,) = nodes.one.metadata + nodes.two.metadata
     assert (sent["x-request-id"], sent["x-data-bin"]) == ("abc", b"\0\1")
@@ -157,11 +162,11 @@ async def test_a_raw_call_passes_bytes_and_metadata(nodes: Nodes) -> None:
 async def test_open_and_close_are_idempotent_and_leave_no_task(nodes: Nodes) -> None:
     client = nodes.client()
     with pytest.raises(errors.Unavailable, match="closed"):
-        await client.index_metadata(REQUEST)
+        await client.rpc.index_metadata(REQUEST)
     for _ in range(2):
         await client.open()
         await client.open()
-        assert (await client.index_metadata(REQUEST)).route == "replica"
+        assert (await client.rpc.index_metadata(REQUEST)).route == "replica"
         await client.close()
         await client.close()
         assert client.backends() == ()
@@ -172,7 +177,7 @@ async def test_open_and_close_are_idempotent_and_leave_no_task(nodes: Nodes) -> 
 async def test_how_a_call_ends_with_its_client_or_its_caller(nodes: Nodes, end: str) -> None:
     gate = nodes.one.unary = nodes.two.unary = Gate()
     async with nodes.client() as client:
-        call = asyncio.create_task(client.index_metadata(REQUEST))
+        call = asyncio.create_task(client.rpc.index_metadata(REQUEST))
         await until(lambda: gate.inside == 1)
         if end == "in time":
             closing = asyncio.create_task(client.close(timeout=20.0))
@@ -220,9 +225,9 @@ async def test_an_idle_client_asks_its_backends_for_whoever_waits(
 
 def test_targets_and_options_are_checked() -> None:
     with pytest.raises(ValueError, match="name at least one target"):
-        RoutingClient()
+        MetastoreClient()
     with pytest.raises(ValueError, match="'r' is not an address"):
-        RoutingClient(["p:7281"], ["r"])
+        MetastoreClient(primaries=["p:7281"], replicas=["r"])
     with pytest.raises(ValueError, match="`max_lag` must not be negative"):
         ClientOptions(max_lag=-1.0)
 
@@ -241,10 +246,10 @@ async def test_a_read_passes_each_file_once_in_the_order_that_the_documentation_
             passed.append(file)
 
     async with nodes.client() as client:
-        await client.index_metadata(REQUEST)
+        await client.rpc.index_metadata(REQUEST)
         sys.setprofile(record)
         try:
-            await client.index_metadata(REQUEST)
+            await client.rpc.index_metadata(REQUEST)
         finally:
             sys.setprofile(None)
     # What follows is the way back of the answer.

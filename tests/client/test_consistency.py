@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from proxy import errors
-from proxy.client import Consistency, RoutingClient
+from proxy.client import Consistency, MetastoreClient
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.backends import BackendStatus
 from proxy.rpcs import RPCS
@@ -20,17 +20,17 @@ REQUEST = pb.IndexMetadataRequest(index_id="hdfs-logs")
 WRITE = pb.CreateIndexRequest(index_config_json="{}")
 
 
-def status(client: RoutingClient, node: FakeNode) -> BackendStatus:
+def status(client: MetastoreClient, node: FakeNode) -> BackendStatus:
     return next(backend for backend in client.backends() if backend.address == node.address)
 
 
-async def known(client: RoutingClient, node: FakeNode) -> None:
+async def known(client: MetastoreClient, node: FakeNode) -> None:
     """Wait until the lag of a replica is known."""
     await client.wait_until(lambda _: status(client, node).lag is not None)
 
 
-async def served_by(client: RoutingClient, count: int = 20, **options: Any) -> set[str]:
-    answers = [await client.index_metadata(REQUEST, **options) for _ in range(count)]
+async def served_by(client: MetastoreClient, count: int = 20, **options: Any) -> set[str]:
+    answers = [await client.rpc.index_metadata(REQUEST, **options) for _ in range(count)]
     return {answer.served_by for answer in answers}
 
 
@@ -51,7 +51,7 @@ async def test_with_a_bound_only_fresh_replicas_serve(nodes: Nodes, client: Any,
         await known(made, nodes.one)
         assert await served_by(made, **call) == {"one"}
         # The client has measured it, and does not take what the node says.
-        assert (await made.index_metadata(REQUEST, **call)).lag != 0.25
+        assert (await made.rpc.index_metadata(REQUEST, **call)).lag != 0.25
 
 
 async def test_without_a_primary_old_data_is_labelled_so(nodes: Nodes) -> None:
@@ -60,7 +60,7 @@ async def test_without_a_primary_old_data_is_labelled_so(nodes: Nodes) -> None:
         await known(client, nodes.one)
         await nodes.primary.stop()
         await until(lambda: status(client, nodes.one).reason == "too_old")
-        answer = await client.index_metadata(REQUEST)
+        answer = await client.rpc.index_metadata(REQUEST)
         assert answer.route == "stale"
         assert (answer.lag or 0.0) > 0.3
 
@@ -76,7 +76,7 @@ async def test_a_replica_that_passes_the_bound_during_a_call_answers_stale(nodes
     async with nodes.client(max_lag=2.0) as client:
         await known(client, nodes.one)
         nodes.one.unary = refuse
-        assert (await client.index_metadata(REQUEST)).route == "stale"
+        assert (await client.rpc.index_metadata(REQUEST)).route == "stale"
 
 
 async def test_beside_quickwits_own_primary_replicas_serve_by_their_own_lag(nodes: Nodes) -> None:
@@ -110,7 +110,7 @@ async def test_nodes_are_told_what_a_call_requires(nodes: Nodes) -> None:
         await known(client, nodes.one)
 
         async def sent(node: FakeNode, **options: Any) -> dict[str, Any]:
-            await client.index_metadata(REQUEST, **options)
+            await client.rpc.index_metadata(REQUEST, **options)
             found = node.metadata[-1]
             prefix = "x-metastore-"
             return {key.removeprefix(prefix): found[key] for key in found if prefix in key}
@@ -127,19 +127,19 @@ async def test_nodes_are_told_what_a_call_requires(nodes: Nodes) -> None:
         assert await sent(nodes.primary, max_lag=0.0) == {"max-lag": "0"}
         primary = Consistency.PRIMARY
         assert await sent(nodes.primary, consistency=primary) == {"consistency": "primary"}
-        await client.create_index(WRITE)
+        await client.rpc.create_index(WRITE)
         assert nodes.primary.metadata[-1]["x-metastore-want-lsn"] == "true"
         # Another client's write asks for itself.
-        await client.call_raw(RPCS["CreateIndex"], b"")
+        await client.rpc.call_raw(RPCS["CreateIndex"], b"")
         assert "x-metastore-want-lsn" not in nodes.primary.metadata[-1]
 
 
 async def test_metadata_and_options_that_do_not_parse_are_refused(nodes: Nodes) -> None:
     async with nodes.client() as client:
         with pytest.raises(errors.InvalidArgument, match="x-metastore-max-lag"):
-            await client.index_metadata(REQUEST, metadata=[("x-metastore-max-lag", "soon")])
+            await client.rpc.index_metadata(REQUEST, metadata=[("x-metastore-max-lag", "soon")])
         with pytest.raises(errors.InvalidArgument, match="min_lsn"):
-            await client.index_metadata(REQUEST, min_lsn="12")
+            await client.rpc.index_metadata(REQUEST, min_lsn="12")
     assert sum(node.calls.total() for node in nodes.all) == 0
 
 
@@ -147,7 +147,7 @@ async def test_metadata_and_options_that_do_not_parse_are_refused(nodes: Nodes) 
 
 
 @pytest.fixture
-async def session(nodes: Nodes) -> AsyncIterator[RoutingClient]:
+async def session(nodes: Nodes) -> AsyncIterator[MetastoreClient]:
     """A client that reads nothing older than it has written or seen; all nodes tell positions."""
     nodes.primary.lsn, nodes.one.lsn, nodes.two.lsn = "0/300", "0/500", "0/100"
     async with nodes.client(consistency=Consistency.SESSION) as client:
@@ -155,8 +155,8 @@ async def session(nodes: Nodes) -> AsyncIterator[RoutingClient]:
         yield client
 
 
-async def test_a_session_reads_its_writes(session: RoutingClient, nodes: Nodes) -> None:
-    assert (await session.create_index(WRITE)).lsn == "0/300"
+async def test_a_session_reads_its_writes(session: MetastoreClient, nodes: Nodes) -> None:
+    assert (await session.rpc.create_index(WRITE)).lsn == "0/300"
     assert await served_by(session) == {"one"}
     async with nodes.client() as other:
         await known(other, nodes.one)
@@ -164,21 +164,21 @@ async def test_a_session_reads_its_writes(session: RoutingClient, nodes: Nodes) 
         assert await served_by(other, 40) == {"one", "two"}
 
 
-async def test_a_session_never_goes_back(session: RoutingClient) -> None:
-    seen = [(await session.index_metadata(REQUEST)).lsn or "" for _ in range(30)]
+async def test_a_session_never_goes_back(session: MetastoreClient) -> None:
+    seen = [(await session.rpc.index_metadata(REQUEST)).lsn or "" for _ in range(30)]
     assert seen == sorted(seen)
     assert seen[-1] == "0/500"
-    stream = session.list_splits(pb.ListSplitsRequest(query_json="{}"))
+    stream = session.rpc.list_splits(pb.ListSplitsRequest(query_json="{}"))
     assert [message async for message in stream] == []
-    assert stream.served is not None
-    assert stream.served.lsn == "0/500"
+    assert stream.info is not None
+    assert stream.info.lsn == "0/500"
 
 
 async def test_after_a_write_without_a_position_the_primary_serves(
-    session: RoutingClient, nodes: Nodes
+    session: MetastoreClient, nodes: Nodes
 ) -> None:
     nodes.primary.lsn = None
-    await session.create_index(WRITE)
+    await session.rpc.create_index(WRITE)
     assert await served_by(session) == {"p"}
     # Until it tells a position, which is past the write.
     nodes.primary.lsn = "0/300"
@@ -187,17 +187,17 @@ async def test_after_a_write_without_a_position_the_primary_serves(
 
 @pytest.mark.parametrize("facts", [{"timeline": 2}, {"cluster_identity": "new"}, {}])
 async def test_no_read_waits_for_a_write_that_was_lost_with_its_database(
-    session: RoutingClient, nodes: Nodes, facts: dict[str, Any]
+    session: MetastoreClient, nodes: Nodes, facts: dict[str, Any]
 ) -> None:
     """By a promotion, by dump and restore, and by a move to a copy that is not as far."""
     nodes.primary.lsn = "0/900"
-    await session.create_index(WRITE)
+    await session.rpc.create_index(WRITE)
     nodes.primary.lsn = nodes.one.lsn = "0/80"
     nodes.primary.position = at("0/80", in_recovery=False, **facts)
     nodes.one.position, nodes.two.position = at("0/80", **facts), at("0/70", **facts)
     asked = nodes.primary.questions
     await session.wait_until(lambda _: nodes.primary.questions > asked + 2)
-    assert (await session.index_metadata(REQUEST)).served_by == "p"
+    assert (await session.rpc.index_metadata(REQUEST)).served_by == "p"
     assert "x-metastore-min-lsn" not in nodes.primary.metadata[-1]
     await known(session, nodes.one)
     assert await served_by(session) == {"one"}
@@ -206,12 +206,12 @@ async def test_no_read_waits_for_a_write_that_was_lost_with_its_database(
 async def test_behind_a_router_a_session_goes_on_after_its_next_write() -> None:
     """A router tells no position of its own."""
     router = FakeNode("router", role="metastore_router", position=at("", database_reachable=False))
-    async with router, RoutingClient([router.address], allow_writes=True) as client:
+    async with router, MetastoreClient(primaries=[router.address], allow_writes=True) as client:
         required = []
         for lsn in ("0/900", "0/80", "0/90"):
             router.lsn = lsn
-            await client.create_index(WRITE)
-            await client.index_metadata(REQUEST, consistency=Consistency.SESSION)
+            await client.rpc.create_index(WRITE)
+            await client.rpc.index_metadata(REQUEST, consistency=Consistency.SESSION)
             required.append(router.metadata[-1]["x-metastore-min-lsn"])
     assert required == ["0/900", "0/80", "0/90"]
 
@@ -224,7 +224,7 @@ async def test_a_replica_that_was_behind_is_not_at_fault(nodes: Nodes) -> None:
         await known(client, nodes.one)
         await known(client, nodes.two)
         for _ in range(20):
-            answer = await client.index_metadata(REQUEST, min_lsn="0/700")
+            answer = await client.rpc.index_metadata(REQUEST, min_lsn="0/700")
             assert (answer.served_by, answer.route) == ("p", "fallback")
         # Only one replica waits for the position.
         assert nodes.one.calls.total() + nodes.two.calls.total() <= 20

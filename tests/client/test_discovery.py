@@ -12,9 +12,9 @@ from unittest.mock import create_autospec
 import pytest
 
 from proxy import errors
-from proxy.client import ClientObserver, ClientOptions, RoutingClient, discovery
+from proxy.client import ClientObserver, ClientOptions, MetastoreClient, discovery
 from proxy.proto.quickwit import metastore_pb2 as pb
-from proxy.routing.backends import BackendRole, Member, MembersListener
+from proxy.routing.backends import BackendRole, BackendsListener, DiscoveredBackend
 from tests.client.conftest import Nodes
 from tests.client.fake_node import FakeNode, Gate, hang
 from tests.support.waiting import until
@@ -41,11 +41,11 @@ class Members:
 
     problem = "from the test"
 
-    def __init__(self, members: Mapping[str, Member]) -> None:
+    def __init__(self, members: Mapping[str, DiscoveredBackend]) -> None:
         self.members = members
         self.is_open = False
 
-    async def open(self, on_members: MembersListener, /) -> None:
+    async def open(self, on_members: BackendsListener, /) -> None:
         self._on_members = on_members
         self.is_open = True
         if self.members:
@@ -54,11 +54,11 @@ class Members:
     async def close(self) -> None:
         self.is_open = False
 
-    def change(self, members: Mapping[str, Member]) -> None:
+    def change(self, members: Mapping[str, DiscoveredBackend]) -> None:
         self._on_members(members)
 
 
-def addresses(client: RoutingClient) -> set[str]:
+def addresses(client: MetastoreClient) -> set[str]:
     return {backend.address for backend in client.backends()}
 
 
@@ -67,8 +67,8 @@ async def test_every_address_of_a_name_is_a_backend(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(discovery, "resolve", names.resolve)
     async with FakeNode("r") as node:
         options, target = ClientOptions(resolve_interval=0.1), f"dns:///replicas:{node.port}"
-        async with RoutingClient([], [target], options=options, observer=observer) as client:
-            assert (await client.index_metadata(REQUEST)).served_by == "r"
+        async with MetastoreClient(replicas=[target], options=options, observer=observer) as client:
+            assert (await client.rpc.index_metadata(REQUEST)).served_by == "r"
             names.hosts = ("127.0.0.1", "127.0.0.2", "::1")
             expected = {f"{host}:{node.port}" for host in ("127.0.0.1", "127.0.0.2", "[::1]")}
             await until(lambda: addresses(client) == expected)
@@ -77,10 +77,12 @@ async def test_every_address_of_a_name_is_a_backend(monkeypatch: pytest.MonkeyPa
             # Without an answer the last one holds.
             names.hosts = ()
             await until(lambda: observer.resolve_failed.call_count > 1)
-            assert (await client.index_metadata(REQUEST)).served_by == "r"
-    async with RoutingClient([target], options=ClientOptions(connect_timeout=0.1)) as client:
+            assert (await client.rpc.index_metadata(REQUEST)).served_by == "r"
+    async with MetastoreClient(
+        primaries=[target], options=ClientOptions(connect_timeout=0.1)
+    ) as client:
         with pytest.raises(errors.Unavailable, match=f"{target}: no such name"):
-            await client.index_metadata(REQUEST)
+            await client.rpc.index_metadata(REQUEST)
 
 
 async def test_a_silent_name_server_holds_up_no_other_work(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,7 +98,7 @@ async def test_a_silent_name_server_holds_up_no_other_work(monkeypatch: pytest.M
     # More than an event loop has threads.
     targets = [f"dns:///replicas-{number}:7281" for number in range(40)]
     try:
-        async with RoutingClient([], targets, options=ClientOptions(settle_timeout=0.0)):
+        async with MetastoreClient(replicas=targets, options=ClientOptions(settle_timeout=0.0)):
             await asked.wait()
             await asyncio.wait_for(asyncio.to_thread(int), 5)
     finally:
@@ -110,22 +112,22 @@ async def test_names_are_resolved_again_when_a_backend_fails(
     monkeypatch.setattr(discovery, "resolve", names.resolve)
     async with FakeNode("r") as node:
         options = ClientOptions(resolve_interval=3600.0)
-        async with RoutingClient([], [f"dns:///replicas:{node.port}"], options=options):
+        async with MetastoreClient(replicas=[f"dns:///replicas:{node.port}"], options=options):
             assert names.count == 1
             await node.stop()
             await until(lambda: names.count > 1)
 
 
 async def test_members_come_and_go(nodes: Nodes) -> None:
-    source = Members({nodes.primary.address: Member(BackendRole.PRIMARY)})
-    client = RoutingClient(members=source)
+    source = Members({nodes.primary.address: DiscoveredBackend(BackendRole.PRIMARY)})
+    client = MetastoreClient(backend_source=source)
     async with client:
-        assert (await client.index_metadata(REQUEST)).route == "fallback"
+        assert (await client.rpc.index_metadata(REQUEST)).route == "fallback"
         assert client.fallback_limit is None
-        replica = Member(BackendRole.REPLICA, node_id="one", zone="a")
+        replica = DiscoveredBackend(BackendRole.REPLICA, node_id="one", zone="a")
         source.change({nodes.one.address: replica})
         assert [(b.node_id, b.zone) for b in client.backends()] == [("one", "a")]
-        assert (await client.index_metadata(REQUEST)).served_by == "one"
+        assert (await client.rpc.index_metadata(REQUEST)).served_by == "one"
         limit: object = client.fallback_limit
         assert limit == 32
     assert not source.is_open
@@ -136,16 +138,16 @@ async def test_members_come_and_go(nodes: Nodes) -> None:
 
 async def test_calls_may_end_on_a_member_that_left_unless_the_client_closes(nodes: Nodes) -> None:
     gate = nodes.one.unary = Gate()
-    source = Members({nodes.one.address: Member(BackendRole.REPLICA)})
-    async with RoutingClient(members=source) as client:
-        calls = [asyncio.create_task(client.index_metadata(REQUEST, timeout=60))]
+    source = Members({nodes.one.address: DiscoveredBackend(BackendRole.REPLICA)})
+    async with MetastoreClient(backend_source=source) as client:
+        calls = [asyncio.create_task(client.rpc.index_metadata(REQUEST, timeout=60))]
         await until(lambda: gate.inside == 1)
-        source.change({nodes.two.address: Member(BackendRole.REPLICA)})
-        assert (await client.index_metadata(REQUEST)).served_by == "two"
+        source.change({nodes.two.address: DiscoveredBackend(BackendRole.REPLICA)})
+        assert (await client.rpc.index_metadata(REQUEST)).served_by == "two"
         gate.is_open.set()
         assert (await calls[0]).served_by == "one"
         nodes.two.unary = hang
-        calls.append(asyncio.create_task(client.index_metadata(REQUEST, timeout=60)))
+        calls.append(asyncio.create_task(client.rpc.index_metadata(REQUEST, timeout=60)))
         await until(lambda: nodes.two.calls.total() == 2)
         source.change({})
         # The connection waits for the end of its call.

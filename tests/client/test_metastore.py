@@ -127,13 +127,13 @@ async def test_answers_and_errors_say_who_spoke(metastore: MetastoreClient) -> N
     splits = metastore.list_splits("hdfs-logs")
     (split, *_) = [split async for split in splits]
     nothing = await metastore.list_indexes("no-such-*")
-    for served in (split.served, splits.served, nothing.served):
+    for served in (split.info, splits.info, nothing.info):
         assert served is not None
         assert (served.served_by, served.route) == ("replica-1", "replica")
     tasks = await metastore.list_delete_tasks("hdfs-logs")
-    assert (tasks.served.served_by, tasks.served.route) == ("metastore-1", "primary")
+    assert (tasks.info.served_by, tasks.info.route) == ("metastore-1", "primary")
     tasks = await metastore.list_delete_tasks("hdfs-logs", allow_replica=True)
-    assert tasks.served.served_by == "replica-1"
+    assert tasks.info.served_by == "replica-1"
 
     with pytest.raises(NotFound) as caught:
         await metastore.get_index("no-such-index", max_lag=60.0)
@@ -163,7 +163,7 @@ async def test_a_router_takes_all_calls_says_who_spoke_and_names_a_primary_that_
             assert (await metastore.primary()).node_id == "metastore-1"
             index = await metastore.get_index("hdfs-logs")
             tasks = await metastore.list_delete_tasks("hdfs-logs")
-            assert (index.served.served_by, tasks.served.served_by) == ("replica-1", "metastore-1")
+            assert (index.info.served_by, tasks.info.served_by) == ("replica-1", "metastore-1")
             assert [backend.address for backend in metastore.backends()] == [address(router)]
 
         assert [one.node_id for one in (await client.cluster_info()).primaries] == ["metastore-1"]
@@ -221,7 +221,7 @@ async def test_one_address_is_enough_while_the_primary_moves(cluster: Cluster) -
             return (await metastore.primary()).node_id == "metastore-b"
 
         await until(has_moved)
-        created = await metastore.create_index(CREATE)
+        created = await metastore.rpc.create_index(CREATE)
         assert created.served_by == "metastore-b"
         moved.set()
         assert await reading > 0
@@ -239,7 +239,7 @@ async def test_the_other_replicas_are_found_while_the_primarys_node_is_down(
         async with MetastoreClient(address(named)) as metastore:
             await metastore.wait_until(lambda found: sum(one.is_serving for one in found) == 2)
             await nodes.aclose()
-            assert (await metastore.get_index("hdfs-logs")).served.served_by == "replica-b"
+            assert (await metastore.get_index("hdfs-logs")).info.served_by == "replica-b"
 
 
 async def test_without_a_primary_an_error_says_why(cluster: Cluster) -> None:
@@ -250,7 +250,7 @@ async def test_without_a_primary_an_error_says_why(cluster: Cluster) -> None:
         ) as metastore:
             assert [index.id for index in await metastore.list_indexes()] != []
             with pytest.raises(Unavailable, match="no primary is known: no other member of"):
-                await metastore.create_index(CREATE)
+                await metastore.rpc.create_index(CREATE)
         async with PlainClient(address(replica)) as client:
             with pytest.raises(grpc.aio.AioRpcError, match="no primary is known: no other member"):
                 await client.call("CreateIndex", CREATE)

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from proxy import errors
-from proxy.client import ResponseStream, RoutingClient
+from proxy.client import MetastoreClient, ResponseStream
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
 from tests.client.conftest import Nodes
@@ -54,7 +54,7 @@ async def bad_document(context: Any) -> None:
 
 
 @pytest.fixture
-async def client(nodes: Nodes) -> AsyncIterator[RoutingClient]:
+async def client(nodes: Nodes) -> AsyncIterator[MetastoreClient]:
     """A client of the primary and the replica `one`. At the end no call may be in flight."""
     await nodes.two.stop()
     nodes.primary.stream = sending("p1", "p2")
@@ -63,31 +63,31 @@ async def client(nodes: Nodes) -> AsyncIterator[RoutingClient]:
         assert sum(backend.in_flight for backend in made.backends()) == 0
 
 
-async def texts(client: RoutingClient, **options: Any) -> list[str]:
-    return [m.splits_serialized_json async for m in client.list_splits(REQUEST, **options)]
+async def texts(client: MetastoreClient, **options: Any) -> list[str]:
+    return [m.splits_serialized_json async for m in client.rpc.list_splits(REQUEST, **options)]
 
 
-async def test_a_stream_comes_from_one_replica(client: RoutingClient, nodes: Nodes) -> None:
+async def test_a_stream_comes_from_one_replica(client: MetastoreClient, nodes: Nodes) -> None:
     nodes.one.stream = sending("1", LARGE, "3", "4")
-    stream = client.list_splits(REQUEST)
+    stream = client.rpc.list_splits(REQUEST)
     assert (await anext(stream)).splits_serialized_json == "1"
-    assert stream.served is not None
-    assert (stream.served.route, stream.served.backend) == ("replica", nodes.one.address)
+    assert stream.info is not None
+    assert (stream.info.route, stream.info.backend) == ("replica", nodes.one.address)
     assert [m.splits_serialized_json async for m in stream] == [LARGE, "3", "4"]
-    assert (stream.served.served_by, stream.served.role) == ("one", "metastore_read_replica")
+    assert (stream.info.served_by, stream.info.role) == ("one", "metastore_read_replica")
     with pytest.raises(StopAsyncIteration):
         await anext(stream)
     nodes.one.stream = sending()
-    empty = client.stream_raw(RPCS["ListSplits"], b"")
+    empty = client.rpc.stream_raw(RPCS["ListSplits"], b"")
     assert [m async for m in empty] == []
-    assert empty.served is not None
-    assert empty.served.served_by == "one"
+    assert empty.info is not None
+    assert empty.info.served_by == "one"
 
 
 @pytest.mark.parametrize("end", [database_error, unavailable])
 @pytest.mark.parametrize("sent", [(), ("1", "2"), ("1", LARGE, "3")])
 async def test_a_stream_that_breaks_is_repeated_unless_its_caller_has_seen_some(
-    client: RoutingClient, nodes: Nodes, end: End, sent: tuple[str, ...]
+    client: MetastoreClient, nodes: Nodes, end: End, sent: tuple[str, ...]
 ) -> None:
     nodes.one.stream = sending(*sent, then=end)
     if LARGE not in sent:
@@ -95,7 +95,7 @@ async def test_a_stream_that_breaks_is_repeated_unless_its_caller_has_seen_some(
         return
     received = []
     with pytest.raises(errors.Unavailable, match="ListSplits broke after 3 messages") as caught:
-        async for found in client.list_splits(REQUEST):
+        async for found in client.rpc.list_splits(REQUEST):
             received.append(found.splits_serialized_json)
     assert received == [*sent]
     assert isinstance(caught.value.__cause__, grpc.aio.AioRpcError)
@@ -104,7 +104,7 @@ async def test_a_stream_that_breaks_is_repeated_unless_its_caller_has_seen_some(
 
 @pytest.mark.parametrize("sent", [(), (LARGE,)])
 async def test_errors_of_the_request_and_of_the_clock_are_not_repeated(
-    client: RoutingClient, nodes: Nodes, sent: tuple[str, ...]
+    client: MetastoreClient, nodes: Nodes, sent: tuple[str, ...]
 ) -> None:
     nodes.one.stream = sending(*sent, then=bad_document)
     with pytest.raises(errors.JsonDeserializeError):
@@ -122,7 +122,7 @@ async def test_errors_of_the_request_and_of_the_clock_are_not_repeated(
     assert nodes.primary.calls.total() == 0
 
 
-async def test_no_more_is_read_than_the_caller_takes(client: RoutingClient, nodes: Nodes) -> None:
+async def test_no_more_is_read_than_the_caller_takes(client: MetastoreClient, nodes: Nodes) -> None:
     sent = 0
 
     async def endless(_request: bytes, _context: Any) -> AsyncIterator[bytes]:
@@ -132,14 +132,14 @@ async def test_no_more_is_read_than_the_caller_takes(client: RoutingClient, node
             sent += 1
 
     nodes.one.stream = endless
-    async with client.list_splits(REQUEST) as stream:
+    async with client.rpc.list_splits(REQUEST) as stream:
         await anext(stream)
         # Flow control stops the node once the windows are full.
         before = -1
         while before != sent < 400:
             before = sent
             for _ in range(20):
-                await client.index_metadata(pb.IndexMetadataRequest())
+                await client.rpc.index_metadata(pb.IndexMetadataRequest())
         assert sent < 400
     await until(lambda: nodes.one.cancelled == 1)
 
@@ -167,12 +167,12 @@ async def cancel(stream: ResponseStream[Any]) -> None:
 
 @pytest.mark.parametrize("end", [close, drop, cancel])
 async def test_who_reads_no_further_ends_the_call(
-    client: RoutingClient, nodes: Nodes, end: Callable[[ResponseStream[Any]], Awaitable[None]]
+    client: MetastoreClient, nodes: Nodes, end: Callable[[ResponseStream[Any]], Awaitable[None]]
 ) -> None:
     nodes.one.stream = sending(LARGE, then=hang)
     gc.disable()
     try:
-        await end(client.list_splits(REQUEST))
+        await end(client.rpc.list_splits(REQUEST))
         await until(lambda: nodes.one.cancelled == 1)
     finally:
         gc.enable()
@@ -181,10 +181,10 @@ async def test_who_reads_no_further_ends_the_call(
 
 @pytest.mark.parametrize("sent", [(), (LARGE,)])
 async def test_closing_the_client_ends_a_stream(
-    client: RoutingClient, nodes: Nodes, sent: tuple[str, ...]
+    client: MetastoreClient, nodes: Nodes, sent: tuple[str, ...]
 ) -> None:
     nodes.one.stream = sending(*sent, then=hang)
-    never_read = client.list_splits(REQUEST)
+    never_read = client.rpc.list_splits(REQUEST)
     reading = asyncio.create_task(texts(client))
     await until(lambda: nodes.one.calls.total() == 1)
     await client.close(timeout=0.05)

@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from proxy import errors
-from proxy.client import ClientOptions, MetastoreClient, RoutingClient, discovery
+from proxy.client import ClientOptions, MetastoreClient, discovery
 from proxy.proto.quickwit import metastore_pb2 as pb
-from proxy.routing.backends import BackendRole, Member
+from proxy.routing.backends import BackendRole, DiscoveredBackend
 from proxy.tls import TlsError, TlsFiles
 from tests.client.fake_node import FakeNode, hang
 from tests.client.test_discovery import Members, Names
@@ -57,9 +57,9 @@ async def node(files: Files) -> AsyncIterator[FakeNode]:
         yield made
 
 
-async def shown(client: RoutingClient | MetastoreClient) -> str:
+async def shown(client: MetastoreClient) -> str:
     """Return the certificate that a client shows."""
-    return (await client.index_metadata(REQUEST)).response.index_metadata_serialized_json
+    return (await client.rpc.index_metadata(REQUEST)).message.index_metadata_serialized_json
 
 
 async def test_client_and_node_know_each_other(files: Files, node: FakeNode) -> None:
@@ -72,19 +72,23 @@ async def test_a_name_that_led_to_a_member_is_expected_in_its_certificate(
 ) -> None:
     monkeypatch.setattr(discovery, "resolve", Names("127.0.0.1").resolve)
     tls = TlsFiles(replace(files.settings, expected_name=None), "tls")
-    source = Members({node.address: Member(BackendRole.PRIMARY)})
-    async with RoutingClient([f"dns:///{NAME}:{node.port}"], members=source, tls=tls) as client:
-        await client.index_metadata(REQUEST)
+    source = Members({node.address: DiscoveredBackend(BackendRole.PRIMARY)})
+    async with MetastoreClient(
+        primaries=[f"dns:///{NAME}:{node.port}"], backend_source=source, tls=tls
+    ) as client:
+        await client.rpc.index_metadata(REQUEST)
 
 
 async def test_what_is_wrong_with_files_is_told(tmp_path: Path, node: FakeNode) -> None:
     stranger = Files(tmp_path, "theirs")
     options = ClientOptions(connect_timeout=0.1, settle_timeout=5.0)
-    async with RoutingClient([node.address], tls=stranger.load(), options=options) as client:
+    async with MetastoreClient(
+        primaries=[node.address], tls=stranger.load(), options=options
+    ) as client:
         with pytest.raises(errors.Unavailable, match=r"(?i)certificate"):
-            await client.index_metadata(REQUEST)
+            await client.rpc.index_metadata(REQUEST)
     stranger.authority.ca.unlink()
-    client = RoutingClient(["127.0.0.1:1"], tls=TlsFiles(stranger.settings, "tls"))
+    client = MetastoreClient(primaries=["127.0.0.1:1"], tls=TlsFiles(stranger.settings, "tls"))
     with pytest.raises(TlsError, match=r"tls\.ca_path"):
         await client.open()
     assert not [task for task in asyncio.all_tasks() if "metastore-client" in task.get_name()]
@@ -94,7 +98,7 @@ async def test_new_files_are_taken_up_without_a_failed_call_unless_the_node_refu
     tmp_path: Path, files: Files, node: FakeNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     tls = files.load()
-    async with RoutingClient([node.address], tls=tls) as client:
+    async with MetastoreClient(primaries=[node.address], tls=tls) as client:
         first = await shown(client)
         files.authority.issue("node-ours", NAME)
         await tls.reload()
@@ -121,7 +125,7 @@ async def test_closing_during_the_change_to_new_files_leaves_no_task(
         return sum(task.get_name() == name for task in asyncio.all_tasks())
 
     tls = files.load()
-    async with RoutingClient([node.address], tls=tls, on_change=lambda: None):
+    async with MetastoreClient(primaries=[node.address], tls=tls, on_change=lambda: None):
         node.position = hang
         files.authority.issue("node-ours", NAME)
         await tls.reload()

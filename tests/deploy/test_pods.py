@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
-from proxy.client import NotFound, RoutingClient
+from proxy.client import MetastoreClient, NotFound
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.deploy.containers import Container, Machine
 from tests.deploy.helm import Manifest, named, template
@@ -84,14 +84,16 @@ async def test_a_cluster_of_pods(pg: PostgresPair, tmp_path: Path) -> None:
                 assert await pod.passes(probe["path"], ports[probe["port"]])
 
         router, replica = pods["-router"], pods["-read-replica"]
-        async with RoutingClient([f"{router.address}:7281"], allow_writes=True) as client:
+        async with MetastoreClient(
+            primaries=[f"{router.address}:7281"], allow_writes=True
+        ) as client:
             request = pb.CreateIndexRequest(index_config_json=compact(index_config("web-logs")))
-            await client.create_index(request, timeout=30)
+            await client.rpc.create_index(request, timeout=30)
 
             async def is_served_by_the_replica() -> bool:
                 read = pb.IndexMetadataRequest(index_id="web-logs")
                 try:
-                    return (await client.index_metadata(read)).served_by == replica.name
+                    return (await client.rpc.index_metadata(read)).served_by == replica.name
                 except NotFound:
                     return False
 

@@ -11,7 +11,7 @@ import tempfile
 from contextlib import suppress
 from typing import Final
 
-from proxy.client import RoutingClient
+from proxy.client import MetastoreClient
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.status.page import INTERVAL, SAMPLES
 from tests.docs.pages import ROOT
@@ -44,12 +44,12 @@ def take(name: str, url: str) -> None:
 
 async def read(address: str) -> None:
     """Call a router as a cluster at work does, until cancelled."""
-    async with RoutingClient([address]) as client:
+    async with MetastoreClient(primaries=[address]) as client:
         while True:
             for _ in range(12):
-                await client.index_metadata(pb.IndexMetadataRequest(index_id="web-logs"))
+                await client.rpc.index_metadata(pb.IndexMetadataRequest(index_id="web-logs"))
                 await asyncio.sleep(0.03)
-            await client.list_index_templates(pb.ListIndexTemplatesRequest())
+            await client.rpc.list_index_templates(pb.ListIndexTemplatesRequest())
 
 
 async def main() -> None:

@@ -37,7 +37,7 @@ async def test_a_node_whose_database_stays_away_says_so_and_comes_back(cluster: 
             assert f"127.0.0.1:{cluster.pair.primary.port}" in reason
             assert cluster.pair.password not in reason
         async with cluster.client() as client:
-            answer = await client.index_metadata(INDEX)
+            answer = await client.rpc.index_metadata(INDEX)
             assert answer.route == "replica"
         await asyncio.sleep(max(0, scaled(MINUTE) - (time.monotonic() - started)))
     finally:

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from proxy import errors
-from proxy.client import Response, RoutingClient
+from proxy.client import MetastoreClient, Response
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.tls import TlsFiles, TlsSettings
@@ -65,13 +65,13 @@ async def test_an_authority_is_replaced_while_calls_run(cluster: Cluster, tmp_pa
                 await wait_reloaded(node, times)
             await until(lambda: tls.reloads == times)
 
-        by_router = RoutingClient([router.address], tls=tls)
+        by_router = MetastoreClient(primaries=[router.address], tls=tls)
         async with encrypted.client(tls=tls) as client, by_router:
             await encrypted.wait_connected(client)
 
             async def read(number: int) -> Response[pb.IndexMetadataResponse]:
                 by = client if number % 2 else by_router
-                return await by.index_metadata(INDEX, timeout=10)
+                return await by.rpc.index_metadata(INDEX, timeout=10)
 
             async with Load(read).running() as load:
                 replace_file(trusted, old.ca.read_bytes() + new.ca.read_bytes())
@@ -84,8 +84,8 @@ async def test_an_authority_is_replaced_while_calls_run(cluster: Cluster, tmp_pa
         assert load.failures == []
         # Who only knows the new authority gets through, and nobody without a certificate.
         final = TlsFiles(TlsSettings(**settings), "tls")
-        async with RoutingClient([router.address], tls=final) as client:
-            assert (await client.index_metadata(INDEX)).role == "metastore_read_replica"
+        async with MetastoreClient(primaries=[router.address], tls=final) as client:
+            assert (await client.rpc.index_metadata(INDEX)).role == "metastore_read_replica"
         async with PlainClient(router.address) as stranger:
             with pytest.raises(grpc.aio.AioRpcError):
                 await stranger.call("IndexMetadata", INDEX, timeout=2)

@@ -9,7 +9,7 @@ import pytest
 
 from proxy.gossip.discovery import MembershipDiscovery, find_backends
 from proxy.gossip.view import ROLE, ClusterView, MemberStatus, MemberView
-from proxy.routing.backends import BackendRole, Member
+from proxy.routing.backends import BackendRole, DiscoveredBackend
 from tests.gossip.support import cluster_view, member_view
 
 METASTORE = member_view(
@@ -19,8 +19,8 @@ REPLICA = member_view("replica-1", "metastore_read_replica", host="10.0.0.6", ge
 ROUTER = member_view("router-1", "metastore", {ROLE: "metastore_router"}, host="10.0.0.7")
 ME = member_view("me", "metastore_read_replica", host="10.0.0.8", is_self=True)
 
-PRIMARY_BACKEND = Member(BackendRole.PRIMARY, node_id="metastore-1", zone="a")
-REPLICA_BACKEND = Member(BackendRole.REPLICA, node_id="replica-1")
+PRIMARY_BACKEND = DiscoveredBackend(BackendRole.PRIMARY, node_id="metastore-1", zone="a")
+REPLICA_BACKEND = DiscoveredBackend(BackendRole.REPLICA, node_id="replica-1")
 
 
 class Views:
@@ -71,7 +71,7 @@ def test_of_two_members_with_one_address_the_later_start_counts() -> None:
 
 
 async def test_a_client_learns_of_changes_until_it_closes_the_source() -> None:
-    calls: list[Mapping[str, Member]] = []
+    calls: list[Mapping[str, DiscoveredBackend]] = []
     views = Views(METASTORE)
     source = MembershipDiscovery(views)
     await source.open(calls.append)
@@ -88,7 +88,7 @@ async def test_a_client_learns_of_changes_until_it_closes_the_source() -> None:
 
 
 async def test_a_node_that_is_cut_off_keeps_its_backends() -> None:
-    calls: list[Mapping[str, Member]] = []
+    calls: list[Mapping[str, DiscoveredBackend]] = []
     views = Views(ME, METASTORE, REPLICA)
     await MembershipDiscovery(views).open(calls.append)
     dead = [replace(member, status=MemberStatus.DEAD) for member in (METASTORE, REPLICA)]

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from proxy.client import RoutingClient
+from proxy.client import MetastoreClient
 from tests.support.cluster import Cluster, own_cluster
 
 
@@ -23,12 +23,12 @@ async def cluster() -> AsyncIterator[Cluster]:
         made.add_router()
         await made.start()
         async with made.client() as client:
-            await made.create_index(client)
+            await made.rpc.create_index(client)
         yield made
 
 
 @pytest.fixture
-async def client(cluster: Cluster) -> AsyncIterator[RoutingClient]:
+async def client(cluster: Cluster) -> AsyncIterator[MetastoreClient]:
     """A client of all nodes, connected to all of them."""
     async with cluster.client() as made:
         await cluster.wait_connected(made)

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 from unittest.mock import create_autospec
 
-from proxy.client import ClientObserver, ClientOptions, Response, RoutingClient
+from proxy.client import ClientObserver, ClientOptions, MetastoreClient, Response
 from proxy.config import NodeConfig
 from proxy.gossip import Membership
 from proxy.gossip.discovery import MembershipDiscovery
@@ -28,15 +28,15 @@ READS = 20_000
 INDEX = pb.IndexMetadataRequest(index_id="web-logs")
 
 
-def reader(client: RoutingClient, **options: Any) -> Callable[[int], Awaitable[Response[Any]]]:
+def reader(client: MetastoreClient, **options: Any) -> Callable[[int], Awaitable[Response[Any]]]:
     async def read(_number: int) -> Response[pb.IndexMetadataResponse]:
-        return await client.index_metadata(INDEX, timeout=10, **options)
+        return await client.rpc.index_metadata(INDEX, timeout=10, **options)
 
     return read
 
 
 async def test_no_read_fails_while_replicas_are_killed_and_frozen(
-    cluster: Cluster, client: RoutingClient
+    cluster: Cluster, client: MetastoreClient
 ) -> None:
     replicas = cluster.of(Role.READ_REPLICA)
 
@@ -75,7 +75,7 @@ async def test_no_read_fails_while_replicas_are_killed_and_frozen(
 
 
 @asynccontextmanager
-async def gossip_client(cluster: Cluster) -> AsyncIterator[RoutingClient]:
+async def gossip_client(cluster: Cluster) -> AsyncIterator[MetastoreClient]:
     """Lend a client that finds the nodes as a router does: as a member of their cluster."""
     config = NodeConfig(
         Role.ROUTER,
@@ -89,25 +89,25 @@ async def gossip_client(cluster: Cluster) -> AsyncIterator[RoutingClient]:
     await membership.open()
     try:
         members = MembershipDiscovery(membership)
-        async with RoutingClient(members=members, allow_writes=True) as client:
+        async with MetastoreClient(backend_source=members, allow_writes=True) as client:
             yield client
     finally:
         await membership.close()
 
 
 async def test_no_call_fails_while_all_nodes_are_restarted(
-    cluster: Cluster, client: RoutingClient
+    cluster: Cluster, client: MetastoreClient
 ) -> None:
     async with gossip_client(cluster) as finder:
         await cluster.wait_connected(finder)
         numbers = itertools.count()
 
-        def read_and_write(by: RoutingClient) -> Callable[[int], Awaitable[Response[object]]]:
+        def read_and_write(by: MetastoreClient) -> Callable[[int], Awaitable[Response[object]]]:
             async def call(number: int) -> Response[object]:
                 if number % 4:
-                    return await by.index_metadata(INDEX, timeout=10)
+                    return await by.rpc.index_metadata(INDEX, timeout=10)
                 request = create_request(f"restart-{next(numbers)}")
-                return await by.create_index(request, timeout=10)
+                return await by.rpc.create_index(request, timeout=10)
 
             return call
 

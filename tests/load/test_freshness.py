@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 import asyncpg
 
 from proxy import errors
-from proxy.client import ClientOptions, Consistency, Response, RoutingClient
+from proxy.client import ClientOptions, Consistency, MetastoreClient, Response
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.support.cluster import DATABASE, Cluster, create_request, scaled
@@ -56,7 +56,7 @@ class Counter:
 
     def age(self, answer: Response[pb.IndexMetadataResponse], called_at: float) -> float:
         """Return how long what the answer lacks had been committed when it was asked for."""
-        metadata = json.loads(answer.response.index_metadata_serialized_json)
+        metadata = json.loads(answer.message.index_metadata_serialized_json)
         value = metadata["index_config"]["indexing_settings"]["commit_timeout_secs"]
         assert 1 <= value <= len(self._committed) + 1
         return called_at - self._committed[value] if value < len(self._committed) else 0.0
@@ -86,7 +86,7 @@ async def test_no_read_is_older_than_its_bound_while_replay_pauses(cluster: Clus
 
         async def read(_number: int) -> Response[pb.IndexMetadataResponse]:
             called_at = time.monotonic()
-            answer = await client.index_metadata(INDEX, timeout=10)
+            answer = await client.rpc.index_metadata(INDEX, timeout=10)
             ages.append(counter.age(answer, called_at))
             return answer
 
@@ -112,7 +112,7 @@ async def test_no_read_is_older_than_its_bound_while_replay_pauses(cluster: Clus
     assert load.routes().keys() == {"replica", "fallback"}
 
 
-async def wait_too_old(client: RoutingClient, count: int) -> None:
+async def wait_too_old(client: MetastoreClient, count: int) -> None:
     """Wait until the data of so many replicas is over the client's bound."""
     await client.wait_until(
         lambda backends: [one.reason for one in backends].count("too_old") == count, timeout=60
@@ -126,7 +126,7 @@ async def delay_replay(standby: PostgresServer, delay: str) -> None:
 
 
 async def test_a_read_with_the_token_of_a_write_sees_it(
-    cluster: Cluster, client: RoutingClient
+    cluster: Cluster, client: MetastoreClient
 ) -> None:
     """Three ways to use a token, and none; one of the two replicas is late."""
     own = cluster.client(consistency=Consistency.SESSION)
@@ -134,18 +134,18 @@ async def test_a_read_with_the_token_of_a_write_sees_it(
     stale = {"by_client": 0, "by_call": 0, "by_router": 0, "without": 0}
     routes = {name: set[str]() for name in stale}
     numbers = itertools.count()
-    async with own, RoutingClient([router.address]) as routed:
+    async with own, MetastoreClient(primaries=[router.address]) as routed:
         await cluster.wait_connected(own)
 
         async def write_and_read(_number: int) -> None:
             index_id = f"token-{next(numbers)}"
             request = pb.IndexMetadataRequest(index_id=index_id)
-            written = await own.create_index(create_request(index_id), timeout=10)
+            written = await own.rpc.create_index(create_request(index_id), timeout=10)
             reads = {
-                "without": client.index_metadata(request),
-                "by_client": own.index_metadata(request),
-                "by_call": client.index_metadata(request, min_lsn=written.lsn),
-                "by_router": routed.index_metadata(request, min_lsn=written.lsn),
+                "without": client.rpc.index_metadata(request),
+                "by_client": own.rpc.index_metadata(request),
+                "by_call": client.rpc.index_metadata(request, min_lsn=written.lsn),
+                "by_router": routed.rpc.index_metadata(request, min_lsn=written.lsn),
             }
             for name, read in reads.items():
                 try:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from proxy.cli.demo.processes import free_port, scratch_directory
-from proxy.client import RoutingClient
+from proxy.client import MetastoreClient
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import BackendStatus
@@ -113,15 +113,15 @@ class Cluster:
         for node in self.nodes:
             await node.wait_ready()
 
-    def client(self, **options: Any) -> RoutingClient:
+    def client(self, **options: Any) -> MetastoreClient:
         """Return a client that knows the addresses of all nodes with a database."""
-        return RoutingClient(
-            [node.address for node in self.of(Role.METASTORE)],
-            [node.address for node in self.of(Role.READ_REPLICA)],
+        return MetastoreClient(
+            primaries=[node.address for node in self.of(Role.METASTORE)],
+            replicas=[node.address for node in self.of(Role.READ_REPLICA)],
             **{"allow_writes": True, **options},
         )
 
-    async def wait_connected(self, client: RoutingClient) -> None:
+    async def wait_connected(self, client: MetastoreClient) -> None:
         """Wait until a client can use every node with a database."""
         count = len([node for node in self.nodes if node.role.has_database])
 
@@ -130,9 +130,9 @@ class Cluster:
 
         await client.wait_until(all_eligible, 30)
 
-    async def create_index(self, client: RoutingClient, index_id: str = "web-logs") -> None:
+    async def create_index(self, client: MetastoreClient, index_id: str = "web-logs") -> None:
         """Create an index, and wait until the replicas have it."""
-        await client.create_index(create_request(index_id), timeout=30)
+        await client.rpc.create_index(create_request(index_id), timeout=30)
         await self.wait_caught_up()
 
     async def wait_caught_up(self) -> None:

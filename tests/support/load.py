@@ -13,7 +13,7 @@ from typing import Any, Final
 import grpc
 
 from proxy import errors
-from proxy.client.responses import Served
+from proxy.client.responses import ResponseInfo
 from tests.support.cluster import SCALE
 from tests.support.waiting import until
 
@@ -60,7 +60,7 @@ class Load:
             except grpc.aio.AioRpcError as error:
                 self._fail(started, f"{error.code().name} {error.details()}")
             else:
-                if isinstance(answer, Served):
+                if isinstance(answer, ResponseInfo):
                     self.served[answer.served_by, answer.route] += 1
             self.calls += 1
             self.slowest = max(self.slowest, time.monotonic() - started)

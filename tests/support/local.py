@@ -68,13 +68,13 @@ async def fill(node: Node | str, index_id: str = "hdfs-logs", splits: int = 3) -
     """Create an index with a source, published and staged splits, a delete task and a template."""
     where = node if isinstance(node, str) else address(node)
     async with MetastoreClient(where, allow_writes=True) as metastore:
-        created = await metastore.create_index(
+        created = await metastore.rpc.create_index(
             pb.CreateIndexRequest(
                 index_config_json=compact(index_config(index_id)),
                 source_configs_json=[compact(source_config("kafka-a"))],
             )
         )
-        uid = created.response.index_uid
+        uid = created.message.index_uid
         documents = [
             split_metadata(
                 f"split-{number}",
@@ -85,19 +85,19 @@ async def fill(node: Node | str, index_id: str = "hdfs-logs", splits: int = 3) -
             )
             for number in range(splits)
         ]
-        await metastore.stage_splits(
+        await metastore.rpc.stage_splits(
             pb.StageSplitsRequest(
                 index_uid=uid, split_metadata_list_serialized_json=compact(documents)
             )
         )
         published = [document["split_id"] for document in documents[:-1]]
-        await metastore.publish_splits(
+        await metastore.rpc.publish_splits(
             pb.PublishSplitsRequest(index_uid=uid, staged_split_ids=published)
         )
         query = '{"type":"match_all"}'
-        await metastore.create_delete_task(pb.DeleteQuery(index_uid=uid, query_ast=query))
+        await metastore.rpc.create_delete_task(pb.DeleteQuery(index_uid=uid, query_ast=query))
         template = {"version": "0.9", "template_id": "hdfs", "index_id_patterns": ["hdfs-*"]}
-        await metastore.create_index_template(
+        await metastore.rpc.create_index_template(
             pb.CreateIndexTemplateRequest(
                 index_template_json=compact(template | {"doc_mapping": {}})
             )

@@ -14,11 +14,11 @@ from typing import Any, Final
 
 from proxy.cli.demo.postgres import PostgresPair
 from proxy.cli.demo.processes import NodeProcess, ProcessError
-from proxy.client import MetastoreClient, MetastoreError, NotFound, RoutingClient
+from proxy.client import MetastoreClient, MetastoreError, NotFound
 from proxy.ids import new_ulid
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
-from proxy.routing.consistency import COPY
+from proxy.routing.consistency import CACHE
 
 DATABASE: Final = "quickwit"
 INDEX: Final = "hdfs-logs"
@@ -64,7 +64,7 @@ async def run_tour(*, leave_running: bool) -> int:
             await _wait_for_splits(metastore)
             _say(f"   both replica nodes list {SPLITS:,} splits")
         _say("4. Read through the router all the time, and kill the nodes that answer\n")
-        client = RoutingClient([cluster.router.address])
+        client = MetastoreClient(primaries=[cluster.router.address])
         load = ReadLoad(await stack.enter_async_context(client), cluster.nodes[:-1])
         stack.callback(asyncio.create_task(load.run(), name="reads").cancel)
         await _kill_replicas(cluster, load)
@@ -102,7 +102,7 @@ class DemoCluster:
 class ReadLoad:
     """Reads one index again and again, and shows which of `nodes` answer."""
 
-    def __init__(self, client: RoutingClient, nodes: list[NodeProcess]) -> None:
+    def __init__(self, client: MetastoreClient, nodes: list[NodeProcess]) -> None:
         self.reads = 0
         self.failures: list[str] = []
         self._client = client
@@ -114,9 +114,11 @@ class ReadLoad:
         """Read until cancelled."""
         while True:
             try:
-                answer = await self._client.index_metadata(pb.IndexMetadataRequest(index_id=INDEX))
+                answer = await self._client.rpc.index_metadata(
+                    pb.IndexMetadataRequest(index_id=INDEX)
+                )
                 self._served[answer.served_by] += 1
-                if (COPY, "true") in answer.trailing_metadata:
+                if (CACHE, "true") in answer.trailing_metadata:
                     self._with_copy.add(answer.served_by)
             except MetastoreError as error:
                 self.failures.append(str(error))
@@ -198,15 +200,15 @@ async def _wait_for_user() -> None:
 async def _publish(metastore: MetastoreClient) -> None:
     """Create the index and its splits, as Quickwit's control plane and indexers do."""
     config = json.dumps(_INDEX_CONFIG)
-    created = await metastore.create_index(pb.CreateIndexRequest(index_config_json=config))
-    uid = created.response.index_uid
+    created = await metastore.rpc.create_index(pb.CreateIndexRequest(index_config_json=config))
+    uid = created.message.index_uid
     splits = [_split(number) for number in range(SPLITS)]
     text = json.dumps(splits)
-    await metastore.stage_splits(
+    await metastore.rpc.stage_splits(
         pb.StageSplitsRequest(index_uid=uid, split_metadata_list_serialized_json=text)
     )
     ids = [split["split_id"] for split in splits]
-    await metastore.publish_splits(pb.PublishSplitsRequest(index_uid=uid, staged_split_ids=ids))
+    await metastore.rpc.publish_splits(pb.PublishSplitsRequest(index_uid=uid, staged_split_ids=ids))
 
 
 async def _wait_for_splits(metastore: MetastoreClient) -> None:
@@ -216,8 +218,8 @@ async def _wait_for_splits(metastore: MetastoreClient) -> None:
         while not complete >= {"replica-1", "replica-2"}:
             with suppress(NotFound):
                 splits = metastore.list_splits(INDEX, states=["Published"])
-                if len([split async for split in splits]) == SPLITS and splits.served:
-                    complete.add(splits.served.served_by)
+                if len([split async for split in splits]) == SPLITS and splits.info:
+                    complete.add(splits.info.served_by)
             await asyncio.sleep(0.1)
 
 
