@@ -22,7 +22,7 @@ from proxy.routing.requirements import may_use_replica
 from proxy.routing.retries import Failure
 from proxy.routing.selection import Route
 from proxy.telemetry.calls import ClientObserver, Metadata
-from proxy.telemetry.traces import begin_client_span, end_span, inject
+from proxy.telemetry.traces import end_span, inject, start_client_span
 
 _ROUTES: Final = frozenset(Route)
 # What the client adds to a call's metadata itself.
@@ -55,7 +55,7 @@ class Attempt:
         self._observer = observer
         self._started = time.monotonic()
         call.tried.append(endpoint.address)
-        self._span = begin_client_span(
+        self._span = start_client_span(
             call.rpc, endpoint.address, endpoint.role, route=route, attempt=len(call.tried)
         )
         metadata = _metadata_for(call, endpoint, route)
@@ -161,7 +161,7 @@ class Attempt:
         if self._span is not None:
             end_span(self._span, self._code)
         rpc, endpoint, route = self.call.rpc, self.endpoint, self.route.value
-        self._observer.attempt_ended(
+        self._observer.attempt_finished(
             rpc, endpoint.address, endpoint.role, route=route, code=self._code
         )
 

@@ -578,7 +578,7 @@ class BackendPool:
         pause = random.uniform(*_PAUSES)  # noqa: S311
         if now + pause > min(call.busy_since + self._options.busy_timeout, call.deadline):
             if Failure.BUSY not in call.failures.values():
-                self._observer.fallback_refused(call.rpc)
+                self._observer.fallback_rejected(call.rpc)
             raise errors.TooManyRequests from (call.error and call.error.__cause__)
         await asyncio.sleep(pause)
         call.failures = {one: why for one, why in call.failures.items() if why is not Failure.BUSY}

@@ -45,7 +45,7 @@ class LoadShedder:
             if self._database.is_away:
                 group, limit = _WAITING, MAX_WAITING
         if self._in_flight[group] >= limit:
-            self._metrics.call_shed(rpc)
+            self._metrics.request_shed(rpc)
             if group == _WAITING:
                 raise errors.Unavailable(f"{MAX_WAITING} calls wait for the database already")
             raise errors.TooManyRequests()

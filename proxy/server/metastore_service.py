@@ -92,9 +92,9 @@ class MetastoreService:
         """Answer a call unless there are too many, and record what it took."""
         started = time.monotonic()
         group = self.load_shedder.admit(rpc)
-        self._metrics.call_began(rpc)
+        self._metrics.request_started(rpc)
         token = current_call.set(call)
-        span = traces.begin_server_span(call)
+        span = traces.start_server_span(call)
         code = Code.CANCELLED
         try:
             if len(request) > self._limit:
@@ -116,14 +116,14 @@ class MetastoreService:
             seconds = time.monotonic() - started
             code = _blame(code, call, seconds)
             self.load_shedder.release(group)
-            self._metrics.call_ended(rpc, code, seconds)
+            self._metrics.request_finished(rpc, code, seconds)
             if call.pool_wait:
-                self._metrics.pool_waited(call.pool_wait)
+                self._metrics.record_pool_wait(call.pool_wait)
             if call.database_time:
-                self._metrics.database_used(rpc, call.database_time)
+                self._metrics.record_database_time(rpc, call.database_time)
             if code is Code.OK and call.route == "stale" and not call.served_by:
                 # What other nodes answer is counted with the attempts of the client.
-                self._metrics.routing.answered_stale(rpc)
+                self._metrics.stale_response(rpc)
             if seconds > self._slow_after:
                 log.warning("slow call", extra=_facts(call, code, seconds, rpc, request))
             elif log.isEnabledFor(logging.DEBUG):

@@ -39,7 +39,7 @@ from proxy.status.model import (
     encode_findings,
     format_duration,
 )
-from proxy.telemetry.metrics import SERVED, CallCount, Metrics
+from proxy.telemetry.metrics import Metrics, RequestCounts
 from proxy.tls import TlsFiles
 
 log = logging.getLogger(__name__)
@@ -54,6 +54,7 @@ MAX_NODES: Final = 100
 MAX_FINDINGS: Final = 50
 MAX_TEXT: Final = 600
 
+SERVED: Final = "served"
 _KINDS: Final = (PRIMARY, REPLICA, ROUTER, OTHER)
 _ROUTES: Final = ("replica", "primary", "fallback", "stale")
 _CONDITIONS: Final = {
@@ -218,13 +219,13 @@ class StatusPage:
 
     def _count_calls(self) -> Calls:
         metrics, client = self._node.metrics, self._node.client
-        counts = {route: metrics.routes[route] for route in _ROUTES if client}
+        counts = {route: metrics.routing.routes[route] for route in _ROUTES if client}
         # Each call that a router takes shows on one of its routes.
         if self._node.config.role is not Role.ROUTER:
-            counts[SERVED] = metrics.routes[SERVED]
+            counts[SERVED] = metrics.received
         for backend in client.backends() if client else ():
             by_role = metrics.routing.backends
-            counts[backend.address] = by_role.get((backend.address, backend.role), CallCount())
+            counts[backend.address] = by_role.get((backend.address, backend.role), RequestCounts())
         return {key: (count.total, count.failed) for key, count in counts.items()}
 
     def _rates(self, now: float) -> Calls:

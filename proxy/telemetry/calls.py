@@ -83,7 +83,7 @@ class ClientObserver:
     are called in the event loop and must be quick.
     """
 
-    def attempt_ended(
+    def attempt_finished(
         self, rpc: Rpc, address: str, role: BackendRole, *, route: str, code: Code
     ) -> None:
         """One attempt of a call ended at a backend."""
@@ -91,7 +91,7 @@ class ClientObserver:
     def retried(self, rpc: Rpc) -> None:
         """A call that failed is tried again on another backend."""
 
-    def fallback_refused(self, rpc: Rpc) -> None:
+    def fallback_rejected(self, rpc: Rpc) -> None:
         """A read failed: no replica takes it, and the primaries take no more in their place."""
 
     def ejected(self, address: str, role: BackendRole) -> None:

@@ -1,9 +1,10 @@
-"""The Prometheus series of a node; `series.json` lists them with their labels and meaning.
+"""A node's Prometheus metrics. `series.json` defines their names, labels and help texts.
 
-Calls are counted as they happen; `server/gauges.py` reads the others at each scrape. Names, types,
-labels and buckets of `quickwit_*` are those of Quickwit's metastore nodes, so that its dashboards
-keep working. A label has few values: RPCs, codes, words of an enumeration, and backends, whose
-series go when they leave.
+Requests are counted here as they happen, while `proxy.status.gauges` reads the node's state at
+scrape time. The `quickwit_*` metrics have the same names, types, labels and buckets as on
+Quickwit's metastore nodes, so existing dashboards keep working.
+
+All labels have low cardinality. A backend's series are removed when it leaves the cluster.
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import StrEnum, auto
 from functools import cache, cached_property
 from importlib import resources
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 from prometheus_client import (
@@ -38,21 +40,27 @@ from proxy.roles import Role
 from proxy.routing.backends import BackendRole, BackendStatus
 from proxy.rpcs import RPCS, Rpc
 from proxy.telemetry.calls import ClientObserver
+from proxy.telemetry.top_keys import TopKeys
 
-# The route of calls that a node takes itself, beside the routes of `ClientObserver`.
-SERVED: Final = "served"
 # The values of `BackendStatus.reason`.
 REASONS: Final = (
-    *("eligible", "connecting", "not_serving", "down", "foreign", "ejected"),
-    *("unknown_lag", "too_old", "standby"),
+    "eligible",
+    "connecting",
+    "not_serving",
+    "down",
+    "foreign",
+    "ejected",
+    "unknown_lag",
+    "too_old",
+    "standby",
 )
 MIGRATION_STATES: Final = ("applied", "pending", "failed", "unknown")
 
-# Seconds between two measurements of the event loop, with and without calls.
-_LOOP_INTERVAL, _IDLE_LOOP_INTERVAL = 1.0, 10.0
+_LOOP_SAMPLE_INTERVAL_SECONDS: Final = 1.0
 _STATUSES: Final = ("success", "error", "cancelled")
-# Codes that say that a service is in trouble; the others are the caller's doing.
-_FAILURES: Final = frozenset(
+_STATUS_BY_CODE: Final = {Code.OK: "success", Code.CANCELLED: "cancelled"}
+# All other codes indicate a problem with the request rather than with the server.
+_SERVER_ERRORS: Final = frozenset(
     {
         Code.UNKNOWN,
         Code.DEADLINE_EXCEEDED,
@@ -62,9 +70,30 @@ _FAILURES: Final = frozenset(
     }
 )
 
+# The label values and the value of one sample.
+LabeledValue: TypeAlias = tuple[tuple[str, ...], float | None]
+
+
+class CacheMiss(StrEnum):
+    """Why a cacheable request was not served from the cache.
+
+    Attributes:
+        UNAVAILABLE: The cache is loading or unusable.
+        STALE: Another source had fresher data.
+        UNSUPPORTED: The query needs data that is not cached, such as staged splits.
+        CONSISTENCY: The caller asked for the primary or for a WAL position.
+        ERROR: Reading the cache failed.
+    """
+
+    UNAVAILABLE = auto()
+    STALE = auto()
+    UNSUPPORTED = auto()
+    CONSISTENCY = auto()
+    ERROR = auto()
+
 
 class Series(msgspec.Struct, frozen=True):
-    """An entry of `series.json`. `process_*` and `python_info` are the library's and not there."""
+    """An entry in `series.json`, which omits the library's `process_*` and `python_info`."""
 
     type: str
     help: str
@@ -78,11 +107,13 @@ SERIES: Final[Mapping[str, Series]] = msgspec.json.decode(
 
 
 @dataclass(slots=True)
-class CallCount:
-    """Calls that have ended since the start, by how they ended.
+class RequestCounts:
+    """Requests completed since startup.
 
-    `failed` are those that say that a service is in trouble, such as `UNAVAILABLE`. `ejections`
-    count how often a backend was left alone because of them.
+    Attributes:
+        by_status: Counts by Quickwit's `status` label.
+        failed: Requests that ended in a server error, such as `UNAVAILABLE`.
+        ejections: For a backend, how often its circuit breaker opened.
     """
 
     by_status: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_STATUSES, 0))
@@ -91,205 +122,276 @@ class CallCount:
 
     @property
     def total(self) -> int:
-        """All calls."""
+        """The number of requests, regardless of status."""
         return sum(self.by_status.values())
 
     def add(self, code: Code) -> None:
-        """Count a call."""
-        self.by_status[_status(code)] += 1
-        self.failed += code in _FAILURES
-
-
-def _status(code: Code) -> str:
-    return {Code.OK: "success", Code.CANCELLED: "cancelled"}.get(code, "error")
+        """Count a request that completed with `code`."""
+        self.by_status[_status_label(code)] += 1
+        if code in _SERVER_ERRORS:
+            self.failed += 1
 
 
 class Metrics:
-    """All series of one node, in a registry of its own.
+    """The metrics of one node, in a private registry.
 
-    `labels` are added to every sample that has no label of that name itself. `routes` counts calls
-    by route. What nodes of this role do not have can be counted, and is not exported.
+    Metrics that do not apply to the node's role can be updated but are not exported.
+
+    Args:
+        role: The node's role.
+        labels: Constant labels for every sample. A sample's own labels take precedence.
+
+    Attributes:
+        received: Requests that this node received, whether it served or forwarded them.
+        stale_responses: Responses that exceeded `proxy.max_lag`.
+        cache_hits: Requests served from the cache.
+        cache_misses: Cacheable requests that went to another source.
+        indexes: Requests by index ID. Shown on the status page and never exported as labels.
+        callers: Requests by gRPC peer, likewise for the status page only.
     """
 
     def __init__(self, role: Role, labels: Iterable[tuple[str, str]] = ()) -> None:
         # Quickwit has no `_created` series, and they double the size of a scrape.
         disable_created_metrics()
-        self.routes: defaultdict[str, CallCount] = defaultdict(CallCount)
+        self.received = RequestCounts()
+        self.stale_responses = 0
+        self.cache_hits = 0
+        self.cache_misses = dict.fromkeys(CacheMiss, 0)
+        self.indexes = TopKeys()
+        self.callers = TopKeys()
         self._constant_labels = dict(labels)
-        self._call_labels = ("metastore", "metastore", "server", role.metastore_kind)
-        self._registry = registry = CollectorRegistry()
-        database = registry if role.has_database else None
-        primary = registry if role is Role.METASTORE else None
+        self._request_labels = ("metastore", "metastore", "server", role.metastore_kind)
+        self._request_series = cache(self._create_request_series)
 
+        registry = CollectorRegistry()
+        self._registry = registry
         in_flight = _gauge("quickwit_grpc_requests_in_flight", registry)
         self._in_flight = {
-            rpc.name: in_flight.labels(*self._call_labels, rpc.metric_name) for rpc in RPCS.values()
+            rpc.name: in_flight.labels(*self._request_labels, rpc.metric_name)
+            for rpc in RPCS.values()
         }
         self._requests = _counter("quickwit_grpc_requests_total", registry)
         self._durations = _histogram("quickwit_grpc_request_duration_seconds", registry)
-        self._shed = _counter("metastore_proxy_shed_requests_total", database)
-        self._pool_wait = _histogram("metastore_proxy_pool_wait_seconds", database)
-        self._call_series = cache(self._find_call_series)
-        self._database_time = _counter("metastore_proxy_database_seconds_total", database)
+        self._denied = _counter("metastore_proxy_denied_requests_total", registry)
+        self._stale = _counter("metastore_proxy_stale_responses_total", registry)
         self._loop_lag = _histogram("metastore_proxy_event_loop_lag_seconds", registry)
-        self._migrations = _gauge("metastore_proxy_migrations", database)
-        self._deferred = _counter("quickwit_metastore_deferred_migrations_apply_total", primary)
-        for result in ("success", "failure"):
-            self._deferred.labels(result)
         _gauge("metastore_proxy_build_info", registry).labels(__version__, role.value).set(1)
         ProcessCollector(registry=registry)
         PlatformCollector(registry=registry)
 
+        database_registry = registry if role.has_database else None
+        self._shed = _counter("metastore_proxy_shed_requests_total", database_registry)
+        self._pool_wait = _histogram("metastore_proxy_pool_wait_seconds", database_registry)
+        self._database_time = _counter("metastore_proxy_database_seconds_total", database_registry)
+        self._migrations = _gauge("metastore_proxy_migrations", database_registry)
+
+        primary_registry = registry if role is Role.METASTORE else None
+        self._deferred_runs = _counter(
+            "quickwit_metastore_deferred_migrations_apply_total", primary_registry
+        )
+        for result in ("success", "failure"):
+            self._deferred_runs.labels(result)
+
+    @cached_property
+    def routing(self) -> RoutingMetrics:
+        """The observer for the node's client. Its metrics are registered on first access."""
+        return RoutingMetrics(self._registry, self)
+
     def register(self, collector: Collector) -> None:
-        """Export more series, which are collected at each scrape."""
+        """Add a collector that runs on every scrape."""
         self._registry.register(collector)
 
-    def call_began(self, rpc: Rpc) -> None:
-        """Count a call as in flight, until `call_ended`."""
+    def request_started(self, rpc: Rpc) -> None:
+        """Count a request as in flight until `request_finished` is called."""
         self._in_flight[rpc.name].inc()
 
-    def call_ended(self, rpc: Rpc, code: Code, seconds: float) -> None:
-        """Count the end of a call. `CANCELLED`: the caller gave up."""
+    def request_finished(self, rpc: Rpc, code: Code, seconds: float) -> None:
+        """Record a request's outcome and duration."""
         self._in_flight[rpc.name].dec()
-        requests, durations = self._call_series(rpc.metric_name, code)
+        requests, durations = self._request_series(rpc.metric_name, code)
         requests.inc()
         durations.observe(seconds)
-        self.routes[SERVED].add(code)
+        self.received.add(code)
 
-    def _find_call_series(self, rpc: str, code: Code) -> tuple[Counter, Histogram]:
-        labels = (*self._call_labels, rpc, _status(code), code.name.lower())
-        return self._requests.labels(*labels), self._durations.labels(*labels)
-
-    def call_shed(self, rpc: Rpc) -> None:
-        """Count a call that was refused before any work. `call_began` must not have counted it."""
+    def request_shed(self, rpc: Rpc) -> None:
+        """Count a request that was rejected by a concurrency limit."""
         self._shed.labels(rpc.metric_name).inc()
 
-    def pool_waited(self, seconds: float) -> None:
-        """Count how long a call waited for a database connection."""
+    def request_denied(self, rpc: Rpc) -> None:
+        """Count a request that was denied by access control."""
+        self._denied.labels(rpc.metric_name).inc()
+
+    def cache_hit(self) -> None:
+        """Count a request that was served from the cache."""
+        self.cache_hits += 1
+
+    def cache_miss(self, reason: CacheMiss) -> None:
+        """Count a cacheable request that went to another source."""
+        self.cache_misses[reason] += 1
+
+    def stale_response(self, rpc: Rpc) -> None:
+        """Count a response that exceeded `proxy.max_lag`."""
+        self.stale_responses += 1
+        self._stale.labels(rpc.metric_name).inc()
+
+    def record_pool_wait(self, seconds: float) -> None:
+        """Record how long a request waited for a database connection."""
         self._pool_wait.observe(seconds)
 
-    def database_used(self, rpc: Rpc, seconds: float) -> None:
-        """Count how long a call had a database connection."""
+    def record_database_time(self, rpc: Rpc, seconds: float) -> None:
+        """Record how long a request held a database connection."""
         self._database_time.labels(rpc.metric_name).inc(seconds)
 
     def set_migrations(self, counts: Mapping[str, int]) -> None:
-        """Export how many migrations are in each of `MIGRATION_STATES`."""
+        """Set the number of migrations in each of `MIGRATION_STATES`."""
         for state in MIGRATION_STATES:
             self._migrations.labels(state).set(counts.get(state, 0))
 
     def deferred_migrations(self, *, succeeded: bool) -> None:
         """Count a run of the deferred migrations."""
-        self._deferred.labels("success" if succeeded else "failure").inc()
+        self._deferred_runs.labels("success" if succeeded else "failure").inc()
 
     async def watch_event_loop(self) -> None:
-        """Measure how late the event loop is, until cancelled: what keeps it busy delays calls."""
-        interval, served = _LOOP_INTERVAL, self.routes[SERVED]
+        """Sample the event loop's scheduling delay until canceled."""
         while True:
-            calls, due = served.total, time.monotonic() + interval
-            await asyncio.sleep(interval)
-            self._loop_lag.observe(max(0.0, time.monotonic() - due))
-            interval = _LOOP_INTERVAL if served.total > calls else _IDLE_LOOP_INTERVAL
-
-    @cached_property
-    def routing(self) -> RoutingMetrics:
-        """The observer for the node's routing client. Its series are exported from first use on."""
-        return RoutingMetrics(self._registry, self.routes)
+            due_at = time.monotonic() + _LOOP_SAMPLE_INTERVAL_SECONDS
+            await asyncio.sleep(_LOOP_SAMPLE_INTERVAL_SECONDS)
+            self._loop_lag.observe(max(0.0, time.monotonic() - due_at))
 
     async def render(self, accept: str = "") -> tuple[bytes, str]:
-        """Return all series as an `Accept` header asks for them, and their content type."""
+        """Encode all metrics for a scrape.
+
+        Args:
+            accept: The request's `Accept` header, which selects the exposition format.
+
+        Returns:
+            The response body and its content type.
+        """
         families = list(self._registry.collect())
-        if constant := self._constant_labels:
-            for each in families:
-                each.samples = [one._replace(labels=constant | one.labels) for one in each.samples]
+        if self._constant_labels:
+            for metric in families:
+                metric.samples = [
+                    sample._replace(labels=self._constant_labels | sample.labels)
+                    for sample in metric.samples
+                ]
         encode, content_type = choose_encoder(accept)
-        # Writing a thousand samples takes some 20 ms: calls go on meanwhile.
-        return await asyncio.to_thread(encode, _Collected(families)), content_type
+        # Encoding 1,000 samples takes about 20 ms, which is too long to block requests.
+        return await asyncio.to_thread(encode, _StaticCollector(families)), content_type
+
+    def _create_request_series(self, rpc: str, code: Code) -> tuple[Counter, Histogram]:
+        labels = (*self._request_labels, rpc, _status_label(code), code.name.lower())
+        return self._requests.labels(*labels), self._durations.labels(*labels)
 
 
 class RoutingMetrics(ClientObserver):
-    """Counts what a routing client does.
+    """Metrics for the requests that a node forwards.
 
-    `backends` counts attempts by backend. Their series begin at 0 when a backend joins, so that the
-    first failure shows in a rate, and go when it leaves.
+    Attributes:
+        routes: Attempts by route.
+        backends: Attempts by backend address and role.
     """
 
-    def __init__(self, registry: CollectorRegistry, routes: defaultdict[str, CallCount]) -> None:
-        self.backends: defaultdict[tuple[str, BackendRole], CallCount] = defaultdict(CallCount)
-        self._routes = routes
-        self._routed = _counter("metastore_proxy_routed_calls_total", registry)
-        self._stale = _counter("metastore_proxy_stale_answers_total", registry)
+    def __init__(self, registry: CollectorRegistry, metrics: Metrics) -> None:
+        self.routes = defaultdict[str, RequestCounts](RequestCounts)
+        self.backends = defaultdict[tuple[str, BackendRole], RequestCounts](RequestCounts)
+        self._metrics = metrics
+        self._routed = _counter("metastore_proxy_routed_requests_total", registry)
         self._retries = _counter("metastore_proxy_retries_total", registry)
-        self._fallbacks_refused = _counter("metastore_proxy_fallbacks_refused_total", registry)
+        self._fallbacks_rejected = _counter("metastore_proxy_fallbacks_rejected_total", registry)
         self._resolve_failures = _counter("metastore_proxy_resolve_failures_total", registry)
 
-    def attempt_ended(
+    def attempt_finished(
         self, rpc: Rpc, address: str, role: BackendRole, *, route: str, code: Code
     ) -> None:
-        """Count an attempt."""
+        """Count an attempt by route and by backend."""
         self._routed.labels(rpc.metric_name, route, role.value, code.name.lower()).inc()
         if code is Code.OK and route == "stale":
-            self.answered_stale(rpc)
-        self._routes[route].add(code)
+            self._metrics.stale_response(rpc)
+        self.routes[route].add(code)
         self.backends[address, role].add(code)
 
-    def answered_stale(self, rpc: Rpc) -> None:
-        """Count an answer with data over the bound, of a backend or of the node itself."""
-        self._stale.labels(rpc.metric_name).inc()
-
     def retried(self, rpc: Rpc) -> None:
-        """Count another attempt."""
+        """Count a retry."""
         self._retries.labels(rpc.metric_name).inc()
 
-    def fallback_refused(self, rpc: Rpc) -> None:
-        """Count a read that found neither a replica nor room at a primary."""
-        self._fallbacks_refused.labels(rpc.metric_name).inc()
+    def fallback_rejected(self, rpc: Rpc) -> None:
+        """Count a read that was rejected by the fallback limit."""
+        self._fallbacks_rejected.labels(rpc.metric_name).inc()
 
     def ejected(self, address: str, role: BackendRole) -> None:
         """Count an ejection."""
         self.backends[address, role].ejections += 1
 
     def resolve_failed(self, name: str) -> None:
-        """Count a failed look-up."""
+        """Count a failed DNS lookup."""
         self._resolve_failures.inc()
 
     def collect(self, statuses: Iterable[BackendStatus]) -> Iterator[Metric]:
-        """Return the series of the backends that there are now."""
-        backends = {(one.address, one.role): one for one in statuses}
+        """Yield the metrics of the current backends, and drop those of former backends.
+
+        A new backend's counters are exported as 0, so that `rate()` sees its first failure.
+        """
+        backends = {(backend.address, backend.role): backend for backend in statuses}
         for key in self.backends.keys() - backends:
             del self.backends[key]
-        found = [((key[0], key[1].value), one, self.backends[key]) for key, one in backends.items()]
-        calls = [
-            ((*labels, status), number)
-            for labels, _, count in found
-            for status, number in count.by_status.items()
-        ]
-        reasons = [
-            ((*labels, reason), one.reason == reason)
-            for labels, one, _ in found
-            for reason in REASONS
-        ]
-        # A primary's data is the newest there is.
-        lags = [(labels, one.lag) for labels, one, _ in found if one.role is BackendRole.REPLICA]
-        for name, samples in (
-            ("calls_total", calls),
-            ("ejections_total", [(labels, count.ejections) for labels, _, count in found]),
-            ("eligibility", reasons),
-            ("lag_seconds", lags),
-            ("lsn_bytes", [(labels, one.lsn) for labels, one, _ in found]),
-            ("calls_in_flight", [(labels, one.in_flight) for labels, one, _ in found]),
-        ):
-            yield family(f"metastore_proxy_backend_{name}", samples)
+
+        requests: list[LabeledValue] = []
+        ejections: list[LabeledValue] = []
+        eligibility: list[LabeledValue] = []
+        lags: list[LabeledValue] = []
+        positions: list[LabeledValue] = []
+        in_flight: list[LabeledValue] = []
+        for key, backend in backends.items():
+            labels = (backend.address, backend.role.value)
+            counts = self.backends[key]
+            requests += [((*labels, status), count) for status, count in counts.by_status.items()]
+            ejections.append((labels, counts.ejections))
+            eligibility += [((*labels, reason), backend.reason == reason) for reason in REASONS]
+            if backend.role is BackendRole.REPLICA:
+                lags.append((labels, or_infinity(backend.lag)))
+            positions.append((labels, backend.lsn))
+            in_flight.append((labels, backend.in_flight))
+
+        yield family("metastore_proxy_backend_requests_total", requests)
+        yield family("metastore_proxy_backend_ejections_total", ejections)
+        yield family("metastore_proxy_backend_eligibility", eligibility)
+        yield family("metastore_proxy_backend_lag_seconds", lags)
+        yield family("metastore_proxy_backend_lsn_bytes", positions)
+        yield family("metastore_proxy_backend_requests_in_flight", in_flight)
+
+
+def family(name: str, samples: Iterable[LabeledValue]) -> Metric:
+    """Build a labeled counter or gauge defined in `series.json`. None is exported as NaN."""
+    series = SERIES[name]
+    family_type = CounterMetricFamily if series.type == "counter" else GaugeMetricFamily
+    metric = family_type(name, series.help, labels=series.labels)
+    for labels, value in samples:
+        metric.add_metric(labels, math.nan if value is None else float(value))
+    return metric
+
+
+def single(name: str, value: float | None) -> Metric:
+    """Build a counter or gauge without labels."""
+    return family(name, [((), value)])
+
+
+def or_infinity(value: float | None) -> float:
+    """Map an unknown lag or a disabled limit to +Inf, which alerts can compare, unlike NaN."""
+    return math.inf if value is None else value
 
 
 @dataclass(frozen=True)
-class _Collected(Collector):
-    """Families that were collected before."""
+class _StaticCollector(Collector):
+    """Presents already collected metrics to an encoder."""
 
     families: Sequence[Metric]
 
     def collect(self) -> Sequence[Metric]:
-        """Return them."""
         return self.families
+
+
+def _status_label(code: Code) -> str:
+    return _STATUS_BY_CODE.get(code, "error")
 
 
 def _counter(name: str, registry: CollectorRegistry | None) -> Counter:
@@ -305,17 +407,3 @@ def _gauge(name: str, registry: CollectorRegistry | None) -> Gauge:
 def _histogram(name: str, registry: CollectorRegistry | None) -> Histogram:
     series = SERIES[name]
     return Histogram(name, series.help, series.labels, buckets=series.buckets, registry=registry)
-
-
-def family(name: str, samples: Iterable[tuple[tuple[str, ...], float | None]]) -> Metric:
-    """Return a counter's or gauge's samples by the values of its labels; None becomes NaN."""
-    series = SERIES[name]
-    kind = CounterMetricFamily if series.type == "counter" else GaugeMetricFamily
-    made = kind(name, series.help, labels=series.labels)
-    for labels, value in samples:
-        made.add_metric(labels, math.nan if value is None else float(value))
-    return made
-
-
-def single(name: str, value: float | None) -> Metric:
-    return family(name, [((), value)])

@@ -46,7 +46,7 @@ def uninstall() -> None:
     _Installed.tracer = None
 
 
-def begin_server_span(call: CallRecord) -> Span | None:
+def start_server_span(call: CallRecord) -> Span | None:
     """Begin the span of a call that is served here; None when none are recorded.
 
     It continues the trace that the call's metadata names, and becomes the current span of this
@@ -64,7 +64,7 @@ def begin_server_span(call: CallRecord) -> Span | None:
     return span
 
 
-def begin_client_span(
+def start_client_span(
     rpc: Rpc, address: str, role: BackendRole, *, route: str, attempt: int
 ) -> Span | None:
     """Begin the span of an attempt, counted from 1, below the current span; None as above."""

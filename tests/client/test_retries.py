@@ -135,7 +135,7 @@ async def test_primaries_take_no_more_fallbacks_than_the_limit(nodes: Nodes) -> 
     await nodes.two.stop()
     async with nodes.client(fallback_concurrency=4, busy_timeout=0.3) as client:
         calls = [asyncio.create_task(client.rpc.index_metadata(REQUEST)) for _ in range(20)]
-        await until(lambda: nodes.observer.fallback_refused.call_count == 16)
+        await until(lambda: nodes.observer.fallback_rejected.call_count == 16)
         assert gate.inside == client.fallbacks == client.fallback_limit == 4
         # Neither writes nor reads outside the six are held back.
         write = asyncio.create_task(client.rpc.create_index(pb.CreateIndexRequest()))

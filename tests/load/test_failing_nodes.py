@@ -167,7 +167,7 @@ async def test_failing_databases_cause_neither_a_storm_nor_flapping(cluster: Clu
             started = time.monotonic()
             async with failing(cluster, *servers), Load(read).running() as load:
                 await load.reach(scaled(READS) // 4)
-            attempts = observer.attempt_ended.call_count
+            attempts = observer.attempt_finished.call_count
             ejections = observer.ejected.call_count
             log.info(
                 "%d servers fail: %d attempts, %d ejections, %s",

@@ -52,7 +52,7 @@ def test_lags_and_calls_are_shown_with_their_last_three_minutes() -> None:
     for reason, lag in (("eligible", 0.3014), ("unknown_lag", None), ("too_old", 12.0)):
         source.route(backend("primary-1"), backend("replica-1", reason, lag=lag))
         for code in 5 * [Code.OK, Code.NOT_FOUND, Code.UNAVAILABLE]:
-            source.metrics.routing.attempt_ended(
+            source.metrics.routing.attempt_finished(
                 LIST_SPLITS, "replica-1:1", BackendRole.REPLICA, route="replica", code=code
             )
         status = source.record(5)
@@ -72,8 +72,8 @@ def test_a_node_with_a_database_shows_its_own_calls_and_lag() -> None:
     source = Source(Role.READ_REPLICA, max_lag=2.0)
     source.lag = 0.25
     assert source.record(20).findings == []
-    source.metrics.call_began(LIST_SPLITS)
-    source.metrics.call_ended(LIST_SPLITS, Code.OK, 0.1)
+    source.metrics.request_started(LIST_SPLITS)
+    source.metrics.request_finished(LIST_SPLITS, Code.OK, 0.1)
     source.lag = 4.0
     status = source.record(4)
     assert (status.routes[-1].route, status.routes[-1].calls_per_second) == ("served", 0.25)

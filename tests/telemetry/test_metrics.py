@@ -56,9 +56,9 @@ async def test_calls_have_quickwits_series_and_labels() -> None:
     metrics = Metrics(Role.READ_REPLICA)
     outcomes = {Code.OK: "success", Code.NOT_FOUND: "error", Code.CANCELLED: "cancelled"}
     for code in outcomes:
-        metrics.call_began(LIST_SPLITS)
-        metrics.call_ended(LIST_SPLITS, code, 0.003)
-    metrics.call_began(LIST_SPLITS)
+        metrics.request_started(LIST_SPLITS)
+        metrics.request_finished(LIST_SPLITS, code, 0.003)
+    metrics.request_started(LIST_SPLITS)
     call = {"service": "metastore", "grpc_service": "metastore", "kind": "server"}
     call |= {"metastore_kind": "read_replica", "rpc": "list_splits"}
     assert await value(metrics, "quickwit_grpc_requests_in_flight", **call) == 1
@@ -138,25 +138,25 @@ async def test_attempts_count_by_route_and_backend() -> None:
         (REPLICA, "stale", Code.OK),
         (PRIMARY, "fallback", Code.OK),
     ):
-        metrics.routing.attempt_ended(LIST_SPLITS, one.address, one.role, route=route, code=code)
+        metrics.routing.attempt_finished(LIST_SPLITS, one.address, one.role, route=route, code=code)
     metrics.routing.ejected(REPLICA.address, BackendRole.REPLICA)
-    calls = "metastore_proxy_backend_calls_total"
+    calls = "metastore_proxy_backend_requests_total"
     for status, count in (("success", 2), ("error", 1), ("cancelled", 1)):
         assert await value(metrics, calls, backend=REPLICA.address, status=status) == count
     ejections = "metastore_proxy_backend_ejections_total"
     assert await value(metrics, ejections, backend=REPLICA.address) == 1
-    routed = "metastore_proxy_routed_calls_total"
+    routed = "metastore_proxy_routed_requests_total"
     assert await value(metrics, routed, route="replica", code="unavailable") == 1
-    assert await value(metrics, "metastore_proxy_stale_answers_total", rpc="list_splits") == 1
+    assert await value(metrics, "metastore_proxy_stale_responses_total", rpc="list_splits") == 1
     assert (metrics.routes["replica"].total, metrics.routes["replica"].failed) == (3, 1)
 
 
 async def test_series_of_a_backend_begin_at_zero_and_go_when_it_leaves() -> None:
-    node, calls = node_of(Role.ROUTER), "metastore_proxy_backend_calls_total"
+    node, calls = node_of(Role.ROUTER), "metastore_proxy_backend_requests_total"
     assert await value(node.metrics, calls, backend=REPLICA.address, status="error") == 0
     node.client.backends = lambda: [PRIMARY]
     # A call that was in flight ends after its backend has left.
-    node.metrics.routing.attempt_ended(
+    node.metrics.routing.attempt_finished(
         LIST_SPLITS, REPLICA.address, REPLICA.role, route="replica", code=Code.OK
     )
     assert await value(node.metrics, calls, backend=REPLICA.address) is None
@@ -200,7 +200,7 @@ async def test_an_idle_event_loop_is_measured_less_often(monkeypatch: pytest.Mon
     async def sleep(seconds: float) -> None:
         pauses.append(seconds)
         if len(pauses) == 2:
-            metrics.call_ended(LIST_SPLITS, Code.OK, 0.001)
+            metrics.request_finished(LIST_SPLITS, Code.OK, 0.001)
         if len(pauses) == 4:
             raise asyncio.CancelledError
 

@@ -42,8 +42,8 @@ async def serve(call: CallRecord, code: Code = Code.OK) -> dict[str, str]:
     """Serve a call as a router does, in a task of its own; return what the next node gets."""
 
     async def work() -> dict[str, str]:
-        server = traces.begin_server_span(call)
-        client = traces.begin_client_span(
+        server = traces.start_server_span(call)
+        client = traces.start_client_span(
             LIST_SPLITS, "[::1]:7281", BackendRole.REPLICA, route="replica", attempt=1
         )
         sent = traces.inject(client, call.metadata)

@@ -131,11 +131,11 @@ tests:
   - name: 'MetastoreProxyFallbackShare: every fifth read'
     interval: 1m
     input_series:
-      - series: 'metastore_proxy_routed_calls_total{job="metastore-proxy", instance="router:7280", rpc="list_splits", route="replica", backend_role="replica", code="ok"}'
+      - series: 'metastore_proxy_routed_requests_total{job="metastore-proxy", instance="router:7280", rpc="list_splits", route="replica", backend_role="replica", code="ok"}'
         values: 0+48x30
-      - series: 'metastore_proxy_routed_calls_total{job="metastore-proxy", instance="router:7280", rpc="list_splits", route="fallback", backend_role="primary", code="ok"}'
+      - series: 'metastore_proxy_routed_requests_total{job="metastore-proxy", instance="router:7280", rpc="list_splits", route="fallback", backend_role="primary", code="ok"}'
         values: 0+12x30
-      - series: 'metastore_proxy_routed_calls_total{job="metastore-proxy", instance="router:7280", rpc="list_splits", route="primary", backend_role="primary", code="ok"}'
+      - series: 'metastore_proxy_routed_requests_total{job="metastore-proxy", instance="router:7280", rpc="list_splits", route="primary", backend_role="primary", code="ok"}'
         values: 0+600x30
       - series: 'metastore_proxy_fallbacks_limit{job="metastore-proxy", instance="router:7280"}'
         values: 32x30
@@ -154,11 +154,11 @@ tests:
   - name: 'MetastoreProxyFallbackShare: every twelfth read, and calls that belong to the primary'
     interval: 1m
     input_series:
-      - series: 'metastore_proxy_routed_calls_total{job="metastore-proxy", instance="router:7280", rpc="list_splits", route="replica", backend_role="replica", code="ok"}'
+      - series: 'metastore_proxy_routed_requests_total{job="metastore-proxy", instance="router:7280", rpc="list_splits", route="replica", backend_role="replica", code="ok"}'
         values: 0+55x30
-      - series: 'metastore_proxy_routed_calls_total{job="metastore-proxy", instance="router:7280", rpc="list_splits", route="fallback", backend_role="primary", code="ok"}'
+      - series: 'metastore_proxy_routed_requests_total{job="metastore-proxy", instance="router:7280", rpc="list_splits", route="fallback", backend_role="primary", code="ok"}'
         values: 0+5x30
-      - series: 'metastore_proxy_routed_calls_total{job="metastore-proxy", instance="router:7280", rpc="list_splits", route="primary", backend_role="primary", code="ok"}'
+      - series: 'metastore_proxy_routed_requests_total{job="metastore-proxy", instance="router:7280", rpc="list_splits", route="primary", backend_role="primary", code="ok"}'
         values: 0+600x30
       - series: 'metastore_proxy_fallbacks_limit{job="metastore-proxy", instance="router:7280"}'
         values: 32x30
@@ -169,7 +169,7 @@ tests:
   - name: 'MetastoreProxyFallbackShare: all reads, of a router that has no replicas'
     interval: 1m
     input_series:
-      - series: 'metastore_proxy_routed_calls_total{job="metastore-proxy", instance="router:7280", rpc="list_splits", route="fallback", backend_role="primary", code="ok"}'
+      - series: 'metastore_proxy_routed_requests_total{job="metastore-proxy", instance="router:7280", rpc="list_splits", route="fallback", backend_role="primary", code="ok"}'
         values: 0+60x30
       - series: 'metastore_proxy_fallbacks_limit{job="metastore-proxy", instance="router:7280"}'
         values: Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf
@@ -214,7 +214,7 @@ tests:
   - name: 'MetastoreProxyReadsRefused: thirty a minute'
     interval: 1m
     input_series:
-      - series: 'metastore_proxy_fallbacks_refused_total{job="metastore-proxy", instance="router:7280", rpc="list_splits"}'
+      - series: 'metastore_proxy_fallbacks_rejected_total{job="metastore-proxy", instance="router:7280", rpc="list_splits"}'
         values: 0+30x30
     alert_rule_test:
       - alertname: MetastoreProxyReadsRefused
@@ -231,7 +231,7 @@ tests:
   - name: 'MetastoreProxyReadsRefused: none since a while'
     interval: 1m
     input_series:
-      - series: 'metastore_proxy_fallbacks_refused_total{job="metastore-proxy", instance="router:7280", rpc="list_splits"}'
+      - series: 'metastore_proxy_fallbacks_rejected_total{job="metastore-proxy", instance="router:7280", rpc="list_splits"}'
         values: 0+30x15 450x30
     alert_rule_test:
       - alertname: MetastoreProxyReadsRefused
@@ -240,7 +240,7 @@ tests:
   - name: 'MetastoreProxyStaleAnswers: thirty a minute'
     interval: 1m
     input_series:
-      - series: 'metastore_proxy_stale_answers_total{job="metastore-proxy", instance="router:7280", rpc="list_splits"}'
+      - series: 'metastore_proxy_stale_responses_total{job="metastore-proxy", instance="router:7280", rpc="list_splits"}'
         values: 0+30x30
     alert_rule_test:
       - alertname: MetastoreProxyStaleAnswers
@@ -257,7 +257,7 @@ tests:
   - name: 'MetastoreProxyStaleAnswers: none since a while'
     interval: 1m
     input_series:
-      - series: 'metastore_proxy_stale_answers_total{job="metastore-proxy", instance="router:7280", rpc="list_splits"}'
+      - series: 'metastore_proxy_stale_responses_total{job="metastore-proxy", instance="router:7280", rpc="list_splits"}'
         values: 0+30x15 450x30
     alert_rule_test:
       - alertname: MetastoreProxyStaleAnswers

@@ -148,7 +148,7 @@ groups:
           description: 'Past the limit reads are stale or fail. Bring replicas back before you raise `proxy.fallback_concurrency`.'
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyprimarycapsaturated
       - alert: MetastoreProxyReadsRefused
-        expr: sum without (rpc) (rate(metastore_proxy_fallbacks_refused_total[5m])) > 0
+        expr: sum without (rpc) (rate(metastore_proxy_fallbacks_rejected_total[5m])) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -156,7 +156,7 @@ groups:
           description: 'No replica is eligible and the primary takes no more: searches fail.'
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyreadsrefused
       - alert: MetastoreProxyStaleAnswers
-        expr: sum without (rpc) (rate(metastore_proxy_stale_answers_total[5m])) > 0
+        expr: sum without (rpc) (rate(metastore_proxy_stale_responses_total[5m])) > 0
         for: 2m
         labels: {severity: warning}
         annotations:

@@ -32,7 +32,7 @@ groups:
       - record: metastore_proxy:routed_reads:rate5m
         expr: |
           sum without (rpc, backend_role, code) (
-            rate(metastore_proxy_routed_calls_total{route=~"replica|fallback|stale"}[5m])
+            rate(metastore_proxy_routed_requests_total{route=~"replica|fallback|stale"}[5m])
           )
       - record: metastore_proxy:fallback:ratio_rate5m
         expr: |
