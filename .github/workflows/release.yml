@@ -1,5 +1,5 @@
-# A tag such as v0.2.0 releases that version: the image and the Helm chart into GitHub's registry, beside
-# the repository that this runs in, and a release with the changelog's entry.
+# Pushing a tag such as v0.3.0 publishes the image and the Helm chart to the repository owner's
+# GitHub registry, and creates a release from the changelog entry.
 name: Release
 on:
   push:
@@ -12,8 +12,11 @@ jobs:
   test:
     uses: ./.github/workflows/test.yml
 
+  quickwit:
+    uses: ./.github/workflows/quickwit.yml
+
   release:
-    needs: test
+    needs: [test, quickwit]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -22,7 +25,7 @@ jobs:
       GH_TOKEN: ${{ github.token }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-      - name: Check that the tag is the version, and take the changelog's entry
+      - name: Check the version and extract the release notes
         run: |
           version=${GITHUB_REF_NAME#v}
           grep -qxF "__version__ = \"$version\"" proxy/__init__.py
@@ -36,12 +39,13 @@ jobs:
         run: |
           echo "$GH_TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
           echo "$GH_TOKEN" | helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
-      - name: Push the image
+      - name: Push the image with its SBOM and provenance
         run: |
           docker buildx build --file config/docker/Dockerfile --platform linux/amd64,linux/arm64 \
             --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" \
+            --sbom=true --provenance=mode=max \
             --tag "$REGISTRY/metastore-proxy:$VERSION" --push .
-      - name: Push the chart, which installs that image
+      - name: Point the chart at the image and push it
         run: |
           sed -i "s|^  repository: metastore-proxy$|  repository: $REGISTRY/metastore-proxy|" \
             config/helm/metastore-proxy/values.yaml

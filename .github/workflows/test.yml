@@ -1,4 +1,4 @@
-# The tests, on the oldest and the newest Python and PostgreSQL that are supported.
+# Runs the tests on the oldest and newest supported versions of Python and PostgreSQL.
 name: Tests
 on:
   push:
@@ -33,6 +33,23 @@ jobs:
           sudo /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y
           sudo apt-get install --yes --no-install-recommends "postgresql-$VERSION"
           echo "METASTORE_PROXY_PG_BIN=/usr/lib/postgresql/$VERSION/bin" >> "$GITHUB_ENV"
-      - name: Install the programs without which tests would be skipped
+      - name: Install Helm and the other optional test tools
         run: make .venv/.programs && test -e .venv/.programs
       - run: .ci/run
+
+  monitoring:
+    name: Alerts, dashboards and status page
+    runs-on: ubuntu-24.04
+    # Ubuntu packages Chromium only as a snap.
+    container:
+      image: python:3.11-bookworm
+      options: --init --shm-size=1g
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+      - name: Install Prometheus, promtool and Chromium
+        run: |
+          apt-get update
+          apt-get install --yes --no-install-recommends chromium prometheus promtool
+      - run: make test TEST_ARGS="--fail-on-skip tests/monitoring tests/status"
+      - run: make test-prometheus

@@ -1,0 +1,37 @@
+# Tests compatibility with an unmodified Quickwit binary from the official image. The weekly run
+# adds `edge`, to detect protocol and schema changes before they are released.
+name: Quickwit
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 4 * * 1"
+  workflow_dispatch:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  quickwit:
+    strategy:
+      fail-fast: false
+      matrix:
+        tag: ${{ fromJSON(github.event_name == 'schedule' && '["0.9.0", "edge"]' || '["0.9.0"]') }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+      - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
+        with:
+          python-version: "3.11"
+      - name: Extract the Quickwit binary
+        env:
+          TAG: ${{ matrix.tag }}
+        run: |
+          container=$(docker create "quickwit/quickwit:$TAG")
+          docker cp "$container:/usr/local/bin/quickwit" "$RUNNER_TEMP/quickwit"
+          "$RUNNER_TEMP/quickwit" --version
+          echo "QUICKWIT_BIN=$RUNNER_TEMP/quickwit" >> "$GITHUB_ENV"
+      - run: make test-quickwit
