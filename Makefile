@@ -1,107 +1,151 @@
-# Everything runs in a virtual environment of its own; needs only Python 3.11 or newer and make.
+# Requires only Python 3.11 or newer and make. Dependencies are installed into a virtual environment.
 
 PYTHON ?= python3
 VENV ?= .venv
+# Number of parallel test processes. Each starts its own PostgreSQL primary and standby.
+WORKERS ?= 3
+# Installs the programs that a few tests need. Without it, those tests search PATH or are skipped.
+CONDA ?= $(shell command -v micromamba || command -v conda)
+CONDA_PACKAGES := actionlint=1.7 docker-compose=5 kubernetes-helm=4 postgresql=18
+
 BIN := $(VENV)/bin
-STAMP := $(VENV)/.installed
+INSTALLED := $(VENV)/.installed
+LOCKS := config/requirements
+PYTEST := $(BIN)/pytest
+PIP_INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --no-deps
+INSTALL_PROJECT := $(PIP_INSTALL) --quiet --no-build-isolation --editable .
+COMPILE := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes \
+  --no-annotate --custom-compile-command 'make lock' $(LOCK_ARGS)
 PROTOC := $(BIN)/python -m grpc_tools.protoc -I . --plugin=protoc-gen-mypy=$(BIN)/protoc-gen-mypy
 PROTOS := $(wildcard proxy/proto/quickwit/*.proto proxy/proto/metastore_proxy/v1/*.proto)
-# Promises under load, and those that name a time. Beside them run only tests that can wait.
-TIMED := tests/load $(addprefix tests/e2e/test_,searchers.py searcher_fallback.py)
-UNTIMED := tests/config tests/routing tests/deploy/test_chart.py \
-  $(addprefix tests/gossip/test_,codec.py fuzz.py simulation.py) \
-  $(addprefix tests/contract/test_,malformed_requests.py random_calls.py random_queries.py)
-# Mostly sleeps, so it runs beside both.
-IDLE := tests/e2e/test_footprint.py
-# Processes that share the other tests, each with a PostgreSQL pair of its own.
-WORKERS ?= 3
-# Ends make with one line when Python is too old, before pip spends minutes on it.
+# Pytest markers are defined in pyproject.toml. The tests excluded here have their own targets.
+DEFAULT_TESTS := not quickwit and not prometheus
 CHECK_PYTHON = $(if $(shell $(PYTHON) -c 'import sys; print(sys.version_info >= (3, 11) or "")'),,\
-  $(error metastore-proxy needs Python 3.11 or newer: name one, as in PYTHON=python3.11))
-# Installs from conda-forge what a few tests need. Without it they look in PATH, or are skipped.
-INSTALLER ?= $(shell command -v micromamba || command -v conda)
-PROGRAMS := actionlint=1.7 docker-compose=5 kubernetes-helm=4 postgresql=18
-DEMO_ARGS ?=
-TEST_ARGS ?=
-BENCH_ARGS ?=
+  $(error metastore-proxy needs Python 3.11 or newer; select one with PYTHON=python3.11))
 
-# Without cached bytecode every start compiles everything again.
+# Without cached bytecode, every node that a test starts would recompile all modules.
 unexport PYTHONDONTWRITEBYTECODE
-# gRPC's core logs each connection that a test ends.
+# Otherwise gRPC logs every connection that a test closes.
 export GRPC_VERBOSITY := NONE
 
-.PHONY: help demo test bench lint format proto clean
+.PHONY: help demo bench coverage lint format proto check-proto lock clean
+.PHONY: test test-unit test-quickwit test-prometheus test-faults test-scale test-timing test-background
 
-help: ## show this list
-	@grep -E '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
+help: ## Show this help
+	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
 
-demo: $(or $(wildcard $(STAMP)),$(VENV)/.demo) ## a guided tour on an embedded PostgreSQL pair (DEMO_ARGS=--exit ends after it)
+demo: $(or $(wildcard $(INSTALLED)),$(VENV)/.demo) ## Run a guided demo on embedded PostgreSQL (DEMO_ARGS=--exit to exit afterward)
 	@$(BIN)/metastore-proxy demo $(DEMO_ARGS)
 
-# A part of what $(STAMP) installs. Names each package, as the download may take a while.
-$(VENV)/.demo: pyproject.toml
-	$(CHECK_PYTHON)
-	@printf 'Installing into $(VENV), for the first run only: '
-	@$(PYTHON) -m venv $(VENV)
-	@{ $(BIN)/python -m pip install --disable-pip-version-check --editable '.[demo]' && touch $@; } \
-	  | while read -r verb name _; do \
-	    case $$verb in Collecting) printf '%s ' "$${name%%[<>=[]*}" ;; esac; done
-	@echo && test -e $@
+# Tests
 
-$(VENV)/.programs: Makefile | $(STAMP)
-	@echo "installing $(PROGRAMS) into $(VENV) (first run only)"
-	@rm -rf $(VENV)/programs
-	@$(INSTALLER) create --quiet --yes --prefix $(abspath $(VENV))/programs --override-channels \
-	  --channel conda-forge $(PROGRAMS) && touch $@ \
-	  || echo "tests that need them look in PATH, or are skipped" >&2
-
-test: $(STAMP) $(if $(INSTALLER),$(VENV)/.programs) ## the whole test suite (TEST_ARGS="-k name" for a part)
+test: $(INSTALLED) $(if $(CONDA),$(VENV)/.programs) ## Run the test suite (TEST_ARGS="-k name" for a subset)
 ifdef TEST_ARGS
-	@$(BIN)/pytest $(TEST_ARGS)
+	@$(PYTEST) -m '$(DEFAULT_TESTS)' $(TEST_ARGS)
 else
-	@$(BIN)/pytest --dist loadgroup -n $(WORKERS) $(addprefix --ignore=,$(TIMED) $(UNTIMED) $(IDLE))
-	@$(MAKE) --no-print-directory --jobs=3 test-timed test-untimed test-idle
+	@$(PYTEST) -m '$(DEFAULT_TESTS) and not (timing or background or unit)' --dist loadgroup -n $(WORKERS)
+	@$(MAKE) --no-print-directory --jobs=2 test-timing test-background
 endif
 
-.PHONY: test-timed test-untimed test-idle
-test-timed:
-	@$(BIN)/pytest $(TIMED)
-test-untimed:
-	@nice $(BIN)/pytest $(UNTIMED)
-test-idle:
-	@$(BIN)/pytest $(IDLE)
+# Timing tests run one at a time, and share the machine only with low-priority tests.
+test-timing:
+	@$(PYTEST) -m '$(DEFAULT_TESTS) and timing'
 
-bench: $(STAMP) ## how fast it is, beside the least that does the same (BENCH_ARGS=--help)
+test-background:
+	@nice $(PYTEST) -m '$(DEFAULT_TESTS) and (background or unit) and not timing' --dist loadgroup -n 2
+
+test-unit: $(INSTALLED) ## Run the fast tests that need no server
+	@$(PYTEST) -m unit $(TEST_ARGS)
+
+test-quickwit: $(INSTALLED) ## Test against a real Quickwit (from QUICKWIT_BIN or PATH)
+	@$(PYTEST) -m quickwit --fail-on-skip $(TEST_ARGS)
+
+test-prometheus: $(INSTALLED) ## Test alerts and dashboards with a real Prometheus (from PATH)
+	@$(PYTEST) -m prometheus --fail-on-skip $(TEST_ARGS)
+
+test-faults: export METASTORE_PROXY_FAULT_SECONDS ?= 1200
+test-faults: $(INSTALLED) ## Run the cache's fault-injection test for 20 minutes
+	@$(PYTEST) -m faults $(TEST_ARGS)
+
+test-scale: export METASTORE_PROXY_TEST_SCALE := 1
+test-scale: test ## Run the test suite with full-size data sets and load
+
+# Tracing slows the nodes enough to fail timing tests, so test failures do not prevent the report.
+coverage: $(INSTALLED) ## Measure branch coverage, including subprocesses (HTML report in build/coverage)
+	@$(BIN)/coverage erase
+	@$(MAKE) --no-print-directory --ignore-errors test PYTEST='$(BIN)/coverage run -m pytest'
+	@$(BIN)/coverage combine --quiet
+	@$(BIN)/coverage html --quiet --fail-under=0
+	@$(BIN)/coverage report
+
+bench: $(VENV)/.bench ## Run the benchmarks (BENCH_ARGS=--help for options)
 	@$(BIN)/python -m tests.bench $(BENCH_ARGS)
 
-lint: $(STAMP) ## ruff, mypy --strict, import-linter, and generated code is up to date
+# Static checks and generated files
+
+lint: $(INSTALLED) check-proto ## Run ruff, mypy and import-linter, and check the generated code
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
-	@$(MAKE) --no-print-directory check-proto
 
-format: $(STAMP) ## format the code and fix what ruff can fix
+format: $(INSTALLED) ## Format the code and apply ruff's automatic fixes
 	@$(BIN)/ruff check --fix .
 	@$(BIN)/ruff format .
 
-proto: $(STAMP) ## generate the protobuf code
+proto: $(INSTALLED) ## Regenerate the protobuf code
 	@$(PROTOC) --python_out=. --mypy_out=quiet:. $(PROTOS)
 
-.PHONY: check-proto
-check-proto: $(STAMP)
+check-proto: $(INSTALLED)
 	@out=$$(mktemp -d) && trap 'rm -rf "$$out"' EXIT \
 	&& $(PROTOC) --python_out="$$out" --mypy_out=quiet:"$$out" $(PROTOS) \
 	&& for file in $(PROTOS:.proto=_pb2.py) $(PROTOS:.proto=_pb2.pyi); do \
-	  cmp -s "$$out/$$file" "$$file" || { echo "$$file is not what its .proto generates: run make proto" >&2; exit 1; }; \
+	  cmp -s "$$out/$$file" "$$file" || { echo "$$file is out of date: run make proto" >&2; exit 1; }; \
 	done
 
-clean: ## remove the virtual environment and all caches
+# requirements.txt constrains the other files, so the image runs the versions that were tested.
+lock: $(BIN)/uv ## Pin the dependencies in pyproject.toml (LOCK_ARGS=--upgrade to update them)
+	@$(COMPILE) pyproject.toml --all-extras --group build --group dev -o requirements.txt
+	@$(COMPILE) -c requirements.txt pyproject.toml --extra otlp -o $(LOCKS)/image.txt
+	@$(COMPILE) -c requirements.txt pyproject.toml --extra demo --group build -o $(LOCKS)/demo.txt
+	@$(COMPILE) -c requirements.txt --group build -o $(LOCKS)/build.txt
+	@$(COMPILE) -c requirements.txt --group bench -o $(LOCKS)/bench.txt
+
+clean: ## Remove the virtual environment, build output and tool caches
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis *.egg-info build
 
-$(STAMP): pyproject.toml
+# Installation
+
+$(BIN)/pip:
 	$(CHECK_PYTHON)
-	@echo "installing into $(VENV) (first run only)"
 	@$(PYTHON) -m venv $(VENV)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
-	@touch $(STAMP)
+
+$(BIN)/uv: | $(BIN)/pip
+	@$(PIP_INSTALL) --quiet uv==0.13.15
+
+$(INSTALLED): pyproject.toml requirements.txt | $(BIN)/pip
+	@echo "Installing dependencies into $(VENV) (first run only)"
+	@$(PIP_INSTALL) --quiet -r requirements.txt
+	@$(INSTALL_PROJECT)
+	@touch $@
+
+# The demo needs only some of the dependencies. Package names are printed as a progress indicator.
+$(VENV)/.demo: pyproject.toml $(LOCKS)/demo.txt | $(BIN)/pip
+	@rm -f $@
+	@printf 'Installing dependencies into $(VENV) (first run only): '
+	@{ $(PIP_INSTALL) -r $(LOCKS)/demo.txt && $(INSTALL_PROJECT) && touch $@; } \
+	  | while read -r action requirement _; do \
+	    case $$action in Collecting) printf '%s ' "$${requirement%%=*}" ;; esac; done
+	@echo && test -e $@
+
+$(VENV)/.bench: $(LOCKS)/bench.txt $(INSTALLED)
+	@echo "Installing matplotlib into $(VENV) (first run only)"
+	@$(PIP_INSTALL) --quiet -r $(LOCKS)/bench.txt
+	@touch $@
+
+$(VENV)/.programs: Makefile | $(INSTALLED)
+	@echo "Installing $(CONDA_PACKAGES) into $(VENV) (first run only)"
+	@rm -rf $(VENV)/programs
+	@$(CONDA) create --quiet --yes --prefix $(abspath $(VENV))/programs --override-channels \
+	  --channel conda-forge $(CONDA_PACKAGES) && touch $@ \
+	  || echo "Installation failed. Tests that need these programs search PATH or are skipped." >&2

@@ -15,8 +15,9 @@ looking at the standby, and `wait_copied` before asking a replica's node. Who ca
 from __future__ import annotations
 
 import gc
+import inspect
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Generator
 
 import asyncpg
 import hypothesis
@@ -33,33 +34,63 @@ from tests.support.postgres import (
 )
 from tests.support.processes import PostgresPair
 
-# Fixtures that start nodes or servers for several tests.
+# Fixtures that start nodes or servers shared by several tests.
 SHARED_NODES = {"shared_cluster", "channels", "machine", "module_pair"}
+SERVER_FIXTURES = {"pg", *SHARED_NODES}
+NON_UNIT_MARKERS = {"slow", "timing", "faults", "prometheus", "quickwit"}
 
-# Hypothesis fails an example that takes 200 ms, which on a busy machine any may.
+# By default, Hypothesis fails any example that takes over 200 ms, which is flaky on a busy machine.
 hypothesis.settings.register_profile(
-    "unhurried", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    "no-deadline", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
-hypothesis.settings.load_profile("unhurried")
-# No test trusts the system's certificates, and to read them takes a tenth of a node's start.
+hypothesis.settings.load_profile("no-deadline")
+# No test uses the system's CA bundle, and loading it takes a tenth of a node's startup time.
 os.environ["SSL_CERT_FILE"] = os.devnull
+
+
+def is_unit_test(item: pytest.Function) -> bool:
+    """Return whether a test is fast and needs no server.
+
+    Servers are started asynchronously, so a synchronous test can get one only from a fixture.
+    """
+    return (
+        not inspect.iscoroutinefunction(item.function)
+        and SERVER_FIXTURES.isdisjoint(item.fixturenames)
+        and NON_UNIT_MARKERS.isdisjoint(marker.name for marker in item.iter_markers())
+    )
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Have one process run all tests that share nodes, so that these start once."""
+    """Mark unit tests, and assign tests that share nodes to one worker so the nodes start once."""
     for item in items:
+        if is_unit_test(item):
+            item.add_marker(pytest.mark.unit)
         for name in SHARED_NODES.intersection(item.fixturenames):
             item.add_marker(pytest.mark.xdist_group(name))
 
 
 def pytest_collection_finish() -> None:
-    """Keep the garbage collector from pausing a test to look at all modules and tests."""
+    """Exclude the collected modules and tests from garbage collection, to shorten its pauses."""
     gc.freeze()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item,
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Report skipped tests as failures when `--fail-on-skip` is set."""
+    report = yield
+    if item.config.getoption("fail_on_skip") and isinstance(report.longrepr, tuple):
+        _path, _line, reason = report.longrepr
+        report.outcome = "failed"
+        report.longrepr = reason.removeprefix("Skipped: ")
+    return report
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options of `tests/contract`, which tests any metastore there is."""
+    """Add `--fail-on-skip`, and the options that point `tests/contract` at another metastore."""
+    parser.addoption("--fail-on-skip", action="store_true", help="treat skipped tests as failures")
     group = parser.getgroup("metastore", "the metastore that tests/contract calls")
     group.addoption(
         "--metastore",

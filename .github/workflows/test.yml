@@ -50,6 +50,6 @@ jobs:
       - name: Install Prometheus, promtool and Chromium
         run: |
           apt-get update
-          apt-get install --yes --no-install-recommends chromium prometheus promtool
+          apt-get install --yes --no-install-recommends chromium prometheus
       - run: make test TEST_ARGS="--fail-on-skip tests/monitoring tests/status"
       - run: make test-prometheus

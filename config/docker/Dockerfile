@@ -1,5 +1,5 @@
-# The image of all roles. It is started as Quickwit's is: its arguments are those of `quickwit`, its
-# config is /quickwit/node.yaml, and Quickwit's Helm chart can run it.
+# One image for all roles. It accepts the same arguments, environment variables and paths as
+# Quickwit's image, so Quickwit's Helm chart can run it too.
 #
 #   docker build -f config/docker/Dockerfile -t metastore-proxy .
 #   docker run -e QW_METASTORE_URI=... -p 7280-7281:7280-7281 metastore-proxy run --service metastore
@@ -8,11 +8,11 @@ FROM python:3.11.16-slim-bookworm AS build
 
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 WORKDIR /source
-# First what changes rarely. The environment has no pip of its own, and nothing is compiled.
-COPY config/docker/requirements.txt ./
+# Dependencies get their own layer, because they change less often than the code.
+COPY config/requirements/build.txt config/requirements/image.txt ./
 RUN python -m venv --without-pip /opt/metastore-proxy \
-    && pip install setuptools==84.2.1 \
-    && pip --python /opt/metastore-proxy/bin/python install --only-binary :all: -r requirements.txt
+    && pip install --require-hashes -r build.txt \
+    && pip --python /opt/metastore-proxy/bin/python install --require-hashes --only-binary :all: -r image.txt
 COPY pyproject.toml README.md LICENSE ./
 COPY proxy proxy
 RUN pip wheel --no-deps --no-build-isolation --wheel-dir /wheels . \
@@ -24,25 +24,27 @@ LABEL org.opencontainers.image.title="metastore-proxy" \
       org.opencontainers.image.description="A gRPC metastore for Quickwit with PostgreSQL read replicas" \
       org.opencontainers.image.licenses="Apache-2.0"
 
-# Nothing is installed in a running container.
+# Remove the package installers, and create a data directory that any user ID can write to.
 RUN python -m pip uninstall --yes pip setuptools wheel \
-    && rm -rf /usr/local/lib/python3.11/ensurepip
+    && rm -rf /usr/local/lib/python3.11/ensurepip \
+    && install --directory --mode=1777 /quickwit/qwdata
 COPY --from=build /opt/metastore-proxy /opt/metastore-proxy
 COPY --chmod=755 config/docker/node.yaml /quickwit/node.yaml
 
-# The address beats that of the config, as in Quickwit's image; `::` is IPv4 as well. The file
-# system may be read-only: replica nodes keep their local copy in /tmp, where a volume can be mounted.
+# As in Quickwit's image, QW_LISTEN_ADDRESS overrides the config file. `::` includes IPv4.
 ENV PATH=/opt/metastore-proxy/bin:$PATH \
     PYTHONDONTWRITEBYTECODE=1 \
     QW_CONFIG=/quickwit/node.yaml \
     QW_LISTEN_ADDRESS=::
 
 WORKDIR /quickwit
-# REST, gRPC and gossip.
+# The default `data_dir`, where replica nodes keep their cache. Everything else can be read-only.
+VOLUME /quickwit/qwdata
+# HTTP, gRPC and gossip.
 EXPOSE 7280 7281 7280/udp
-# The user of Quickwit's chart; any other number will do as well, and none has a name.
+# The user ID from Quickwit's chart. Any other ID works too, without a passwd entry.
 USER 1005:1005
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s --retries=3 CMD ["metastore-proxy-health"]
-# PID 1 loses a signal that comes before the program handles it: a blocked one waits.
+# The kernel discards signals for PID 1 until it installs a handler. A blocked signal stays pending.
 ENTRYPOINT ["env", "--block-signal=TERM", "metastore-proxy"]
 CMD ["run"]

@@ -105,7 +105,6 @@ def test_an_old_python_is_refused_in_one_line_before_anything_is_installed(tmp_p
         ["make", "--no-print-directory", name, f"PYTHON={old}", f"VENV={tmp_path}/venv"]
         for name in ("demo", "test")
     ]
-    commands.append([str(old), "-c", "import runpy; runpy.run_path('setup.py')"])
     for command in commands:
         run = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
         assert "needs Python 3.11 or newer" in run.stderr

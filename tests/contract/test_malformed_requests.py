@@ -28,6 +28,8 @@ from tests.support.metastore import METHODS, UNCERTAIN, CallError, Metastore
 from tests.support.model import FAMILIES
 from tests.support.requests import fill
 
+pytestmark = pytest.mark.background
+
 MAX_ERROR_BYTES = 4096
 
 

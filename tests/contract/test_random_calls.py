@@ -32,6 +32,8 @@ from tests.support.documents import (
 from tests.support.metastore import METHODS, Metastore, empty_tables
 from tests.support.model import FAMILIES, STATES, Model, snake
 
+pytestmark = pytest.mark.background
+
 SEQUENCES = "METASTORE_PROXY_TEST_SEQUENCES"
 STEPS = 40
 # Steps between two comparisons of everything.

@@ -25,6 +25,8 @@ from tests.support.documents import (
 from tests.support.metastore import Metastore
 from tests.support.model import FAMILIES, STATES, Split
 
+pytestmark = pytest.mark.background
+
 QUERIES = 250
 NODES = ["node-1", "node-2"]
 TAGS = ["a", "b", "c", "d$", "e'"]

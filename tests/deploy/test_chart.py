@@ -20,6 +20,8 @@ from tests.deploy import values_schema
 from tests.deploy.helm import Manifest, helm, named, template
 from tests.deploy.values_schema import CHART
 
+pytestmark = [pytest.mark.slow, pytest.mark.background]
+
 DEFAULT = ["ConfigMap", "Deployment", "PodDisruptionBudget", "Service", "ServiceAccount"]
 NODES = ["Deployment", "PodDisruptionBudget", "Service"]
 ALL = {

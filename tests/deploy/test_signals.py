@@ -15,6 +15,8 @@ import pytest
 
 from tests.deploy.containers import entrypoint, launcher
 
+pytestmark = pytest.mark.slow
+
 # A process of a PID namespace is PID 1 there, and as deaf as that of a container.
 CONTAINER = ("unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child")
 

@@ -17,7 +17,7 @@ from tests.docs.pages import PAGES, ROOT, anchors, links
 
 KEYS = [key for key, _, _ in configuration.described_keys()]
 PATHS = {key.path for key in KEYS}
-TARGETS = re.findall(r"^([a-z]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+TARGETS = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
 HELP = create_parser().format_help()
 
 # What a page may name, by the form of the name: first the keys of the configuration.
@@ -34,7 +34,7 @@ NAMES: dict[str, Collection[str]] = {
     # Metrics, and an index of earlier versions that may be dropped.
     r"\bmetastore_proxy_\w+": {*SERIES, "metastore_proxy_splits_time_range_idx"},
     r"`metastore-proxy ([a-z-]+)": re.findall(r"^    ([a-z-]+) ", HELP, re.MULTILINE),
-    r"(?:^|`)make ([a-z]+)": TARGETS,
+    r"(?:^|`)make ([a-z-]+)": TARGETS,
 }
 
 

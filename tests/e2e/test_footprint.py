@@ -13,10 +13,13 @@ from contextlib import AsyncExitStack
 from typing import Final
 
 import psutil
+import pytest
 
 from proxy.client import MetastoreClient
 from tests.support.cluster import own_cluster
 from tests.support.processes import NodeProcess
+
+pytestmark = pytest.mark.background
 
 log = logging.getLogger(__name__)
 

@@ -7,12 +7,15 @@ import logging
 import time
 
 import aiohttp
+import pytest
 
 from tests.e2e.searcher import Searcher, service_pool
 from tests.support.cluster import SCALE, create_request, own_cluster
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.timing
 
 log = logging.getLogger(__name__)
 

@@ -20,6 +20,8 @@ from tests.support.postgres import create_schema
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.timing
+
 log = logging.getLogger(__name__)
 
 # Seconds.

@@ -23,6 +23,8 @@ from tests.gossip.support import (
     syn,
 )
 
+pytestmark = [pytest.mark.slow, pytest.mark.background]
+
 PEERS = [member_id(f"peer-{n}", host=n) for n in range(2, 6)]
 MAX = 2**64 - 1
 SMALL = Limits(members=25, keys=20, member_bytes=8_000, total_bytes=100_000)

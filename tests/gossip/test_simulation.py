@@ -22,6 +22,8 @@ from proxy.gossip.view import MemberStatus
 from tests.gossip.simulation import World
 from tests.gossip.support import get
 
+pytestmark = [pytest.mark.slow, pytest.mark.background]
+
 # Short enough for members and tombstones to be forgotten while there is trouble.
 SHORT = GossipSettings(member_grace=20.0, key_grace=6.0)
 

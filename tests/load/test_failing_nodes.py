@@ -10,6 +10,8 @@ from contextlib import asynccontextmanager
 from typing import Any
 from unittest.mock import create_autospec
 
+import pytest
+
 from proxy.client import ClientObserver, ClientOptions, MetastoreClient, Response
 from proxy.config import NodeConfig
 from proxy.gossip import Membership
@@ -21,6 +23,8 @@ from proxy.routing.retries import MAX_FAILURES
 from tests.support.cluster import DATABASE, Cluster, create_request, scaled
 from tests.support.load import Load
 from tests.support.processes import NodeProcess, PostgresServer
+
+pytestmark = pytest.mark.timing
 
 log = logging.getLogger(__name__)
 

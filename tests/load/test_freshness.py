@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import asyncpg
+import pytest
 
 from proxy import errors
 from proxy.client import ClientOptions, Consistency, MetastoreClient, Response
@@ -19,6 +20,8 @@ from proxy.roles import Role
 from tests.support.cluster import DATABASE, Cluster, create_request, scaled
 from tests.support.load import Load
 from tests.support.processes import PostgresServer
+
+pytestmark = pytest.mark.timing
 
 log = logging.getLogger(__name__)
 

@@ -22,6 +22,8 @@ from tests.support.documents import compact, index_config, split_metadata, split
 from tests.support.load import Load
 from tests.support.plain import PlainClient
 
+pytestmark = pytest.mark.timing
+
 log = logging.getLogger(__name__)
 
 MIB = 1024 * 1024

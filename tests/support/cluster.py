@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import secrets
@@ -168,6 +169,9 @@ async def cluster_of(
     cluster = Cluster(pair, directory, **sections)
     try:
         yield cluster
+        if "COVERAGE_PROCESS_CONFIG" in os.environ:
+            # A killed process cannot save its coverage data.
+            await asyncio.gather(*(node.terminate() for node in cluster.nodes))
     finally:
         for node in cluster.nodes:
             node.kill()
