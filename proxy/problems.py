@@ -19,14 +19,29 @@ class ProblemCode(StrEnum):
 
     # Database
     DATABASE_UNREACHABLE = auto()
+    LOGIN_REJECTED = auto()
     PRIVILEGES_MISSING = auto()
     SCHEMA_INCOMPLETE = auto()
+
+    # Database, while it still serves requests
+    DATABASE_CERTIFICATE_UNVERIFIED = auto()
+    DATABASE_READ_ONLY = auto()
+    LOCK_WAIT = auto()
+    NEW_CONNECTIONS_REJECTED = auto()
+    PRIVILEGES_INCOMPLETE = auto()
+    SCHEMA_CHANGED = auto()
     SYNC_INDEX_MISSING = auto()
 
     # Replication
     DATA_STALE = auto()
+    DATABASE_DIVERGED = auto()
+    DATABASE_IDENTITY_UNAVAILABLE = auto()
     HEARTBEAT_FAILED = auto()
     LAG_UNKNOWN = auto()
+    LAG_UNVERIFIED = auto()
+    STANDBY_PROMOTED = auto()
+    SYNCHRONOUS_STANDBY_MISSING = auto()
+    WAL_POSITION_UNAVAILABLE = auto()
 
     # Cache
     CACHE_LOADING = auto()

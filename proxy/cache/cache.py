@@ -178,7 +178,9 @@ class Cache:
                 started = monotonic()
                 follower = await self._update(connection)
                 self.problem, self._failures = "", 0
-                if monotonic() > reconnect_at and not self._database.is_on(follower.last.server):
+                if monotonic() > reconnect_at and not self._database.is_connected_only_to(
+                    follower.last.server
+                ):
                     return
                 pause = max(started + PAUSE - monotonic(), follower.pause)
                 self._due = monotonic() + pause + SLACK
@@ -216,7 +218,11 @@ class Cache:
     async def _poll(self, follower: Follower, connection: Connection) -> Freshness | None:
         """Follow once, and return as of when the store then has everything; None is unknown."""
         # Before the poll, which then finds at least what the database had, if it is that server.
-        freshness = self._get_freshness() if self._database.is_on(follower.last.server) else None
+        freshness = (
+            self._get_freshness()
+            if self._database.is_connected_only_to(follower.last.server)
+            else None
+        )
         await follower.follow(connection)
         return freshness
 

@@ -18,9 +18,10 @@ from proxy.client.options import DEFAULT_OPTIONS, ClientOptions
 from proxy.client.pool import BackendPool
 from proxy.client.responses import Response, ResponseInfo, ResponseStream
 from proxy.proto.quickwit import metastore_pb2 as pb
-from proxy.routing.backends import BackendRole, BackendSource, BackendStatus, ReplicationReport
+from proxy.routing.backends import BackendRole, BackendSource, BackendStatus
 from proxy.routing.consistency import Consistency
 from proxy.routing.freshness import Freshness
+from proxy.routing.replication import PrimaryHistory, ReplicationReport
 from proxy.routing.requirements import Session
 from proxy.routing.retries import Failure
 from proxy.rpcs import RPCS, Rpc
@@ -109,6 +110,11 @@ class Client:
     def backends(self) -> tuple[BackendStatus, ...]:
         """Return all backends as they are now, primaries first; none while the client is closed."""
         return self._pool.status()
+
+    @property
+    def primary_history(self) -> PrimaryHistory:
+        """What the primary nodes have reported about the primary database."""
+        return self._pool.history
 
     def judge(self, report: ReplicationReport) -> Freshness | None:
         """Return how fresh a database is, by its report and the positions of the primary."""

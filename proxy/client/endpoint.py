@@ -35,10 +35,10 @@ from proxy.routing.backends import (
     BackendRole,
     BackendState,
     DiscoveredBackend,
-    ReplicationReport,
 )
 from proxy.routing.consistency import parse_lsn
-from proxy.routing.freshness import Freshness, Proof
+from proxy.routing.freshness import Freshness, LagSource
+from proxy.routing.replication import ReplicationReport
 from proxy.rpcs import Rpc
 from proxy.telemetry.calls import Metadata
 from proxy.tls import TlsFiles
@@ -260,11 +260,11 @@ def _read_report(answer: pb.GetReplicationResponse, requested_at: float) -> Repl
     freshness = None
     if answer.HasField("lag"):
         # A proof by the WAL is as good as one by the heartbeat. Nodes of before 0.2 name none.
-        proof = Proof.STANDBY if answer.lag_proof == Proof.STANDBY else Proof.HEARTBEAT
+        proof = LagSource.STANDBY if answer.lag_proof == LagSource.STANDBY else LagSource.HEARTBEAT
         freshness = Freshness(requested_at - answer.lag, proof)
     return ReplicationReport(
         requested_at=requested_at,
-        answered_at=time.monotonic(),
+        received_at=time.monotonic(),
         in_recovery=answer.in_recovery,
         lsn=parse_lsn(answer.lsn),
         timeline=answer.timeline,

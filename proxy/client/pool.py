@@ -28,12 +28,11 @@ from proxy.routing.backends import (
     BackendState,
     BackendStatus,
     Eligibility,
-    ReplicationReport,
 )
 from proxy.routing.circuit_breaker import CircuitBreaker
 from proxy.routing.consistency import parse_lsn
-from proxy.routing.freshness import Freshness, Proof
-from proxy.routing.replication import ReplicationTracker
+from proxy.routing.freshness import Freshness, LagSource
+from proxy.routing.replication import PrimaryHistory, ReplicationReport, merge_reports
 from proxy.routing.requirements import Session
 from proxy.routing.retries import PROBE_INTERVAL, Failure, Next, Progress, after, count_failed
 from proxy.routing.selection import (
@@ -94,7 +93,7 @@ class BackendPool:
         self._observer = observer
         self._endpoints: dict[str, Endpoint] = {}
         self._attempts: set[Attempt] = set()
-        self._tracker = ReplicationTracker(self._endpoints)
+        self.history = PrimaryHistory()
         self._changed = asyncio.Event()
         # When the backends were last asked out of turn.
         self._refreshed_at = 0.0
@@ -295,7 +294,8 @@ class BackendPool:
                 endpoint.breaker = CircuitBreaker()
             elif state is BackendState.DOWN:
                 if endpoint.role is BackendRole.REPLICA:
-                    self._tracker.forget(endpoint)
+                    endpoint.report = endpoint.replayed = endpoint.freshness = None
+                    endpoint.is_foreign = False
                 # Another address may have taken its place.
                 self._hurry()
             _log_change(endpoint, state.value, problem)
@@ -305,9 +305,19 @@ class BackendPool:
     def record(self, endpoint: Endpoint, report: ReplicationReport) -> None:
         """Record what a backend reports of its database."""
         trusted = [each for each in self._all() if not each.is_foreign]
-        replacements = self._tracker.replacements
-        self._tracker.record(endpoint, report)
-        if replacements != self._tracker.replacements:
+        replacements = self.history.replacements
+        endpoint.report = merge_reports(endpoint.report, report)
+        backends = self._endpoints.values()
+        if endpoint.role is BackendRole.PRIMARY:
+            reports = [b.report for b in backends if b.report and b.role is BackendRole.PRIMARY]
+            self.history = self.history.observe(endpoint.report, reports)
+        for backend in {endpoint, *backends}:
+            if backend.report is not None:
+                backend.is_foreign = self.history.is_foreign(backend.report)
+                if backend.role is not BackendRole.PRIMARY:
+                    backend.replayed = self.history.replayed_lsn(backend.report)
+                    backend.freshness = self.history.freshness(backend.report)
+        if replacements != self.history.replacements:
             self.session.forget()
         for found in (each for each in trusted if each.is_foreign):
             log.error("backend refused: it serves another cluster's database", extra=_named(found))
@@ -317,11 +327,11 @@ class BackendPool:
         """Return how fresh this node's own database is, by its report and those of primaries."""
         own, had_heartbeat = report.freshness, self._has_heartbeat
         self._has_heartbeat = False
-        if own is not None and own.proof is Proof.HEARTBEAT:
-            self._has_heartbeat = own.lag(report.answered_at) < self._idle_interval
+        if own is not None and own.source is LagSource.HEARTBEAT:
+            self._has_heartbeat = own.lag(report.received_at) < self._idle_interval
         if had_heartbeat and not self._has_heartbeat:
             self._hurry()
-        return self._tracker.judge(report)
+        return self.history.freshness(report)
 
     def _notify(self) -> None:
         self._wake()

@@ -99,7 +99,7 @@ async def _read_splits(
     # By one plan for all values PostgreSQL would read all splits of an index for those of an hour.
     has_range = query.time_range != ANY
     if query.limit is not None and query.limit <= BATCH_ROWS:
-        yield await db.fetch(sql, *values, plan_anew=has_range)
+        yield await db.fetch(sql, *values, custom_plan=has_range)
         return
     if query.sort_by == "None" and query.offset is None:
         if has_range and query.limit is None:
@@ -115,7 +115,7 @@ async def _read_splits(
             first = read_query(__package__, "splits/first").replace(":query", sql)
         # As a value, for which PostgreSQL soon takes a plan that does not depend on it.
         first += f"LIMIT ${len(values) + 1}::bigint"
-        rows = await db.fetch(first, *values, BATCH_ROWS + 1, plan_anew=has_range)
+        rows = await db.fetch(first, *values, BATCH_ROWS + 1, custom_plan=has_range)
         if len(rows) <= BATCH_ROWS:
             yield rows
             return

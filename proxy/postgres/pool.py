@@ -166,7 +166,7 @@ class Database:
         )
 
     @property
-    def is_away(self) -> bool:
+    def is_recovering(self) -> bool:
         """Whether calls wait for the database, or many come at once that have waited for it.
 
         It is away from a failed attempt to connect until a connection is lent again.
@@ -232,7 +232,7 @@ class Database:
         with suppress(*DRIVER_ERRORS):
             await connection.close(timeout=CLEANUP_TIMEOUT)
 
-    def is_on(self, incarnation: str) -> bool:
+    def is_connected_only_to(self, incarnation: str) -> bool:
         """Whether all open connections are on one run of one server: see `Position`.
 
         They are not when a name in the URI stands for several servers: what one of them says of its
@@ -468,14 +468,16 @@ class Database:
             if connection.lent_at < lent_before and not connection.is_closed()
         }
 
-    async def fetch(self, sql: str, *args: object, plan_anew: bool = False) -> list[asyncpg.Record]:
+    async def fetch(
+        self, sql: str, *args: object, custom_plan: bool = False
+    ) -> list[asyncpg.Record]:
         """Return all rows of a statement.
 
-        PostgreSQL soon runs a statement by one plan, whatever its values. `plan_anew` makes it plan
+        PostgreSQL soon switches to a generic plan. `custom_plan` makes it plan
         for these, which takes a round trip and 0.1 ms more.
         """
         async with self.acquire() as connection:
-            if plan_anew and not self.uri.is_pooled:
+            if custom_plan and not self.uri.is_pooled:
                 # A statement without a name is not kept.
                 statement = await connection.prepare(sql, name="")
                 return _counted(await statement.fetch(*args))

@@ -22,7 +22,7 @@ from proxy.postgres.pool import Database, DedicatedConnection
 from proxy.postgres.position import REFUSALS, Position, read_position
 from proxy.postgres.queries import read_query
 from proxy.replication.heartbeat import HEARTBEAT_KEY, Heartbeat, parse_heartbeat
-from proxy.routing.freshness import Freshness, Proof
+from proxy.routing.freshness import Freshness, LagSource
 
 # Questions for the position begin at least this far apart, however many callers there are.
 SPACING: Final = 0.005
@@ -87,7 +87,7 @@ class PositionReader:
             # Which was read before. Few users may ask a standby for the timeline that it follows.
             timeline = max(position.timeline, self.heartbeat.timeline)
             position = replace(position, timeline=timeline)
-        if self._database.is_on(position.incarnation):
+        if self._database.is_connected_only_to(position.incarnation):
             return position
         return replace(position, lsn=None, refusal=_SEVERAL_SERVERS)
 
@@ -129,7 +129,11 @@ class PositionReader:
         last = self.last
         if last is not None and last.lsn is not None and last.lsn >= lsn:
             is_recent = monotonic() - self._asked_at < MEMORY
-            if is_recent and self.connection.is_open and self._database.is_on(last.incarnation):
+            if (
+                is_recent
+                and self.connection.is_open
+                and self._database.is_connected_only_to(last.incarnation)
+            ):
                 return True
         while True:
             position = await self.read()
@@ -201,11 +205,11 @@ class FreshnessEstimator:
             if is_young or (self._was_stamped and not position.in_recovery):
                 ahead = max(heartbeat.at - position.clock, position.sender_ahead or 0.0)
                 age = position.clock - heartbeat.at + self._largest_ahead(ahead, now)
-                return Freshness(now - max(0.0, age), Proof.HEARTBEAT)
+                return Freshness(now - max(0.0, age), LagSource.HEARTBEAT)
         if not position.in_recovery:
-            return Freshness(now, Proof.WAL)
+            return Freshness(now, LagSource.WAL)
         as_of = self._own_view(view, now)
-        return None if as_of is None else Freshness(as_of, Proof.STANDBY)
+        return None if as_of is None else Freshness(as_of, LagSource.STANDBY)
 
     def _own_view(self, view: StandbyView | None, now: float) -> float | None:
         """Return as of when a standby seems to be fresh: it cannot see what never arrived.

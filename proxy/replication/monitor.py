@@ -30,9 +30,9 @@ from proxy.postgres.queries import read_query
 from proxy.replication.heartbeat import Heartbeat, HeartbeatStamper, HeartbeatWriter
 from proxy.replication.lag import FreshnessEstimator, PositionReader, Wait, is_written
 from proxy.roles import Role
-from proxy.routing.backends import ReplicationReport
-from proxy.routing.freshness import Freshness, Proof
+from proxy.routing.freshness import Freshness, LagSource
 from proxy.routing.readiness import DatabaseReport
+from proxy.routing.replication import ReplicationReport
 from proxy.telemetry.metrics import Metrics
 
 # How many probes in a row fail before the database counts as away.
@@ -132,7 +132,7 @@ class DatabaseMonitor:
         """As of when the data is fresh; None is unknown."""
         if self._database.needs_primary and self.report.freshness is not None:
             # What a primary shows is the newest there is.
-            return Freshness(monotonic(), Proof.WAL)
+            return Freshness(monotonic(), LagSource.WAL)
         return self.report.freshness
 
     @property
@@ -259,7 +259,7 @@ class DatabaseMonitor:
         freshness = self._judge(
             ReplicationReport(
                 requested_at=now,
-                answered_at=monotonic(),
+                received_at=monotonic(),
                 in_recovery=position.in_recovery,
                 lsn=position.lsn,
                 timeline=position.timeline,
@@ -267,7 +267,7 @@ class DatabaseMonitor:
                 freshness=self._estimator.observe(position, heartbeat, view, now),
             )
         )
-        if not self._database.is_on(position.incarnation):
+        if not self._database.is_connected_only_to(position.incarnation):
             freshness = None
             if self._database.stats().idle:
                 # They may be dead, of a host that was lost. The pool tests what it lends.

@@ -9,6 +9,7 @@ from typing import Protocol
 
 from proxy.routing.circuit_breaker import CircuitBreaker
 from proxy.routing.freshness import Freshness
+from proxy.routing.replication import ReplicationReport
 
 
 class BackendRole(Enum):
@@ -87,26 +88,6 @@ class BackendSource(Protocol):
 
     async def close(self) -> None:
         """Stop. Idempotent."""
-
-
-@dataclass(frozen=True, slots=True)
-class ReplicationReport:
-    """What a node reports of its database.
-
-    requested_at  when the request left, and `answered_at` when the answer arrived
-    lsn           what a primary has written or a standby has replayed; None is unknown
-    timeline      positions compare within one timeline only; 0 is unknown
-    identity      the same for a primary and its standbys, and for no other cluster; "" is unknown
-    freshness     what the node itself knows of the age of its data; None is unknown
-    """
-
-    requested_at: float
-    answered_at: float
-    in_recovery: bool
-    lsn: int | None
-    timeline: int
-    identity: str
-    freshness: Freshness | None = None
 
 
 @dataclass(eq=False)

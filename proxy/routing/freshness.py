@@ -1,4 +1,8 @@
-"""How fresh data is, and how that is known. Pure: no clock is read here."""
+"""Data freshness, and the lag that follows from it.
+
+Components exchange a `Freshness`, which is a point in time, rather than a lag, which is outdated as
+soon as it is computed. `None` stands for unknown freshness, and unknown counts as stale.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +10,13 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 
-class Proof(StrEnum):
-    """How it is known as of when data is fresh, the strongest proof first.
+class LagSource(StrEnum):
+    """The evidence behind a lag measurement, from strongest to weakest.
 
-    WAL        the position of the primary, compared with what the replica has replayed
-    HEARTBEAT  the last stamp of a `metastore` node that the replica shows
-    STANDBY    the standby's own view: it cannot see what never arrived
+    Attributes:
+        WAL: The replayed WAL position, compared with the primary's.
+        HEARTBEAT: The latest replicated heartbeat of a primary node.
+        STANDBY: The standby's own estimate, which cannot account for WAL that it never received.
     """
 
     WAL = "wal"
@@ -21,11 +26,28 @@ class Proof(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Freshness:
-    """Data has everything that was committed before `as_of`, in monotonic seconds."""
+    """The point in time up to which data is known to be complete.
+
+    Attributes:
+        as_of: Monotonic time in seconds. The data includes every transaction committed earlier.
+        source: How this was determined.
+    """
 
     as_of: float
-    proof: Proof
+    source: LagSource
 
     def lag(self, now: float) -> float:
-        """Return the upper bound of the age of the data at `now`, in seconds."""
+        """Return an upper bound on the lag at `now`, in seconds."""
         return max(0.0, now - self.as_of)
+
+
+def lag_seconds(freshness: Freshness | None, now: float) -> float | None:
+    """Return the lag at `now`, or None if it is unknown."""
+    return None if freshness is None else freshness.lag(now)
+
+
+def is_stale(freshness: Freshness | None, max_lag: float | None, now: float) -> bool:
+    """Return whether the lag is unknown or exceeds `max_lag`. Nothing is stale without a limit."""
+    if max_lag is None:
+        return False
+    return freshness is None or freshness.lag(now) > max_lag

@@ -1,139 +1,194 @@
-"""How old the data of each replica may be, from what the nodes report of their databases.
+"""Replication lag, derived from WAL positions.
 
-The client requests the position of a primary again and again. Everything that was committed before
-a request left lies at or before the position in its answer. A replica that has replayed this
-position therefore has everything that was committed before the request: it is fresh as of that
-moment. No two clocks are compared. The lag grows by itself when the primary, the replica or the
-connection to either stops.
+The primary's WAL position is polled continuously. Every transaction that committed before a poll
+was sent lies at or before the position it returned, so a replica that has replayed that position is
+fresh as of the poll. This involves only the local monotonic clock, and the lag grows by itself if
+the primary, the replica or the connection to either one stalls.
 
-Positions compare within one timeline of one cluster. The highest timeline of the primaries counts,
-and the cluster that most primaries belong to. In a tie the first primary decides.
-
-A replica's node also reports its own lag, and the smaller of the two lags counts. The standby's
-own view counts only where no node reports a primary's position, as beside Quickwit's nodes.
+A replica node also estimates its own lag from timestamps. That estimate is used when it is more
+precise, but never when WAL positions contradict it.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from operator import attrgetter
 from typing import Final
 
-from proxy.routing.backends import Backend, BackendRole, ReplicationReport
-from proxy.routing.freshness import Freshness, Proof
+from proxy.routing.freshness import Freshness, LagSource
 
-# Positions of the primary that are remembered. Above this every second one of the older half is
-# dropped, which can only make a lag look larger.
-_MAX_POSITIONS: Final = 1024
-# After so many seconds without a primary's position, the standby's own view counts again.
-_SILENCE: Final = 120.0
+# Beyond this size, every other sample in the older half of a history is dropped.
+MAX_SAMPLES: Final = 1024
+# After this long without a position from a primary node, a standby's own estimate is used again.
+PRIMARY_TIMEOUT_SECONDS: Final = 120.0
 
 
-class ReplicationTracker:
-    """Judges `backends`, by address, from what they report of their databases.
+@dataclass(frozen=True, slots=True)
+class ReplicationReport:
+    """A node's report on its database.
 
-    `replacements` counts how often another database has taken the primary's place. The new
-    database may never reach the positions of the old one.
+    Attributes:
+        requested_at: Monotonic time at which the report was requested.
+        received_at: Monotonic time at which it arrived.
+        in_recovery: Whether the database is a standby.
+        lsn: The position that a primary has written or a standby has replayed, or None if unknown.
+        timeline: The WAL timeline, or 0 if unknown.
+        identity: An ID that only a primary database and its standbys share. Empty if unknown.
+        freshness: The node's own estimate, or None if it has none.
     """
 
-    def __init__(self, backends: Mapping[str, Backend]) -> None:
-        self.identity = ""
-        self.timeline = 0
-        self.replacements = 0
-        self._backends = backends
-        # The positions of the primary, and when each was requested. Both are in ascending order.
-        self._lsns: list[int] = []
-        self._requested_at: list[float] = []
-        self._answered_at = 0.0
+    requested_at: float
+    received_at: float
+    in_recovery: bool
+    lsn: int | None
+    timeline: int
+    identity: str
+    freshness: Freshness | None = None
 
-    def record(self, backend: Backend, report: ReplicationReport) -> None:
-        """Record a report, and judge every backend anew."""
-        last = backend.report
-        if last is not None:
-            if report.requested_at < last.requested_at:
-                return
-            # A database that is away does not tell whose it is.
-            report = replace(report, identity=report.identity or last.identity)
-        backend.report = report
-        if backend.role is BackendRole.PRIMARY:
-            self._settle_identity()
-            self._add_position(report)
-        # A backend that is about to replace another is not among them yet.
-        for each in {backend, *self._backends.values()}:
-            self._judge(each)
 
-    def forget(self, backend: Backend) -> None:
-        """Forget a backend's report: after a reconnect another database may be there."""
-        backend.report = None
-        self._judge(backend)
+def merge_reports(
+    previous: ReplicationReport | None, incoming: ReplicationReport
+) -> ReplicationReport:
+    """Return the report to keep for a node, ignoring one that arrives out of order."""
+    if previous is None:
+        return incoming
+    if incoming.requested_at < previous.requested_at:
+        return previous
+    # A node reports no identity while its database is unreachable.
+    return replace(incoming, identity=incoming.identity or previous.identity)
 
-    def _settle_identity(self) -> None:
-        reports = [b.report for b in self._backends.values() if b.role is BackendRole.PRIMARY]
-        known = Counter(report.identity for report in reports if report and report.identity)
-        identity = known.most_common(1)[0][0] if known else self.identity
-        if identity != self.identity:
-            self.identity = identity
-            self._begin_timeline(0)
 
-    def _begin_timeline(self, timeline: int) -> None:
-        self.replacements += self.timeline > 0
-        self.timeline = timeline
-        self._lsns.clear()
-        self._requested_at.clear()
+@dataclass(frozen=True, slots=True)
+class WalSample:
+    """An observed end of the WAL.
 
-    def _add_position(self, report: ReplicationReport) -> None:
-        if report.in_recovery or report.lsn is None or report.identity != self.identity:
-            return
-        if report.timeline < max(1, self.timeline):
-            return
-        is_behind = bool(self._lsns) and report.lsn < self._lsns[-1]
-        if report.timeline > self.timeline or (
-            is_behind and report.requested_at > self._answered_at
-        ):
-            self._begin_timeline(report.timeline)
-        if self._requested_at and report.requested_at <= self._requested_at[-1]:
-            return
-        # The same position at a later request says more.
-        while self._lsns and self._lsns[-1] >= report.lsn:
-            self._lsns.pop()
-            self._requested_at.pop()
-        self._lsns.append(report.lsn)
-        self._requested_at.append(report.requested_at)
-        self._answered_at = report.answered_at
-        if len(self._lsns) > _MAX_POSITIONS:
-            dropped = slice(1, _MAX_POSITIONS // 2, 2)
-            del self._lsns[dropped], self._requested_at[dropped]
+    Attributes:
+        lsn: The position in bytes.
+        first_seen_at: The position existed by this time.
+        last_seen_at: There was no later position before this time.
+    """
 
-    def _judge(self, backend: Backend) -> None:
-        report = backend.report
-        identity = "" if report is None else report.identity
-        backend.is_foreign = bool(identity and self.identity and identity != self.identity)
-        backend.replayed = backend.freshness = None
-        if report is None or backend.is_foreign or backend.role is BackendRole.PRIMARY:
-            return
-        if self._compares(report):
-            backend.replayed = report.lsn
-        backend.freshness = self.judge(report)
+    lsn: int
+    first_seen_at: float
+    last_seen_at: float
 
-    def _compares(self, report: ReplicationReport) -> bool:
-        return report.timeline == self.timeline > 0 and report.identity == self.identity
 
-    def judge(self, report: ReplicationReport) -> Freshness | None:
-        """Return how fresh a replica's data is, judged by its report; None is unknown."""
-        own = report.freshness
-        if self._requested_at and report.requested_at - self._requested_at[-1] < _SILENCE:
-            if report.timeline not in (0, self.timeline):
-                # Another standby was promoted, or this one.
-                return None
-            if own is not None and own.proof is Proof.STANDBY:
-                own = None
-        found = [] if own is None else [own]
-        if report.lsn is not None and self._compares(report):
-            reached = bisect_right(self._lsns, report.lsn) - 1
-            if reached >= 0:
-                # After its answer another database may have taken the replica's place.
-                as_of = min(self._requested_at[reached], report.answered_at)
-                found.append(Freshness(as_of, Proof.WAL))
-        return max(found, key=lambda one: one.as_of, default=None)
+@dataclass(frozen=True, slots=True)
+class WalHistory:
+    """The end of the WAL over time, as samples in ascending order."""
+
+    samples: tuple[WalSample, ...] = ()
+
+    def add(self, lsn: int, requested_at: float, received_at: float) -> WalHistory:
+        """Return a history that includes the result of another poll."""
+        samples = list(self.samples)
+        if samples and requested_at <= samples[-1].last_seen_at:
+            return self
+        first_seen_at = received_at
+        while samples and samples[-1].lsn >= lsn:
+            first_seen_at = min(first_seen_at, samples.pop().first_seen_at)
+        samples.append(WalSample(lsn, first_seen_at, requested_at))
+        if len(samples) > MAX_SAMPLES:
+            # With fewer samples, `reached_at` can only overstate the lag.
+            del samples[1 : MAX_SAMPLES // 2 : 2]
+        return WalHistory(tuple(samples))
+
+    def reached_at(self, lsn: int) -> float | None:
+        """Return the last time at which the WAL ended at or before `lsn`, if it was observed."""
+        index = bisect_right(self.samples, lsn, key=attrgetter("lsn"))
+        return self.samples[index - 1].last_seen_at if index > 0 else None
+
+    def contradicts(self, estimate: Freshness, lsn: int) -> bool:
+        """Return whether WAL beyond `lsn` already existed at the time that `estimate` claims."""
+        index = bisect_right(self.samples, lsn, key=attrgetter("lsn"))
+        return index < len(self.samples) and self.samples[index].first_seen_at <= estimate.as_of
+
+
+@dataclass(frozen=True, slots=True)
+class PrimaryHistory:
+    """What the primary nodes have reported about the primary database.
+
+    WAL positions are comparable only within one timeline of one database.
+
+    Attributes:
+        identity: The database that most primary nodes use. In a tie, the first node decides.
+        timeline: The highest timeline reported for that database.
+        replacements: How often another server has taken over as the primary. The new server may
+            never reach the positions of the old one.
+        wal: The positions reported on the current timeline.
+        received_at: When the latest position arrived.
+    """
+
+    identity: str = ""
+    timeline: int = 0
+    replacements: int = 0
+    wal: WalHistory = WalHistory()
+    received_at: float = 0.0
+
+    def observe(
+        self, report: ReplicationReport, primary_reports: Iterable[ReplicationReport]
+    ) -> PrimaryHistory:
+        """Return the history updated with a primary node's report.
+
+        Args:
+            report: The report that just arrived.
+            primary_reports: The latest report of every primary node, including this one.
+        """
+        votes = Counter(primary.identity for primary in primary_reports if primary.identity)
+        identity = max(votes, key=votes.__getitem__, default=self.identity)
+        history = self if identity == self.identity else self._restart(identity, timeline=0)
+        if report.in_recovery or report.lsn is None or report.identity != history.identity:
+            return history
+        if report.timeline == 0 or report.timeline < history.timeline:
+            return history
+        # Overlapping polls can return in any order, but a later poll never sees a lower position
+        # unless the server has lost WAL.
+        is_lower = bool(history.wal.samples) and report.lsn < history.wal.samples[-1].lsn
+        has_lost_wal = is_lower and report.requested_at > history.received_at
+        if report.timeline > history.timeline or has_lost_wal:
+            history = self._restart(identity, report.timeline)
+        wal = history.wal.add(report.lsn, report.requested_at, report.received_at)
+        return replace(history, wal=wal, received_at=report.received_at)
+
+    def is_foreign(self, report: ReplicationReport) -> bool:
+        """Return whether a database is known to be neither the primary nor one of its standbys."""
+        return bool(report.identity and self.identity) and report.identity != self.identity
+
+    def is_current(self, now: float) -> bool:
+        """Return whether a primary node has reported a position recently."""
+        samples = self.wal.samples
+        return bool(samples) and now - samples[-1].last_seen_at < PRIMARY_TIMEOUT_SECONDS
+
+    def is_on_other_timeline(self, report: ReplicationReport) -> bool:
+        """Return whether a promotion has separated a database from the current primary."""
+        return self.is_current(report.requested_at) and report.timeline not in (0, self.timeline)
+
+    def replayed_lsn(self, report: ReplicationReport) -> int | None:
+        """Return a replica's position, or None if it is not comparable with the primary's."""
+        is_same_timeline = self.timeline > 0 and report.timeline == self.timeline
+        return report.lsn if is_same_timeline and report.identity == self.identity else None
+
+    def freshness(self, report: ReplicationReport) -> Freshness | None:
+        """Return the freshness of a replica's data, or None if it is unknown."""
+        if self.is_foreign(report) or self.is_on_other_timeline(report):
+            return None
+        candidates = []
+        lsn = self.replayed_lsn(report)
+        if (estimate := report.freshness) is not None:
+            is_superseded = estimate.source is LagSource.STANDBY and self.is_current(
+                report.requested_at
+            )
+            is_contradicted = lsn is not None and self.wal.contradicts(estimate, lsn)
+            if not is_superseded and not is_contradicted:
+                candidates.append(estimate)
+        if lsn is not None and (reached_at := self.wal.reached_at(lsn)) is not None:
+            # The replica's database may have been replaced since it reported.
+            candidates.append(Freshness(min(reached_at, report.received_at), LagSource.WAL))
+        return max(candidates, key=attrgetter("as_of"), default=None)
+
+    def _restart(self, identity: str, timeline: int) -> PrimaryHistory:
+        replacements = self.replacements + 1 if self.timeline > 0 else self.replacements
+        return PrimaryHistory(identity, timeline, replacements)

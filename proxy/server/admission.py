@@ -42,7 +42,7 @@ class LoadShedder:
         group, limit = rpc.name, math.inf
         if self._database is not None:
             limit = 2 * self._database.settings.max_connections
-            if self._database.is_away:
+            if self._database.is_recovering:
                 group, limit = _WAITING, MAX_WAITING
         if self._in_flight[group] >= limit:
             self._metrics.request_shed(rpc)

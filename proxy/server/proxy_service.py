@@ -74,7 +74,7 @@ class ProxyService:
             return answer
         if (freshness := self._get_freshness()) is not None:
             answer.lag = freshness.lag(time.monotonic())
-            answer.lag_proof = freshness.proof.value
+            answer.lag_proof = freshness.source.value
         try:
             async with asyncio.timeout(None if time_left is None else time_left * _SHARE):
                 position = await self._monitor.read_position()

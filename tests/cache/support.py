@@ -18,7 +18,7 @@ from proxy.errors import MetastoreError
 from proxy.metastore import Metastore
 from proxy.postgres import migrations
 from proxy.proto.quickwit import metastore_pb2 as pb
-from proxy.routing.freshness import Freshness, Proof
+from proxy.routing.freshness import Freshness, LagSource
 from proxy.rpcs import RPCS, Rpc
 from tests.postgres.support import database_at
 from tests.support.documents import compact, index_config, split_metadata, split_query, uid_text
@@ -106,7 +106,7 @@ class Copied:
 
 def fresh_now() -> Freshness:
     """Say that the database is up to date."""
-    return Freshness(time.monotonic(), Proof.WAL)
+    return Freshness(time.monotonic(), LagSource.WAL)
 
 
 def list_request(uid: Any) -> pb.ListSplitsRequest:

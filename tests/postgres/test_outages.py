@@ -162,15 +162,15 @@ async def test_a_server_that_has_no_connection_left_is_waited_for(fresh_database
             await until(lambda: database.stats().waiting)
             await fresh_database.execute("ALTER ROLE few CONNECTION LIMIT 2")
             assert await second == 2
-            await until(lambda: not database.is_away)
+            await until(lambda: not database.is_recovering)
             await fresh_database.execute("ALTER ROLE few CONNECTION LIMIT 1")
         async with opened(uri) as database:
             async with database.acquire():
                 second = asyncio.create_task(database.fetchval("SELECT 2"))
-                await until(lambda: database.is_away)
+                await until(lambda: database.is_recovering)
             # By the connection that there is.
             assert await second == 2
-            await until(lambda: not database.is_away)
+            await until(lambda: not database.is_recovering)
         await until(lambda: has_no_sessions(fresh_database))
     finally:
         await fresh_database.execute("DROP OWNED BY few; DROP ROLE few")

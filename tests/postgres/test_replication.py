@@ -21,7 +21,7 @@ from proxy.replication.heartbeat import (
 )
 from proxy.replication.lag import FreshnessEstimator, StandbyView
 from proxy.roles import Role
-from proxy.routing.freshness import Freshness, Proof
+from proxy.routing.freshness import Freshness, LagSource
 from tests.postgres.monitoring import BEAT, lag_is, monitoring
 from tests.postgres.support import Network, opened
 from tests.support.postgres import Scratch
@@ -65,7 +65,7 @@ class TestLag:
         async with monitoring(Role.READ_REPLICA, migrated_database.standby_uri) as (_, replica):
             await lag_is(replica, lambda lag: lag < 1)
             assert replica.freshness is not None
-            assert replica.freshness.proof is Proof.STANDBY
+            assert replica.freshness.source is LagSource.STANDBY
 
     async def test_a_promoted_replica_grows_old_apart_from_its_primary(
         self, own_pair: PostgresPair
@@ -180,7 +180,7 @@ def test_as_of_when_data_is_fresh(
     for now, position, stamp, view in shown:
         heartbeat = None if stamp is None else Heartbeat(stamp)
         found = estimator.observe(position, heartbeat, view, now)
-    assert found == (expected and Freshness(expected[0], Proof(expected[1])))
+    assert found == (expected and Freshness(expected[0], LagSource(expected[1])))
 
 
 class TestHeartbeat:

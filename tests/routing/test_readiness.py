@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from proxy.routing.backends import BackendRole, BackendState, BackendStatus
-from proxy.routing.freshness import Freshness, Proof
+from proxy.routing.freshness import Freshness, LagSource
 from proxy.routing.readiness import DatabaseReport, NodeReport, judge
 
 NOW = 1000.0
@@ -21,7 +21,7 @@ PRIMARY = backend("primary", BackendState.SERVING, "eligible")
 UNPROMOTED = backend("primary", BackendState.SERVING, "standby")
 REPLICA = backend("replica", BackendState.SERVING, "eligible")
 DOWN = backend("replica", BackendState.DOWN, "down")
-YOUNG, OLD = (Freshness(NOW - lag, Proof.HEARTBEAT) for lag in (1.0, 30.0))
+YOUNG, OLD = (Freshness(NOW - lag, LagSource.HEARTBEAT) for lag in (1.0, 30.0))
 SERVING = DatabaseReport(freshness=YOUNG)
 LAGGING = DatabaseReport(freshness=OLD)
 AWAY = DatabaseReport(problem="refused", schema_problem="not checked", freshness=None)

@@ -1,7 +1,8 @@
-"""Runs the scenarios of `replication.yaml`, and compares lags with the truth in random histories.
+"""Lag derived from WAL positions: fixed scenarios and random histories.
 
-Fields: `reports` has `[requested_at, backend, position, facts]` in the order of arrival; `lag` and
-`foreign` are what is known at the time `at`.
+In `replication.yaml`, `reports` lists `[requested_at, node, position, overrides]` in order of
+arrival, and `lag` and `foreign` are the expected results at time `at`. Nodes whose names start with
+"p" are primary nodes.
 """
 
 from __future__ import annotations
@@ -14,89 +15,112 @@ from hypothesis import given
 from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
-from proxy.routing.backends import Backend, BackendRole, ReplicationReport
 from proxy.routing.consistency import parse_lsn
-from proxy.routing.freshness import Freshness, Proof
-from proxy.routing.replication import ReplicationTracker
+from proxy.routing.freshness import Freshness, LagSource, is_stale, lag_seconds
+from proxy.routing.replication import MAX_SAMPLES, PrimaryHistory, ReplicationReport, merge_reports
 
-FILE = Path(__file__).with_name("replication.yaml")
-SCENARIOS: list[dict[str, Any]] = YAML(typ="safe").load(FILE)
-
-
-def backend_of(name: str) -> Backend:
-    return Backend(name, BackendRole.PRIMARY if name.startswith("p") else BackendRole.REPLICA)
+SCENARIOS: list[dict[str, Any]] = YAML(typ="safe").load(
+    Path(__file__).with_name("replication.yaml")
+)
 
 
-def report_of(
+class ReportLog:
+    """Feeds reports into a `PrimaryHistory` the way the client does."""
+
+    def __init__(self) -> None:
+        self.history = PrimaryHistory()
+        self.latest: dict[str, ReplicationReport] = {}
+
+    def record(self, node: str, report: ReplicationReport) -> None:
+        self.latest[node] = merge_reports(self.latest.get(node), report)
+        if node.startswith("p"):
+            primaries = [self.latest[name] for name in self.latest if name.startswith("p")]
+            self.history = self.history.observe(self.latest[node], primaries)
+
+    def lag(self, node: str, now: float) -> float | None:
+        if node not in self.latest:
+            return None
+        return lag_seconds(self.history.freshness(self.latest[node]), now)
+
+
+def make_report(
     requested_at: float,
     lsn: int | None,
     *,
-    took: float = 0.05,
+    latency: float = 0.05,
     in_recovery: bool = False,
     timeline: int = 1,
     identity: str = "ours",
     own_lag: float | None = None,
-    proof: str = "heartbeat",
+    source: str = "heartbeat",
 ) -> ReplicationReport:
-    own = None if own_lag is None else Freshness(requested_at - own_lag, Proof(proof))
+    estimate = None if own_lag is None else Freshness(requested_at - own_lag, LagSource(source))
     return ReplicationReport(
-        requested_at, requested_at + took, in_recovery, lsn, timeline, identity, own
+        requested_at, requested_at + latency, in_recovery, lsn, timeline, identity, estimate
     )
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda s: s["name"].replace(" ", "-"))
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda case: case["name"].replace(" ", "-"))
 def test_scenario(scenario: dict[str, Any]) -> None:
-    backends = {name: backend_of(name) for _, name, *_ in scenario["reports"]}
-    tracker = ReplicationTracker(backends)
-    for requested_at, name, position, *facts in scenario["reports"]:
+    log = ReportLog()
+    for requested_at, node, position, *rest in scenario["reports"]:
         lsn = None if position is None else parse_lsn(position)
-        tracker.record(backends[name], report_of(requested_at, lsn, **(facts[0] if facts else {})))
-    for name, lag in scenario["lag"].items():
-        found = backends[name].lag(scenario["at"])
-        assert found == (None if lag is None else pytest.approx(lag)), name
-    foreign = {name for name, backend in backends.items() if backend.is_foreign}
+        overrides = rest[0] if rest else {}
+        log.record(node, make_report(requested_at, lsn, **overrides))
+    lags = {node: log.lag(node, scenario["at"]) for node in scenario["lag"]}
+    assert lags == pytest.approx(scenario["lag"])
+    foreign = {node for node, report in log.latest.items() if log.history.is_foreign(report)}
     assert foreign == set(scenario.get("foreign", ()))
 
 
 @given(
     st.lists(
         st.tuples(
-            st.sampled_from(["write", "replay", "ask p", "ask r"]),
+            st.sampled_from(["write", "replay", "poll primary", "poll replica"]),
             st.floats(0.001, 1.0),
             st.integers(0, 20),
         ),
         max_size=60,
     )
 )
-def test_a_lag_is_never_smaller_than_the_age_of_the_data(
-    history: list[tuple[str, float, int]],
-) -> None:
-    primary, replica = backend_of("p"), backend_of("r")
-    tracker = ReplicationTracker({"p": primary, "r": replica})
-    now, written, replayed = 0.0, 1, 1
-    committed = {1: 0.0}  # when each position was written
-    for action, seconds, amount in history:
+def test_lag_is_never_understated(events: list[tuple[str, float, int]]) -> None:
+    log = ReportLog()
+    now = 0.0
+    written = 1
+    replayed = 1
+    commit_times = {written: now}
+    for action, seconds, amount in events:
         now += seconds
         if action == "write":
             written += 1
-            committed[written] = now
+            commit_times[written] = now
         elif action == "replay":
             replayed = min(written, replayed + amount)
-        else:
-            asked = (primary, written) if action == "ask p" else (replica, replayed)
-            tracker.record(asked[0], report_of(now, asked[1], took=seconds))
+        elif action == "poll primary":
+            log.record("primary", make_report(now, written, latency=seconds))
             now += seconds
-        lag = replica.lag(now)
+        else:
+            log.record("replica", make_report(now, replayed, latency=seconds))
+            now += seconds
+        lag = log.lag("replica", now)
         if lag is not None and replayed < written:
-            assert lag >= now - committed[replayed + 1] - 1e-9
+            assert lag >= now - commit_times[replayed + 1] - 1e-9
 
 
-def test_old_positions_are_thinned_out() -> None:
-    primary, replica = backend_of("p"), backend_of("r")
-    tracker = ReplicationTracker({"p": primary, "r": replica})
+def test_old_positions_are_downsampled() -> None:
+    log = ReportLog()
     for second in range(5000):
-        tracker.record(primary, report_of(float(second), 100 * second + 1))
-    tracker.record(replica, report_of(5000.0, 250_000))
-    lag = replica.lag(5000.0)
+        log.record("primary", make_report(float(second), 100 * second + 1))
+    log.record("replica", make_report(5000.0, 250_000))
+    lag = log.lag("replica", 5000.0)
     assert lag is not None
     assert 2500.0 <= lag < 3600.0
+    assert len(log.history.wal.samples) <= MAX_SAMPLES
+
+
+def test_unknown_lag_is_stale_unless_there_is_no_limit() -> None:
+    freshness = Freshness(100.0, LagSource.WAL)
+    assert not is_stale(freshness, 10.0, now=110.0)
+    assert is_stale(freshness, 10.0, now=110.1)
+    assert is_stale(None, 10.0, now=110.0)
+    assert not is_stale(None, None, now=110.0)

@@ -20,9 +20,10 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from proxy.routing.backends import Backend, BackendRole, BackendState, ReplicationReport
+from proxy.routing.backends import Backend, BackendRole, BackendState
 from proxy.routing.consistency import Consistency, RequestHeaders, parse_lsn
-from proxy.routing.freshness import Freshness, Proof
+from proxy.routing.freshness import Freshness, LagSource
+from proxy.routing.replication import ReplicationReport
 from proxy.routing.requirements import Requirements, resolve
 from proxy.routing.retries import Failure
 from proxy.routing.selection import RoutingPolicy, select
@@ -62,7 +63,7 @@ def backends_of(scenario: dict[str, Any]) -> dict[str, Backend]:
             in_flight=scenario.get("in_flight", {}).get(name, 0),
         )
         if name in scenario.get("lag", {}):
-            backend.freshness = Freshness(NOW - scenario["lag"][name], Proof.WAL)
+            backend.freshness = Freshness(NOW - scenario["lag"][name], LagSource.WAL)
         timeline = scenario.get("timeline", {}).get(name, 0)
         if timeline or name in scenario.get("in_recovery", ()):
             backend.report = ReplicationReport(0.0, 0.0, not timeline, None, timeline or 1, "ours")
