@@ -1,14 +1,15 @@
-# All of it on a laptop: a PostgreSQL primary with a streaming replica, our nodes, Prometheus, Grafana.
+# A complete local stack: a PostgreSQL primary and standby, all three roles, Prometheus and Grafana.
 #
-#   docker compose up                       # says at its end what to open
-#   docker compose --profile quickwit up    # and a Quickwit that uses them
-#   docker compose --profile quickwit down  # with --volumes the data goes as well
+#   docker compose up                       # prints the URLs when ready
+#   docker compose --profile quickwit up    # also starts Quickwit
+#   docker compose --profile quickwit down  # add --volumes to delete the data
 #
-# Needs Docker 25 or newer. Its ports are open to this machine only; ROUTER_PORT and so on change them.
-# METASTORE_PASSWORD is that of all database users and of Grafana's `admin`; a database keeps the one
-# that it was made with.
+# Requires Docker 25 or newer. Ports are bound to localhost; override them with ROUTER_PORT and the other
+# *_PORT variables. METASTORE_PASSWORD sets the password for all database users and Grafana's `admin`. It
+# does not change the passwords in an existing volume.
 #
-# Files of the checkout are copied into images, where every user may read them: each `up` takes changes.
+# Config files are copied into the images rather than mounted, so their permissions on the host do not
+# matter. Every `up` rebuilds the images to pick up changes.
 
 name: metastore-proxy
 
@@ -31,7 +32,7 @@ x-node: &node
     start_period: 60s
     start_interval: 1s
     retries: 3
-  # 5 s more than `proxy.drain_timeout`.
+  # `proxy.drain_timeout` plus 5 s.
   stop_grace_period: 30s
 
 x-node-environment: &node-environment
@@ -46,7 +47,7 @@ x-postgres: &postgres
     dockerfile_inline: |
       FROM postgres:18.6-bookworm
       COPY --chmod=755 . /etc/metastore
-      # Run once, when the volume is new.
+      # These scripts run only when the volume is empty.
       COPY --chmod=755 roles.sql /docker-entrypoint-initdb.d/10-roles.sql
       COPY --chmod=755 replication.sql /docker-entrypoint-initdb.d/20-replication.sql
   pull_policy: build
@@ -61,7 +62,7 @@ x-postgres: &postgres
   shm_size: 256mb
   healthcheck:
     <<: *healthcheck
-    # Over TCP: while the image sets the server up it listens on a socket only.
+    # Check over TCP, because the server already accepts Unix socket connections during initialization.
     test: [CMD, pg_isready, --quiet, --host=127.0.0.1, --username=postgres]
 
 services:
@@ -87,7 +88,7 @@ services:
     depends_on:
       postgres-primary: {condition: service_healthy}
 
-  # Creates the schema or completes it, as the only one who may change tables.
+  # Creates or migrates the schema. This is the only service that may alter tables.
   migrate:
     <<: *node
     command: [migrate]
@@ -106,7 +107,7 @@ services:
       <<: *node-environment
       QW_NODE_ID: metastore
       QW_METASTORE_URI: postgresql://quickwit_rw@postgres-primary/quickwit
-      # `migrate` has done it: this user changes rows, and no table.
+      # This user cannot alter tables, so the `migrate` service runs the migrations.
       QW_POSTGRES_SKIP_MIGRATIONS: "true"
     depends_on:
       migrate: {condition: service_completed_successfully}
@@ -159,13 +160,13 @@ services:
         FROM grafana/grafana:12.2.0
         COPY --chmod=755 grafana/provisioning /etc/grafana/provisioning
         COPY --chmod=755 grafana/dashboards /var/lib/grafana/dashboards/metastore-proxy
-        # Where the dashboards link to.
+        # The dashboards link to the runbook.
         COPY --chmod=755 prometheus/RUNBOOK.md /usr/share/grafana/public/metastore-proxy/
     pull_policy: build
     attach: false
     environment:
       GF_SECURITY_ADMIN_PASSWORD: *password
-      # Who only looks needs no password.
+      # Allow viewing without a login.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_ANALYTICS_REPORTING_ENABLED: "false"
     volumes: ["grafana:/var/lib/grafana"]
@@ -174,18 +175,18 @@ services:
       <<: *healthcheck
       test: [CMD, wget, --quiet, --output-document=/dev/null, "http://127.0.0.1:3000/api/health"]
 
-  # Starts last, says what to open, and stays so that `docker compose up --wait` succeeds.
+  # Prints the URLs once everything is healthy. Keeps running so that `docker compose up --wait` succeeds.
   ready:
     <<: *node
     entrypoint: [sh, -c, 'printf "$$0" && exec sleep infinity']
     command:
       - |
 
-        All nodes are up. Open
-          http://localhost:${ROUTER_PORT:-7480}    where reads go, and what is wrong
+        All nodes are ready.
+          http://localhost:${ROUTER_PORT:-7480}    status page
           http://localhost:${GRAFANA_PORT:-3000}    dashboards
         gRPC clients: localhost:${ROUTER_GRPC_PORT:-7481}
-        With --profile quickwit also http://localhost:${QUICKWIT_PORT:-7280}
+        Quickwit (with --profile quickwit): http://localhost:${QUICKWIT_PORT:-7280}
     init: true
     healthcheck: {disable: true}
     depends_on:
@@ -212,7 +213,7 @@ services:
       - quickwit-indexer:/quickwit/qwdata
       - quickwit-indexes:/quickwit/indexes
     restart: unless-stopped
-    depends_on: &quickwit-needs
+    depends_on: &quickwit-dependencies
       metastore: {condition: service_healthy}
 
   quickwit-searcher:
@@ -226,7 +227,7 @@ services:
       - quickwit-indexes:/quickwit/indexes
     ports: ["127.0.0.1:${QUICKWIT_PORT:-7280}:7280"]
     depends_on:
-      <<: *quickwit-needs
+      <<: *quickwit-dependencies
       replica-1: {condition: service_healthy}
 
 volumes:

@@ -1,79 +1,80 @@
-# A `metastore` node: read-write, in front of the PostgreSQL primary. It creates and migrates the
+# Example config for a primary node. It connects to the primary database, creates and migrates the
 # schema, and serves every RPC.
 #
 #   QW_METASTORE_URI=postgresql://quickwit:secret@primary:5432/quickwit \
 #     metastore-proxy run --config config/metastore.yaml
 #
-# This is Quickwit's node configuration with a section `proxy`. One file can serve all nodes: leave
-# out `enabled_services` and start each with `--service`. Quickwit's own nodes can read the file too
-# if it has no section `proxy`; their sections (`searcher`, `indexer`, ...) are ignored here.
+# The format is Quickwit's node config plus a `proxy` section. To share one file among all roles, omit
+# `enabled_services` and pass `--service` instead. Quickwit can read the same file if it has no `proxy`
+# section. Sections that apply only to Quickwit, such as `searcher`, are ignored.
 #
-# `${VAR}` and `${VAR:-default}` are replaced before the file is parsed. Each key also has a variable
-# that beats the file: `QW_` and its path, such as QW_CLUSTER_ID or QW_REST_LISTEN_PORT.
-# `metastore-proxy check-config` prints all keys, their values and where these come from.
+# `${VAR}` and `${VAR:-default}` are expanded before the file is parsed. Environment variables override
+# the file and are named after the key's path, as in QW_REST_LISTEN_PORT. `metastore-proxy check-config`
+# prints every key with its value and source.
 
 version: "0.8"
 
-# metastore, metastore_read_replica or metastore_router; the last two have examples of their own.
+# The node's role: metastore, metastore_read_replica or metastore_router.
 enabled_services: [metastore]
 
-# The same in every node of a cluster, Quickwit's among them.
+# Must match on all nodes in the cluster, including Quickwit's.
 cluster_id: quickwit-default-cluster
 
-# Unique in the cluster. The default is the short host name.
+# Must be unique in the cluster. Defaults to the short host name.
 # node_id: metastore-1
 
-# Routers prefer replicas of their own zone.
+# Routers prefer replica nodes in their own zone.
 # availability_zone: zone-a
 
-# Some nodes of the cluster, ours or Quickwit's, by which this one finds all others. The port is
-# `gossip_listen_port` unless given. Quickwit's nodes call this one unless `metastore` is among their own
-# `enabled_services`, where it is by default.
+# Existing cluster members to contact when joining. The port defaults to `gossip_listen_port`. A
+# Quickwit node uses this node only if it does not run the `metastore` service itself, which it does by
+# default.
 # peer_seeds: [metastore-1, "quickwit-searcher-0:7280"]
 
-# The primary. Special characters in user and password are percent-encoded; a password can also come
-# from PGPASSWORD or ~/.pgpass. Add `?pgbouncer=true` for a pooler in transaction mode.
+# URI of the primary database. Percent-encode special characters in the user name and password, or
+# supply the password in PGPASSWORD or ~/.pgpass. Add `?pgbouncer=true` when connecting through a pooler
+# in transaction mode.
 # metastore_uri: postgresql://quickwit:${METASTORE_PASSWORD}@primary:5432/quickwit?sslmode=require
 
-# 0.0.0.0 listens on every interface, `::` on IPv6 as well.
+# Use 0.0.0.0 for all IPv4 interfaces, or `::` for both IPv4 and IPv6.
 listen_address: 127.0.0.1
 
-# The address by which other nodes reach this one: `listen_address`, or a private address of this
-# host where that is every interface.
+# The address that other nodes connect to. Defaults to `listen_address`, or to one of this host's
+# private addresses when listening on all interfaces.
 # advertise_address: 10.0.0.5
 
-# Health, metrics and the status page over HTTP.
+# HTTP server for health checks, metrics and the status page.
 rest:
   listen_port: 7280
-  # TLS on this port has the keys of `grpc.tls` below, as `rest.tls`.
+  # `rest.tls` accepts the same keys as `grpc.tls` below.
 
-# The defaults are `rest.listen_port` + 1, and the number of `rest.listen_port` (UDP).
+# gRPC defaults to `rest.listen_port` + 1. Gossip uses UDP and defaults to `rest.listen_port`.
 # grpc_listen_port: 7281
 # gossip_listen_port: 7280
 
-# How often a node sends gossip. It notices the death of another after 5 to 8 intervals.
+# Time between gossip rounds. A failed node is detected after 5 to 8 intervals.
 # gossip_interval_ms: 1000
 
-# A second HTTP port with the health paths only, always in plain text.
+# An additional HTTP port that serves only health checks and never uses TLS.
 # health:
 #   listen_port: 7282
 
 grpc:
-  # At least 1MB, and the same in all clients and servers of a cluster.
+  # Must be at least 1MB, and should match on all clients and servers in the cluster.
   max_message_size: 20 MiB
-  # TLS on this port and towards other nodes. Files are PEM; changed ones are used without a restart.
+  # TLS for incoming and outgoing connections. The PEM files are reloaded when they change.
   # tls:
   #   cert_path: /etc/metastore/tls/node.crt
   #   key_path: /etc/metastore/tls/node.key
   #   ca_path: /etc/metastore/tls/ca.crt
-  #   # Mutual TLS: callers must present a certificate that is signed by a CA of `ca_path`.
+  #   # Mutual TLS: require a client certificate signed by a CA in `ca_path`.
   #   verify_client_cert: true
-  #   # The name in the certificates of all nodes, where these are not for the nodes' addresses.
+  #   # The name to verify in other nodes' certificates, instead of their addresses.
   #   expected_name: metastore.example.org
   #   cert_poll_interval: 5m
-  # Ends connections after a while, so that clients resolve names again. 10s by default on a router.
+  # Closes connections periodically so that clients re-resolve DNS. Defaults to 10s on routers.
   # max_connection_age: 30min
-  # Pings clients and ends the connections of those that do not answer.
+  # Pings clients and disconnects those that do not respond.
   # keep_alive:
   #   interval: 10s
   #   timeout: 5s
@@ -83,45 +84,48 @@ metastore:
     min_connections: 0
     max_connections: 10
     acquire_connection_timeout: 10s
-    # "0" means never.
+    # Set either of these to "0" to disable it.
     idle_connection_timeout: 10min
     max_connection_lifetime: 30min
 
 proxy:
-  # Whether the node is a member of the cluster: found by others, and finding them.
+  # Join the cluster, to discover other nodes and be discovered by them.
   gossip: true
-  # Whether searchers with `use_metastore_read_replica: true` read from this node while no replica's
-  # node is ready. Without it their searches wait for one.
+  # Serve searchers that have `use_metastore_read_replica: true` while no replica node is ready. If
+  # disabled, their searches wait for a replica node.
   searcher_fallback: true
-  # How often the database is probed.
+  # Client certificate identities (DNS or URI SANs) that may write. If unset, every client may write.
+  # An empty list denies all writes; any other list requires `grpc.tls.verify_client_cert`.
+  # allowed_writers: [indexer.example.org, control-plane.example.org]
+  # Time between database health checks.
   probe_interval: 1s
-  # How often the primary's node writes its heartbeat, by which misconfigured clusters are noticed.
+  # Time between heartbeat writes, which let replica nodes detect lag and misconfiguration.
   heartbeat_interval: 1s
-  # On SIGTERM the node is not ready for so long, and still serves. Behind a Service of Kubernetes
-  # 5s: it takes that long until no new connection is sent here.
+  # Minimum time to keep serving after SIGTERM while reporting not ready. Use 5s on Kubernetes, so that
+  # Services have time to stop sending new connections.
   shutdown_delay: 200ms
-  # The bound of the whole drain. terminationGracePeriodSeconds is at least 5 s more.
+  # Time limit for graceful shutdown. Set terminationGracePeriodSeconds at least 5 s higher.
   drain_timeout: 25s
-  # Ends a list whose caller takes no message for so long. "0" is off.
+  # Cancel a response stream if the client stops reading for this long. "0" disables the timeout.
   stalled_stream_timeout: 30s
-  # A call that takes longer is logged with what it asked for. "0" is off.
+  # Log requests that take longer than this, with their parameters. "0" disables the log.
   slow_query_threshold: 1s
   # console or json (QW_LOG_FORMAT).
   log_format: console
-  # trace, debug, info, warn, error or off, also for modules: "info,proxy.client=debug" (RUST_LOG).
+  # trace, debug, info, warn, error or off (RUST_LOG). Per module: "info,proxy.client=debug".
   log_level: info
 
-# The schema is migrated when the node starts, unless this says otherwise (QW_POSTGRES_READ_ONLY and
-# so on, as for Quickwit).
+# By default, the node migrates the schema at startup. These keys correspond to Quickwit's environment
+# variables, such as QW_POSTGRES_READ_ONLY.
 # postgres:
 #   read_only: false
 #   skip_migrations: false
 #   skip_migration_locking: false
 #   skip_deferred_migrations: false
 
-# Exports traces (pip install 'metastore-proxy[otlp]') to OTEL_EXPORTER_OTLP_ENDPOINT.
+# Export traces to OTEL_EXPORTER_OTLP_ENDPOINT. Requires the `otlp` extra, which the image includes.
 # tracing:
 #   enabled: false
 
-# Labels of all metrics.
+# Labels added to every metric.
 # metrics_labels: [environment=production, region=eu]

@@ -1,28 +1,28 @@
-# A `metastore_read_replica` node: read-only, in front of a streaming replica. It never migrates,
-# refuses every write, and works with a PostgreSQL user that has nothing but SELECT.
+# Example config for a replica node. It serves reads from its cache and a PostgreSQL standby, rejects
+# all writes and never runs migrations. Its database user needs only the SELECT privilege.
 #
 #   QW_METASTORE_READ_REPLICA_URI=postgresql://quickwit_ro:secret@replica:5432/quickwit \
 #     metastore-proxy run --config config/metastore_read_replica.yaml
 #
-# The keys that all roles share are explained in metastore.yaml.
+# See metastore.yaml for the keys that all roles share.
 
 version: "0.8"
 
-# This role runs alone in its process, and is never a default.
+# This role must be selected explicitly and cannot be combined with another.
 enabled_services: [metastore_read_replica]
 
 cluster_id: quickwit-default-cluster
 # node_id: metastore-read-replica-1
 
-# By these it finds the other nodes: here that of metastore.yaml, on the same machine.
+# Joins the cluster through the node from metastore.yaml, running on the same host.
 peer_seeds: ["127.0.0.1:7280"]
 
-# The replica.
+# URI of a standby, or of the primary database if there is no standby.
 # metastore_read_replica_uri: postgresql://quickwit_ro:${REPLICA_PASSWORD}@replica:5432/quickwit
 
 listen_address: 127.0.0.1
 
-# Another port than in metastore.yaml, so that both can run on one machine.
+# Each example uses a different port, so that all three can run on one host.
 rest:
   listen_port: 7380
 
@@ -31,24 +31,26 @@ metastore:
     max_connections: 10
 
 proxy:
-  # The bound on the age of answers. With `none` a replica answers however old its data is.
+  # Data older than this is considered stale. `none` disables the limit.
   max_lag: 10s
 
-  # Whether the node passes on what it cannot serve itself: every read while its database is down or
-  # older than the bound, and reads that need the primary. Without another node it serves alone.
+  # Forward reads to other nodes when local data is stale or unavailable, or when a read requires the
+  # primary. Has no effect if there are no other nodes.
   forward: true
 
-  # Calls go to the nodes that are found in the cluster. metastore_router.yaml explains the keys.
+  # How to find the nodes to forward to. See metastore_router.yaml for the routing keys.
   discovery: gossip
 
-  # How long a call that asks for a position in the WAL waits for its replay.
+  # Maximum wait for the standby to replay the WAL position that a request requires.
   min_lsn_wait: 100ms
 
-  # Whether the node keeps a copy of the metadata that searches ask for: indexes and published splits.
+  # Cache index metadata and published splits in `data_dir`. If the cache outgrows `max_size`, the node
+  # queries the database instead.
   cache:
     enabled: true
+    max_size: 16 GiB
 
-  # Set this in all replica nodes of a cluster that has no primary and only searches.
+  # Enable on every replica node of a search-only cluster, which has no primary node.
   search_only: false
 
 # Directory for the cache. Defaults to `qwdata` in the working directory.

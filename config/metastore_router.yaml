@@ -1,62 +1,59 @@
-# A `metastore_router` node: the routing client as a process, for callers that are not Python. It
-# passes every RPC on: the six stale-tolerant reads to replica nodes, all else to `metastore` nodes.
-# It needs no database.
+# Example config for a router, which provides the Python client's routing to any gRPC client. It
+# forwards the six stale-tolerant read RPCs to replica nodes and all others to primary nodes. It does
+# not connect to a database.
 #
 #   metastore-proxy run --config config/metastore_router.yaml
 #
-# The keys that all roles share are explained in metastore.yaml. Those that say how calls are routed
-# also hold for `metastore_read_replica` nodes, which pass on what they cannot serve.
+# See metastore.yaml for the keys that all roles share. The routing keys below also apply to requests
+# that replica nodes forward.
 
 version: "0.8"
 
-# This role runs alone in its process, and is never a default.
+# This role must be selected explicitly and cannot be combined with another.
 enabled_services: [metastore_router]
 
 cluster_id: quickwit-default-cluster
 # node_id: metastore-router-1
 # availability_zone: zone-a
 
-# By these it finds the other nodes: here that of metastore.yaml, on the same machine.
+# Joins the cluster through the node from metastore.yaml, running on the same host.
 peer_seeds: ["127.0.0.1:7280"]
 
 listen_address: 127.0.0.1
 
-# Another port than in the other two examples, so that all can run on one machine.
+# Each example uses a different port, so that all three can run on one host.
 rest:
   listen_port: 7480
 
 grpc:
-  # Callers keep to one router until their connection ends. By this they leave one that drains
-  # without losing a call: well below `drain_timeout`.
+  # A client stays with one router until its connection closes. Keep this well below
+  # `proxy.drain_timeout`, so that clients leave a draining router without failed requests.
   max_connection_age: 10s
-  # tls: as in metastore.yaml; `ca_path` is required here, by it the nodes below are known
+  # For TLS, see metastore.yaml. Routers require `ca_path` to verify their backends.
 
 proxy:
-  # `gossip` routes calls to the nodes that are found in the cluster, and to those that are named here;
-  # `static` to the latter alone.
+  # `static` uses only the backends listed below. `gossip` adds those discovered in the cluster.
   discovery: gossip
 
-  # `host:port` or `dns:///name:port`; of a name every address is one node.
+  # `host:port` or `dns:///name:port`. Each address that a name resolves to is a separate backend.
   # primary: ["127.0.0.1:7281"]
   # replicas: ["127.0.0.1:7381"]
 
-  # The bound on the age of answers; `none` is no bound. A caller tightens it for one call with the
-  # metadata `x-metastore-max-lag: <seconds>`.
+  # Data older than this is considered stale. `none` disables the limit. A client can lower it per
+  # request with the `x-metastore-max-lag: <seconds>` header.
   max_lag: 10s
 
-  # When no replica is within the bound and no primary can take the call: true answers from a replica
-  # over its bound, false fails the call.
+  # Return stale data, rather than an error, when no fresh replica node or primary node is available.
   serve_stale: true
 
-  # Reads that a primary takes at once in place of replicas.
+  # Maximum number of concurrent reads that fall back to a primary node.
   fallback_concurrency: 32
 
-  # How often each node is asked for its position in the WAL, by which its lag is known, while calls
-  # are made.
+  # How often to poll each backend's WAL position to compute its lag.
   freshness_interval: 250ms
 
-  # What Quickwit's nodes take the router for: with `metastore_read_replica` searchers that have
-  # `use_metastore_read_replica: true` send their reads here, with `metastore` all nodes send their
-  # calls here too. A list of both is possible, and `none`.
+  # The service that the router advertises to Quickwit. With `metastore_read_replica`, it receives reads
+  # from searchers that have `use_metastore_read_replica: true`. With `metastore`, it receives requests
+  # from all nodes. Also accepts a list of both, or `none`.
   router:
     advertise_as: metastore_read_replica

@@ -1,3 +1,3 @@
-# The config of the image, /quickwit/node.yaml, until another file is mounted there. What differs between
-# nodes comes from variables: QW_CLUSTER_ID, QW_NODE_ID, QW_PEER_SEEDS, QW_METASTORE_URI and so on.
+# The image's default config. Mount your own at /quickwit/node.yaml, or use environment variables such
+# as QW_CLUSTER_ID, QW_NODE_ID, QW_PEER_SEEDS and QW_METASTORE_URI.
 version: "0.8"

@@ -1,9 +1,9 @@
-# Quickwit's own nodes of docker-compose.yml (`--profile quickwit`). They find the metastore and its
-# read replicas by gossip; QW_PEER_SEEDS names the first.
+# Config for the Quickwit nodes in docker-compose.yml (`--profile quickwit`). They discover the primary
+# and replica nodes through gossip, starting from QW_PEER_SEEDS.
 version: 0.8
 cluster_id: metastore-compose
 listen_address: 0.0.0.0
-# Both nodes mount this directory; across machines it is an object storage, s3:// for instance.
+# A volume shared by both nodes. A multi-host cluster needs object storage, such as s3://.
 default_index_root_uri: file:///quickwit/indexes
 
 searcher:

@@ -1,9 +1,9 @@
--- Closes the metastore's database to all but those who were granted rights by name, as roles.sql does
--- for its roles. Whoever else uses the database can no longer connect: grant them CONNECT first.
+-- Restricts the metastore database to roles with explicit grants, such as those from roles.sql. Grant
+-- CONNECT to any other users first, or they will be locked out.
 --
 --   psql -h primary -d postgres -f revoke_public.sql
 --
--- METASTORE_DATABASE is the database, `quickwit` by default. Run it as a superuser or as its owner.
+-- Run as a superuser or the database owner. METASTORE_DATABASE defaults to `quickwit`.
 
 \set ON_ERROR_STOP on
 \set database

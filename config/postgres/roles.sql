@@ -1,20 +1,20 @@
--- The metastore's database, three roles and their grants. None of the roles is a superuser.
+-- Creates the metastore database and three unprivileged roles:
 --
---   quickwit_owner  owns the tables; for `metastore-proxy migrate`
---   quickwit_rw     metastore nodes: reads and writes rows, changes no table
---   quickwit_ro     replica nodes: reads rows
+--   quickwit_owner  owns the tables; used by `metastore-proxy migrate`
+--   quickwit_rw     reads and writes rows but cannot alter tables; used by primary nodes
+--   quickwit_ro     reads rows; used by replica nodes
 --
--- Run it by psql 15 or newer on the primary, as a superuser or as the administrator of a managed
--- service (who may create roles and databases):
+-- Run with psql 15 or newer on the primary, as a superuser or as a managed service's administrator
+-- (with CREATEROLE and CREATEDB):
 --
 --   OWNER_PASSWORD=... READ_WRITE_PASSWORD=... READ_ONLY_PASSWORD=... \
 --     psql -h primary -d postgres -f roles.sql
 --
--- It takes no right from anybody; revoke_public.sql does. Repeating it changes nothing but the
--- passwords, and a role whose variable is not set keeps its password.
+-- The script never revokes privileges; see revoke_public.sql for that. Rerunning it only updates the
+-- passwords whose variables are set.
 --
--- METASTORE_DATABASE is the database, `quickwit` by default. METASTORE_OWNER is the role that owns the
--- tables where Quickwit has made them already; it keeps its password.
+-- METASTORE_DATABASE defaults to `quickwit`. If Quickwit has already created the tables, set
+-- METASTORE_OWNER to the role that owns them. That role's password is left unchanged.
 
 \set ON_ERROR_STOP on
 \set database
@@ -27,7 +27,7 @@
 \getenv owner_password OWNER_PASSWORD
 \getenv read_write_password READ_WRITE_PASSWORD
 \getenv read_only_password READ_ONLY_PASSWORD
--- An empty variable is as one that is not set.
+-- Treat empty variables as unset.
 SELECT coalesce(nullif(:'database', ''), 'quickwit') AS database,
     coalesce(nullif(:'owner', ''), 'quickwit_owner') AS owner,
     nullif(:'owner_password', '') AS owner_password,
@@ -37,12 +37,12 @@ SELECT coalesce(nullif(:'database', ''), 'quickwit') AS database,
 
 SELECT EXISTS (SELECT FROM pg_database WHERE datname = :'database') AS has_database,
     :'owner' = 'quickwit_owner'
-    OR NOT EXISTS (SELECT FROM pg_roles WHERE rolname = :'owner') AS makes_owner
+    OR NOT EXISTS (SELECT FROM pg_roles WHERE rolname = :'owner') AS manages_owner
 \gset
 
 \if :has_database
 \connect :"database"
--- Nothing has been changed yet.
+-- Fail before making any changes if another role owns the tables.
 SELECT format(
     'DO $do$ BEGIN RAISE EXCEPTION USING MESSAGE = %L; END $do$',
     format(
@@ -66,21 +66,20 @@ ALTER ROLE quickwit_rw PASSWORD :'read_write_password';
 \if :{?read_only_password}
 ALTER ROLE quickwit_ro PASSWORD :'read_only_password';
 \endif
-\if :makes_owner
+\if :manages_owner
 \if :{?owner_password}
 ALTER ROLE :"owner" PASSWORD :'owner_password';
 \endif
 \endif
 
--- An administrator who is no superuser must be a member of a role to act for it.
+-- A non-superuser must be a member of a role to act on its behalf.
 SELECT format('GRANT %I TO CURRENT_USER', :'owner')
 WHERE NOT pg_has_role(:'owner', 'USAGE')
 \gexec
 
 \if :has_database
 \else
--- With the C locale the order of IDs, and so the indexes that replicas read, does not depend on the
--- C library of the machine.
+-- The C locale makes index order independent of the C library, which may differ on a standby.
 CREATE DATABASE :"database" OWNER :"owner" TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C';
 \connect :"database"
 \endif
@@ -89,11 +88,11 @@ GRANT CONNECT ON DATABASE :"database" TO :"owner", quickwit_rw, quickwit_ro;
 GRANT USAGE, CREATE ON SCHEMA public TO :"owner";
 GRANT USAGE ON SCHEMA public TO quickwit_rw, quickwit_ro;
 
--- What there is of the owner's, and what later migrations make.
-SELECT format('GRANT %s ON TABLE public.%I TO %I', rights, tablename, role)
+-- Grant access to the owner's existing objects, and to those that future migrations create.
+SELECT format('GRANT %s ON TABLE public.%I TO %I', privileges, tablename, role)
 FROM pg_tables,
     (VALUES ('SELECT, INSERT, UPDATE, DELETE', 'quickwit_rw'), ('SELECT', 'quickwit_ro'))
-        AS wanted (rights, role)
+        AS grants (privileges, role)
 WHERE schemaname = 'public' AND tableowner = :'owner'
 UNION ALL
 SELECT format('GRANT USAGE ON SEQUENCE public.%I TO quickwit_rw', sequencename)

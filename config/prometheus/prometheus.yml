@@ -1,17 +1,11 @@
-# Prometheus for the nodes of docker-compose.yml. Elsewhere take `scrape_configs` as an example and
-# the files in config/helm/metastore-proxy/rules as they are; RUNBOOK.md explains each alert.
+# Prometheus config for docker-compose.yml. The rules in config/helm/metastore-proxy/rules and the
+# dashboards work with any scrape config that meets these requirements:
 #
-#   promtool check config config/prometheus/prometheus.yml
-#
-# What rules and dashboards expect of a scrape is little, so that they hold wherever nodes run:
-#
-#   - all nodes, of all roles, in jobs that hold nothing else: `MetastoreProxyNodeDown` looks at `up`
-#     of every job that has a node of ours. The name of a job does not matter.
-#   - the labels `job` and `instance`, which Prometheus itself adds. `instance` is how alerts and
-#     dashboards name a node: better `replica-1:7280` than an address.
-#   - `namespace`, where one Prometheus scrapes several installations; left out elsewhere.
-#   - no `honor_labels`. A target's own label `service`, as Kubernetes' ServiceMonitors add it, hides
-#     the one of the series `quickwit_grpc_*`, so that rules and dashboards go by `grpc_service`.
+#   - All nodes of a cluster, whatever their role, are in one job that has no other targets. Alerts are
+#     aggregated by `namespace` and `job`, so separate clusters must differ in one of these labels.
+#   - `instance` identifies the node. Prefer a name such as `replica-1:7280` to an IP address.
+#   - `honor_labels` is off. ServiceMonitors add a `service` target label that hides the one on
+#     `quickwit_grpc_*`, which is why the queries use `grpc_service`.
 
 global:
   scrape_interval: 5s

@@ -1,6 +1,6 @@
-# Mount as /etc/grafana/provisioning/dashboards/metastore-proxy.yml, config/grafana/dashboards as
-# `path` below, and config/prometheus/RUNBOOK.md as
-# /usr/share/grafana/public/metastore-proxy/RUNBOOK.md, where the dashboards link to.
+# Mount this file in /etc/grafana/provisioning/dashboards, and config/grafana/dashboards at `path`
+# below. For the runbook links, mount config/prometheus/RUNBOOK.md in
+# /usr/share/grafana/public/metastore-proxy.
 apiVersion: 1
 
 providers:

@@ -11,5 +11,5 @@ datasources:
     editable: false
     jsonData:
       httpMethod: POST
-      # As `scrape_interval` in config/prometheus/prometheus.yml: panels' rates span four of them.
+      # Must match Prometheus's `scrape_interval`. Grafana computes rates over four intervals.
       timeInterval: 5s

@@ -1,7 +1,6 @@
-# For the dashboards of Quickwit's repository (monitoring/grafana/dashboards/metastore.json). They
-# query the names of before Quickwit 0.9, `quickwit_<service>_grpc_*`; nodes of today, Quickwit's and
-# ours, export `quickwit_grpc_*` with the service in a label. These rules record the old names, so that
-# those panels show nodes of today as well. Leave the file out where nobody uses them.
+# Optional rules for Quickwit's own dashboard (monitoring/grafana/dashboards/metastore.json). It queries
+# `quickwit_metastore_grpc_*`, which Quickwit 0.9 replaced with `quickwit_grpc_*` and a service label.
+# These rules record the current metrics under the old names.
 
 groups:
   - name: quickwit-metastore-dashboard
