@@ -1,7 +1,4 @@
-"""Addresses as people write them: `host:port`, `[v6]:port` and `dns:///name:port`.
-
-A plain target is one backend. A `dns:///` target is a name whose every address is a backend.
-"""
+"""Parsing and resolution of `host:port`, `[v6]:port` and `dns:///name:port` addresses."""
 
 from __future__ import annotations
 
@@ -15,14 +12,23 @@ from threading import Thread
 from typing import Final
 
 _DNS_SCHEME: Final = "dns:///"
-TARGET_FORMS: Final = "`host:port`, `[v6]:port` or `dns:///name:port`"
+TARGET_FORMATS: Final = "`host:port`, `[v6]:port` or `dns:///name:port`"
 _NAME: Final = r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,252}[A-Za-z0-9_.])?"
-_TARGET: Final = re.compile(rf"(dns:///)?(?:\[([^]]+)\]|({_NAME})):([0-9]{{1,5}})")
+_TARGET: Final = re.compile(
+    rf"(?P<scheme>dns:///)?(?:\[(?P<ipv6>[^]]+)\]|(?P<name>{_NAME})):(?P<port>[0-9]{{1,5}})"
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A parsed target. `host` has no brackets; `is_name` tells a `dns:///` target."""
+    """A parsed address.
+
+    Attributes:
+        host: Host name or IP address, without brackets.
+        port: Port number.
+        is_name: True for a `dns:///` target, where each resolved address is a separate backend.
+            Any other target is a single backend.
+    """
 
     host: str
     port: int
@@ -30,7 +36,7 @@ class Target:
 
     @property
     def address(self) -> str:
-        """The text `host:port`, an IPv6 host in brackets."""
+        """The address as `host:port`, without a scheme."""
         return join_address(self.host, self.port)
 
     def __str__(self) -> str:
@@ -38,24 +44,34 @@ class Target:
 
 
 def join_address(host: str, port: int) -> str:
-    """Return `host:port`, an IPv6 host in brackets."""
+    """Format `host:port`, enclosing an IPv6 address in brackets."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def parse_target(text: str) -> Target:
-    """Return the target that `text` names. `ValueError` that quotes it when it is malformed."""
+    """Parse a backend address.
+
+    Raises:
+        ValueError: The address is malformed.
+    """
     match = _TARGET.fullmatch(text)
-    if match is None or not 1 <= int(match[4]) <= 65535:
-        raise ValueError(f"{text!r} is not an address: write {TARGET_FORMS}")
-    host = str(ipaddress.IPv6Address(match[2])) if match[2] else match[3]
-    return Target(host, int(match[4]), is_name=bool(match[1]))
+    if match is None or not 1 <= int(match["port"]) <= 65535:
+        raise ValueError(f"invalid address {text!r}: expected {TARGET_FORMATS}")
+    host = str(ipaddress.IPv6Address(match["ipv6"])) if match["ipv6"] else match["name"]
+    return Target(host, int(match["port"]), is_name=bool(match["scheme"]))
 
 
 def parse_seed(text: str, default_port: int) -> Target:
-    """Return the gossip address that an item of `peer_seeds` names; `ValueError` for none.
+    """Parse an item of `peer_seeds`.
 
-    Facts: Quickwit takes a host or an address with or without a port, an IPv6 address without one
-    also without brackets; the port is then that of the node's own gossip.
+    As in Quickwit, the port is optional, and an IPv6 address without a port needs no brackets.
+
+    Args:
+        text: Host name or IP address, with or without a port.
+        default_port: The node's own gossip port.
+
+    Raises:
+        ValueError: The seed is malformed.
     """
     try:
         return Target(str(ipaddress.ip_address(text)), default_port)
@@ -69,22 +85,26 @@ def parse_seed(text: str, default_port: int) -> Target:
 
 
 async def look_up(host: str, port: int | None, kind: socket.SocketKind) -> list[str]:
-    """Return the IP addresses of a host name. `OSError` or `UnicodeError` when there are none.
+    """Resolve a host name to its IP addresses.
 
-    Each look-up has a thread of its own. A name server that is silent holds it up for a minute, and
-    with it the event loop's own threads, which other work and the end of the process wait for.
+    Each lookup runs in its own daemon thread. An unresponsive DNS server can block a lookup for a
+    minute, which in the default executor would delay unrelated work and process exit.
+
+    Raises:
+        OSError: The name cannot be resolved.
+        UnicodeError: The name is not valid IDNA.
     """
-    answer: Future[list[str]] = Future()
+    result: Future[list[str]] = Future()
 
-    def work() -> None:
-        if not answer.set_running_or_notify_cancel():
+    def resolve() -> None:
+        if not result.set_running_or_notify_cancel():
             return
         try:
-            found = socket.getaddrinfo(host, port, type=kind)
+            records = socket.getaddrinfo(host, port, type=kind)
         except (OSError, UnicodeError) as error:
-            answer.set_exception(error)
+            result.set_exception(error)
         else:
-            answer.set_result([str(address[0]) for *_, address in found])
+            result.set_result([str(address[0]) for *_, address in records])
 
-    Thread(target=work, name=f"look-up {host}", daemon=True).start()
-    return await asyncio.wrap_future(answer)
+    Thread(target=resolve, name=f"resolve {host}", daemon=True).start()
+    return await asyncio.wrap_future(result)

@@ -1,6 +1,6 @@
-"""Whether the node on this machine is ready: the health check of its container.
+"""Container health check for the local node.
 
-A program of its own that loads only the standard library, since it is run every few seconds.
+This runs every few seconds, so it is a separate program that imports only the standard library.
 """
 
 from __future__ import annotations
@@ -12,26 +12,27 @@ from http.client import HTTPConnection, HTTPException
 
 
 def main() -> int:
-    """Ask `/health/readyz`; print the answer, return 0 for a ready node.
+    """Print the response of `/health/readyz`, and return 0 if the node is ready.
 
-    The port is QW_HEALTH_LISTEN_PORT, else QW_REST_LISTEN_PORT or 7280, at QW_LISTEN_ADDRESS. A
-    node with `rest.tls` needs `health.listen_port`.
+    The address comes from `QW_LISTEN_ADDRESS` and from `QW_HEALTH_LISTEN_PORT` or
+    `QW_REST_LISTEN_PORT`. The check does not use TLS, so a node with `rest.tls` needs a
+    health port.
     """
     host = os.environ.get("QW_LISTEN_ADDRESS", "")
-    if host in ("", "0.0.0.0", "::"):  # noqa: S104 - compared, not bound
+    if host in ("", "0.0.0.0", "::"):  # noqa: S104 - only used for comparison
         host = "127.0.0.1"
-    ports = ("QW_HEALTH_LISTEN_PORT", "QW_REST_LISTEN_PORT")
-    port = next((os.environ[name] for name in ports if os.environ.get(name)), "7280")
+    port = os.environ.get("QW_HEALTH_LISTEN_PORT") or os.environ.get("QW_REST_LISTEN_PORT") or 7280
     address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     try:
         with closing(HTTPConnection(address, timeout=3)) as connection:
             connection.request("GET", "/health/readyz")
-            answer = connection.getresponse()
-            status, text = answer.status, answer.read().decode("utf-8", "replace")
-    except (OSError, HTTPException) as error:
-        status, text = 0, f"no answer from http://{address}: {error}"
-    sys.stdout.write(f"{text.strip()}\n")
-    return int(status != 200)
+            response = connection.getresponse()
+            body = response.read().decode("utf-8", "replace")
+    except (OSError, ValueError, OverflowError, HTTPException) as error:
+        sys.stdout.write(f"no response from http://{address}: {error}\n")
+        return 1
+    sys.stdout.write(f"{body.strip()}\n")
+    return 0 if response.status == 200 else 1
 
 
 if __name__ == "__main__":

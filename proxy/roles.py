@@ -1,7 +1,7 @@
-"""The roles a process can have and what each of them may do.
+"""Node roles.
 
-Facts: role names and their spellings are Quickwit's (`enabled_services`, `--service`); the router
-is ours alone.
+Roles are selected by Quickwit's service names, in `enabled_services` or `--service`. Only the
+router has no equivalent in Quickwit.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Final
 
 
 class Role(Enum):
-    """A role of a node; the value is the canonical service name."""
+    """A node's role. The value is the canonical service name."""
 
     METASTORE = "metastore"
     READ_REPLICA = "metastore_read_replica"
@@ -19,31 +19,36 @@ class Role(Enum):
 
     @property
     def is_read_only(self) -> bool:
-        """Whether the node's database session is read-only and writes are refused."""
+        """Whether the node opens read-only database sessions and rejects writes."""
         return self is Role.READ_REPLICA
 
     @property
     def has_database(self) -> bool:
-        """Whether the node serves from a database of its own; a router only passes calls on."""
+        """Whether the node connects to a database. Routers only forward requests."""
         return self is not Role.ROUTER
 
     @property
     def metastore_kind(self) -> str:
-        """The value of the metric label `metastore_kind`."""
+        """The value of the `metastore_kind` metric label."""
         return "primary" if self is Role.METASTORE else self.value.removeprefix("metastore_")
 
 
 _SERVICES: Final = (
-    *("metastore", "metastore_read_replica", "metastore_router"),
-    *("compactor", "control-plane", "indexer", "janitor", "searcher"),
+    "metastore",
+    "metastore_read_replica",
+    "metastore_router",
+    "compactor",
+    "control-plane",
+    "indexer",
+    "janitor",
+    "searcher",
 )
-# Every service name that a Quickwit configuration may hold, by accepted spelling.
+# Maps each accepted spelling of a service to its canonical name.
 SERVICE_NAMES: Final = {
     spelling: name
     for name in _SERVICES
     for spelling in (name, name.replace("_", "-"), name.replace("-", "_"))
 }
 
-# What Quickwit enables when nothing is configured. The read replica and the
-# router are never defaults.
+# Quickwit's default services. The replica and router roles must be enabled explicitly.
 DEFAULT_SERVICES: Final = ("control-plane", "indexer", "janitor", "metastore", "searcher")

@@ -1,21 +1,22 @@
-"""TLS files that may change while they are in use: read, checked, and handed to gRPC and HTTP.
+"""Loading, validation and hot reloading of TLS files for gRPC and HTTP.
 
-Facts: Quickwit reads the files again every `cert_poll_interval` and keeps what it has when the new
-files cannot be used; of `ca_path` every certificate is trusted, and no other. Ours in addition:
-`ca_path` is read again as well.
+As in Quickwit, the files are reloaded every `cert_poll_interval`, invalid replacements are
+ignored, and only the certificates in `ca_path` are trusted. Unlike Quickwit, we also reload
+`ca_path`.
+
+`grpc` and `cryptography` are slow to import, so they are imported only where they are needed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import re
 import ssl
-from calendar import timegm
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
-from time import gmtime, strftime, strptime, time
-from typing import TYPE_CHECKING, Final
+from time import gmtime, strftime, time
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -24,23 +25,23 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# The end of a certificate's validity, which the standard library shows of verified ones only: two
-# times follow each other, with a year of two digits (UTCTime) or of four.
-_VALIDITY: Final = re.compile(
-    rb"\x30.(?:\x17\x0d|\x18\x0f)[0-9]{12,14}Z(?:\x17\x0d|\x18\x0f)([0-9]{12,14})Z", re.DOTALL
-)
-
 
 class TlsError(ValueError):
-    """Files that cannot be used. The message names the key and the path."""
+    """A TLS file is missing or invalid. The message includes the config key and the path."""
 
 
 class TlsSettings(Struct, frozen=True):
-    """Where the PEM files are, and whether clients must present a certificate.
+    """Paths of the PEM files and peer verification settings.
 
-    `expected_name` is the name that a client expects in a server's certificate, in place of the
-    host that it connects to. With `verify_client_cert` servers demand a certificate signed by a CA
-    of `ca_path`, and clients present theirs. `cert_poll_interval` is in seconds.
+    Attributes:
+        cert_path: Certificate chain.
+        key_path: Unencrypted private key.
+        ca_path: CA certificates used to verify peers.
+        expected_name: Name that a client expects in the server's certificate, instead of the host
+            that it connects to.
+        verify_client_cert: Enables mTLS. Servers require a certificate signed by a CA in
+            `ca_path`, and clients present their own.
+        cert_poll_interval: Seconds between reloads.
     """
 
     cert_path: str = ""
@@ -53,7 +54,7 @@ class TlsSettings(Struct, frozen=True):
 
 @dataclass(frozen=True)
 class TlsMaterial:
-    """What the files hold, in PEM; empty where no file is named. Text forms show nothing of it."""
+    """Contents of the PEM files, hidden from `repr`. A field is empty if its path is not set."""
 
     key: bytes = field(default=b"", repr=False)
     chain: bytes = field(default=b"", repr=False)
@@ -61,10 +62,16 @@ class TlsMaterial:
 
 
 class TlsFiles:
-    """The files of one section such as `grpc.tls`, and what they held when they were last good.
+    """The last valid contents of a set of TLS files. Call `load` before any other method.
 
-    `load` must be called first. `generation` grows with each change; `reloads` and
-    `failed_reloads` count, `expiry` is the end of the certificate's validity in Unix seconds.
+    Attributes:
+        settings: File paths and verification settings.
+        section: Config section to name in messages, such as `grpc.tls`.
+        material: The file contents currently in use.
+        generation: Incremented whenever `material` changes.
+        reloads: Number of reloads that picked up new files.
+        failed_reloads: Number of reloads that found invalid files.
+        expiry: When the certificate expires, as a Unix timestamp, if known.
     """
 
     def __init__(self, settings: TlsSettings, section: str) -> None:
@@ -78,47 +85,49 @@ class TlsFiles:
         self._context: ssl.SSLContext | None = None
 
     def load(self) -> None:
-        """Read and check the files; blocks. `TlsError` when they cannot be used."""
-        self._use(*self._read_checked())
+        """Read and validate the files, using blocking I/O.
+
+        Raises:
+            TlsError: A file is missing or invalid.
+        """
+        self._activate(*self._read_and_validate())
 
     async def reload(self) -> bool:
-        """Read the files again; return whether new ones are in use. Bad files change nothing."""
+        """Reload the files and return whether they changed. Invalid files are ignored."""
         try:
-            material, context = await asyncio.to_thread(self._read_checked)
+            material, context = await asyncio.to_thread(self._read_and_validate)
         except TlsError as error:
             self.failed_reloads += 1
-            log.error(
-                "TLS files not reloaded, the old ones stay in use", extra={"reason": str(error)}
-            )
+            log.error("TLS reload failed; keeping the previous files", extra={"reason": str(error)})
             return False
         if material == self.material:
             return False
-        self._use(material, context)
+        self._activate(material, context)
         self.reloads += 1
         return True
 
     async def watch(self) -> None:
-        """Reload the files every `cert_poll_interval`, until cancelled."""
+        """Reload the files every `cert_poll_interval` until canceled."""
         while True:
             await asyncio.sleep(self.settings.cert_poll_interval)
             await self.reload()
 
     def server_credentials(self) -> grpc.ServerCredentials:
-        """Return credentials for a gRPC server; new connections get the newest certificate."""
-        import grpc  # noqa: PLC0415 - commands that need no gRPC start faster without it
+        """Return gRPC server credentials that use the latest certificate for new connections."""
+        import grpc  # noqa: PLC0415
 
         def configuration() -> grpc.ServerCertificateConfiguration:
             pairs = [(self.material.key, self.material.chain)]
             return grpc.ssl_server_certificate_configuration(pairs, self.material.roots or None)
 
-        # The second is asked for each new connection.
+        # gRPC invokes the callback for each new connection.
         return grpc.dynamic_ssl_server_credentials(
             configuration(), configuration, self.settings.verify_client_cert
         )
 
     def channel_credentials(self) -> grpc.ChannelCredentials:
-        """Return credentials for a new gRPC channel, which keeps the certificates of now."""
-        import grpc  # noqa: PLC0415 - as above
+        """Return gRPC channel credentials. A channel must be recreated to pick up a reload."""
+        import grpc  # noqa: PLC0415
 
         is_mutual = self.settings.verify_client_cert
         return grpc.ssl_channel_credentials(
@@ -128,44 +137,51 @@ class TlsFiles:
         )
 
     def channel_options(self) -> list[tuple[str, str]]:
-        """Return the options by which a gRPC channel expects `expected_name` of the server."""
+        """Return the gRPC channel options that apply `expected_name`."""
         name = self.settings.expected_name
         names = ("grpc.ssl_target_name_override", "grpc.default_authority")
         return [(option, name) for option in names] if name else []
 
     def ssl_context(self) -> ssl.SSLContext:
-        """Return a context for an HTTP server; new connections get the newest certificate."""
+        """Return an HTTP server context that uses the latest certificate for new connections."""
         context = self._server_context()
-        # A resumed session would not have its client's certificate checked again.
+        # Disable session resumption, which would skip client certificate verification.
         context.num_tickets = 0
 
-        def use_newest(connection: ssl.SSLObject, _name: str | None, _old: ssl.SSLContext) -> None:
+        def use_latest(connection: ssl.SSLObject, _name: str | None, _old: ssl.SSLContext) -> None:
             if self._context is not None:
                 connection.context = self._context
 
-        context.sni_callback = use_newest
+        context.sni_callback = use_latest
         return context
 
-    def _use(self, material: TlsMaterial, context: ssl.SSLContext | None) -> None:
-        self.material, self._context = material, context
+    def _activate(self, material: TlsMaterial, context: ssl.SSLContext | None) -> None:
+        self.material = material
+        self._context = context
         self.generation += 1
-        self.expiry = _expiry(material.chain) if material.chain else None
+        self.expiry = _certificate_expiry(material.chain) if material.chain else None
         if self.expiry is None:
             return
-        facts = {"section": self.section, "valid_until": strftime("%F %R UTC", gmtime(self.expiry))}
+        fields = {
+            "section": self.section,
+            "valid_until": strftime("%F %R UTC", gmtime(self.expiry)),
+        }
         if self.expiry < time():
-            log.error("the TLS certificate has expired: renew it, peers refuse it", extra=facts)
+            log.error(
+                "TLS certificate has expired; peers will reject it until it is renewed",
+                extra=fields,
+            )
         else:
-            log.info("TLS certificate loaded", extra=facts)
+            log.info("TLS certificate loaded", extra=fields)
 
-    def _read_checked(self) -> tuple[TlsMaterial, ssl.SSLContext | None]:
+    def _read_and_validate(self) -> tuple[TlsMaterial, ssl.SSLContext | None]:
         material = self._read()
         while True:
             context = self._server_context() if self.settings.cert_path else None
-            # The library reads the files itself: it must have seen the same.
-            if (again := self._read()) == material:
+            # OpenSSL reads the files itself, so retry if they changed in the meantime.
+            if (reread := self._read()) == material:
                 return material, context
-            material = again
+            material = reread
 
     def _read(self) -> TlsMaterial:
         return TlsMaterial(
@@ -174,51 +190,79 @@ class TlsFiles:
             roots=self._read_pem("ca_path", "CERTIFICATE"),
         )
 
-    def _name(self, key: str) -> str:
+    def _describe(self, key: str) -> str:
         return f"`{self.section}.{key}` ({getattr(self.settings, key)})"
 
-    def _read_pem(self, key: str, what: str) -> bytes:
+    def _read_pem(self, key: str, pem_label: str) -> bytes:
         path = getattr(self.settings, key)
         try:
             content = Path(path).read_bytes() if path else b""
         except OSError as error:
-            raise TlsError(f"cannot read {self._name(key)}: {error.strerror}") from None
-        if path and f"{what}-----".encode() not in content:
-            raise TlsError(f"{self._name(key)} is no PEM file with a {what.lower()}")
+            raise TlsError(f"cannot read {self._describe(key)}: {error.strerror}") from None
+        if path and f"{pem_label}-----".encode() not in content:
+            raise TlsError(
+                f"{self._describe(key)} is not a PEM file containing a {pem_label.lower()}"
+            )
         return content
 
     def _server_context(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         settings = self.settings
-        key, cert = self._name("key_path"), self._name("cert_path")
+        key = self._describe("key_path")
+        cert = self._describe("cert_path")
 
-        def refuse_password() -> str:
-            raise TlsError(f"the private key of {key} is encrypted: store it without a passphrase")
+        def reject_passphrase() -> str:
+            raise TlsError(f"the private key in {key} is encrypted: store it without a passphrase")
 
         try:
-            context.load_cert_chain(settings.cert_path, settings.key_path, refuse_password)
+            context.load_cert_chain(settings.cert_path, settings.key_path, reject_passphrase)
             if settings.ca_path:
                 context.load_verify_locations(settings.ca_path)
         except OSError as error:
             reason = getattr(error, "reason", error.strerror)
             if reason == "KEY_VALUES_MISMATCH":
                 raise TlsError(
-                    f"the private key of {key} is not for the certificate of {cert}"
+                    f"the private key in {key} does not match the certificate in {cert}"
                 ) from None
-            raise TlsError(f"the files of `{self.section}` cannot be used: {reason}") from None
+            raise TlsError(f"cannot load the `{self.section}` files: {reason}") from None
         if settings.verify_client_cert:
             context.verify_mode = ssl.CERT_REQUIRED
-            # As gRPC judges: any certificate of `ca_path` may end a chain.
+            # Match gRPC, which treats every certificate in `ca_path` as a trust anchor.
             context.verify_flags |= ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN
         return context
 
 
-def _expiry(chain: bytes) -> float | None:
-    """Return the end of the validity of the first certificate, in Unix seconds."""
-    # The private key may come first.
-    first = chain[chain.index(b"-----BEGIN CERT") :].partition(b"-----END CERTIFICATE-----")
-    found = _VALIDITY.search(ssl.PEM_cert_to_DER_cert(b"".join(first[:2]).decode("ascii")))
-    if found is None:
+@lru_cache(maxsize=256)
+def certificate_identities(pem: bytes) -> tuple[str, ...]:
+    """Return the URI and DNS subject alternative names of a PEM certificate.
+
+    The common name is ignored. A certificate that cannot be parsed has no identities.
+    """
+    from cryptography import x509  # noqa: PLC0415
+
+    try:
+        extensions = x509.load_pem_x509_certificate(pem).extensions
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (
+        ValueError,
+        x509.InvalidVersion,
+        x509.ExtensionNotFound,
+        x509.DuplicateExtension,
+        x509.UnsupportedGeneralNameType,
+    ):
+        return ()
+    return (
+        *names.get_values_for_type(x509.UniformResourceIdentifier),
+        *names.get_values_for_type(x509.DNSName),
+    )
+
+
+def _certificate_expiry(chain: bytes) -> float | None:
+    """Return when the first certificate in a PEM file expires, as a Unix timestamp."""
+    from cryptography import x509  # noqa: PLC0415
+
+    try:
+        return x509.load_pem_x509_certificate(chain).not_valid_after_utc.timestamp()
+    except (ValueError, x509.InvalidVersion):
+        # OpenSSL has already accepted the certificate, and its parser is more lenient.
         return None
-    text = found[1].decode("ascii")
-    return timegm(strptime(text, "%y%m%d%H%M%S" if len(text) == 12 else "%Y%m%d%H%M%S"))

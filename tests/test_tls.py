@@ -1,4 +1,4 @@
-"""TLS files: what is refused, what counts as new, and when a certificate ends."""
+"""Tests for TLS file validation, reloading and certificate parsing."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from proxy.tls import TlsError, TlsFiles, TlsSettings
+from proxy.tls import TlsError, TlsFiles, TlsSettings, certificate_identities
 from tests.support.certificates import Authority, replace_file, tls_settings
 
 
@@ -36,37 +36,43 @@ def encrypt_key(settings: TlsSettings) -> None:
     Path(settings.key_path).write_bytes(text)
 
 
-def use_another_key(settings: TlsSettings) -> None:
+def replace_key(settings: TlsSettings) -> None:
     other = Authority(Path(settings.ca_path).parent, "other").issue("other")
     replace_file(Path(settings.key_path), other.key.read_bytes())
 
 
 @pytest.mark.parametrize(
-    ("spoil", "problem"),
+    ("corrupt", "problem"),
     [
         (
-            lambda s: Path(s.cert_path).unlink(),
+            lambda tls: Path(tls.cert_path).unlink(),
             "cannot read `grpc.tls.cert_path` ({cert}): No such",
         ),
-        (lambda s: Path(s.key_path).write_text("x"), "`grpc.tls.key_path` ({key}) is no PEM file"),
-        (lambda s: Path(s.ca_path).write_text("x"), "`grpc.tls.ca_path` ({ca}) is no PEM file"),
-        (encrypt_key, "the private key of `grpc.tls.key_path` ({key}) is encrypted: store it"),
         (
-            use_another_key,
-            "the private key of `grpc.tls.key_path` ({key}) is not for the certificate of `grpc",
+            lambda tls: Path(tls.key_path).write_text("x"),
+            "`grpc.tls.key_path` ({key}) is not a PEM file",
+        ),
+        (
+            lambda tls: Path(tls.ca_path).write_text("x"),
+            "`grpc.tls.ca_path` ({ca}) is not a PEM file",
+        ),
+        (encrypt_key, "the private key in `grpc.tls.key_path` ({key}) is encrypted: store it"),
+        (
+            replace_key,
+            "the private key in `grpc.tls.key_path` ({key}) does not match the certificate in",
         ),
     ],
 )
-async def test_a_bad_file_is_named_and_changes_nothing(
+async def test_invalid_file_is_reported_and_previous_files_stay_active(
     settings: TlsSettings,
-    spoil: Callable[[TlsSettings], object],
+    corrupt: Callable[[TlsSettings], object],
     problem: str,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     files = TlsFiles(settings, "grpc.tls")
     files.load()
     material = files.material
-    spoil(settings)
+    corrupt(settings)
     expected = problem.format(cert=settings.cert_path, key=settings.key_path, ca=settings.ca_path)
     with pytest.raises(TlsError) as caught:
         files.load()
@@ -77,23 +83,23 @@ async def test_a_bad_file_is_named_and_changes_nothing(
 
 
 @pytest.mark.parametrize("year", [2020, 2051])
-def test_the_end_of_a_certificate_is_known(
+def test_certificate_expiry_is_read_and_logged(
     authority: Authority, year: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    end = datetime(year, 12, 31, 12, 30, tzinfo=UTC)
-    issued = authority.issue("n", not_after=end)
-    # One file may hold both, the key first.
+    expiry = datetime(year, 12, 31, 12, 30, tzinfo=UTC)
+    issued = authority.issue("n", not_after=expiry)
+    # The key may precede the certificate in the same file.
     issued.cert.write_bytes(issued.key.read_bytes() + issued.cert.read_bytes())
     files = TlsFiles(tls_settings(issued, authority.ca), "grpc.tls")
     with caplog.at_level(logging.INFO):
         files.load()
-    assert files.expiry == end.timestamp()
+    assert files.expiry == expiry.timestamp()
     (record,) = caplog.records
     assert vars(record)["valid_until"] == f"{year}-12-31 12:30 UTC"
     assert ("has expired" in record.message) is (year == 2020)
 
 
-async def test_only_new_content_counts_as_a_change(
+async def test_reload_detects_only_content_changes(
     authority: Authority, settings: TlsSettings
 ) -> None:
     files = TlsFiles(settings, "grpc.tls")
@@ -103,3 +109,10 @@ async def test_only_new_content_counts_as_a_change(
     assert await files.reload()
     assert (files.generation, files.reloads, files.failed_reloads) == (2, 1, 0)
     assert "PRIVATE" not in repr(files.material)
+
+
+def test_identities_are_uri_and_dns_names_only(authority: Authority) -> None:
+    issued = authority.issue("node", "indexer.example", "127.0.0.1", "admin@example.com")
+    assert certificate_identities(issued.cert.read_bytes()) == ("indexer.example",)
+    assert certificate_identities(authority.ca.read_bytes()) == ()
+    assert certificate_identities(b"garbage") == ()

@@ -1,4 +1,4 @@
-"""The node's configuration: Quickwit's node config file, `QW_*` variables, our `proxy:` section."""
+"""Node configuration: Quickwit's config file and `QW_*` variables, plus a `proxy` section."""
 
 from proxy.config.keys import render
 from proxy.config.load import config_path, load_config

@@ -1,8 +1,8 @@
-"""Reading a configuration file: variables replaced, then parsed as YAML, JSON or TOML.
+"""Read a config file in YAML, JSON or TOML format.
 
-Facts: Quickwit takes the format from the extension, reads YAML 1.2 and comments in JSON, and
-replaces `${VAR}` and `${VAR:-default}` before it parses. A line that starts with `#` stays as it
-is; a variable that is set but empty is used.
+The rules are Quickwit's: the extension selects the format, YAML is version 1.2, and JSON may
+contain comments. `${VAR}` and `${VAR:-default}` are expanded before parsing, except on lines that
+start with `#`. A variable that is set but empty expands to the empty string.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import re
 import tomllib
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from ruamel.yaml import YAML
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
@@ -20,70 +20,82 @@ from ruamel.yaml.scanner import ScannerError
 
 from proxy.config.values import ConfigError
 
-_REFERENCE: Final = re.compile(r"\$\{\s*([A-Za-z0-9_]+)\s*(?::-\s*([^\s}]+)\s*)?\}")
+_VARIABLE_REFERENCE: Final = re.compile(r"\$\{\s*([A-Za-z0-9_]+)\s*(?::-\s*([^\s}]+)\s*)?\}")
 _JSON_TOKEN: Final = re.compile(r'"(?:\\.|[^"\\])*"|//[^\n]*|#[^\n]*|/\*.*?\*/|\t', re.DOTALL)
 
 
-def read_document(path: Path, environ: Mapping[str, str]) -> dict[str, Any]:
-    """Return the keys and values of a file. `ConfigError` when it cannot be read or parsed."""
+def read_document(path: Path, environ: Mapping[str, str]) -> dict[str, object]:
+    """Read a config file, expand its variables and parse it.
+
+    Raises:
+        ConfigError: The file cannot be read or parsed.
+    """
     try:
         if path.suffix not in _PARSERS:
-            raise ConfigError("its extension must name the format: .yaml, .json or .toml")
-        text = _replace_variables(path.read_text(encoding="utf-8-sig"), environ)
+            raise ConfigError("the file extension must be .yaml, .json or .toml")
+        text = _expand_variables(path.read_text(encoding="utf-8-sig"), environ)
         document = _PARSERS[path.suffix](text)
         if not isinstance(document, dict):
-            raise ConfigError("it must hold keys with values, such as `version: 0.8`")
+            raise ConfigError("the file must contain a mapping, such as `version: 0.8`")
     except ConfigError as error:
-        raise ConfigError(*error.problems, where=f"`{path}`") from None
+        raise ConfigError(*error.problems, source=str(path)) from None
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or str(error)
-        raise ConfigError(reason, where=f"`{path}`") from None
+        raise ConfigError(reason, source=str(path)) from None
+    except RecursionError:
+        raise ConfigError("the file is nested too deeply", source=str(path)) from None
     return document
 
 
-def _replace_variables(text: str, environ: Mapping[str, str]) -> str:
-    problems, lines = [], text.split("\n")
+def _expand_variables(text: str, environ: Mapping[str, str]) -> str:
+    problems = []
+    lines = text.split("\n")
     for number, line in enumerate(lines, 1):
         if line.lstrip().startswith("#"):
             continue
-        for name, default in _REFERENCE.findall(line):
+        for name, default in _VARIABLE_REFERENCE.findall(line):
             if name not in environ and not default:
                 problems.append(
-                    f"line {number}: environment variable `{name}` is not set: set it, or write "
+                    f"line {number}: environment variable `{name}` is not set: set it, or use "
                     f"`${{{name}:-default}}`"
                 )
-        lines[number - 1] = _REFERENCE.sub(lambda match: environ.get(match[1], match[2]), line)
+        lines[number - 1] = _VARIABLE_REFERENCE.sub(
+            lambda match: environ.get(match[1], match[2]), line
+        )
     if problems:
         raise ConfigError(*problems)
     return "\n".join(lines)
 
 
-def _yaml(text: str) -> object:
+def _parse_yaml(text: str) -> object:
     try:
         return YAML(typ="safe", pure=True).load(text)
     except MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         problem = str(error.problem)
         if not isinstance(error, ScannerError | ParserError):
-            # The others quote the file, which may hold a secret.
+            # Other error types quote the input, which may contain a secret.
             problem = re.split("""['"]""", problem, maxsplit=1)[0].strip()
         raise ValueError(f"line {mark.line + 1 if mark else '?'}: {problem}") from None
-    except (YAMLError, ValueError):
-        raise ValueError("it has a number or a character that YAML does not allow") from None
+    except (YAMLError, ValueError, TypeError, KeyError):
+        raise ValueError("invalid number, key or character in YAML") from None
 
 
-def _json(text: str) -> object:
-    """Parse JSON as YAML, which includes it, once comments and tabs are blanks."""
-    return _yaml(
-        _JSON_TOKEN.sub(
-            lambda token: token[0] if token[0][0] == '"' else re.sub(r"[^\n]", " ", token[0]), text
-        )
-    )
+def _parse_json(text: str) -> object:
+    """Parse JSON with comments, using the YAML parser because YAML is a superset of JSON."""
+    return _parse_yaml(_JSON_TOKEN.sub(_blank_unless_string, text))
+
+
+def _blank_unless_string(token: re.Match[str]) -> str:
+    """Replace a comment or tab with spaces, preserving line numbers."""
+    if token[0].startswith('"'):
+        return token[0]
+    return re.sub(r"[^\n]", " ", token[0])
 
 
 _PARSERS: Final[dict[str, Callable[[str], object]]] = {
-    ".yaml": _yaml,
-    ".yml": _yaml,
-    ".json": _json,
+    ".yaml": _parse_yaml,
+    ".yml": _parse_yaml,
+    ".json": _parse_json,
     ".toml": tomllib.loads,
 }

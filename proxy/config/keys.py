@@ -1,7 +1,7 @@
-"""The keys of a configuration: their paths, their variables, and how a file writes their values.
+"""Config keys and their environment variables, derived from the settings classes.
 
-Facts: keys, aliases and variables are Quickwit's. Ours in addition: each key has a variable, `QW_`
-and its path, such as `QW_PROXY_MAX_LAG`.
+Key names, aliases and variables follow Quickwit. Unlike in Quickwit, every key has a variable,
+named after its path: `QW_PROXY_MAX_LAG` sets `proxy.max_lag`.
 """
 
 from __future__ import annotations
@@ -9,16 +9,16 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from types import NoneType
-from typing import Any, Final, get_args
+from typing import Final, get_args, get_origin
 
 from msgspec import Struct
 from msgspec.structs import fields
 
 from proxy.config.model import NodeConfig
-from proxy.config.values import Form
+from proxy.config.values import NONE, ValueSyntax
 from proxy.redaction import redact
 
-# Other spellings of a key, or of a part of its path.
+# Alternative spellings that Quickwit accepts for a key or for part of its path.
 ALIASES: Final = {
     "rest_listen_port": "rest.listen_port",
     "metastore.pg.": "metastore.postgres.",
@@ -27,79 +27,109 @@ ALIASES: Final = {
     ".validate_client": ".verify_client_cert",
     ".cert_reload_interval": ".cert_poll_interval",
 }
-# Variables that are not named after their key.
-_VARIABLES: Final = {
+_IRREGULAR_VARIABLES: Final = {
     "proxy.log_format": "QW_LOG_FORMAT",
     "proxy.log_level": "RUST_LOG",
     "tracing.enabled": "QW_ENABLE_OPENTELEMETRY_OTLP_EXPORTER",
     "tracing.protocol": "OTEL_EXPORTER_OTLP_PROTOCOL",
 }
-# Fields that no key gives.
-_COMPUTED: Final = ("role", "warnings", "secrets", "origins")
+# Fields of `NodeConfig` that the loader computes.
+_COMPUTED_FIELDS: Final = ("role", "warnings", "secrets", "origins")
 
 
-class Key(Struct, frozen=True):
-    """One key: the field that it gives, its path, and the form of its value.
+class ConfigKey(Struct, frozen=True):
+    """A key in the config file.
 
-    `section` is the class of a key that holds others. A key that `is_optional` may be None.
+    Attributes:
+        field: Name of the attribute in the settings class.
+        path: Dotted path in the file, such as `proxy.max_lag`.
+        syntax: How the value is parsed and rendered.
+        section: The settings class if the key is a section, otherwise None.
+        is_optional: Whether the setting can be None.
+        default: Value of the setting when the key is omitted.
     """
 
     field: str
     path: str
-    form: Form
-    section: Any
+    syntax: ValueSyntax
+    section: type[Struct] | None
     is_optional: bool
+    default: object
 
     @property
     def variable(self) -> str:
-        """The environment variable that beats the file."""
-        return _VARIABLES.get(self.path) or f"QW_{self.path.replace('.', '_').upper()}"
+        """The environment variable that overrides this key."""
+        return _IRREGULAR_VARIABLES.get(self.path, f"QW_{self.path.replace('.', '_').upper()}")
 
-    def write(self, value: Any) -> Any:
-        """Return a value as the file has it."""
-        return None if value is None and self.is_optional else self.form.write(value)
+    @property
+    def is_list(self) -> bool:
+        """Whether the value is written as a list."""
+        return get_origin(self.syntax.raw_type) is tuple
 
-
-def keys_of(cls: Any, prefix: str = "") -> Iterator[Key]:
-    """Yield the keys of a settings class whose section has the path `prefix`."""
-    for item in fields(cls):
-        is_optional = NoneType in get_args(item.type)
-        kind = get_args(item.type)[0] if is_optional else item.type
-        forms = (one for one in get_args(kind) if isinstance(one, Form))
-        section = kind if isinstance(kind, type) and issubclass(kind, Struct) else None
-        if item.name not in _COMPUTED:
-            path = prefix + item.encode_name
-            yield Key(item.name, path, next(forms, Form(kind)), section, is_optional)
+    def render(self, value: object) -> object:
+        """Convert a setting to its representation in a config file."""
+        if value is None:
+            # A null value selects the default, so it cannot be used to disable a limit.
+            return None if self.default is None else NONE
+        return self.syntax.render(value)
 
 
-def values_of(cls: Any = NodeConfig, prefix: str = "") -> Iterator[Key]:
-    """Yield the keys that hold a value, at any depth."""
-    for key in keys_of(cls, prefix):
-        yield from [key] if key.section is None else values_of(key.section, f"{key.path}.")
+def section_keys(section: type[Struct], prefix: str = "") -> Iterator[ConfigKey]:
+    """Yield the direct children of a section, with `prefix` prepended to their paths."""
+    for field in fields(section):
+        if field.name in _COMPUTED_FIELDS:
+            continue
+        is_optional = NoneType in get_args(field.type)
+        value_type = get_args(field.type)[0] if is_optional else field.type
+        syntaxes = (arg for arg in get_args(value_type) if isinstance(arg, ValueSyntax))
+        is_section = isinstance(value_type, type) and issubclass(value_type, Struct)
+        yield ConfigKey(
+            field=field.name,
+            path=prefix + field.encode_name,
+            syntax=next(syntaxes, ValueSyntax(value_type)),
+            section=value_type if is_section else None,
+            is_optional=is_optional,
+            default=field.default,
+        )
+
+
+def leaf_keys(section: type[Struct] = NodeConfig, prefix: str = "") -> Iterator[ConfigKey]:
+    """Recursively yield all keys that hold a value rather than a section."""
+    for key in section_keys(section, prefix):
+        if key.section is None:
+            yield key
+        else:
+            yield from leaf_keys(key.section, f"{key.path}.")
 
 
 def render(config: NodeConfig) -> str:
-    """Return all keys with their values as YAML, passwords redacted.
+    """Format the effective configuration as YAML, with secrets redacted.
 
-    A comment tells which values are not defaults, and where they come from.
+    Each value that was set explicitly has a comment that gives its origin.
     """
-    lines, above = [f"# role: {config.role.value}", 'version: "0.8"'], [""]
-    for path, value in _values(config):
+    lines = [f"# role: {config.role.value}", 'version: "0.8"']
+    open_sections: list[str] = []
+    for path, value in _rendered_values(config):
         *sections, name = path.split(".")
         for depth, section in enumerate(sections):
-            if above[: depth + 1] != sections[: depth + 1]:
+            if open_sections[: depth + 1] != sections[: depth + 1]:
                 lines.append(f"{'  ' * depth}{section}:")
-        above, origin = sections, config.origins.get(path)
-        text = json.dumps(value, ensure_ascii=False) + (f"  # {origin}" if origin else "")
-        lines.append(f"{'  ' * len(sections)}{name}: {text}")
-    return redact("\n".join([*lines, ""]), config.secrets)
+        open_sections = sections
+        indent = "  " * len(sections)
+        if value is None:
+            lines.append(f"{indent}# {name}: not set")
+            continue
+        line = f"{indent}{name}: {json.dumps(value, ensure_ascii=False)}"
+        if path in config.origins:
+            line += f"  # {config.origins[path]}"
+        lines.append(line)
+    return redact("\n".join(lines) + "\n", config.secrets)
 
 
-def _values(settings: Any, prefix: str = "") -> Iterator[tuple[str, object]]:
-    """Yield the path of each key, and its value as the file has it."""
-    for key in keys_of(settings.__class__, prefix):
+def _rendered_values(settings: Struct, prefix: str = "") -> Iterator[tuple[str, object]]:
+    for key in section_keys(type(settings), prefix):
         value = getattr(settings, key.field)
         if key.section is not None and value is not None:
-            yield from _values(value, f"{key.path}.")
+            yield from _rendered_values(value, f"{key.path}.")
         else:
-            yield key.path, key.write(value)
+            yield key.path, key.render(value)

@@ -1,7 +1,7 @@
-"""Loading a node's configuration: command line, environment, file and defaults, in this order.
+"""Load a node's configuration.
 
-Facts: keys, variables, defaults and validations are Quickwit's. An empty variable is ignored, a
-key without a value counts as not given, and sections that concern other services are accepted.
+In order of precedence, values come from the command line, the environment, the config file and
+the defaults. As in Quickwit, an empty variable or a key without a value counts as unset.
 """
 
 from __future__ import annotations
@@ -13,38 +13,61 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Any, Final, get_origin
+from typing import Any, Final
 from urllib.parse import unquote
 from uuid import uuid4
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from proxy.config.files import read_document
-from proxy.config.keys import ALIASES, Key, keys_of, values_of
-from proxy.config.model import EVERY_INTERFACE, URIS, GrpcSettings, NodeConfig, parse_levels
-from proxy.config.values import HOST_NAME, ConfigError, nearest
+from proxy.config.keys import ALIASES, ConfigKey, leaf_keys, section_keys
+from proxy.config.model import (
+    DATABASE_URI_KEYS,
+    WILDCARD_ADDRESSES,
+    GrpcSettings,
+    NodeConfig,
+    parse_log_levels,
+)
+from proxy.config.validation import check_node, check_settings, collect_warnings
+from proxy.config.values import HOST_NAME_PATTERN, NONE, ConfigError, suggest
 from proxy.roles import DEFAULT_SERVICES, SERVICE_NAMES, Role
 
-# Keys of Quickwit's configuration that mean nothing here, with all that is below them.
-_OTHER_KEYS: Final = (
-    *("version", "extra_cluster_ids", "default_index_root_uri"),
-    *("authorization", "compactor", "docs_clustering", "enable_standalone_compactors"),
-    *("indexer", "ingest_api", "jaeger", "metastore.file", "searcher", "storage"),
-    *("rest.cors_allow_origins", "rest.extra_headers"),
-    *("rest.max_connection_age", "rest.max_connection_age_grace"),
+# Quickwit keys and sections that are accepted but have no effect here.
+_IGNORED_KEYS: Final = (
+    "authorization",
+    "compactor",
+    "default_index_root_uri",
+    "docs_clustering",
+    "enable_standalone_compactors",
+    "extra_cluster_ids",
+    "indexer",
+    "ingest_api",
+    "jaeger",
+    "metastore.file",
+    "rest.cors_allow_origins",
+    "rest.extra_headers",
+    "rest.max_connection_age",
+    "rest.max_connection_age_grace",
+    "searcher",
+    "storage",
+    "version",
 )
-# What Kubernetes gives a container for a Service that is called `qw-proxy`, or `qw-proxy-...`.
-_OF_KUBERNETES: Final = re.compile(r".*_(SERVICE_HOST|(SERVICE_)?PORT(_.+)?)")
-# Callers of a router keep their connections: this makes them leave one that drains.
-_ROUTER_CONNECTION_AGE: Final = 10.0
+# Variables that Kubernetes injects if there is a Service named `qw-proxy` or `qw-proxy-...`.
+_KUBERNETES_VARIABLE: Final = re.compile(r".*_(SERVICE_HOST|(SERVICE_)?PORT(_.+)?)")
+# Clients keep their connections open. A maximum age moves them off a router that is draining.
+_ROUTER_CONNECTION_AGE_SECONDS: Final = 10.0
+# Shorter OTLP header values are tenant names and the like, which must not be redacted.
+_MIN_TOKEN_LENGTH: Final = 8
+# Deeper than any real key. YAML anchors can make a document infinitely deep.
+_MAX_KEY_DEPTH: Final = 5
 
 
 def config_path(argument: str | None, environ: Mapping[str, str] = os.environ) -> Path | None:
-    """Return the configuration file: the `--config` argument, else `QW_CONFIG`, else None."""
-    given = argument or environ.get("QW_CONFIG", "")
-    return Path(given.removeprefix("file://")) if given else None
+    """Return the config file given by the `--config` argument or by `QW_CONFIG`, if any."""
+    location = argument or environ.get("QW_CONFIG")
+    return Path(location.removeprefix("file://")) if location else None
 
 
 def load_config(
@@ -54,258 +77,263 @@ def load_config(
     services: Sequence[str] | None = None,
     is_node: bool = True,
 ) -> NodeConfig:
-    """Load and check a node's configuration. `ConfigError` lists everything that is wrong.
+    """Load and validate a configuration.
 
-    `services` are those of the command line. Without a file, environment and defaults remain.
-    Without `is_node` the configuration is for a caller of nodes: what a role needs, such as a
-    database, may be missing.
+    Args:
+        path: Config file, or None to use only the environment and the defaults.
+        environ: Environment variables.
+        services: Values of `--service`, which override `enabled_services`.
+        is_node: False for command-line clients, which need neither a role nor a database and may
+            use the config file of any Quickwit node.
+
+    Raises:
+        ConfigError: The configuration is invalid. All problems are reported together.
     """
-    environ = _translated(environ)
+    environ = _normalize_environment(environ)
     document = {} if path is None else read_document(path, environ)
-    reader = _Reader(document, environ)
+    reader = _SettingsReader(document, environ)
     if path is not None and str(document.get("version")) not in ("0.8", "0.7"):
-        reader.errors["version"] = 'the file needs `version: "0.8"` (or 0.7)'
-    given = reader.read(NodeConfig)
-    reader.check_unknown()
+        reader.errors["version"] = 'the file must set `version: "0.8"` (or 0.7)'
+    settings = reader.read_section(NodeConfig)
+    reader.check_unknown_keys()
+    reader.check_unknown_variables()
+
     if services:
-        given["enabled_services"] = _split(",".join(services))
+        settings["enabled_services"] = _split_list(",".join(services))
         reader.origins["enabled_services"] = "cli --service"
-    given["enabled_services"], role = _role(given.get("enabled_services", DEFAULT_SERVICES), reader)
+    enabled = _canonical_services(settings.get("enabled_services", DEFAULT_SERVICES))
+    settings["enabled_services"] = enabled
+    role = reader.select_role(enabled)
     if not is_node:
-        # The file may be that of Quickwit's other nodes.
         reader.errors.pop("enabled_services", None)
-    for owner, key in URIS.items():
-        if not (is_node and role is owner) and (error := reader.errors.pop(key, "")):
-            reader.warnings.append(f"{error} (not used by this role)")
+    for uri_role, key in DATABASE_URI_KEYS.items():
+        is_used = is_node and role is uri_role
+        if not is_used and key in reader.errors:
+            reader.warnings.append(f"{reader.errors.pop(key)} (not used by this role)")
+
     config = NodeConfig(
         role=role or Role.METASTORE,
-        secrets=tuple(_secret_tokens(environ)),
+        secrets=tuple(_otlp_tokens(environ)),
         origins=reader.origins,
-        **_with_defaults(given, role),
+        **_with_derived_defaults(settings, role),
     )
-    problems = [*_problems(config), *(_role_problems(config) if is_node and role else ())]
-    # A value that was refused has its default here: that is no second problem.
-    refused = [f"`{key}`" for key in reader.errors]
-    problems = [text for text in problems if not any(key in text for key in refused)]
-    if reader.errors or problems:
-        where = "" if path is None else f"`{path}`"
-        raise ConfigError(*reader.errors.values(), *problems, where=where)
-    for uri in (config.metastore_uri, config.metastore_read_replica_uri):
-        reader.warnings += uri.warnings if uri else ()
-    return replace(config, warnings=(*reader.warnings, *_advice(config)))
+    violations = list(check_settings(config))
+    if is_node and role is not None:
+        violations += check_node(config)
+    problems = list(reader.errors.values())
+    for violation in violations:
+        # An invalid value was replaced by its default, so rules that depend on it are meaningless.
+        if violation.keys.isdisjoint(reader.errors):
+            problems.append(violation.message)
+    if problems:
+        raise ConfigError(*problems, source=None if path is None else str(path))
+    return replace(config, warnings=(*reader.warnings, *collect_warnings(config)))
 
 
-class _Reader:
-    """Collects the values of a configuration, and by key what is wrong with them.
+class _SettingsReader:
+    """Reads settings from a config file and the environment, collecting problems as it goes.
 
-    `values` has the values of the file by dotted path. `origins` tells for each key that is given
-    whether its value is from the file or a variable.
+    Attributes:
+        errors: Error messages by key path or variable name.
+        warnings: Problems that do not prevent startup.
+        origins: Where each explicitly set key came from.
     """
 
-    def __init__(self, document: Mapping[str, Any], environ: Mapping[str, str]) -> None:
-        self.environ = environ
-        self.warnings: list[str] = []
+    def __init__(self, document: Mapping[str, object], environ: Mapping[str, str]) -> None:
         self.errors: dict[str, str] = {}
+        self.warnings: list[str] = []
         self.origins: dict[str, str] = {}
-        self.values: dict[str, Any] = {}
-        for given, value in flatten(document):
-            path = given
-            for alias, name in ALIASES.items():
-                path = path.replace(alias, name)
-            if path in self.values:
-                self.errors[path] = f"`{path}` is given twice, also as `{given}`: keep one"
-            self.values[path] = value
+        self._environ = environ
+        self._keys = list(leaf_keys())
+        self._unread: dict[str, object] = {}
+        for spelling, value in flatten(document):
+            path = spelling
+            for alias, canonical in ALIASES.items():
+                path = path.replace(alias, canonical)
+            if path in self._unread:
+                self.errors[path] = f"`{path}` is set twice, also as `{spelling}`: remove one"
+            self._unread[path] = value
 
-    def read(self, cls: Any, prefix: str = "") -> dict[str, Any]:
-        """Return the fields of a settings class that the file or a variable gives."""
-        found: dict[str, Any] = {}
-        for key in keys_of(cls, prefix):
-            if key.section is None:
-                found |= self._field(key)
-                continue
-            given = self.read(key.section, f"{key.path}.")
-            if given or self.values.get(key.path) == {}:
-                found[key.field] = key.section(**given)
-        return found
+    def read_section(self, section: type[Struct], prefix: str = "") -> dict[str, Any]:
+        """Return constructor arguments for the fields of `section` that are set explicitly."""
+        settings: dict[str, Any] = {}
+        for key in section_keys(section, prefix):
+            if key.section is not None:
+                children = self.read_section(key.section, f"{key.path}.")
+                if children or self._unread.get(key.path) == {}:
+                    settings[key.field] = key.section(**children)
+            elif (value := self._read_value(key)) is not UNSET:
+                settings[key.field] = value
+        return settings
 
-    def _field(self, key: Key) -> dict[str, Any]:
-        value, label, kind = self.values.pop(key.path, UNSET), f"`{key.path}`", key.form.raw
-        text = self.environ.get(key.variable, "").strip()
-        if text:
-            value, label = text, f"environment variable `{key.variable}` ({label})"
-            if kind is bool:
-                value = {"yes": "true", "no": "false"}.get(text.lower(), text)
-        elif key.variable in self.environ:
+    def _read_value(self, key: ConfigKey) -> object:
+        """Return the parsed value of a key, or `UNSET` if it is missing, empty or invalid."""
+        raw = self._unread.pop(key.path, UNSET)
+        label = f"`{key.path}`"
+        override = self._environ.get(key.variable, "").strip()
+        if override:
+            raw = override
+            label = f"environment variable `{key.variable}` ({label})"
+        elif key.variable in self._environ:
             self.warnings.append(f"environment variable `{key.variable}` is empty and ignored")
-        if value is UNSET or (value is None and not key.is_optional):
-            return {}
-        self.origins[key.path] = f"env {key.variable}" if text else "file"
-        if value in (None, "none") and key.is_optional:
-            return {key.field: None}
-        if isinstance(value, str) and get_origin(kind) is tuple:
-            value = _split(value)
+        if raw is UNSET:
+            return UNSET
+        if raw is None or (raw == "" and not key.syntax.parses_empty):
+            # The default is permissive, so make sure that an unset template value is noticed.
+            if key.path == "proxy.allowed_writers":
+                self.warnings.append(
+                    f"{label} has no value, so every client may write: use `[]` to deny all writes"
+                )
+            # Empty paths must fail validation instead of silently turning TLS off.
+            return "" if key.default == "" else UNSET
+        self.origins[key.path] = f"env {key.variable}" if override else "file"
         try:
-            return {key.field: key.form.read(msgspec.convert(value, kind, strict=not text))}
+            return _parse_value(key, raw, from_environment=bool(override))
         except ValueError as error:
-            self.errors[key.path] = f"{label}: {str(error).replace('Expected', 'must be')}"
-            return {}
+            self.errors[key.path] = f"{label}: {error}"
+            return UNSET
 
-    def check_unknown(self) -> None:
-        """Find typing errors among the keys that `read` left over, and among the variables."""
-        variables = {key.variable: key.path for key in values_of()}
-        known = {*_OTHER_KEYS, *variables.values()}
-        for path, value in self.values.items():
-            if any(one.startswith(f"{path}.") for one in known):
-                if value not in ({}, None):
-                    self.errors[path] = f"`{path}` must hold keys with values"
-            elif not any(f"{path}.".startswith(f"{one}.") for one in _OTHER_KEYS):
-                section = path.rpartition(".")[0]
-                names = {one for one in known if section and one.startswith(f"{section}.")}
-                names = names or {one.partition(".")[0] for one in known}
-                self.errors[path] = f"unknown key `{path}`: {nearest(path, names)}"
-        for name in self.environ.keys() - variables:
-            label = f"environment variable `{name}` is"
-            if name.startswith("QW_PROXY_") and not _OF_KUBERNETES.fullmatch(name):
-                own = (one for one in variables if one.startswith("QW_PROXY_"))
-                self.errors[name] = f"{label} unknown: {nearest(name, own)}"
-            elif name.startswith("QW_") and (like := get_close_matches(name, variables, 1, 0.9)):
-                # Quickwit's nodes have others.
-                self.warnings.append(f"{label} ignored: did you mean `{like[0]}`?")
+    def check_unknown_keys(self) -> None:
+        """Record an error for each key in the file that `read_section` did not consume."""
+        valid_paths = {*_IGNORED_KEYS, *(key.path for key in self._keys)}
+        for path, value in self._unread.items():
+            is_section = any(valid.startswith(f"{path}.") for valid in valid_paths)
+            is_ignored = any(f"{path}.".startswith(f"{ignored}.") for ignored in _IGNORED_KEYS)
+            if is_section:
+                if value not in ({}, None, ""):
+                    self.errors[path] = f"`{path}` must be a mapping"
+            elif not is_ignored:
+                parent = path.rpartition(".")[0]
+                siblings = {valid for valid in valid_paths if valid.startswith(f"{parent}.")}
+                top_level = {valid.partition(".")[0] for valid in valid_paths}
+                self.errors[path] = f"unknown key `{path}`: {suggest(path, siblings or top_level)}"
+
+    def check_unknown_variables(self) -> None:
+        """Reject unknown `QW_PROXY_*` variables, and warn about likely typos in other ones."""
+        variables = {key.variable for key in self._keys}
+        proxy_variables = {name for name in variables if name.startswith("QW_PROXY_")}
+        for name in self._environ.keys() - variables:
+            label = f"environment variable `{name}`"
+            if name.startswith("QW_PROXY_") and not _KUBERNETES_VARIABLE.fullmatch(name):
+                self.errors[name] = f"{label} is unknown: {suggest(name, proxy_variables)}"
+            elif name.startswith("QW_"):
+                # Not an error, because Quickwit has many variables of its own.
+                for match in get_close_matches(name, variables, n=1, cutoff=0.9):
+                    self.warnings.append(f"{label} is ignored: did you mean `{match}`?")
+
+    def select_role(self, services: Sequence[str]) -> Role | None:
+        """Return the role that `services` select, or record an error and return None."""
+        unknown = [name for name in services if name not in SERVICE_NAMES]
+        # Look for the standalone roles first, so that combining them with `metastore` fails.
+        role = next((role for role in reversed(Role) if role.value in services), None)
+        hint = f"run this node with `--service {(role or Role.METASTORE).value}`"
+        if unknown:
+            problem = f"an unknown service `{unknown[0]}`: {suggest(unknown[0], SERVICE_NAMES)}"
+        elif role is None:
+            problem = (
+                f"no supported service: {hint}, `metastore_read_replica` or `metastore_router`"
+            )
+        elif role is not Role.METASTORE and len(services) > 1:
+            problem = (
+                f"`{role.value}`, which must run standalone and cannot be combined with any other "
+                f"service: {hint}"
+            )
+        else:
+            if len(services) > 1:
+                self.warnings.append(f"services other than `metastore` are ignored: {hint}")
+            return role
+        self.errors["enabled_services"] = f"`enabled_services` contains {problem}"
+        return None
 
 
-def flatten(document: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield the dotted path and the value of each key."""
+def _parse_value(key: ConfigKey, raw: object, *, from_environment: bool) -> object:
+    """Convert a raw value to a setting. Only environment variables are coerced from strings."""
+    if isinstance(raw, str):
+        if key.is_list:
+            raw = _split_list(raw)
+        elif key.is_optional and raw == NONE:
+            return None
+        elif not raw.strip().isprintable():
+            raise ValueError("must contain only printable characters")
+        elif from_environment and key.syntax.raw_type is bool:
+            raw = {"yes": "true", "no": "false"}.get(raw.lower(), raw)
+    return key.syntax.parse(msgspec.convert(raw, key.syntax.raw_type, strict=not from_environment))
+
+
+def flatten(document: Mapping[str, object], prefix: str = "") -> Iterator[tuple[str, object]]:
+    """Yield the dotted path and value of each leaf in a nested mapping."""
     for name, value in document.items():
-        if isinstance(value, dict) and value:
+        if isinstance(value, dict) and value and prefix.count(".") < _MAX_KEY_DEPTH:
             yield from flatten(value, f"{prefix}{name}.")
         else:
             yield f"{prefix}{name}", value
 
 
-def _split(text: str) -> tuple[str, ...]:
-    """Return the items of a list that is written with commas."""
+def _split_list(text: str) -> tuple[str, ...]:
+    """Split a comma-separated list. `[]` is the empty list."""
+    if text == "[]":
+        return ()
     return tuple(item.strip() for item in text.split(",") if item.strip())
 
 
-def _translated(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment with Quickwit's and OpenTelemetry's variables in our own words.
+def _canonical_services(names: Sequence[str]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(SERVICE_NAMES.get(name, name) for name in names))
 
-    `RUST_LOG` is shared with Quickwit's nodes: what it says of other programs does not count.
-    """
-    found, levels = dict(environ), []
-    for item in found.pop("RUST_LOG", "").replace("::", ".").split(","):
+
+def _normalize_environment(environ: Mapping[str, str]) -> dict[str, str]:
+    """Translate variables shared with Quickwit and OpenTelemetry into values that we accept."""
+    normalized = dict(environ)
+    levels = []
+    for directive in normalized.pop("RUST_LOG", "").replace("::", ".").split(","):
+        translated = re.sub(r"^quickwit(_metastore)?=", "proxy=", directive.strip())
+        # Skip directives for other Rust crates.
         with suppress(ValueError):
-            levels.append(parse_levels(re.sub(r"^quickwit(_metastore)?=", "proxy=", item.strip())))
+            levels.append(parse_log_levels(translated))
     if levels:
-        found["RUST_LOG"] = ",".join(levels)
-    if log_format := found.get("QW_LOG_FORMAT"):
-        found["QW_LOG_FORMAT"] = "json" if log_format.lower() in ("json", "ddg") else "console"
-    if found.get("QW_AVAILABILITY_ZONE") == "":
-        # Kubernetes' word for a zone that it does not know.
-        del found["QW_AVAILABILITY_ZONE"]
-    if protocol := found.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL"):
-        found["OTEL_EXPORTER_OTLP_PROTOCOL"] = protocol
-    return found
+        normalized["RUST_LOG"] = ",".join(levels)
+    if log_format := normalized.get("QW_LOG_FORMAT"):
+        normalized["QW_LOG_FORMAT"] = "json" if log_format.lower() in ("json", "ddg") else "console"
+    if normalized.get("QW_AVAILABILITY_ZONE") == "":
+        # Kubernetes passes an empty string when the zone is unknown, which needs no warning.
+        del normalized["QW_AVAILABILITY_ZONE"]
+    if protocol := normalized.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL"):
+        normalized["OTEL_EXPORTER_OTLP_PROTOCOL"] = protocol
+    return normalized
 
 
-def _secret_tokens(environ: Mapping[str, str]) -> Iterator[str]:
-    """Yield the tokens in the headers of the exporter of spans: no log may show them."""
+def _otlp_tokens(environ: Mapping[str, str]) -> Iterator[str]:
+    """Yield the credentials in the OTLP exporter's headers, so that logs can redact them."""
     for name in ("OTEL_EXPORTER_OTLP_HEADERS", "OTEL_EXPORTER_OTLP_TRACES_HEADERS"):
-        for item in environ.get(name, "").split(","):
-            token = unquote(item.partition("=")[2]).rpartition(" ")[2]
-            if len(token) >= 8:  # Shorter values are names of tenants and the like.
+        for header in environ.get(name, "").split(","):
+            _, _, value = header.partition("=")
+            _, _, token = unquote(value).rpartition(" ")
+            if len(token) >= _MIN_TOKEN_LENGTH:
                 yield token
 
 
-def _role(names: Sequence[str], reader: _Reader) -> tuple[tuple[str, ...], Role | None]:
-    """Return the enabled services by their canonical names, and the role among them."""
-    enabled = tuple(dict.fromkeys(SERVICE_NAMES.get(name, name) for name in names))
-    unknown = next((name for name in enabled if name not in SERVICE_NAMES), None)
-    role = next((role for role in reversed(Role) if role.value in enabled), None)
-    run = f"run this node with `--service {(role or Role.METASTORE).value}`"
-    if unknown is not None:
-        problem = f"has an unknown service `{unknown}`: {nearest(unknown, SERVICE_NAMES)}"
-    elif role is None:
-        run += ", `metastore_read_replica` or `metastore_router`"
-        problem = f"has no service that runs here: {run}"
-    elif role is not Role.METASTORE and len(enabled) > 1:
-        problem = (
-            f"has `{role.value}`, which must run standalone and cannot be combined with any other "
-            f"service: {run}"
-        )
-    else:
-        if len(enabled) > 1:
-            reader.warnings.append(f"of `enabled_services` only `metastore` runs here: {run}")
-        return enabled, role
-    reader.errors["enabled_services"] = f"`enabled_services` {problem}"
-    return enabled, None
+def _with_derived_defaults(explicit: Mapping[str, Any], role: Role | None) -> dict[str, Any]:
+    """Add the defaults that depend on the host, the role or other settings."""
+    settings = {name: value for name, value in explicit.items() if value is not None}
+    settings.setdefault("node_id", _default_node_id())
 
+    rest_port = settings.get("rest_listen_port", 7280)
+    settings.setdefault("gossip_listen_port", rest_port)
+    # If the operating system picks the REST port, it picks the gRPC port too.
+    settings.setdefault("grpc_listen_port", rest_port + 1 if rest_port else 0)
 
-def _with_defaults(given: dict[str, Any], role: Role | None) -> dict[str, Any]:
-    """Complete the given values with the defaults that depend on other values."""
-    rest = given.get("rest_listen_port", 7280)
-    listen = given.get("listen_address", "")
-    if listen == "::" and not socket.has_dualstack_ipv6():
-        given["listen_address"] = "0.0.0.0"  # noqa: S104 - every interface was asked for
-    host = socket.gethostname().partition(".")[0]
-    grpc = given.get("grpc", GrpcSettings())
+    address = settings.get("listen_address", "127.0.0.1")
+    settings.setdefault("advertise_address", None if address in WILDCARD_ADDRESSES else address)
+    if address == "::" and not socket.has_dualstack_ipv6():
+        settings["listen_address"] = "0.0.0.0"  # noqa: S104 - the user asked for all interfaces
+
+    grpc = settings.get("grpc", GrpcSettings())
     if role is Role.ROUTER and grpc.max_connection_age is None:
-        given["grpc"] = replace(grpc, max_connection_age=_ROUTER_CONNECTION_AGE)
-    return {
-        "node_id": host if re.fullmatch(HOST_NAME, host) else f"node-{uuid4().hex[:8]}",
-        # A port of 0 is chosen by the system, and so is the one derived from it.
-        "grpc_listen_port": rest + 1 if rest else 0,
-        "gossip_listen_port": rest,
-        "advertise_address": None if listen in EVERY_INTERFACE else listen or "127.0.0.1",
-        **{name: value for name, value in given.items() if value is not None},
-    }
+        settings["grpc"] = replace(grpc, max_connection_age=_ROUTER_CONNECTION_AGE_SECONDS)
+    return settings
 
 
-def _problems(config: NodeConfig) -> Iterator[str]:
-    """Yield what is wrong with values that are well-formed."""
-    grpc, pool = config.grpc, config.pool
-    ports = [config.rest_listen_port, config.grpc_listen_port, config.health_listen_port]
-    used = [port for port in ports if port]
-    if len(used) > len(set(used)) or config.grpc_listen_port > 65535:
-        yield "`grpc_listen_port`, `rest.listen_port` and `health.listen_port` must be three ports"
-    if grpc.max_connection_age_grace is not None and grpc.max_connection_age is None:
-        yield "`grpc.max_connection_age_grace` requires `grpc.max_connection_age` to be set"
-    if pool.min_connections > pool.max_connections:
-        yield "`metastore.postgres.min_connections` must not be more than `max_connections`"
-    for section, tls in (("grpc.tls", grpc.tls), ("rest.tls", config.rest_tls)):
-        if tls is not None:
-            needs_ca = tls.verify_client_cert or (section == "grpc.tls" and config.routes)
-            for name in ("cert_path", "key_path", *(["ca_path"] if needs_ca else [])):
-                if not getattr(tls, name):
-                    yield f"`{section}.{name}` must name a PEM file"
-
-
-def _role_problems(config: NodeConfig) -> Iterator[str]:
-    """Yield what the node's role lacks."""
-    proxy = config.proxy
-    try:
-        _ = config.role.has_database and config.database_uri
-    except ConfigError as error:
-        yield str(error)
-    if proxy.search_only and (config.role is not Role.READ_REPLICA or proxy.primary):
-        yield (
-            "`proxy.search_only` says that the cluster has no primary: it needs "
-            "`metastore_read_replica` nodes alone, and no `proxy.primary`"
-        )
-    if config.routes and not (config.finds_backends or proxy.primary or proxy.replicas):
-        yield (
-            "`proxy.primary` must name the `metastore` nodes that calls are routed to, such as "
-            "`[metastore:7281]`; or set `proxy.discovery: gossip` and `proxy.gossip: true`"
-        )
-
-
-def _advice(config: NodeConfig) -> Iterator[str]:
-    """Yield warnings about a configuration that works, but hardly as it was meant."""
-    proxy, tls = config.proxy, config.grpc.tls
-    if proxy.shutdown_delay >= proxy.drain_timeout > 0:
-        yield "`proxy.drain_timeout` must be more than `proxy.shutdown_delay` for calls to finish"
-    if config.role.is_read_only and proxy.forward and tls is not None and not tls.ca_path:
-        yield (
-            "`grpc.tls.ca_path` is not set: certificates of other nodes cannot be verified, so no "
-            "call is passed on to them"
-        )
+def _default_node_id() -> str:
+    short_name = socket.gethostname().partition(".")[0]
+    if re.fullmatch(HOST_NAME_PATTERN, short_name):
+        return short_name
+    return f"node-{uuid4().hex[:8]}"

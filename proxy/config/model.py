@@ -1,13 +1,14 @@
-"""The configuration of a node: what there is to set, of which type, with its default.
+"""Settings classes: every config key with its type and default.
 
-Keys of the file are the names of the fields, unless `name` says otherwise. Keys and defaults are
-Quickwit's, those of `ProxySettings` ours. Times are seconds, sizes are bytes.
+A key has the name of its field unless `field(name=...)` overrides it. Keys and defaults outside
+the `proxy` section follow Quickwit. Durations are in seconds and sizes in bytes.
 
-The docstrings say what each field means, on a line of its own: `docs/configuration.md` shows it.
+The tables in `docs/configuration.md` are generated from the `Attributes` sections below.
 """
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping
 from typing import Annotated, Final, TypeAlias
@@ -20,47 +21,113 @@ from proxy.config.values import (
     ConfigError,
     Count,
     Duration,
-    Form,
     Host,
     HostName,
     Identifier,
     MessageSize,
+    Milliseconds,
     OptionalDuration,
+    PoolDuration,
     Port,
     PositiveDuration,
     Seeds,
-    Size,
+    SizeLimit,
     Targets,
+    ValueSyntax,
+    list_matching,
     one_of,
 )
 from proxy.roles import Role
 
+DATABASE_URI_KEYS: Final = {
+    Role.METASTORE: "metastore_uri",
+    Role.READ_REPLICA: "metastore_read_replica_uri",
+}
+WILDCARD_ADDRESSES: Final = ("0.0.0.0", "::")  # noqa: S104 - only used for comparison
+
+_LOG_DIRECTIVE: Final = re.compile(r"(?:proxy[\w.]*=)?(?:trace|debug|info|warn|error|off)")
+_LABEL: Final = re.compile(r"(?P<name>(?!__)[A-Za-z_][\w.-]*)\s*=\s*(?P<value>.+)", re.ASCII)
+
+
+def parse_log_levels(text: str) -> str:
+    """Validate and normalize log levels such as `info` or `info,proxy.client=debug`."""
+    normalized = text.lower().replace(" ", "")
+    if not all(_LOG_DIRECTIVE.fullmatch(directive) for directive in normalized.split(",")):
+        raise ValueError(
+            "must be trace, debug, info, warn, error or off, or a list such as "
+            "`info,proxy.client=debug`"
+        )
+    return normalized
+
+
+def _parse_labels(items: tuple[str, ...]) -> tuple[tuple[str, str], ...]:
+    labels = {}
+    for item in items:
+        if item.isprintable() and (match := _LABEL.fullmatch(item)):
+            # Like Quickwit's exporter, replace characters that Prometheus does not allow.
+            labels[re.sub(r"\W", "_", match["name"])] = match["value"]
+    if len(labels) < len(items):
+        raise ValueError("must be a list of `name=value` pairs with unique, valid label names")
+    return tuple(labels.items())
+
+
+def _render_labels(labels: tuple[tuple[str, str], ...]) -> list[str]:
+    return [f"{name}={value}" for name, value in labels]
+
+
+def _parse_directory(location: str) -> str:
+    # Quickwit also accepts a file URI and a leading `~`.
+    return os.path.expanduser(location.removeprefix("file://"))
+
+
+Labels: TypeAlias = Annotated[
+    tuple[tuple[str, str], ...], ValueSyntax(tuple[str, ...], _parse_labels, _render_labels)
+]
+# Converting a `PostgresUri` to a string redacts its secrets.
+Uri: TypeAlias = Annotated[PostgresUri, ValueSyntax(str, parse_postgres_uri, str)]
+Directory: TypeAlias = Annotated[str, ValueSyntax(str, _parse_directory)]
+AdvertisedServices: TypeAlias = Annotated[
+    tuple[str, ...],
+    list_matching("metastore|metastore_read_replica", "one of metastore, metastore_read_replica"),
+]
+Identities: TypeAlias = Annotated[
+    tuple[str, ...],
+    list_matching(
+        r"(\*\.)?[\w.-]+|[A-Za-z][\w+.-]*:[!-~]+",
+        "a DNS name or URI, exactly as in the certificate's subject alternative names",
+    ),
+]
+
 
 class PoolSettings(Struct, frozen=True):
-    """The limits of a database pool.
+    """Database connection pool settings.
 
-    min_connections  connections that stay open
-    max_connections  the most connections that calls use at once
-    acquire_timeout  how long a call waits for a connection, while the database is away 9 s at most
-    idle_timeout     closes connections that nobody uses; None means never
-    max_lifetime     closes connections of that age; None means never
+    Attributes:
+        min_connections: Number of connections to keep open.
+        max_connections: Maximum number of connections used for requests.
+        acquire_timeout: Maximum wait for a connection. Capped at 9 s while the database is
+            unavailable.
+        idle_timeout: Close connections that have been idle this long. `0` disables the timeout.
+        max_lifetime: Close connections when they reach this age. `0` disables the limit.
     """
 
     min_connections: Count = 0
     max_connections: Annotated[int, Meta(ge=1, le=1_000_000)] = 10
     acquire_timeout: PositiveDuration = field(default=10.0, name="acquire_connection_timeout")
-    idle_timeout: OptionalDuration = field(default=600.0, name="idle_connection_timeout")
-    max_lifetime: OptionalDuration = field(default=1800.0, name="max_connection_lifetime")
+    idle_timeout: PoolDuration = field(default=600.0, name="idle_connection_timeout")
+    max_lifetime: PoolDuration = field(default=1800.0, name="max_connection_lifetime")
 
 
 class PostgresFlags(Struct, frozen=True):
-    """What a `metastore` node may do to its database. Quickwit has these as variables only.
+    """Restrictions on a primary node. Quickwit supports these only as environment variables.
 
-    read_only                 refuse writes
-    skip_migrations           leave the schema alone, and wait until it is complete
-    skip_migration_locking    migrate without a lock that keeps other nodes from it, and only what
-                              this version needs
-    skip_deferred_migrations  apply only what this version needs
+    Attributes:
+        read_only: Open read-only sessions and reject writes.
+        skip_migrations: Do not migrate. Wait until another process has brought the schema up to
+            date.
+        skip_migration_locking: Migrate without the advisory lock that excludes other nodes. Also
+            skips deferred migrations.
+        skip_deferred_migrations: Apply only the required migrations.
     """
 
     read_only: bool = False
@@ -70,24 +137,26 @@ class PostgresFlags(Struct, frozen=True):
 
 
 class TlsSettings(tls.TlsSettings, frozen=True):
-    """The sections `grpc.tls` and `rest.tls`. Files are PEM.
+    """The `grpc.tls` and `rest.tls` sections.
 
-    cert_path           the certificate, with those of its intermediate authorities
-    key_path            its private key
-    ca_path             the authorities that sign the certificates of others
-    expected_name       the name in the certificates of other nodes, in place of their addresses
-    verify_client_cert  refuse callers without a certificate that an authority of `ca_path` signed
-    cert_poll_interval  how often the files are read again
+    Attributes:
+        cert_path: PEM file with the certificate, followed by any intermediate CA certificates.
+        key_path: PEM file with the unencrypted private key.
+        ca_path: PEM file with the CA certificates used to verify peers.
+        expected_name: Name to expect in other nodes' certificates, instead of their address.
+        verify_client_cert: Require a client certificate signed by a CA in `ca_path` (mTLS).
+        cert_poll_interval: How often to reload the files.
     """
 
     cert_poll_interval: PositiveDuration = 300.0
 
 
 class KeepAliveSettings(Struct, frozen=True):
-    """Pings of callers.
+    """HTTP/2 keepalive pings sent to clients.
 
-    interval  how often callers are pinged, if there is a section `grpc.keep_alive`
-    timeout   closes connections whose caller does not answer a ping for so long
+    Attributes:
+        interval: Time between pings. Applies only if the `grpc.keep_alive` section is present.
+        timeout: Close the connection if a ping is not acknowledged within this time.
     """
 
     interval: PositiveDuration = 10.0
@@ -95,11 +164,14 @@ class KeepAliveSettings(Struct, frozen=True):
 
 
 class GrpcSettings(Struct, frozen=True):
-    """Limits of the gRPC server. None means no limit.
+    """gRPC server settings.
 
-    max_message_size          the largest request or answer, at least 1 MB; the same in all nodes
-    max_connection_age        closes connections of that age; on a router 10 s by default
-    max_connection_age_grace  how long calls may go on after that
+    Attributes:
+        max_message_size: Maximum size of a request or response, from 1 MB to 2047 MiB. Use the
+            same value on all nodes.
+        max_connection_age: Close client connections when they reach this age.
+        max_connection_age_grace: Time allowed for in-flight requests on a connection that has
+            reached its maximum age. Unlimited if unset.
     """
 
     max_message_size: MessageSize = 20 * 1024 * 1024
@@ -109,72 +181,60 @@ class GrpcSettings(Struct, frozen=True):
     tls: TlsSettings | None = None
 
 
-def _advertised(items: tuple[str, ...]) -> tuple[str, ...]:
-    service = one_of("metastore", "metastore_read_replica")
-    return () if items == ("none",) else tuple(map(service.read, items))
-
-
 class RouterSettings(Struct, frozen=True):
-    """Settings of routers.
+    """Settings that apply only to routers.
 
-    advertise_as  what Quickwit's nodes take a router for: `metastore_read_replica`, `metastore`, a
-                  list of both, or `none`
+    Attributes:
+        advertise_as: Services that a router advertises to Quickwit: `metastore_read_replica`,
+            `metastore`, both, or `none`.
     """
 
-    advertise_as: Annotated[tuple[str, ...], Form(tuple[str, ...], _advertised)] = (
-        "metastore_read_replica",
-    )
+    advertise_as: AdvertisedServices = ("metastore_read_replica",)
 
 
 class CacheSettings(Struct, frozen=True):
-    """The cache of a replica node.
+    """Cache settings of a replica node.
 
-    enabled   whether replica nodes cache index and split metadata in `data_dir`
-    max_size  disk space limit for all cache files
+    Attributes:
+        enabled: Cache index and split metadata in `data_dir`.
+        max_size: Disk space limit for all cache files. If the metadata does not fit, the node
+            serves from PostgreSQL instead.
     """
 
     enabled: bool = True
-    max_size: Size = 16 * 1024**3
-
-
-_LEVEL: Final = r"(?:proxy[\w.]*=)?(?:trace|debug|info|warn|error|off)"
-
-
-def parse_levels(text: str) -> str:
-    """Return log levels such as `info` or `info,proxy.client=debug`; `ValueError` for others."""
-    if not re.fullmatch(rf"{_LEVEL}(?:,{_LEVEL})*", text := text.lower().replace(" ", "")):
-        raise ValueError(
-            "must be trace, debug, info, warn, error or off, or like `info,proxy.client=debug`"
-        )
-    return text
+    max_size: SizeLimit = 16 * 1024**3
 
 
 class ProxySettings(Struct, frozen=True):
-    """The section `proxy`. Targets are `host:port` or `dns:///name:port`.
+    """The `proxy` section, which Quickwit does not have.
 
-    gossip                  whether the node is a member of its cluster
-    discovery               `gossip` also finds the nodes to call in the cluster, `static` does not
-    primary                 `metastore` nodes that calls are routed to
-    replicas                `metastore_read_replica` nodes that calls are routed to
-    probe_interval          how often the database is probed
-    heartbeat_interval      how often a primary's node writes its heartbeat; None is never
-    drain_timeout           how long a node takes to end, at most
-    shutdown_delay          how long a node that ends goes on serving, at least
-    min_lsn_wait            how long a replica waits for a WAL position that a caller asks for
-    stalled_stream_timeout  ends a stream whose caller takes no message for so long
-    slow_query_threshold    calls that take longer are logged; None logs none
-    forward                 lets a replica's node pass on what it cannot serve, if it knows others
-    searcher_fallback       lets a primary node serve searchers while no replica node is ready
-    allowed_writers         client certificate identities that may call write RPCs
-    search_only             whether the cluster has no primary: its nodes only serve searches
-    log_format              `console` or `json`
-    log_level               `info`, `debug` and so on; also by module: `info,proxy.client=debug`
-
-    Of nodes that route calls:
-    max_lag                 how old the data of an answer may be; `none` is no bound
-    serve_stale             whether a replica over its bound answers when no primary can
-    fallback_concurrency    reads that a primary takes at once in place of replicas
-    freshness_interval      how often a node is asked for its WAL position
+    Attributes:
+        discovery: `static` uses only `proxy.primary` and `proxy.replicas` as backends. `gossip`
+            adds the members of the cluster.
+        primary: Primary nodes to route to, as `host:port` or `dns:///name:port`.
+        replicas: Replica nodes to route to, in the same format.
+        gossip: Join the Quickwit cluster through gossip.
+        probe_interval: Time between database health checks.
+        heartbeat_interval: How often a primary node writes the heartbeat used to measure
+            replication lag. `none` disables it.
+        drain_timeout: Maximum duration of a graceful shutdown.
+        shutdown_delay: Minimum time to keep serving after SIGTERM.
+        min_lsn_wait: Maximum wait for the standby to replay a WAL position that a client requires.
+        stalled_stream_timeout: Close a response stream if the client stops reading for this long.
+            `none` disables the timeout.
+        slow_query_threshold: Log requests that take longer than this. `none` disables the log.
+        forward: Let a replica node forward reads that it cannot serve to other nodes.
+        searcher_fallback: Let a primary node serve searchers while no replica node is ready.
+        allowed_writers: Client certificate identities (DNS or URI SANs) that may call write RPCs.
+            An empty list denies all writes.
+        search_only: Run in a cluster that has no primary node and only serves searches. Source
+            credentials are redacted.
+        max_lag: Maximum acceptable lag of a response. `none` removes the limit.
+        serve_stale: Serve data older than `proxy.max_lag` when no fresh source is available.
+        fallback_concurrency: Maximum number of concurrent reads that fall back to a primary node.
+        freshness_interval: How often to poll each backend for its WAL position.
+        log_format: `console` or `json`.
+        log_level: Log level, optionally per module: `info,proxy.client=debug`.
     """
 
     discovery: Annotated[str, one_of("static", "gossip")] = "gossip"
@@ -191,7 +251,7 @@ class ProxySettings(Struct, frozen=True):
     forward: bool = True
     searcher_fallback: bool = True
     cache: CacheSettings = CacheSettings()
-    allowed_writers: tuple[str, ...] | None = None
+    allowed_writers: Identities | None = None
     search_only: bool = False
     max_lag: PositiveDuration | None = 10.0
     serve_stale: bool = True
@@ -199,80 +259,59 @@ class ProxySettings(Struct, frozen=True):
     freshness_interval: PositiveDuration = 0.25
     router: RouterSettings = RouterSettings()
     log_format: Annotated[str, one_of("console", "json")] = "console"
-    log_level: Annotated[str, Form(str, parse_levels)] = "info"
+    log_level: Annotated[str, ValueSyntax(str, parse_log_levels)] = "info"
 
 
 class TracingSettings(Struct, frozen=True):
-    """The export of traces.
+    """OpenTelemetry settings.
 
-    enabled   whether spans are exported
-    protocol  OTLP over `grpc` or `http/protobuf`
+    Attributes:
+        enabled: Export spans over OTLP.
+        protocol: `grpc` or `http/protobuf`.
     """
 
     enabled: bool = False
     protocol: Annotated[str, one_of("grpc", "http/protobuf")] = "grpc"
 
 
-def _labels(items: tuple[str, ...]) -> tuple[tuple[str, str], ...]:
-    pairs = re.findall(r"^(_(?!_)|[A-Za-z])([\w.-]*)\s*=\s*(.+)$", "\n".join(items), re.MULTILINE)
-    # Quickwit's exporter writes an underscore for what no label's name may have.
-    found = {first + re.sub(r"\W", "_", rest): value for first, rest, value in pairs}
-    if len(found) < len(items):
-        raise ValueError("must be a list of `name=value`, each name once and a letter first")
-    return tuple(found.items())
-
-
-Labels: TypeAlias = Annotated[
-    tuple[tuple[str, str], ...],
-    Form(tuple[str, ...], _labels, lambda labels: [f"{name}={value}" for name, value in labels]),
-]
-# Its text form in the file; `str` gives it without the password.
-Uri: TypeAlias = Annotated[PostgresUri, Form(str, parse_postgres_uri, str)]
-Milliseconds: TypeAlias = Annotated[
-    float,
-    Form(Annotated[int, Meta(ge=1)], lambda raw: raw / 1000, lambda value: round(value * 1000)),
-]
-# Quickwit takes a URI as well.
-Folder: TypeAlias = Annotated[str, Form(str, lambda path: path.removeprefix("file://"))]
-
-# The key that names the database of a role.
-URIS: Final = {Role.METASTORE: "metastore_uri", Role.READ_REPLICA: "metastore_read_replica_uri"}
-EVERY_INTERFACE: Final = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
-
-
 class NodeConfig(Struct, frozen=True):
-    """The whole configuration of a node; `load_config` makes it.
+    """The complete configuration of a node, as returned by `load_config`.
 
-    enabled_services            `metastore`, `metastore_read_replica` or `metastore_router`
-    cluster_id                  the same in all nodes of a cluster
-    node_id                     unique in the cluster
-    availability_zone           routers prefer replicas of their own zone
-    listen_address              the interface; `0.0.0.0` is every one, `::` those of IPv6 as well
-    advertise_address           where other nodes reach this one
-    rest_listen_port            HTTP: health, metrics, status page
-    grpc_listen_port            the metastore's service
-    gossip_listen_port          the cluster's gossip, by UDP
-    health_listen_port          the health paths on a port of their own, never encrypted
-    gossip_interval             milliseconds between two rounds of gossip
-    gossip_protocol_version     0, or 1 where all nodes of the cluster have it
-    peer_seeds                  some nodes of the cluster, by which this one finds the others
-    metastore_uri               the primary, for `metastore` nodes
-    metastore_read_replica_uri  the replica, for `metastore_read_replica` nodes
-    metrics_labels              labels of all metrics, each `name=value`
-    data_dir                    where a replica's node keeps its local copy
+    Port 0 lets the operating system pick a port. If `advertise_address` is None, the node listens
+    on all interfaces and detects its address at startup.
 
-    `advertise_address` is None when the node listens on every interface and none was given: the
-    node then looks for one. A port
-    of 0 lets the system choose. `secrets` are tokens that no log may show; a `PostgresUri` hides
-    its password itself. `origins` tells which keys are not defaults, and where their values come
-    from.
+    Attributes:
+        role: The role selected by `enabled_services`.
+        enabled_services: The node's role: `metastore`, `metastore_read_replica` or
+            `metastore_router`.
+        cluster_id: Cluster name. Must be the same on all nodes.
+        node_id: Node name. Must be unique in the cluster.
+        availability_zone: The node's zone. Routers prefer replica nodes in their own zone.
+        listen_address: Address to bind. Use `0.0.0.0` for all IPv4 interfaces, or `::` to include
+            IPv6.
+        advertise_address: Address at which other nodes can reach this node.
+        rest_listen_port: HTTP port for health checks, metrics and the status page.
+        grpc_listen_port: Port of the metastore gRPC service.
+        gossip_listen_port: UDP port for gossip.
+        health_listen_port: Additional port that serves only health checks, always without TLS.
+        gossip_interval: Time between gossip rounds.
+        gossip_protocol_version: 0, or 1 if every node in the cluster supports it.
+        peer_seeds: Gossip addresses of nodes to contact when joining the cluster.
+        metastore_uri: URI of the primary database. Required on primary nodes.
+        metastore_read_replica_uri: URI of the database to read from, usually a standby. Required
+            on replica nodes.
+        metrics_labels: Labels to add to every metric, as `name=value`.
+        data_dir: Directory for a replica node's cache. Created if missing. Give each node its own.
+        warnings: Non-fatal problems found while loading.
+        secrets: Tokens to redact from logs. A `PostgresUri` redacts its own secrets.
+        origins: Where each explicitly set key came from, by key path.
     """
 
     role: Role
     enabled_services: tuple[str, ...] = ()
     cluster_id: Identifier = "quickwit-default-cluster"
     node_id: HostName = "localhost"
-    availability_zone: str | None = None
+    availability_zone: Annotated[str, Meta(max_length=255)] | None = None
     listen_address: Host = "127.0.0.1"
     advertise_address: Host | None = "127.0.0.1"
     rest_listen_port: Port = field(default=7280, name="rest.listen_port")
@@ -291,15 +330,19 @@ class NodeConfig(Struct, frozen=True):
     postgres: PostgresFlags = PostgresFlags()
     tracing: TracingSettings = TracingSettings()
     metrics_labels: Labels = ()
-    data_dir: Folder = "qwdata"
+    data_dir: Directory = "qwdata"
     warnings: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
     origins: Mapping[str, str] = {}
 
     @property
     def database_uri(self) -> PostgresUri:
-        """The database of this node's role. `ConfigError` when it has none, or none is set."""
-        if (key := URIS.get(self.role)) is None:
+        """The URI of the database that this node's role uses.
+
+        Raises:
+            ConfigError: The role has no database, or the URI is not set.
+        """
+        if (key := DATABASE_URI_KEYS.get(self.role)) is None:
             raise ConfigError(f"the `{self.role.value}` service has no database")
         uri: PostgresUri | None = getattr(self, key)
         if uri is None:
@@ -311,29 +354,29 @@ class NodeConfig(Struct, frozen=True):
 
     @property
     def local_address(self) -> str:
-        """The address by which programs on the node's own host reach it."""
-        # `::` takes IPv4 as well, and a container may have no `::1`.
-        return "127.0.0.1" if self.listen_address in EVERY_INTERFACE else self.listen_address
+        """The address at which the node is reachable from its own host."""
+        # A socket bound to `::` also accepts IPv4, and containers often lack `::1`.
+        return "127.0.0.1" if self.listen_address in WILDCARD_ADDRESSES else self.listen_address
 
     @property
     def finds_backends(self) -> bool:
-        """Whether the node finds those that it sends calls to among the members of its cluster."""
+        """Whether the node discovers backends through gossip."""
         return self.proxy.gossip and self.proxy.discovery == "gossip"
 
     @property
-    def routes(self) -> bool:
-        """Whether the node sends calls to other nodes.
+    def has_backends(self) -> bool:
+        """Whether backends are configured, either statically or through gossip."""
+        return self.finds_backends or bool(self.proxy.primary or self.proxy.replicas)
 
-        A replica's node does if it can: it has to know others, and by `ca_path` their certificates.
-        """
-        proxy, tls = self.proxy, self.grpc.tls
-        knows_others = bool(self.finds_backends or proxy.primary or proxy.replicas)
-        can_forward = knows_others and (tls is None or bool(tls.ca_path))
-        return self.role is Role.ROUTER or (
-            self.role.is_read_only and proxy.forward and can_forward
-        )
+    @property
+    def routes(self) -> bool:
+        """Whether the node forwards requests to other nodes."""
+        if self.role is not Role.READ_REPLICA:
+            return self.role is Role.ROUTER
+        can_verify_peers = self.grpc.tls is None or bool(self.grpc.tls.ca_path)
+        return self.proxy.forward and self.has_backends and can_verify_peers
 
     @property
     def is_database_read_only(self) -> bool:
-        """Whether database sessions are read-only: by role, or by `QW_POSTGRES_READ_ONLY`."""
+        """Whether the role or `QW_POSTGRES_READ_ONLY` makes database sessions read-only."""
         return self.role.is_read_only or self.postgres.read_only

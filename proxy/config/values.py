@@ -1,7 +1,9 @@
-"""The types of configuration values: how a file writes each, and what it means here.
+"""Types of configuration values, with their parsers and formatters.
 
-Durations and sizes are written as for Quickwit (humantime, bytesize): `10s`, `1min 30s`, `20MiB`.
-Here they are seconds and bytes.
+Durations and sizes use Quickwit's syntax (the humantime and bytesize crates), for example `10s`,
+`1min 30s` and `20MiB`. They are parsed into seconds and bytes.
+
+Error messages never quote a value, because a misplaced value may be a secret.
 """
 
 from __future__ import annotations
@@ -14,156 +16,240 @@ from typing import Annotated, Any, Final, TypeAlias
 
 from msgspec import Meta
 
-from proxy.addresses import TARGET_FORMS, parse_seed, parse_target
+from proxy.addresses import TARGET_FORMATS, parse_seed, parse_target
 from proxy.redaction import redact
+
+# The value that disables a limit or empties a list.
+NONE: Final = "none"
+
+HOST_NAME_PATTERN: Final = r"(?=.{1,253}$)(?:(?!-)[A-Za-z0-9-]{1,63}(?<!-)(?:\.(?!$)|$))+"
+_IPV6_PATTERN: Final = r"(?=.*:.*:)[\dA-Fa-f:.]+"
+
+_DURATION_TERM: Final = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]+)\s*")
+_SECONDS_PER_UNIT: Final = {
+    **dict.fromkeys(("millis", "msec", "ms"), 0.001),
+    **dict.fromkeys(("seconds", "second", "secs", "sec", "s"), 1.0),
+    **dict.fromkeys(("minutes", "minute", "mins", "min", "m"), 60.0),
+    **dict.fromkeys(("hours", "hour", "hrs", "hr", "h"), 3600.0),
+    **dict.fromkeys(("days", "day", "d"), 86400.0),
+    **dict.fromkeys(("weeks", "week", "wks", "wk", "w"), 604800.0),
+}
+_MAX_DURATION_SECONDS: Final = 100 * 365 * 86400
+
+_SIZE: Final = re.compile(
+    r"(?P<number>[0-9]+(?:\.[0-9]*)?|\.[0-9]+)\s*(?:(?P<prefix>[kmgtpe])(?P<binary>i)?)?b?"
+)
+_PREFIX_EXPONENTS: Final = {None: 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5, "e": 6}
+_MAX_SIZE_BYTES: Final = 1024**6
+# gRPC stores message limits in signed 32-bit integers.
+_MAX_MESSAGE_BYTES: Final = 2047 * 1024**2
 
 
 class ConfigError(ValueError):
-    """A configuration that cannot be used. `problems` has a message for each reason."""
+    """The configuration is invalid.
 
-    def __init__(self, *problems: str, where: str = "") -> None:
-        self.problems = tuple(map(redact, problems))
-        text = "\n  - ".join(self.problems)
+    Attributes:
+        problems: One message per problem, with passwords redacted.
+    """
+
+    def __init__(self, *problems: str, source: str | None = None) -> None:
+        self.problems = tuple(redact(problem) for problem in problems)
+        message = "\n  - ".join(self.problems)
         if len(problems) > 1:
-            text = f"{len(problems)} problems\n  - {text}"
-        super().__init__(f"{where}: {text}" if where else text)
+            message = f"{len(problems)} problems\n  - {message}"
+        super().__init__(f"`{source}`: {message}" if source else message)
 
 
-def nearest(name: str, known: Iterable[str]) -> str:
-    """Return the hint for an unknown name: the known one that is like it, or all of them."""
-    choices = {one.lower(): one for one in sorted(known)}
-    if close := difflib.get_close_matches(name.lower(), choices, n=1, cutoff=0.7):
-        return f"did you mean `{choices[close[0]]}`?"
-    return f"known are {', '.join(choices.values())}"
+def suggest(name: str, valid_names: Iterable[str]) -> str:
+    """Return a hint for an unknown name: the closest match, or else all valid names."""
+    choices = {choice.lower(): choice for choice in sorted(valid_names)}
+    if matches := difflib.get_close_matches(name.lower(), choices, n=1, cutoff=0.7):
+        return f"did you mean `{choices[matches[0]]}`?"
+    return f"expected one of {', '.join(choices.values())}"
 
 
 @dataclass(frozen=True)
-class Form:
-    """How a file writes a value: with the type `raw`, which `read` converts and `write` restores.
+class ValueSyntax:
+    """An annotation that describes how a setting is written in a config file.
 
-    `read` raises a `ValueError` that says what the value must be.
+    Attributes:
+        raw_type: Type of the value in the file.
+        parse: Converts a raw value to the setting. Raises `ValueError` with a "must be" message.
+        render: Inverse of `parse`.
+        parses_empty: Whether an empty string is passed to `parse` instead of selecting the default.
     """
 
-    raw: Any
-    read: Callable[[Any], Any] = lambda value: value
-    write: Callable[[Any], Any] = lambda value: value
+    raw_type: Any
+    parse: Callable[[Any], object] = lambda value: value
+    render: Callable[[Any], object] = lambda value: value
+    parses_empty: bool = False
 
 
-def matching(pattern: str, meaning: str) -> Form:
-    """Return the form of a text that matches a pattern."""
+def matching(pattern: str, description: str) -> ValueSyntax:
+    """Return the syntax of a string that must match a regular expression."""
 
-    def read(value: str) -> str:
+    def parse(value: str) -> str:
         if not re.fullmatch(pattern, value, re.ASCII):
-            raise ValueError(f"must be {meaning}")
+            raise ValueError(f"must be {description}")
         return value
 
-    return Form(str, read)
+    return ValueSyntax(str, parse)
 
 
-def one_of(*words: str) -> Form:
-    """Return the form of a value that is one of a few words."""
-    return matching("|".join(words), f"one of {', '.join(words)}")
+def one_of(*choices: str) -> ValueSyntax:
+    """Return the syntax of a string with a fixed set of values."""
+    return matching("|".join(choices), f"one of {', '.join(choices)}")
 
 
-def _items(parse: Callable[[str], object], meaning: str) -> Form:
-    """Return the form of a list of texts that `parse` takes; repeated ones are left out."""
+def list_of(validate: Callable[[str], object], description: str) -> ValueSyntax:
+    """Return the syntax of a list of strings. Duplicates are dropped.
 
-    def read(items: tuple[str, ...]) -> tuple[str, ...]:
+    Args:
+        validate: Raises `ValueError` for an invalid item.
+        description: What a valid item looks like, for error messages.
+    """
+
+    def parse(items: tuple[str, ...]) -> tuple[str, ...]:
+        if items == (NONE,):
+            return ()
         for position, item in enumerate(items, 1):
             try:
-                parse(item)
+                validate(item)
             except ValueError:
-                raise ValueError(f"item {position} must be {meaning}") from None
+                raise ValueError(f"item {position} must be {description}") from None
         return tuple(dict.fromkeys(items))
 
-    return Form(tuple[str, ...], read)
+    return ValueSyntax(tuple[str, ...], parse)
 
 
-_UNITS: Final = {
-    1e-3: "millis msec ms",
-    1.0: "seconds second secs sec s",
-    60.0: "minutes minute mins min m",
-    3600.0: "hours hour hrs hr h",
-    86400.0: "days day d",
-    604800.0: "weeks week wks wk w",
-}
-_SECONDS: Final = {name: size for size, names in _UNITS.items() for name in names.split()}
-_SPAN: Final = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]+)\s*")
+def list_matching(pattern: str, description: str) -> ValueSyntax:
+    """Return the syntax of a list whose items must match a regular expression."""
+    return list_of(matching(pattern, description).parse, description)
 
 
 def parse_duration(text: str) -> float:
-    """Return a duration such as `10s` or `1min 30s` in seconds; `ValueError` for another text."""
-    spans = _SPAN.findall(text)
-    is_valid = spans and not _SPAN.sub("", text) and all(unit in _SECONDS for _, unit in spans)
-    if not is_valid and text != "0":
+    """Parse a duration such as `10s` or `1min 30s` into seconds.
+
+    Raises:
+        ValueError: The duration is malformed or out of range.
+    """
+    if text == "0":
+        return 0.0
+    terms = _DURATION_TERM.findall(text)
+    remainder = _DURATION_TERM.sub("", text)
+    if not terms or remainder or any(unit not in _SECONDS_PER_UNIT for _, unit in terms):
         raise ValueError("must be a duration with a unit, such as `10s`, `1min 30s` or `200ms`")
-    return sum(float(number) * _SECONDS[unit] for number, unit in spans)
-
-
-def render_duration(seconds: float | None) -> str:
-    """Return a text from which `parse_duration` gives the same seconds; `0s` for None."""
-    if not seconds or seconds % 1:
-        return f"{seconds * 1000:.10g}ms" if seconds else "0s"
-    units = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
-    return next(f"{seconds / size:.0f}{unit}" for size, unit in units if seconds % size == 0)
-
-
-def _positive_duration(text: str) -> float:
-    if not (seconds := parse_duration(text)):
-        raise ValueError("must be longer than zero")
+    seconds = sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in terms)
+    if 0 < seconds < 0.001 or seconds > _MAX_DURATION_SECONDS:
+        raise ValueError("must be between 1ms and 100 years")
     return seconds
 
 
-_SIZE: Final = re.compile(r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)\s*(?:([kmgtpe])(i?))?b?")
+def render_duration(seconds: float | None) -> str:
+    """Format a duration in the largest unit that represents it exactly."""
+    if seconds is None:
+        return NONE
+    if seconds == 0:
+        return "0s"
+    for unit in ("d", "h", "min", "s"):
+        count, remainder = divmod(seconds, _SECONDS_PER_UNIT[unit])
+        if remainder == 0:
+            return f"{count:.0f}{unit}"
+    return f"{seconds * 1000:.15g}ms"
+
+
+def _parse_positive_duration(text: str) -> float:
+    seconds = parse_duration(text)
+    if seconds == 0:
+        raise ValueError("must be greater than zero")
+    return seconds
+
+
+def _parse_optional_duration(value: str | int) -> float | None:
+    if value in ("", NONE):
+        return None
+    return parse_duration(str(value)) or None
 
 
 def parse_size(value: str | int) -> int:
-    """Return a size such as `20MiB`, `20 MB` or `1000000` in bytes; `ValueError` for another."""
+    """Parse a size such as `20MiB`, `20 MB` or `1000000` into bytes.
+
+    Raises:
+        ValueError: The size is malformed or out of range.
+    """
     match = _SIZE.fullmatch(str(value).lower())
     if match is None:
         raise ValueError("must be a size, such as `20MiB`, `20 MB` or a number of bytes")
-    power = " kmgtpe".index(match[2] or " ")
-    return int(float(match[1]) * (1024 if match[3] else 1000) ** power)
+    base = 1024 if match["binary"] else 1000
+    size = float(match["number"]) * base ** _PREFIX_EXPONENTS[match["prefix"]]
+    if size > _MAX_SIZE_BYTES:
+        raise ValueError("must be at most 1EiB")
+    return int(size)
 
 
-def _message_size(value: str | int) -> int:
-    if (size := parse_size(value)) < 1_000_000:
+def render_size(size: int) -> str:
+    """Format a size in bytes, using GiB or MiB where that is exact."""
+    for unit, unit_bytes in (("GiB", 1024**3), ("MiB", 1024**2)):
+        if size > 0 and size % unit_bytes == 0:
+            return f"{size // unit_bytes} {unit}"
+    return f"{size} B"
+
+
+def _parse_size_limit(value: str | int) -> int:
+    size = parse_size(value)
+    if size < 1_000_000:
         raise ValueError("must be at least 1MB")
     return size
 
 
-def render_size(size: int) -> str:
-    """Return a text from which `parse_size` gives the same bytes."""
-    return f"{size >> 20} MiB" if size and size % (1 << 20) == 0 else f"{size} B"
+def _parse_message_size(value: str | int) -> int:
+    # Quickwit accepts larger values, so they are capped rather than rejected.
+    return min(_parse_size_limit(value), _MAX_MESSAGE_BYTES)
 
 
-HOST_NAME: Final = r"(?=.{1,253}$)(?:(?!-)[A-Za-z0-9-]{1,63}(?<!-)(?:\.(?!$)|$))+"
 HostName: TypeAlias = Annotated[
-    str, matching(HOST_NAME, "letters, digits, `-` and `.`, as in a host name")
+    str, matching(HOST_NAME_PATTERN, "a valid host name (letters, digits, `-` and `.`)")
 ]
-# A name or an IP address.
 Host: TypeAlias = Annotated[
     str,
-    matching(
-        rf"{HOST_NAME}|(?=.*:.*:)[\dA-Fa-f:.]+", "a host name or an IP address, without a port"
-    ),
+    matching(f"{HOST_NAME_PATTERN}|{_IPV6_PATTERN}", "a host name or IP address, without a port"),
 ]
 Identifier: TypeAlias = Annotated[
     str,
-    matching(r"[A-Za-z][\w.-]{2,254}", "a letter and 2 to 254 letters, digits, `_`, `.` or `-`"),
+    matching(
+        r"[A-Za-z][\w.-]{2,254}", "a letter followed by 2 to 254 letters, digits, `_`, `.` or `-`"
+    ),
 ]
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=1_000_000)]
 Port: TypeAlias = Annotated[int, Meta(ge=0, le=65535)]
-Duration: TypeAlias = Annotated[float, Form(str, parse_duration, render_duration)]
-PositiveDuration: TypeAlias = Annotated[float, Form(str, _positive_duration, render_duration)]
-# None is written as "0" or as an empty text: never, or no limit.
-OptionalDuration: TypeAlias = Annotated[
-    float | None,
-    Form(str | int, lambda raw: parse_duration(str(raw or 0)) or None, render_duration),
+
+Duration: TypeAlias = Annotated[float, ValueSyntax(str, parse_duration, render_duration)]
+PositiveDuration: TypeAlias = Annotated[
+    float, ValueSyntax(str, _parse_positive_duration, render_duration)
 ]
-Size: TypeAlias = Annotated[int, Form(str | int, _message_size, render_size)]
-MessageSize: TypeAlias = Annotated[int, Form(str | int, _message_size, render_size)]
-Targets: TypeAlias = Annotated[tuple[str, ...], _items(parse_target, TARGET_FORMS)]
+# Both `none` and zero disable the feature.
+OptionalDuration: TypeAlias = Annotated[
+    float | None, ValueSyntax(str | int, _parse_optional_duration, render_duration)
+]
+# Quickwit also treats an empty string as "never" in its connection pool settings.
+PoolDuration: TypeAlias = Annotated[
+    float | None,
+    ValueSyntax(str | int, _parse_optional_duration, render_duration, parses_empty=True),
+]
+Milliseconds: TypeAlias = Annotated[
+    float,
+    ValueSyntax(
+        Annotated[int, Meta(ge=1, le=86_400_000)],
+        parse=lambda milliseconds: milliseconds / 1000,
+        render=lambda seconds: round(seconds * 1000),
+    ),
+]
+
+SizeLimit: TypeAlias = Annotated[int, ValueSyntax(str | int, _parse_size_limit, render_size)]
+MessageSize: TypeAlias = Annotated[int, ValueSyntax(str | int, _parse_message_size, render_size)]
+
+Targets: TypeAlias = Annotated[tuple[str, ...], list_of(parse_target, TARGET_FORMATS)]
 Seeds: TypeAlias = Annotated[
-    tuple[str, ...], _items(lambda item: parse_seed(item, 0), "`host`, `host:port` or `[v6]:port`")
+    tuple[str, ...],
+    list_of(lambda seed: parse_seed(seed, default_port=0), "`host`, `host:port` or `[v6]:port`"),
 ]

@@ -23,4 +23,4 @@ async def test_it_prints_what_the_node_says(
     for address, asked in (("::", "127.0.0.1"), ("::1", "[::1]"), ("127.0.0.9", "127.0.0.9")):
         monkeypatch.setenv("QW_LISTEN_ADDRESS", address)
         assert main() == 1
-        assert f"no answer from http://{asked}:1: " in capsys.readouterr().out
+        assert f"no response from http://{asked}:1: " in capsys.readouterr().out

@@ -226,7 +226,7 @@ async def test_an_idle_client_asks_its_backends_for_whoever_waits(
 def test_targets_and_options_are_checked() -> None:
     with pytest.raises(ValueError, match="name at least one target"):
         MetastoreClient()
-    with pytest.raises(ValueError, match="'r' is not an address"):
+    with pytest.raises(ValueError, match="invalid address 'r'"):
         MetastoreClient(primaries=["p:7281"], replicas=["r"])
     with pytest.raises(ValueError, match="`max_lag` must not be negative"):
         ClientOptions(max_lag=-1.0)

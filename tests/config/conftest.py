@@ -1,4 +1,4 @@
-"""Loading a configuration from a text, or from a variable."""
+"""Fixtures that load a configuration from a string."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ Problems = Callable[..., tuple[str, ...]]
 
 @pytest.fixture
 def load(tmp_path: Path) -> Load:
-    """Load a YAML text, to which a version and the URIs of both roles are added.
+    """Return a function that loads a config file with the given text.
 
-    A text such as `QW_NODE_ID=x` is a variable instead.
+    The version and both database URIs are added unless `bare` is set. Text such as `QW_NODE_ID=x`
+    sets an environment variable instead.
     """
 
     def run(
@@ -33,11 +34,13 @@ def load(tmp_path: Path) -> Load:
         name: str = "node.yaml",
     ) -> NodeConfig:
         if variable := re.fullmatch(r"([A-Z_\d]+)=(.*)", text):
-            text, environ = "", {variable[1]: variable[2]}
+            text = ""
+            environ = {variable[1]: variable[2]}
         if not bare:
             text = f'version: "0.8"\n{text}\n'
             for key, uri in (("metastore_uri", PRIMARY), ("metastore_read_replica_uri", REPLICA)):
-                text += "" if f"{key}:" in text else f"{key}: {uri}\n"
+                if f"{key}:" not in text:
+                    text += f"{key}: {uri}\n"
         path = tmp_path / name
         path.write_text(text, encoding="utf-8")
         return load_config(path, environ=environ or {}, services=services)
@@ -47,7 +50,7 @@ def load(tmp_path: Path) -> Load:
 
 @pytest.fixture
 def problems(load: Load) -> Problems:
-    """Load a text that is refused; return what is wrong with it."""
+    """Like `load`, but expect a `ConfigError` and return its problems."""
 
     def run(text: str = "", **options: object) -> tuple[str, ...]:
         with pytest.raises(ConfigError) as caught:

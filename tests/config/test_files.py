@@ -1,4 +1,4 @@
-"""Reading a file: variables, formats, YAML 1.2, and errors that name the place but no secret."""
+"""Tests for config file formats, variable expansion and parse errors."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ENVIRON = {"A": "alpha", "EMPTY": "", "REFERENCE": "${A}"}
         ("c.yaml", "k: ${EMPTY:-zeta}", None),
         ("c.yaml", "k: ${REFERENCE}", "${A}"),
         ("c.yaml", "k: x\n# ${NOPE}", "x"),
-        # YAML 1.2, as Quickwit reads it.
+        # Quickwit uses YAML 1.2.
         ("c.yaml", "k: [no, 10:30, 0o17, 012, 0.8, '7']", ["no", "10:30", 15, 12, 0.8, "7"]),
         ("c.yaml", "g: &g {x: 1}\nk: {<<: *g, y: 2}\n", {"x": 1, "y": 2}),
         ("c.json", '{"k":"x//y # z /* w */ \\" // v"}', 'x//y # z /* w */ " // v'),
@@ -35,15 +35,17 @@ ENVIRON = {"A": "alpha", "EMPTY": "", "REFERENCE": "${A}"}
         ("c.json", '{\n\t"k": [true,\n\t\tnull, -1.5e3] // x\n}', [True, None, -1500]),
     ],
 )
-def test_values(tmp_path: Path, name: str, text: str, expected: object) -> None:
+def test_parsing_and_variable_expansion(
+    tmp_path: Path, name: str, text: str, expected: object
+) -> None:
     path = tmp_path / name
     path.write_text(text, encoding="utf-8")
     assert read_document(path, ENVIRON)["k"] == expected
 
 
-def test_every_unset_variable_is_named_with_its_line(problems: Problems) -> None:
+def test_unset_variables_are_reported_with_line_numbers(problems: Problems) -> None:
     first, second = problems("cluster_id: ${NOPE}\nnode_id: ${NEITHER}")
-    assert first.startswith("line 2: environment variable `NOPE` is not set: set it, or write")
+    assert first.startswith("line 2: environment variable `NOPE` is not set: set it, or use")
     assert second.startswith("line 3: environment variable `NEITHER`")
 
 
@@ -52,18 +54,20 @@ def test_every_unset_variable_is_named_with_its_line(problems: Problems) -> None
     [
         ("c.yaml", "a: 1\nb: [1\n", "line 3: expected ',' or ']'"),
         ("c.yaml", "a:\n  b: 1\n  b: 2\n", "line 3: found duplicate key"),
-        ("c.yaml", "- a\n", "it must hold keys with values"),
-        ("c.yaml", "", "it must hold keys with values"),
-        ("c.yaml", "a: \x01", "a character that YAML does not allow"),
+        ("c.yaml", "- a\n", "the file must contain a mapping"),
+        ("c.yaml", "", "the file must contain a mapping"),
+        ("c.yaml", "a: \x01", "invalid number, key or character"),
+        ("c.yaml", "a: !!bool maybe", "invalid number, key or character"),
+        pytest.param("c.toml", "a = " + "[" * 2000, "nested too deeply", id="deep-nesting"),
         ("c.yaml", "a: !!python/object:os.system x", "could not determine a constructor"),
         ("c.json", '{"a": 1,\n "a": 2}', "line 2: found duplicate key"),
         ("c.json", '{"a": 1,\n "b" 2}', "line 2: expected ',' or '}'"),
         ("c.toml", "a = \n", "Invalid value (at line 1, column 5)"),
-        ("c.ini", "a = 1", "its extension must name the format"),
+        ("c.ini", "a = 1", "the file extension must be"),
         ("none/c.yaml", None, "No such file or directory"),
     ],
 )
-def test_a_file_that_cannot_be_read(
+def test_unreadable_file_is_reported_with_its_path(
     tmp_path: Path, name: str, text: str | None, expected: str
 ) -> None:
     path = tmp_path / name

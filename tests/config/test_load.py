@@ -1,4 +1,4 @@
-"""Loading a configuration: defaults, precedence, roles, and what is derived."""
+"""Tests for config defaults, precedence, roles and derived values."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from msgspec.structs import asdict, replace
 from ruamel.yaml import YAML
 
 from proxy.config import ConfigError, NodeConfig, config_path, load_config, render
-from proxy.config.keys import values_of
+from proxy.config.keys import ConfigKey, leaf_keys
 from proxy.config.load import flatten
 from proxy.roles import Role
 from tests.config.conftest import PRIMARY, REPLICA, Load
 
-FILES = Path(__file__).parents[2] / "config"
+EXAMPLES_DIR = Path(__file__).parents[2] / "config"
 ROUTER = ("metastore_router",)
 
 
-def test_without_a_file_there_are_defaults_and_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_config_file_is_optional(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "node-1.example")
     config = load_config(None, environ={"QW_METASTORE_URI": PRIMARY}, services=["metastore"])
     assert (config.node_id, config.database_uri.hosts) == ("node-1", ("db1",))
-    given = dict.fromkeys(("node_id", "enabled_services", "metastore_uri", "origins"))
-    assert asdict(config) | given == asdict(NodeConfig(Role.METASTORE)) | given
+    ignored = dict.fromkeys(("node_id", "enabled_services", "metastore_uri", "origins"))
+    assert asdict(config) | ignored == asdict(NodeConfig(Role.METASTORE)) | ignored
 
 
-def test_a_rendered_configuration_loads_to_the_same_from_a_file_and_from_variables(
+def test_rendered_config_round_trips_through_file_and_environment(
     load: Load,
 ) -> None:
     config = load(
         "metastore_uri: pg://u:quickwit@db/quickwit\ncluster_id: quickwit\nmetrics_labels: [a=b]\n"
-        "proxy: {primary: ['a:1'], heartbeat_interval: '0', max_lag: 5s}\n"
+        "proxy: {primary: ['a:1'], heartbeat_interval: '0', max_lag: none}\n"
         "grpc: {keep_alive: {}, tls: &tls {cert_path: /a, key_path: /b}}\nrest: {tls: *tls}",
         environ={"QW_NODE_ID": "n"},
     )
@@ -48,25 +48,27 @@ def test_a_rendered_configuration_loads_to_the_same_from_a_file_and_from_variabl
         "    min_connections: 0",
     ):
         assert line in text.splitlines()
-    again = load(text, bare=True)
-    assert yaml(render(again)) == yaml(text)
+    from_file = load(text, bare=True)
+    assert parse_yaml(render(from_file)) == parse_yaml(text)
 
-    written = dict(flatten(yaml(text)))
+    rendered = dict(flatten(parse_yaml(text)))
     environ = {
         key.variable: ",".join(value) if isinstance(value, list) else str(value)
-        for key in values_of()
-        if (value := written[key.path]) not in (None, "", [])
+        for key in leaf_keys()
+        if (value := rendered.get(key.path)) not in (None, "", [])
     }
-    found = load("proxy: {min_lsn_wait: 1ms, primary: ['b:2']}", environ=environ, services=())
-    assert replace(found, origins=again.origins) == again
+    from_environment = load(
+        "proxy: {min_lsn_wait: 1ms, primary: ['b:2']}", environ=environ, services=()
+    )
+    assert replace(from_environment, origins=from_file.origins) == from_file
 
 
-def yaml(text: str) -> dict[str, Any]:
-    found: dict[str, Any] = YAML(typ="safe").load(text)
-    return found
+def parse_yaml(text: str) -> dict[str, Any]:
+    document: dict[str, Any] = YAML(typ="safe").load(text)
+    return document
 
 
-# A line of the file or a variable, a field, and its value.
+# (config line or environment variable, attribute, expected value)
 SETTINGS: list[tuple[str, str, Any]] = [
     ("rest_listen_port: 9000", "grpc_listen_port", 9001),
     ("rest: {listen_port: 9000}", "gossip_listen_port", 9000),
@@ -91,7 +93,13 @@ SETTINGS: list[tuple[str, str, Any]] = [
     ),
     ("proxy: {router: {advertise_as: none}}", "proxy.router.advertise_as", ()),
     ("proxy: {max_lag: none}", "proxy.max_lag", None),
-    ("proxy: {max_lag: null}", "proxy.max_lag", None),
+    ("proxy: {max_lag: null}", "proxy.max_lag", 10.0),
+    ("proxy: {heartbeat_interval: none}", "proxy.heartbeat_interval", None),
+    ("proxy: {cache: {max_size: 2GiB}}", "proxy.cache.max_size", 2 * 1024**3),
+    ("grpc: {max_message_size: 1TB}", "grpc.max_message_size", 2047 * 1024**2),
+    ("proxy: {allowed_writers: []}", "proxy.allowed_writers", ()),
+    ("QW_PROXY_ALLOWED_WRITERS=[]", "proxy.allowed_writers", ()),
+    ("QW_PROXY_ALLOWED_WRITERS=none", "proxy.allowed_writers", ()),
     ("QW_PROXY_MAX_LAG=none", "proxy.max_lag", None),
     ("QW_PEER_SEEDS= c , ,d:2,", "peer_seeds", ("c", "d:2")),
     (
@@ -118,19 +126,30 @@ SETTINGS: list[tuple[str, str, Any]] = [
         "secrets",
         ("top-secret-token",),
     ),
-    # What Kubernetes gives the pods of a namespace with a Service called `qw-proxy`.
+    # Kubernetes injects these if the namespace has a Service named `qw-proxy`.
     ("QW_PROXY_PORT_7281_TCP_ADDR=10.0.0.1", "proxy.primary", ()),
     ("QW_PROXY_SERVICE_HOST=10.0.0.1", "proxy.primary", ()),
 ]
 
 
-@pytest.mark.parametrize(("given", "field", "expected"), SETTINGS)
-def test_what_a_setting_gives(load: Load, given: str, field: str, expected: Any) -> None:
-    config = load(given)
+@pytest.mark.parametrize(("setting", "field", "expected"), SETTINGS)
+def test_setting_is_parsed(load: Load, setting: str, field: str, expected: Any) -> None:
+    config = load(setting)
     assert (attrgetter(field)(config), config.warnings) == (expected, ())
 
 
-def test_an_odd_host_name_gives_a_random_node_id(
+KEYS_WITH_DEFAULTS = [key for key in leaf_keys() if not key.path.endswith(("_uri", "_path"))]
+
+
+@pytest.mark.parametrize("key", KEYS_WITH_DEFAULTS, ids=attrgetter("path"))
+def test_empty_value_selects_the_default(load: Load, key: ConfigKey) -> None:
+    defaults = render(load())
+    assert render(load(f"{key.path}:")) == defaults
+    if not key.syntax.parses_empty:
+        assert render(load(f"{key.path}: ''")) == defaults
+
+
+def test_invalid_host_name_falls_back_to_random_node_id(
     load: Load, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "my_host")
@@ -143,21 +162,21 @@ def test_an_odd_host_name_gives_a_random_node_id(
 
 def test_one_file_serves_all_roles(load: Load) -> None:
     text = "enabled_services: [indexer]\nproxy: {primary: ['a:1'], forward: true}"
-    by_variable = load(text, services=(), environ={"QW_ENABLED_SERVICES": "metastore-read-replica"})
-    assert (by_variable.role, by_variable.database_uri.hosts) == (Role.READ_REPLICA, ("db2",))
-    assert (by_variable.is_database_read_only, by_variable.routes) == (True, True)
+    replica = load(text, services=(), environ={"QW_ENABLED_SERVICES": "metastore-read-replica"})
+    assert (replica.role, replica.database_uri.hosts) == (Role.READ_REPLICA, ("db2",))
+    assert (replica.is_database_read_only, replica.routes) == (True, True)
     primary = load(text, environ={"QW_ENABLED_SERVICES": "metastore_read_replica"})
     assert (primary.role, primary.database_uri.hosts) == (Role.METASTORE, ("db1",))
     assert (primary.is_database_read_only, primary.routes, primary.warnings) == (False, False, ())
     router = load(text, services=ROUTER)
     assert (router.role, router.routes) == (Role.ROUTER, True)
-    # Its callers keep their connections, and would stay with a router that drains.
+    # Without a maximum age, clients would stay connected to a draining router.
     assert (router.grpc.max_connection_age, primary.grpc.max_connection_age) == (10.0, None)
     with pytest.raises(ConfigError, match="has no database"):
         _ = router.database_uri
 
 
-def test_a_caller_of_nodes_needs_no_database_and_no_role() -> None:
+def test_client_config_needs_no_database_or_role() -> None:
     for services in ("metastore_router", "searcher"):
         environ = {"QW_ENABLED_SERVICES": services, "QW_GRPC_LISTEN_PORT": "1"}
         assert load_config(None, environ=environ, is_node=False).grpc_listen_port == 1
@@ -166,8 +185,8 @@ def test_a_caller_of_nodes_needs_no_database_and_no_role() -> None:
 # Files
 
 
-# What Quickwit's Helm chart writes, with the examples of its values.
-CHART = """
+# The config that Quickwit's Helm chart generates from its example values.
+QUICKWIT_CHART_CONFIG = """
 version: 0.8
 listen_address: 0.0.0.0
 gossip_listen_port: 7282
@@ -188,7 +207,7 @@ authorization: {anything: [1, {x: y}]}
 
 
 @pytest.mark.parametrize("service", ["metastore", "metastore_read_replica"])
-def test_the_file_of_quickwits_chart_loads(load: Load, service: str) -> None:
+def test_config_from_quickwit_helm_chart_loads(load: Load, service: str) -> None:
     environ = {
         "QW_CONFIG": "node.yaml",
         "QW_NODE_ID": "quickwit-metastore-6b9c7d-x2x",
@@ -198,24 +217,28 @@ def test_the_file_of_quickwits_chart_loads(load: Load, service: str) -> None:
         "QW_METASTORE_URI": PRIMARY,
         "QW_METASTORE_READ_REPLICA_URI": REPLICA,
     }
-    config = load(CHART, bare=True, environ=environ, services=(service,))
+    config = load(QUICKWIT_CHART_CONFIG, bare=True, environ=environ, services=(service,))
     assert (config.role.value, config.warnings) == (service, ())
     assert (config.gossip_listen_port, config.pool.max_connections) == (7282, 50)
     assert config.proxy.max_lag == 10.0
 
 
 @pytest.mark.parametrize("name", ["metastore", "metastore_read_replica", "metastore_router"])
-def test_the_example_files_work_and_show_the_defaults(name: str) -> None:
+def test_example_files_load_and_match_defaults(name: str) -> None:
     environ = {"QW_METASTORE_URI": PRIMARY, "QW_METASTORE_READ_REPLICA_URI": REPLICA}
-    config = load_config(FILES / f"{name}.yaml", environ=environ)
+    config = load_config(EXAMPLES_DIR / f"{name}.yaml", environ=environ)
     assert (config.role.value, config.warnings) == (name, ())
-    plain = load_config(None, environ=environ, services=[name])
-    assert (config.proxy, config.pool, config.grpc) == (plain.proxy, plain.pool, plain.grpc)
+    defaults = load_config(None, environ=environ, services=[name])
+    assert (config.proxy, config.pool, config.grpc) == (
+        defaults.proxy,
+        defaults.pool,
+        defaults.grpc,
+    )
 
 
-def test_the_examples_in_comments_are_valid(tmp_path: Path) -> None:
-    """Uncomment every line of `metastore.yaml` that gives a key a value."""
-    text = (FILES / "metastore.yaml").read_text(encoding="utf-8")
+def test_commented_out_examples_are_valid(tmp_path: Path) -> None:
+    """Uncomment every line of `metastore.yaml` that sets a key."""
+    text = (EXAMPLES_DIR / "metastore.yaml").read_text(encoding="utf-8")
     path = tmp_path / "node.yaml"
     path.write_text(re.sub(r"^( *)# ( *[a-z_]+:( .*)?)$", r"\1\2", text, flags=re.MULTILINE))
     config = load_config(path, environ={"METASTORE_PASSWORD": "pw"})

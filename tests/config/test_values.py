@@ -1,4 +1,4 @@
-"""Durations, sizes, and secrets in texts."""
+"""Tests for parsing and formatting config values."""
 
 from __future__ import annotations
 
@@ -9,10 +9,25 @@ from hypothesis import strategies as st
 from proxy.config.values import parse_duration, parse_size, render_duration, render_size
 from proxy.redaction import REDACTED, redact
 
-DURATIONS = {"10s": 10, " 10 sec ": 10, "1m30s": 90, "200ms": 0.2, "1.5h": 5400}
-DURATIONS |= {"1d 1week": 8 * 86400, "0": 0, "0ms 0s": 0}
-SIZES = {"20MiB": 20 << 20, "20 mi": 20 << 20, "10MB": 10**7, "100G": 10**11, "1.5KiB": 1536}
-SIZES |= {"500 B": 500, "0": 0}
+DURATIONS = {
+    "10s": 10,
+    " 10 sec ": 10,
+    "1m30s": 90,
+    "200ms": 0.2,
+    "1.5h": 5400,
+    "1d 1week": 8 * 86400,
+    "0": 0,
+    "0ms 0s": 0,
+}
+SIZES = {
+    "20MiB": 20 << 20,
+    "20 mi": 20 << 20,
+    "10MB": 10**7,
+    "100G": 10**11,
+    "1.5KiB": 1536,
+    "500 B": 500,
+    "0": 0,
+}
 
 
 def test_durations_and_sizes() -> None:
@@ -27,7 +42,7 @@ def test_durations_and_sizes() -> None:
 
 
 @given(st.integers(0, 10**9))
-def test_what_is_rendered_means_the_same(number: int) -> None:
+def test_rendered_values_round_trip(number: int) -> None:
     assert parse_duration(render_duration(number / 1000)) == pytest.approx(number / 1000, abs=1e-6)
     assert parse_duration(render_duration(number)) == number
     assert parse_size(render_size(number)) == number
@@ -47,6 +62,6 @@ def test_what_is_rendered_means_the_same(number: int) -> None:
         ("Bearer top-secret-token", f"Bearer {REDACTED}"),
     ],
 )
-def test_secrets_are_hidden_where_they_stand(text: str, expected: str) -> None:
+def test_secrets_are_redacted_in_place(text: str, expected: str) -> None:
     assert redact(text, ["top-secret-token"]) == expected
     assert redact(expected, ["top-secret-token"]) == expected

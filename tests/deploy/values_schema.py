@@ -14,7 +14,7 @@ from typing import Any, Final
 from ruamel.yaml import YAML
 
 from proxy import __version__
-from proxy.config.keys import ALIASES, values_of
+from proxy.config.keys import ALIASES, leaf_keys
 
 CHART: Final = Path(__file__).parents[2] / "config" / "helm" / "metastore-proxy"
 SCHEMA: Final = CHART / "values.schema.json"
@@ -59,7 +59,7 @@ def _closed(properties: dict[str, Any]) -> dict[str, Any]:
 
 def _config_paths() -> Iterator[str]:
     """Yield the dotted paths of the keys that `config` may have, in every spelling."""
-    for key in values_of():
+    for key in leaf_keys():
         if key.path not in FIXED:
             yield key.path
             for alias, name in ALIASES.items():

@@ -10,12 +10,13 @@ from pathlib import Path
 import pytest
 
 from proxy.cli.parser import create_parser
+from proxy.config.keys import leaf_keys
 from proxy.routing import consistency
 from proxy.telemetry.metrics import SERIES
 from tests.docs import configuration
 from tests.docs.pages import PAGES, ROOT, anchors, links
 
-KEYS = [key for key, _, _ in configuration.described_keys()]
+KEYS = list(leaf_keys())
 PATHS = {key.path for key in KEYS}
 TARGETS = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
 HELP = create_parser().format_help()

@@ -1,0 +1,106 @@
+"""Validation rules that involve more than one config key."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from proxy.config.model import DATABASE_URI_KEYS, NodeConfig
+from proxy.config.values import ConfigError
+from proxy.roles import Role
+
+
+@dataclass(frozen=True)
+class Violation:
+    """A broken rule.
+
+    Attributes:
+        keys: Paths of the keys that the rule depends on.
+        message: What is wrong and how to fix it.
+    """
+
+    keys: set[str]
+    message: str
+
+
+def check_settings(config: NodeConfig) -> Iterator[Violation]:
+    """Check the rules that apply to both nodes and command-line clients."""
+    ports = [config.rest_listen_port, config.grpc_listen_port, config.health_listen_port]
+    fixed_ports = [port for port in ports if port]
+    if len(fixed_ports) > len(set(fixed_ports)) or config.grpc_listen_port > 65535:
+        yield Violation(
+            {"grpc_listen_port", "rest.listen_port", "health.listen_port"},
+            "`grpc_listen_port`, `rest.listen_port` and `health.listen_port` must be distinct, "
+            "valid ports",
+        )
+    if config.grpc.max_connection_age_grace is not None and config.grpc.max_connection_age is None:
+        yield Violation(
+            {"grpc.max_connection_age"},
+            "`grpc.max_connection_age_grace` requires `grpc.max_connection_age` to be set",
+        )
+    if config.pool.min_connections > config.pool.max_connections:
+        yield Violation(
+            {"metastore.postgres.max_connections"},
+            "`metastore.postgres.min_connections` must not exceed `max_connections`",
+        )
+    yield from _check_tls_paths(config)
+
+
+def _check_tls_paths(config: NodeConfig) -> Iterator[Violation]:
+    for section, tls in (("grpc.tls", config.grpc.tls), ("rest.tls", config.rest_tls)):
+        if tls is None:
+            continue
+        required = {f"{section}.cert_path": tls.cert_path, f"{section}.key_path": tls.key_path}
+        if tls.verify_client_cert or (section == "grpc.tls" and config.routes):
+            required[f"{section}.ca_path"] = tls.ca_path
+        for key, path in required.items():
+            if not path:
+                yield Violation({key}, f"`{key}` must be the path of a PEM file")
+
+
+def check_node(config: NodeConfig) -> Iterator[Violation]:
+    """Check that the node has everything it needs to run in its role."""
+    proxy = config.proxy
+    if config.role.has_database:
+        try:
+            _ = config.database_uri
+        except ConfigError as error:
+            yield Violation({DATABASE_URI_KEYS[config.role]}, str(error))
+    if proxy.search_only and (config.role is not Role.READ_REPLICA or proxy.primary):
+        yield Violation(
+            {"proxy.search_only"},
+            "`proxy.search_only` is for clusters without a primary node: it requires the "
+            "`metastore_read_replica` role and cannot be combined with `proxy.primary`",
+        )
+    if config.routes and not config.has_backends:
+        yield Violation(
+            {"proxy.primary", "proxy.replicas"},
+            "`proxy.primary` must list the `metastore` nodes to route requests to, such as "
+            "`[metastore:7281]`; or set `proxy.discovery: gossip` and `proxy.gossip: true`",
+        )
+    verifies_clients = config.grpc.tls is not None and config.grpc.tls.verify_client_cert
+    if proxy.allowed_writers and not verifies_clients:
+        yield Violation(
+            {"grpc.tls.verify_client_cert"},
+            "`proxy.allowed_writers` identifies writers by their client certificates: set "
+            "`grpc.tls.verify_client_cert: true`, or use an empty list to deny all writes",
+        )
+
+
+def collect_warnings(config: NodeConfig) -> Iterator[str]:
+    """Yield warnings about settings that are valid but probably unintended."""
+    proxy = config.proxy
+    tls = config.grpc.tls
+    for uri in (config.metastore_uri, config.metastore_read_replica_uri):
+        if uri is not None:
+            yield from uri.warnings
+    if proxy.shutdown_delay >= proxy.drain_timeout > 0:
+        yield (
+            "`proxy.drain_timeout` should exceed `proxy.shutdown_delay`, or in-flight requests "
+            "have no time to finish"
+        )
+    if config.role.is_read_only and proxy.forward and tls is not None and not tls.ca_path:
+        yield (
+            "`grpc.tls.ca_path` is not set, so other nodes cannot be verified and request "
+            "forwarding is disabled"
+        )
