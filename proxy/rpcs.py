@@ -1,10 +1,7 @@
-"""The 43 RPCs of the metastore: read or write, stale-tolerant, deadline.
+"""The 43 RPCs of `quickwit.metastore.MetastoreService` and their routing properties.
 
-Server, client, metrics and documentation all read this table. A test proves the access class of
-every RPC on a read-only transaction.
-
-Source: the service `quickwit.metastore.MetastoreService`. `GetClusterIdentity` counts as a write
-because its statement inserts the identity when there is none.
+The server, client, metrics and documentation all use this table. A test verifies the read/write
+classification by running every RPC in a read-only transaction.
 """
 
 from __future__ import annotations
@@ -22,14 +19,21 @@ from proxy.proto.quickwit import metastore_pb2
 
 SERVICE: Final = "quickwit.metastore.MetastoreService"
 
-# Seconds. Quickwit's clients give up an attempt after 10 s; a list of splits may take longer.
-UNARY_DEADLINE: Final = 10.0
-STREAM_DEADLINE: Final = 60.0
+# Quickwit's clients time out each attempt after 10 s, but a split stream may run longer.
+UNARY_DEADLINE_SECONDS: Final = 10.0
+STREAM_DEADLINE_SECONDS: Final = 60.0
 
 
 @dataclass(frozen=True)
 class Rpc:
-    """One RPC."""
+    """Describes one RPC.
+
+    Attributes:
+        name: The method name, such as `ListSplits`.
+        is_read: Whether the RPC leaves the database unchanged.
+        is_stale_tolerant: Whether a lagging replica may serve the RPC.
+        is_streaming: Whether the response is a stream of messages.
+    """
 
     name: str
     is_read: bool = False
@@ -38,8 +42,8 @@ class Rpc:
 
     @cached_property
     def deadline(self) -> float:
-        """The client's default deadline for a whole call, in seconds."""
-        return STREAM_DEADLINE if self.is_streaming else UNARY_DEADLINE
+        """The client's default timeout in seconds, including retries."""
+        return STREAM_DEADLINE_SECONDS if self.is_streaming else UNARY_DEADLINE_SECONDS
 
     @cached_property
     def path(self) -> str:
@@ -48,7 +52,7 @@ class Rpc:
 
     @cached_property
     def metric_name(self) -> str:
-        """The value of the metric label `rpc`, in snake case."""
+        """The name in snake case, as used in the `rpc` metric label."""
         return re.sub(r"(?<!^)(?=[A-Z])", "_", self.name).lower()
 
     @cached_property
@@ -63,18 +67,54 @@ class Rpc:
 
 
 _METHODS: Final = metastore_pb2.DESCRIPTOR.services_by_name["MetastoreService"].methods_by_name
-_STALE_TOLERANT: Final = {
-    *("IndexMetadata", "IndexesMetadata", "ListIndexesMetadata"),
-    *("ListSplits", "ListMetricsSplits", "ListSketchSplits"),
-}
-# All others write.
-_READS: Final = _STALE_TOLERANT | {
-    *("FindIndexTemplateMatches", "GetIndexTemplate", "ListIndexTemplates"),
-    *("LastDeleteOpstamp", "ListDeleteTasks", "ListStaleSplits"),
-    *("ListIndexStats", "ListShards"),
-}
 
-RPCS: Final[Mapping[str, Rpc]] = {
-    name: Rpc(name, name in _READS, name in _STALE_TOLERANT, method.server_streaming)
-    for name, method in _METHODS.items()
-}
+_ALL_RPCS: Final = (
+    # Reads that replicas can serve.
+    Rpc("IndexMetadata", is_read=True, is_stale_tolerant=True),
+    Rpc("IndexesMetadata", is_read=True, is_stale_tolerant=True),
+    Rpc("ListIndexesMetadata", is_read=True, is_stale_tolerant=True),
+    Rpc("ListSplits", is_read=True, is_stale_tolerant=True, is_streaming=True),
+    Rpc("ListMetricsSplits", is_read=True, is_stale_tolerant=True),
+    Rpc("ListSketchSplits", is_read=True, is_stale_tolerant=True),
+    # Reads that need current data.
+    Rpc("ListIndexStats", is_read=True),
+    Rpc("ListStaleSplits", is_read=True),
+    Rpc("LastDeleteOpstamp", is_read=True),
+    Rpc("ListDeleteTasks", is_read=True),
+    Rpc("ListShards", is_read=True),
+    Rpc("GetIndexTemplate", is_read=True),
+    Rpc("FindIndexTemplateMatches", is_read=True),
+    Rpc("ListIndexTemplates", is_read=True),
+    # Writes. GetClusterIdentity is one because it inserts the identity if it is missing.
+    Rpc("CreateIndex"),
+    Rpc("UpdateIndex"),
+    Rpc("DeleteIndex"),
+    Rpc("StageSplits"),
+    Rpc("PublishSplits"),
+    Rpc("MarkSplitsForDeletion"),
+    Rpc("DeleteSplits"),
+    Rpc("UpdateSplitsDeleteOpstamp"),
+    Rpc("AddSource"),
+    Rpc("UpdateSource"),
+    Rpc("ToggleSource"),
+    Rpc("DeleteSource"),
+    Rpc("ResetSourceCheckpoint"),
+    Rpc("CreateDeleteTask"),
+    Rpc("OpenShards"),
+    Rpc("AcquireShards"),
+    Rpc("DeleteShards"),
+    Rpc("PruneShards"),
+    Rpc("CreateIndexTemplate"),
+    Rpc("DeleteIndexTemplates"),
+    Rpc("GetClusterIdentity"),
+    Rpc("StageMetricsSplits"),
+    Rpc("PublishMetricsSplits"),
+    Rpc("MarkMetricsSplitsForDeletion"),
+    Rpc("DeleteMetricsSplits"),
+    Rpc("StageSketchSplits"),
+    Rpc("PublishSketchSplits"),
+    Rpc("MarkSketchSplitsForDeletion"),
+    Rpc("DeleteSketchSplits"),
+)
+
+RPCS: Final[Mapping[str, Rpc]] = {rpc.name: rpc for rpc in _ALL_RPCS}

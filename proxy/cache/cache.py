@@ -13,8 +13,8 @@ from typing import Any, Final
 from proxy import errors
 from proxy.cache import queries
 from proxy.cache.follower import Follower, LostTrackError
+from proxy.cache.queries import READS
 from proxy.cache.store import Store, in_thread
-from proxy.metastore.index_reads import READS
 from proxy.metastore.list_splits import DEFAULT_MAX_MESSAGE_SIZE
 from proxy.postgres.connector import Connection
 from proxy.postgres.errors import DRIVER_ERRORS

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from proxy import errors
 from proxy.metastore import documents
-from proxy.metastore.list_splits import render_split
+from proxy.metastore.split_rows import SplitRow, render_split
 from proxy.postgres.queries import read_query
 
 T = TypeVar("T")
@@ -167,7 +167,7 @@ async def in_thread(
 def _split_values(row: Any) -> tuple[object, ...]:
     """Return the values of a published split for the table `splits`."""
     try:
-        text: bytes | str = render_split(row[:5]).encode()
+        text: bytes | str = render_split(SplitRow(*row[:5])).encode()
     except errors.MetastoreError as error:
         # Lists that have the split fail with this reason.
         text = str(error)

@@ -1,8 +1,8 @@
-"""How far each partition of a source has been read, and the deltas that a publish applies.
+"""Source checkpoints and the deltas that advance them.
 
-Facts: a position is text: empty at the beginning, `~` and perhaps an offset at the end, else an
-offset. Positions are ordered in this way: all others before those at the end, then byte by byte,
-never as numbers. A delta may start after the stored position, but not before it.
+A position is a string: empty for the beginning of a partition, an offset, or `~` with an optional
+offset for its end. End positions sort last, and offsets compare as text, never as numbers. A delta
+may start after the stored position, but not before it.
 """
 
 from __future__ import annotations
@@ -12,46 +12,46 @@ from typing import Final
 
 import msgspec
 
-STRUCT: Final = "quickwit_metastore::checkpoint::IndexCheckpointDelta"
+STRUCT_NAME: Final = "quickwit_metastore::checkpoint::IndexCheckpointDelta"
 EOF_PREFIX: Final = "~"
 
 
-class Interval(msgspec.Struct):
-    """What was read of one partition: after `start`, up to and including `end`."""
+class PartitionDelta(msgspec.Struct):
+    """The range read from one partition, from `start` (exclusive) to `end` (inclusive)."""
 
     start: str = msgspec.field(name="from")
     end: str = msgspec.field(name="to")
 
 
 class _SourceDelta(msgspec.Struct):
-    per_partition: dict[str, Interval]
+    per_partition: dict[str, PartitionDelta]
 
 
 class CheckpointDelta(msgspec.Struct):
-    """What a publish adds to the checkpoint of a source."""
+    """The progress that one publish adds to a source's checkpoint."""
 
     source_id: str
     source_delta: _SourceDelta
 
     @property
-    def partitions(self) -> Mapping[str, Interval]:
-        """The intervals by partition ID; for a source of shards, by shard ID."""
+    def partitions(self) -> Mapping[str, PartitionDelta]:
+        """The ranges by partition ID, which is the shard ID for shard-tracked sources."""
         return self.source_delta.per_partition
 
 
 def find_conflict(positions: Mapping[str, str], delta: CheckpointDelta) -> str | None:
-    """Return why a delta cannot follow the stored positions; None if it can.
+    """Check that a delta does not overlap the stored positions. New partitions are accepted.
 
-    Names the first partition, by ID, whose position is past the start of the delta. Unknown
-    partitions are accepted.
+    Returns:
+        An error message for the conflicting partition with the lowest ID, or None.
     """
     for partition_id, interval in sorted(delta.partitions.items()):
         stored = positions.get(partition_id)
         if stored is not None and _sort_key(stored) > _sort_key(interval.start):
             return (
                 f"incompatible checkpoint delta at partition `{partition_id}`: end position is "
-                f"`{_describe(stored)}` (inclusive), whereas delta starts at "
-                f"`{_describe(interval.start)}` (exclusive)"
+                f"`{_format_position(stored)}` (inclusive), whereas delta starts at "
+                f"`{_format_position(interval.start)}` (exclusive)"
             )
     return None
 
@@ -60,8 +60,8 @@ def _sort_key(position: str) -> tuple[bool, str]:
     return position.startswith(EOF_PREFIX), position
 
 
-def _describe(position: str) -> str:
-    """Return a position as Quickwit's errors show it."""
+def _format_position(position: str) -> str:
+    """Format a position as it appears in Quickwit's error messages."""
     if not position:
         return "Position::Beginning"
     kind = "Eof" if position.startswith(EOF_PREFIX) else "Offset"

@@ -1,13 +1,11 @@
-"""Delete tasks: queries whose matches are to be removed from an index, numbered by opstamps.
+"""The RPCs for delete tasks, which are queries for documents to remove from an index.
 
-Facts: opstamps come from one sequence of the database: strictly increasing, with gaps, from 1.
-The query AST is opaque. Absent timestamps are left out of a stored query; old ones call the AST
-`query`.
+Tasks are numbered by opstamps from a single database sequence, which starts at 1 and may have gaps.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 import asyncpg
 import msgspec
@@ -15,15 +13,18 @@ import msgspec
 from proxy import ids
 from proxy.errors import JsonDeserializeError
 from proxy.metastore import documents
-from proxy.metastore.requests import required_index_uid, statement
-from proxy.metastore.split_query import I64_MAX
+from proxy.metastore.batches import DocumentQuery, fetch_all
+from proxy.metastore.requests import required_index_uid
+from proxy.metastore.statements import BIGINT_MAX, statement
 from proxy.postgres.pool import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
-_STRUCT: Final = "DeleteQuery"
+_STRUCT_NAME: Final = "DeleteQuery"
 
 
-class _DeleteQuery(msgspec.Struct, omit_defaults=True):
+class _StoredDeleteQuery(msgspec.Struct, omit_defaults=True):
+    """A delete query as stored. The AST is opaque, and old Quickwit versions call it `query`."""
+
     index_uid: str = ""
     start_timestamp: int | None = None
     end_timestamp: int | None = None
@@ -32,48 +33,57 @@ class _DeleteQuery(msgspec.Struct, omit_defaults=True):
 
 
 async def last_delete_opstamp(
-    db: Database, request: pb.LastDeleteOpstampRequest
+    database: Database, request: pb.LastDeleteOpstampRequest
 ) -> pb.LastDeleteOpstampResponse:
-    """Return the highest opstamp of an index; 0 without tasks or for an unknown index."""
+    """Return an index's highest opstamp, or 0 if it has no tasks or does not exist."""
     index_uid = required_index_uid(request)
-    opstamp = await db.fetchval(statement("delete_tasks/last_opstamp"), index_uid)
+    opstamp = await database.fetchval(statement("delete_tasks/last_opstamp"), index_uid)
     return pb.LastDeleteOpstampResponse(last_delete_opstamp=opstamp)
 
 
-async def create_delete_task(db: Database, request: pb.DeleteQuery) -> pb.DeleteTask:
-    """Add a delete task; each call adds one. `NotFound` for an unknown index or incarnation."""
+async def create_delete_task(database: Database, request: pb.DeleteQuery) -> pb.DeleteTask:
+    """Create a delete task. The call is not idempotent.
+
+    Raises:
+        NotFound: The index does not exist.
+    """
     index_uid = required_index_uid(request)
-    query = _DeleteQuery(
+    query = _StoredDeleteQuery(
         index_uid=index_uid,
         start_timestamp=request.start_timestamp if request.HasField("start_timestamp") else None,
         end_timestamp=request.end_timestamp if request.HasField("end_timestamp") else None,
         query_ast=request.query_ast,
     )
     sql = statement("delete_tasks/insert")
-    row: Any = await db.fetchrow(sql, index_uid, documents.encode(query))
+    (row,) = await database.fetch(sql, index_uid, documents.encode(query))
     return pb.DeleteTask(
         create_timestamp=row["create_timestamp"], opstamp=row["opstamp"], delete_query=request
     )
 
 
 async def list_delete_tasks(
-    db: Database, request: pb.ListDeleteTasksRequest
+    database: Database, request: pb.ListDeleteTasksRequest, *, max_message_size: int
 ) -> pb.ListDeleteTasksResponse:
-    """Return the tasks of an index after `opstamp_start`, by ascending opstamp.
+    """List an index's delete tasks after `opstamp_start`, in opstamp order.
 
-    `JsonDeserializeError` when a stored query cannot be read.
+    Raises:
+        JsonDeserializeError: A stored query is corrupt.
     """
-    index_uid = required_index_uid(request)
-    sql = statement("delete_tasks/list")
-    rows = await db.fetch(sql, index_uid, min(request.opstamp_start, I64_MAX))
+    query = DocumentQuery(
+        sql=statement("delete_tasks/list"),
+        parameters=[required_index_uid(request), min(request.opstamp_start, BIGINT_MAX)],
+        columns="opstamp, create_timestamp, index_uid",
+        document="delete_query_json",
+    )
+    rows = await fetch_all(database, query, max_message_size)
     return pb.ListDeleteTasksResponse(delete_tasks=map(_task_message, rows))
 
 
 def _task_message(row: asyncpg.Record) -> pb.DeleteTask:
-    query = documents.decode(row["delete_query_json"], _DeleteQuery, _STRUCT)
+    query = documents.decode(row["document"], _StoredDeleteQuery, _STRUCT_NAME)
     query_ast = query.query if query.query_ast is None else query.query_ast
     if query_ast is None:
-        raise JsonDeserializeError(_STRUCT, "missing field `query_ast`")
+        raise JsonDeserializeError(_STRUCT_NAME, "missing field `query_ast`")
     return pb.DeleteTask(
         create_timestamp=row["create_timestamp"],
         opstamp=row["opstamp"],

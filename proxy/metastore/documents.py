@@ -1,7 +1,7 @@
-"""JSON documents of requests and of the database.
+"""JSON decoding and encoding with Quickwit-compatible errors.
 
-A document is read into a `msgspec.Struct` that has only the fields in use, and stored as the text
-that came. To change one, read it as `dict[str, msgspec.Raw]`: all other keys keep their exact text.
+Documents are validated against a `msgspec.Struct` that declares only the fields we use, but stored
+as received. To modify one, decode it as `Fields`, which preserves the exact text of other keys.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ T = TypeVar("T")
 Fields = dict[str, msgspec.Raw]
 
 
-# What columns hold: an `integer` or a `bigint` that is not negative, and any `bigint`.
+# Column ranges: non-negative `integer`, non-negative `bigint`, and `bigint`.
 SmallCount = Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 Integer = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
-# How msgspec says that a value has the right type and is too large, too small or too long.
+# msgspec uses one exception type for wrong types and violated limits, so match on its message.
 _OUT_OF_RANGE: Final = re.compile(r"Expected `\w+` (of length )?(<=|>= -)")
 
 
 class U64(int):
-    """An integer that Quickwit reads as 64 bits without a sign. msgspec has no bound for it."""
+    """An unsigned 64-bit integer. msgspec's range constraints stop at the signed maximum."""
 
 
-def _decode_u64(kind: type, value: object) -> object:
-    if kind is not U64:
+def _decode_u64(target: type, value: object) -> object:
+    if target is not U64:
         return value
     if type(value) is not int or value < 0:
         raise TypeError("Expected `int` >= 0")
@@ -41,18 +41,24 @@ def _decode_u64(kind: type, value: object) -> object:
 
 
 @cache
-def _decoder(kind: Any) -> msgspec.json.Decoder[Any]:
-    return msgspec.json.Decoder(kind, dec_hook=_decode_u64)
+def _decoder(target: Any) -> msgspec.json.Decoder[Any]:
+    return msgspec.json.Decoder(target, dec_hook=_decode_u64)
 
 
-def decode(text: str | bytes | msgspec.Raw, kind: type[T], struct_name: str) -> T:
-    """Return a JSON text as `kind`.
+def decode(text: str | bytes | msgspec.Raw, target: type[T], struct_name: str) -> T:
+    """Decode and validate a JSON document.
 
-    `JsonDeserializeError` with the path and the reason, in the name of Quickwit's `struct_name`;
-    `InvalidArgument` for a value beyond what can be stored.
+    Args:
+        text: The JSON text.
+        target: The type to decode into.
+        struct_name: The name of the corresponding Rust type, which Quickwit includes in errors.
+
+    Raises:
+        JsonDeserializeError: The document is malformed. The message includes the JSON path.
+        InvalidArgument: A value does not fit in its database column.
     """
     try:
-        value: T = _decoder(kind).decode(text)  # type: ignore[arg-type]  # types are hashable
+        value: T = _decoder(target).decode(text)  # type: ignore[arg-type]  # types are hashable
     except (msgspec.DecodeError, UnicodeError, RecursionError, OverflowError) as error:
         if _OUT_OF_RANGE.match(str(error)):
             raise InvalidArgument(f"a value of `{struct_name}` is out of range: {error}") from error
@@ -61,10 +67,10 @@ def decode(text: str | bytes | msgspec.Raw, kind: type[T], struct_name: str) -> 
 
 
 def encode(value: object) -> str:
-    """Return a value as compact JSON text."""
+    """Encode a value as compact JSON."""
     return msgspec.json.encode(value).decode()
 
 
 def raw(value: object) -> msgspec.Raw:
-    """Return a value as JSON text that can stand in another document."""
+    """Encode a value for embedding in another document."""
     return msgspec.Raw(msgspec.json.encode(value))

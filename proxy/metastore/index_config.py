@@ -1,10 +1,9 @@
-"""Index configs: what CreateIndex relies on, and how UpdateIndex changes a stored one.
+"""Validation and updating of index configs.
 
-Callers have validated what they send. Checked here is only what the metastore uses; all else is
-stored as it came, so that options of newer Quickwit versions survive.
+Quickwit validates configs before sending them. This module checks only the fields that the
+metastore uses and stores the rest as received, so options from newer versions are preserved.
 
-Facts: a config tagged 0.7 or 0.8 has the nil doc mapping UID in the eyes of every reader, whatever
-it says. Doc mappings are compared without their UIDs: an equal one leaves the stored one alone.
+Quickwit treats the doc mapping UID of a version 0.7 or 0.8 config as nil, whatever its value.
 """
 
 from __future__ import annotations
@@ -18,17 +17,17 @@ from proxy import ids
 from proxy.errors import InvalidArgument, JsonDeserializeError
 from proxy.metastore import documents
 from proxy.metastore.documents import Fields
-from proxy.metastore.index_metadata import CURRENT_VERSION, Version
+from proxy.metastore.index_metadata import CURRENT_VERSION, FormatVersion
 from proxy.proto.quickwit import metastore_pb2 as pb
 
-STRUCT: Final = "quickwit_config::index_config::IndexConfig"
-_DOC_MAPPING_STRUCT: Final = "quickwit_doc_mapper::doc_mapping::DocMapping"
-# Options that Quickwit leaves out when they are not set; it spells out all others.
+STRUCT_NAME: Final = "quickwit_config::index_config::IndexConfig"
+_DOC_MAPPING_STRUCT_NAME: Final = "quickwit_doc_mapper::doc_mapping::DocMapping"
+# Quickwit omits these options when they are unset, and serializes defaults for all others.
 _OMITTED_OPTIONS: Final = frozenset({"partition_key", "description"})
 
 
 class _IndexConfig(msgspec.Struct):
-    version: Version
+    version: FormatVersion
     index_id: str
     index_uri: str
     doc_mapping: Fields
@@ -36,7 +35,13 @@ class _IndexConfig(msgspec.Struct):
 
 @dataclass(frozen=True)
 class IndexUpdate:
-    """The parts of an index config that UpdateIndex replaces; `settings` has them by key."""
+    """The parts of an index config that UpdateIndex replaces.
+
+    Attributes:
+        doc_mapping: The members of the new doc mapping.
+        doc_mapping_uid: Its UID in canonical form.
+        settings: The other new values, by their key in the index config.
+    """
 
     doc_mapping: Fields
     doc_mapping_uid: str
@@ -44,56 +49,66 @@ class IndexUpdate:
 
 
 def decode_new(text: str) -> tuple[str, Fields]:
-    """Return the index ID and the config to store for a new index.
+    """Validate the config of a new index, generating a doc mapping UID if it has none.
 
-    `JsonDeserializeError` if it lacks what the metastore relies on. A doc mapping without a UID
-    gets a random one.
+    Returns:
+        The index ID and the config to store.
+
+    Raises:
+        JsonDeserializeError: The config is malformed.
     """
-    known = documents.decode(text, _IndexConfig, STRUCT)
-    problem = ids.identifier_problem("index", known.index_id)
+    validated = documents.decode(text, _IndexConfig, STRUCT_NAME)
+    problem = ids.identifier_problem("index", validated.index_id)
     if problem:
-        raise JsonDeserializeError(STRUCT, problem)
-    config = documents.decode(text, Fields, STRUCT)
-    if known.version == CURRENT_VERSION:
-        _ensure_uid(known.doc_mapping, STRUCT)
-        config["doc_mapping"] = documents.raw(known.doc_mapping)
-    return known.index_id, config
+        raise JsonDeserializeError(STRUCT_NAME, problem)
+    config = documents.decode(text, Fields, STRUCT_NAME)
+    if validated.version == CURRENT_VERSION:
+        _ensure_uid(validated.doc_mapping, STRUCT_NAME)
+        config["doc_mapping"] = documents.raw(validated.doc_mapping)
+    return validated.index_id, config
 
 
 def decode_update(request: pb.UpdateIndexRequest) -> IndexUpdate:
-    """Return what a request changes. `JsonDeserializeError` for a part that is no object.
+    """Decode an UpdateIndex request, generating a doc mapping UID if it has none.
 
-    A doc mapping without a UID gets a random one.
+    Raises:
+        JsonDeserializeError: One of the documents is not a JSON object.
     """
-    doc_mapping = documents.decode(request.doc_mapping_json, Fields, _DOC_MAPPING_STRUCT)
+    doc_mapping = documents.decode(request.doc_mapping_json, Fields, _DOC_MAPPING_STRUCT_NAME)
     settings = {
-        "indexing_settings": _settings(request.indexing_settings_json, "IndexingSettings"),
-        "ingest_settings": _settings(request.ingest_settings_json, "IngestSettings"),
-        "search_settings": _settings(request.search_settings_json, "SearchSettings"),
+        "indexing_settings": _decode_settings(request.indexing_settings_json, "IndexingSettings"),
+        "ingest_settings": _decode_settings(request.ingest_settings_json, "IngestSettings"),
+        "search_settings": _decode_settings(request.search_settings_json, "SearchSettings"),
         "retention": documents.raw(None),
     }
     if request.HasField("retention_policy_json_opt"):
-        settings["retention"] = _settings(request.retention_policy_json_opt, "RetentionPolicy")
-    return IndexUpdate(doc_mapping, _ensure_uid(doc_mapping, _DOC_MAPPING_STRUCT), settings)
+        settings["retention"] = _decode_settings(
+            request.retention_policy_json_opt, "RetentionPolicy"
+        )
+    return IndexUpdate(doc_mapping, _ensure_uid(doc_mapping, _DOC_MAPPING_STRUCT_NAME), settings)
 
 
-def _settings(text: str, struct: str) -> msgspec.Raw:
-    return documents.raw(documents.decode(text, Fields, f"quickwit_config::index_config::{struct}"))
+def _decode_settings(text: str, type_name: str) -> msgspec.Raw:
+    return documents.raw(
+        documents.decode(text, Fields, f"quickwit_config::index_config::{type_name}")
+    )
 
 
 def apply_update(config: Fields, update: IndexUpdate) -> None:
-    """Replace the parts of a stored config.
+    """Update a stored config in place. A doc mapping that differs only in its UID is ignored.
 
-    `InvalidArgument` for a doc mapping that cannot follow the current one.
+    Raises:
+        InvalidArgument: The new doc mapping is incompatible with the current one.
     """
-    new, current = _parse(documents.raw(update.doc_mapping)), _parse(config["doc_mapping"])
+    new = _parse(documents.raw(update.doc_mapping))
+    current = _parse(config["doc_mapping"])
     del new["doc_mapping_uid"]
     current_uid = current.pop("doc_mapping_uid", ids.NIL_ULID)
     if _parse(config["version"]) != CURRENT_VERSION:
         current_uid = ids.NIL_ULID
     has_same_uid = update.doc_mapping_uid == current_uid
     config.update(update.settings)
-    if new == current or (has_same_uid and _spells_out(new, current)):
+    if new == current or (has_same_uid and _only_adds_defaults(new, current)):
         return
     if has_same_uid:
         raise InvalidArgument(
@@ -105,45 +120,45 @@ def apply_update(config: Fields, update: IndexUpdate) -> None:
             "updating timestamp field is not allowed: the current one is "
             f"`{current.get('timestamp_field')}`, the new one is `{new.get('timestamp_field')}`"
         )
-    kept = _tokenizers(new)
-    missing = [item for item in _tokenizers(current) if item not in kept]
-    if missing:
+    if removed := _tokenizers(current) - _tokenizers(new):
         raise InvalidArgument(
             "updating tokenizers is allowed only by adding new ones: the new doc mapping lacks "
-            f"`{documents.encode(missing)}`"
+            f"`[{','.join(sorted(removed))}]`"
         )
     config["doc_mapping"] = documents.raw(update.doc_mapping)
-    # Under an older tag every reader would take the UID for nil.
+    # Quickwit would ignore the new UID under an older format version.
     config["version"] = documents.raw(CURRENT_VERSION)
 
 
-def _tokenizers(doc_mapping: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the tokenizers of a doc mapping with the defaults that some versions leave out."""
-    found = documents.raw(doc_mapping.get("tokenizers", []))
-    return [
-        {"filters": [], "prefix_only": False, **each}
-        for each in documents.decode(found, list[dict[str, Any]], _DOC_MAPPING_STRUCT)
-    ]
+def _tokenizers(doc_mapping: dict[str, Any]) -> set[str]:
+    """Return each tokenizer as canonical JSON, including defaults that some versions omit."""
+    tokenizers_json = documents.raw(doc_mapping.get("tokenizers", []))
+    tokenizers = documents.decode(tokenizers_json, list[dict[str, Any]], _DOC_MAPPING_STRUCT_NAME)
+    defaults = {"filters": [], "prefix_only": False}
+    return {
+        msgspec.json.encode(defaults | tokenizer, order="sorted").decode()
+        for tokenizer in tokenizers
+    }
 
 
-def _spells_out(new: Any, current: Any) -> bool:
-    """Whether `new` says the same as `current`, and at most names more options.
+def _only_adds_defaults(new: object, current: object) -> bool:
+    """Return whether `new` equals `current` apart from additional options.
 
-    An older version has stored fewer of them. The caller sends their defaults: it took the mappings
-    for equal, or else it would have given the new one a UID of its own.
+    Older Quickwit versions stored fewer options, and a newer caller fills in their defaults. It
+    must have considered the mappings equal, or it would have assigned a new UID.
     """
     if isinstance(new, dict) and isinstance(current, dict):
         added = new.keys() - current.keys()
         return added.isdisjoint(_OMITTED_OPTIONS) and all(
-            _spells_out(new.get(key), value) for key, value in current.items()
+            _only_adds_defaults(new.get(key), value) for key, value in current.items()
         )
     if isinstance(new, list) and isinstance(current, list):
-        return len(new) == len(current) and all(map(_spells_out, new, current))
-    return bool(new == current)
+        return len(new) == len(current) and all(map(_only_adds_defaults, new, current))
+    return new == current
 
 
 def _ensure_uid(doc_mapping: Fields, struct_name: str) -> str:
-    """Return the UID of a doc mapping, after giving it a random one if it has none."""
+    """Return a doc mapping's UID, adding a random one if it is missing."""
     if "doc_mapping_uid" not in doc_mapping:
         doc_mapping["doc_mapping_uid"] = documents.raw(ids.new_ulid())
     uid = documents.decode(doc_mapping["doc_mapping_uid"], str, struct_name)
@@ -154,4 +169,4 @@ def _ensure_uid(doc_mapping: Fields, struct_name: str) -> str:
 
 
 def _parse(value: msgspec.Raw) -> Any:
-    return documents.decode(value, object, STRUCT)
+    return documents.decode(value, object, STRUCT_NAME)

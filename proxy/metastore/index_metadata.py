@@ -1,10 +1,8 @@
-"""The metadata document of an index: served with its creation time, changed under a row lock.
+"""Rendering, locking and editing of index metadata documents.
 
-Every change of the metadata and every publish locks the row of the index first. A change touches
-only its own keys: all others, unknown ones included, keep the exact text that they were stored in.
-
-Facts: the column `create_timestamp` wins over the one in the document; another incarnation of the
-index ID is "not found".
+Every metadata change and every publish locks the index row first. Keys that a change does not
+touch, including unknown ones, keep their exact text. The `create_timestamp` column overrides the
+value in the document.
 """
 
 from __future__ import annotations
@@ -19,58 +17,66 @@ import msgspec
 from proxy import errors
 from proxy.metastore import documents
 from proxy.metastore.documents import Fields
-from proxy.metastore.requests import index_id_of, statement
+from proxy.metastore.requests import index_id_of
+from proxy.metastore.statements import statement
 from proxy.postgres.pool import Database
 
-STRUCT: Final = "IndexMetadata"
+STRUCT_NAME: Final = "IndexMetadata"
 CURRENT_VERSION: Final = "0.9"
-Version = Literal["0.7", "0.8", "0.9"]
+FormatVersion = Literal["0.7", "0.8", "0.9"]
 _REQUIRED_KEYS: Final = {"version", "index_uid", "index_config", "checkpoint", "sources"}
 
 # Source ID -> partition ID -> position.
 Checkpoint = dict[str, dict[str, str]]
 
 
-class _Source(msgspec.Struct):
+class _SourceId(msgspec.Struct):
     source_id: str
 
 
-class _IndexMetadata(msgspec.Struct):
-    """What a change of a stored document relies on."""
+class _EditableMetadata(msgspec.Struct):
+    """The fields that must be valid for a stored document to be edited."""
 
-    version: Version
+    version: FormatVersion
     index_config: Fields
     checkpoint: Checkpoint
-    sources: list[_Source]
+    sources: list[_SourceId]
 
 
 class LockedIndex:
-    """The metadata of an index whose row is locked, to be edited in place.
+    """The mutable metadata of an index whose row is locked.
 
-    checkpoint   how far each source has been read
-    sources      source ID -> JSON text of its config
-    config       the keys of `index_config`
+    Attributes:
+        index_id: The ID of the index.
+        checkpoint: The read position of each source partition.
+        sources: The JSON config of each source, by source ID.
+        config: The members of `index_config`.
     """
 
     def __init__(self, index_id: str, text: str, create_timestamp: int) -> None:
-        known = documents.decode(text, _IndexMetadata, STRUCT)
+        metadata = documents.decode(text, _EditableMetadata, STRUCT_NAME)
         self.index_id = index_id
-        self.checkpoint = known.checkpoint
-        self.config = known.index_config
+        self.checkpoint = metadata.checkpoint
+        self.config = metadata.index_config
         self._fields = _decode_with_timestamp(text, create_timestamp)
-        configs = documents.decode(self._fields["sources"], list[msgspec.Raw], STRUCT)
+        configs = documents.decode(self._fields["sources"], list[msgspec.Raw], STRUCT_NAME)
         self.sources = {
-            source.source_id: config for source, config in zip(known.sources, configs, strict=True)
+            source.source_id: config
+            for source, config in zip(metadata.sources, configs, strict=True)
         }
 
     def source(self, source_id: str) -> msgspec.Raw:
-        """Return the config of a source. `NotFound(Source)` if the index has none of that ID."""
+        """Return the config of a source.
+
+        Raises:
+            NotFound: The index has no such source.
+        """
         if source_id not in self.sources:
             raise errors.NotFound(errors.source(self.index_id, source_id))
         return self.sources[source_id]
 
     def to_json(self) -> str:
-        """Return the whole document with all changes."""
+        """Serialize the full document, including any changes."""
         changed = {
             "index_config": self.config,
             "checkpoint": self.checkpoint,
@@ -81,19 +87,28 @@ class LockedIndex:
 
 @asynccontextmanager
 async def lock(
-    db: Database, index_uid: str, *, always_save: bool = False
+    database: Database, index_uid: str, *, always_save: bool = False
 ) -> AsyncIterator[tuple[asyncpg.Connection, LockedIndex]]:
-    """Lock an index in a transaction, and store what the caller changes of its metadata.
+    """Lock an index in a new transaction, and save any metadata changes on exit.
 
-    `NotFound(Index)` if the ID is unknown or belongs to another incarnation,
-    `JsonDeserializeError` if the stored document lacks what a change relies on.
+    Args:
+        database: The connection pool.
+        index_uid: The index to lock.
+        always_save: Rewrite the row even if the metadata is unchanged.
+
+    Yields:
+        The transaction's connection and the metadata to edit.
+
+    Raises:
+        NotFound: This incarnation of the index does not exist.
+        JsonDeserializeError: The stored document is corrupt.
     """
     index_id = index_id_of(index_uid)
-    async with db.transaction() as connection:
+    async with database.transaction() as connection:
         row = await connection.fetchrow(statement("indexes/lock"), index_uid)
         if row is None:
             raise errors.NotFound(errors.index(index_id))
-        index = LockedIndex(index_id, *row)
+        index = LockedIndex(index_id, row["index_metadata_json"], row["create_timestamp"])
         before = index.to_json()
         yield connection, index
         after = index.to_json()
@@ -101,18 +116,24 @@ async def lock(
             await connection.execute(statement("indexes/save"), index_uid, after)
 
 
-def render(row: asyncpg.Record) -> bytes:
-    """Return the JSON text for an answer: the stored document with the column's creation time.
+def render_index_metadata(stored_json: str | bytes, create_timestamp: int) -> bytes:
+    """Render a row of the `indexes` table as the document that clients receive.
 
-    `JsonDeserializeError` if it is no JSON, or lacks what every reader needs.
+    Args:
+        stored_json: The `index_metadata_json` column.
+        create_timestamp: The `create_timestamp` column in Unix seconds.
+
+    Raises:
+        JsonDeserializeError: The document is not JSON or lacks a required key.
     """
-    fields = _decode_with_timestamp(row["index_metadata_json"], row["create_timestamp"])
-    return msgspec.json.encode(fields)
+    return msgspec.json.encode(_decode_with_timestamp(stored_json, create_timestamp))
 
 
-def _decode_with_timestamp(text: str, create_timestamp: int) -> Fields:
-    fields = documents.decode(text, Fields, STRUCT)
+def _decode_with_timestamp(text: str | bytes, create_timestamp: int) -> Fields:
+    fields = documents.decode(text, Fields, STRUCT_NAME)
     if missing := _REQUIRED_KEYS - fields.keys():
-        raise errors.JsonDeserializeError(STRUCT, f"missing fields: {', '.join(sorted(missing))}")
+        raise errors.JsonDeserializeError(
+            STRUCT_NAME, f"missing fields: {', '.join(sorted(missing))}"
+        )
     fields["create_timestamp"] = documents.raw(create_timestamp)
     return fields

@@ -1,8 +1,7 @@
-"""Index ID patterns, as ListIndexesMetadata and ListIndexStats take them, in SQL.
+"""Index ID patterns, as used by ListIndexesMetadata and ListIndexStats.
 
-Facts: a leading `-` excludes. `*` stands for any characters, and in a pattern with `*` the
-character `_` stands for any one. A plain `*` without exclusions selects everything, and the
-patterns beside it are not checked. Empty lists and bad patterns are `Internal`, as in Quickwit.
+A leading `-` makes a pattern an exclusion, and `*` matches any sequence of characters. Quickwit
+passes patterns that contain `*` to LIKE unescaped, so in those `_` matches any single character.
 """
 
 from __future__ import annotations
@@ -13,52 +12,56 @@ from typing import Self
 
 from proxy import ids
 from proxy.errors import Internal
+from proxy.metastore.statements import WhereClause
 
 
 @dataclass(frozen=True)
 class IndexPatterns:
-    """What index IDs have to match: one pattern that is `wanted`, and none that is `unwanted`."""
+    """Selects the index IDs that match any `included` pattern and no `excluded` pattern."""
 
-    wanted: Sequence[str]
-    unwanted: Sequence[str] = ()
+    included: Sequence[str]
+    excluded: Sequence[str] = ()
 
     @classmethod
     def parse(cls, patterns: Sequence[str], operation: str) -> Self:
-        """Return the patterns of a request.
+        """Validate the patterns in a request.
 
-        `Internal` naming `operation` if no pattern is positive or one is not valid.
+        As in Quickwit, a bare `*` without exclusions skips validation of the other patterns.
+
+        Args:
+            patterns: The patterns as received.
+            operation: The operation to name in error messages.
+
+        Raises:
+            Internal: A pattern is invalid, or none is an inclusion. Quickwit uses the same error.
         """
-        wanted = [pattern for pattern in patterns if not pattern.startswith("-")]
-        unwanted = [pattern[1:] for pattern in patterns if pattern.startswith("-")]
-        if "*" in wanted and not unwanted:
+        included = [pattern for pattern in patterns if not pattern.startswith("-")]
+        excluded = [pattern[1:] for pattern in patterns if pattern.startswith("-")]
+        if "*" in included and not excluded:
             return cls(["*"])
-        problem = None if wanted else "The list of index id patterns may not be empty."
-        for pattern in (*wanted, *unwanted):
-            problem = problem or ids.index_pattern_problem(pattern)
-        if problem:
-            raise Internal(f"failed to build `{operation}` SQL query", problem)
-        return cls(wanted, unwanted)
+        message = f"failed to build `{operation}` SQL query"
+        if not included:
+            raise Internal(message, "The list of index id patterns may not be empty.")
+        for pattern in (*included, *excluded):
+            if problem := ids.index_pattern_problem(pattern):
+                raise Internal(message, problem)
+        return cls(included, excluded)
 
-    def to_sql(self) -> tuple[str, list[object]]:
-        """Return the condition on `index_id`, and its arguments."""
-        arguments: list[object] = []
-        if self == IndexPatterns(["*"]):
-            return "TRUE", arguments
-        condition = f"({_matches_any(self.wanted, arguments)})"
-        if self.unwanted:
-            condition += f" AND NOT ({_matches_any(self.unwanted, arguments)})"
-        return condition, arguments
+    def to_where_clause(self) -> WhereClause:
+        """Build the equivalent conditions on the `index_id` column."""
+        where = WhereClause()
+        if "*" not in self.included:
+            where.conditions.append(_matches_any(self.included, where))
+        if self.excluded:
+            where.conditions.append(f"NOT {_matches_any(self.excluded, where)}")
+        return where
 
 
-def _matches_any(patterns: Sequence[str], arguments: list[object]) -> str:
-    """Return a condition on `index_id` and append its arguments.
-
-    PostgreSQL uses the index on `index_id` for a LIKE of its own, not for `LIKE ANY (array)`.
-    """
-    arguments.append([pattern for pattern in patterns if "*" not in pattern])
-    conditions = [f"index_id = ANY(${len(arguments)}::text[])"]
+def _matches_any(patterns: Sequence[str], where: WhereClause) -> str:
+    exact_ids = [pattern for pattern in patterns if "*" not in pattern]
+    conditions = [f"index_id = ANY({where.bind(exact_ids)}::text[])"]
+    # PostgreSQL can use an index for individual LIKE conditions, but not for `LIKE ANY (array)`.
     for pattern in patterns:
         if "*" in pattern:
-            arguments.append(pattern.replace("*", "%"))
-            conditions.append(f"index_id LIKE ${len(arguments)}::text")
-    return " OR ".join(conditions)
+            conditions.append(f"index_id LIKE {where.bind(pattern.replace('*', '%'))}::text")
+    return f"({' OR '.join(conditions)})"

@@ -1,181 +1,220 @@
-"""The RPCs that read the metadata of indexes, from wherever its rows are.
-
-Facts: IndexMetadata prefers the UID when a request has both an ID and a UID, IndexesMetadata
-prefers the ID; lists of metadata travel as one zstd frame.
-"""
+"""The RPCs that read index metadata, shared by the database and the cache."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
-from typing import Any, Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
+import asyncpg
 import zstandard
-from google.protobuf.message import Message
 
 from proxy import errors, ids
-from proxy.metastore.index_metadata import render
+from proxy.metastore.batches import DocumentQuery, fetch_batches
+from proxy.metastore.index_metadata import render_index_metadata
 from proxy.metastore.index_patterns import IndexPatterns
-from proxy.metastore.list_splits import read_ahead
 from proxy.metastore.requests import index_id_of, required_index_uid
+from proxy.metastore.source_secrets import redact_source_secrets
+from proxy.metastore.statements import statement
 from proxy.postgres.pool import Database
-from proxy.postgres.queries import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 _ZSTD_LEVEL: Final = 3
-_BATCH_ROWS: Final = 1000
-# Rows above which they are rendered in a thread, so that other calls go on.
-_INLINE_ROWS: Final = 100
-
-# A row by the names of its columns, which are those of `indexes/list`.
-Row = Any
+# Creating a compressor costs more than compressing a short list. Used on the event loop only.
+_SHARED_COMPRESSOR: Final = zstandard.ZstdCompressor(level=_ZSTD_LEVEL)
+_MAX_UNCOMPRESSED_BYTES: Final = 256 * 1024
 
 
-class IndexRows(Protocol):
-    """The rows of the indexes, in no particular order."""
+class RenderedIndex(NamedTuple):
+    """An index with its metadata document, ready to be sent."""
 
-    async def named(self, column: str, name: str) -> Row | None:
-        """Return the row with this `index_id` or `index_uid`."""
-
-    async def all_named(self, index_ids: Sequence[str], index_uids: Sequence[str]) -> Sequence[Row]:
-        """Return the rows with any of these IDs or UIDs."""
-
-    def matching(self, patterns: IndexPatterns) -> AsyncGenerator[Sequence[Row], None]:
-        """Yield the rows that match the patterns, all of one snapshot."""
+    index_uid: str
+    index_id: str
+    metadata_json: bytes
 
 
-class DatabaseIndexRows:
-    """The rows of the indexes in a database."""
+IndexBatches = AsyncGenerator[Sequence[RenderedIndex], None]
 
-    def __init__(self, db: Database) -> None:
-        self._db = db
-        self._sql = read_query(__package__, "indexes/list")
 
-    async def named(self, column: str, name: str) -> Row | None:
-        """Return the row with this `index_id` or `index_uid`."""
-        return await self._db.fetchrow(self._sql.replace(":wanted", f"{column} = $1"), name)
+class IndexReader(Protocol):
+    """A source of index metadata.
 
-    async def all_named(self, index_ids: Sequence[str], index_uids: Sequence[str]) -> Sequence[Row]:
-        """Return the rows with any of these IDs or UIDs."""
-        wanted = "index_id = ANY($1::text[]) OR index_uid = ANY($2::text[])"
-        return await self._db.fetch(self._sql.replace(":wanted", wanted), index_ids, index_uids)
+    Lists are unordered, free of duplicates and read from one snapshot. Batches are compressed on
+    the event loop, so they should not exceed a few megabytes. Every method raises
+    `JsonDeserializeError` if a matching document is corrupt.
+    """
 
-    async def matching(self, patterns: IndexPatterns) -> AsyncGenerator[Sequence[Row], None]:
-        """Yield the rows that match the patterns, all of one snapshot."""
-        condition, values = patterns.to_sql()
-        sql = self._sql.replace(":wanted", condition)
-        # Most lists are short and take one round trip. The first rows of a long one are read twice.
-        rows = await self._db.fetch(f"{sql} LIMIT {_BATCH_ROWS + 1}", *values)
-        if len(rows) <= _BATCH_ROWS:
-            yield rows
-            return
-        stream = self._db.stream(sql, *values, batch_rows=_BATCH_ROWS)
-        async with aclosing(read_ahead(stream)) as batches:
+    async def get_by_id(self, index_id: str) -> RenderedIndex | None:
+        """Look up an index by ID."""
+
+    async def get_by_uid(self, index_uid: str) -> RenderedIndex | None:
+        """Look up an index by UID."""
+
+    def get_many(self, index_ids: Sequence[str], index_uids: Sequence[str]) -> IndexBatches:
+        """Yield the indexes that have any of these IDs or UIDs."""
+
+    def list_matching(self, patterns: IndexPatterns) -> IndexBatches:
+        """Yield the indexes whose IDs match the patterns."""
+
+
+class DatabaseIndexReader:
+    """An `IndexReader` that queries PostgreSQL."""
+
+    def __init__(self, database: Database, *, redact_secrets: bool = False) -> None:
+        self._database = database
+        self._redact_secrets = redact_secrets
+
+    async def get_by_id(self, index_id: str) -> RenderedIndex | None:
+        """Look up an index by ID."""
+        return await self._get("index_id = $1", index_id)
+
+    async def get_by_uid(self, index_uid: str) -> RenderedIndex | None:
+        """Look up an index by UID."""
+        return await self._get("index_uid = $1", index_uid)
+
+    def get_many(self, index_ids: Sequence[str], index_uids: Sequence[str]) -> IndexBatches:
+        """Yield the indexes that have any of these IDs or UIDs."""
+        conditions = "index_id = ANY($1::text[]) OR index_uid = ANY($2::text[])"
+        return self._list(conditions, [index_ids, index_uids])
+
+    def list_matching(self, patterns: IndexPatterns) -> IndexBatches:
+        """Yield the indexes whose IDs match the patterns."""
+        where = patterns.to_where_clause()
+        return self._list(where.to_sql(), where.parameters)
+
+    async def _get(self, conditions: str, key: str) -> RenderedIndex | None:
+        row = await self._database.fetchrow(statement("indexes/list", conditions=conditions), key)
+        return None if row is None else self._render(row)
+
+    async def _list(self, conditions: str, parameters: Sequence[object]) -> IndexBatches:
+        query = DocumentQuery(
+            sql=statement("indexes/list", conditions=conditions),
+            parameters=parameters,
+            columns="index_uid, index_id, create_timestamp",
+            document="index_metadata_json",
+        )
+        async with aclosing(fetch_batches(self._database, query)) as batches:
             async for rows in batches:
-                yield rows
+                yield [self._render(row) for row in rows]
+
+    def _render(self, row: asyncpg.Record) -> RenderedIndex:
+        index_uid, index_id, create_timestamp, stored_json = row
+        metadata_json = render_index_metadata(stored_json, create_timestamp)
+        if self._redact_secrets:
+            metadata_json = redact_source_secrets(metadata_json)
+        return RenderedIndex(index_uid, index_id, metadata_json)
 
 
 async def index_metadata(
-    rows: IndexRows, request: pb.IndexMetadataRequest
+    reader: IndexReader, request: pb.IndexMetadataRequest
 ) -> pb.IndexMetadataResponse:
-    """Return the metadata of one index, named by UID or else by ID.
+    """Return the metadata of one index. The UID takes precedence over the ID.
 
-    `NotFound`, `JsonDeserializeError` for a broken row, `Internal` if the index is not named.
+    Raises:
+        NotFound: The index does not exist.
+        Internal: The request has neither an ID nor a UID.
     """
     if request.HasField("index_uid"):
-        name = required_index_uid(request)
-        row = await rows.named("index_uid", name)
+        key = required_index_uid(request)
+        index = await reader.get_by_uid(key)
     elif request.HasField("index_id"):
-        name = request.index_id
-        row = await rows.named("index_id", name)
+        key = request.index_id
+        index = await reader.get_by_id(key)
     else:
         raise errors.Internal("invalid request: neither `index_id` nor `index_uid` is set")
-    if row is None:
-        raise errors.NotFound(errors.index(index_id_of(name)))
-    return pb.IndexMetadataResponse(index_metadata_serialized_json=render(row).decode())
+    if index is None:
+        raise errors.NotFound(errors.index(index_id_of(key)))
+    return pb.IndexMetadataResponse(index_metadata_serialized_json=index.metadata_json.decode())
 
 
 async def indexes_metadata(
-    rows: IndexRows, request: pb.IndexesMetadataRequest
+    reader: IndexReader, request: pb.IndexesMetadataRequest
 ) -> pb.IndexesMetadataResponse:
-    """Return the metadata of several indexes, and say which of them could not be found.
+    """Return the metadata of several indexes, and a failure for each one that is missing.
 
-    Duplicates collapse. `JsonDeserializeError` if any stored document is broken.
+    Unlike in IndexMetadata, the ID takes precedence over the UID. Each index is returned once.
     """
+    response = pb.IndexesMetadataResponse()
     if not request.subrequests:
-        return pb.IndexesMetadataResponse()
-    index_ids, index_uids, failures = [], [], []
+        return response
+    index_ids = []
+    index_uids = []
     for subrequest in request.subrequests:
-        has_uid = subrequest.HasField("index_uid")
-        index_uid = required_index_uid(subrequest) if has_uid else None
+        # A malformed UID is an error even if the ID makes it redundant.
+        index_uid = required_index_uid(subrequest) if subrequest.HasField("index_uid") else None
         if subrequest.HasField("index_id"):
             index_ids.append(subrequest.index_id)
         elif index_uid is not None:
             index_uids.append(index_uid)
         else:
-            reason = pb.INDEX_METADATA_FAILURE_REASON_INTERNAL
-            failures.append(pb.IndexMetadataFailure(reason=reason))
-    found = await rows.all_named(index_ids, index_uids)
-    if len(found) + len(failures) < len(request.subrequests):
-        names = {row["index_id"] for row in found} | {row["index_uid"] for row in found}
-        reason = pb.INDEX_METADATA_FAILURE_REASON_NOT_FOUND
-        failures += [
-            pb.IndexMetadataFailure(index_id=index_id, reason=reason)
-            for index_id in index_ids
-            if index_id not in names
-        ]
-        failures += [
-            pb.IndexMetadataFailure(index_uid=ids.index_uid_message(index_uid), reason=reason)
-            for index_uid in index_uids
-            if index_uid not in names
-        ]
+            response.failures.add(reason=pb.INDEX_METADATA_FAILURE_REASON_INTERNAL)
+
     array = _CompressedArray()
-    await array.extend(found)
-    return pb.IndexesMetadataResponse(indexes_metadata_json_zstd=array.end(), failures=failures)
+    existing_keys: set[str] = set()
+    async with aclosing(reader.get_many(index_ids, index_uids)) as batches:
+        async for batch in batches:
+            await array.extend(batch)
+            existing_keys.update(index.index_id for index in batch)
+            existing_keys.update(index.index_uid for index in batch)
+    response.indexes_metadata_json_zstd = array.finish()
+
+    not_found = pb.INDEX_METADATA_FAILURE_REASON_NOT_FOUND
+    for index_id in index_ids:
+        if index_id not in existing_keys:
+            response.failures.add(index_id=index_id, reason=not_found)
+    for index_uid in index_uids:
+        if index_uid not in existing_keys:
+            response.failures.add(index_uid=ids.index_uid_message(index_uid), reason=not_found)
+    return response
 
 
 async def list_indexes_metadata(
-    rows: IndexRows, request: pb.ListIndexesMetadataRequest
+    reader: IndexReader, request: pb.ListIndexesMetadataRequest
 ) -> pb.ListIndexesMetadataResponse:
-    """Return the metadata of all indexes that match the patterns.
+    """Return the metadata of all indexes that match the request's patterns.
 
-    `Internal` for bad patterns, `JsonDeserializeError` if any stored document is broken.
+    Raises:
+        Internal: The patterns are invalid.
     """
     patterns = IndexPatterns.parse(request.index_id_patterns, "list_indexes_metadata")
     array = _CompressedArray()
-    async with aclosing(rows.matching(patterns)) as batches:
+    async with aclosing(reader.list_matching(patterns)) as batches:
         async for batch in batches:
             await array.extend(batch)
-    return pb.ListIndexesMetadataResponse(indexes_metadata_json_zstd=array.end())
-
-
-READS: Final[Mapping[str, Callable[[IndexRows, Any], Awaitable[Message]]]] = {
-    "IndexMetadata": index_metadata,
-    "IndexesMetadata": indexes_metadata,
-    "ListIndexesMetadata": list_indexes_metadata,
-}
+    return pb.ListIndexesMetadataResponse(indexes_metadata_json_zstd=array.finish())
 
 
 class _CompressedArray:
-    """A JSON array of the metadata of indexes, compressed while it grows."""
+    """Builds a JSON array of index metadata as a single zstd frame.
+
+    Short arrays are compressed in one step at the end, and long ones incrementally.
+    """
 
     def __init__(self) -> None:
-        self._stream = zstandard.ZstdCompressor(level=_ZSTD_LEVEL).compressobj()
-        self._parts: list[bytes] = []
+        self._pending = bytearray(b"[")
+        self._separator = b""
+        self._stream: zstandard.ZstdCompressionObj | None = None
+        self._compressed: list[bytes] = []
 
-    async def extend(self, rows: Sequence[Row]) -> None:
-        """Add the metadata of rows."""
-        if len(rows) > _INLINE_ROWS:
-            await asyncio.to_thread(self._extend, rows)
-        elif rows:
-            self._extend(rows)
+    async def extend(self, indexes: Sequence[RenderedIndex]) -> None:
+        """Append the metadata of `indexes`, yielding to the event loop periodically."""
+        for index in indexes:
+            self._pending += self._separator
+            self._pending += index.metadata_json
+            self._separator = b","
+            if len(self._pending) > _MAX_UNCOMPRESSED_BYTES:
+                if self._stream is None:
+                    self._stream = zstandard.ZstdCompressor(level=_ZSTD_LEVEL).compressobj()
+                self._compressed.append(self._stream.compress(self._pending))
+                self._pending.clear()
+                await asyncio.sleep(0)
 
-    def _extend(self, rows: Sequence[Row]) -> None:
-        start = b"," if self._parts else b"["
-        self._parts.append(self._stream.compress(start + b",".join(map(render, rows))))
-
-    def end(self) -> bytes:
-        """Return the whole array."""
-        end = b"]" if self._parts else b"[]"
-        return b"".join([*self._parts, self._stream.compress(end), self._stream.flush()])
+    def finish(self) -> bytes:
+        """Close the array and return the frame."""
+        self._pending += b"]"
+        if self._stream is None:
+            return _SHARED_COMPRESSOR.compress(self._pending)
+        self._compressed.append(self._stream.compress(self._pending))
+        self._compressed.append(self._stream.flush())
+        return b"".join(self._compressed)

@@ -1,4 +1,4 @@
-"""Index RPCs: create, update and delete indexes, and their statistics."""
+"""The RPCs that create, update and delete indexes, and ListIndexStats."""
 
 from __future__ import annotations
 
@@ -10,90 +10,104 @@ from proxy import errors, ids
 from proxy.metastore import documents, index_config, sources
 from proxy.metastore.index_metadata import CURRENT_VERSION, lock
 from proxy.metastore.index_patterns import IndexPatterns
-from proxy.metastore.requests import index_id_of, required_index_uid, statement
+from proxy.metastore.requests import index_id_of, required_index_uid
+from proxy.metastore.statements import statement
 from proxy.postgres.pool import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 
-async def create_index(db: Database, request: pb.CreateIndexRequest) -> pb.CreateIndexResponse:
-    """Create an index with its first sources, under a UID that the server chooses.
+async def create_index(
+    database: Database, request: pb.CreateIndexRequest
+) -> pb.CreateIndexResponse:
+    """Create an index with its initial sources and a new UID.
 
-    Send what Quickwit's REST API sends: options are not checked here, and one that Quickwit cannot
-    parse breaks every listing on every node. `JsonDeserializeError` for a config that lacks what
-    the metastore relies on, `AlreadyExists` for an index ID in use and for a source named twice.
+    Only the fields that the metastore uses are validated. Callers must validate the rest, as
+    Quickwit's REST API does: one option that Quickwit cannot parse breaks every index listing.
+
+    Raises:
+        JsonDeserializeError: The index config or a source config is malformed.
+        AlreadyExists: The index ID is taken, or two sources have the same ID.
     """
     index_id, config = index_config.decode_new(request.index_config_json)
     index_uid = f"{index_id}:{ids.new_ulid()}"
-    configs = {}
-    for text in request.source_configs_json:
-        source_id, source = sources.decode_new(text)
-        if source_id in configs:
+    source_configs = {}
+    for source_json in request.source_configs_json:
+        source_id, source = sources.decode_new(source_json)
+        if source_id in source_configs:
             raise errors.AlreadyExists(errors.source(index_id, source_id))
-        configs[source_id] = source
+        source_configs[source_id] = source
     metadata = documents.encode(
         {
             "version": CURRENT_VERSION,
             "index_uid": index_uid,
             "index_config": config,
-            "checkpoint": {source_id: {} for source_id in configs},
+            "checkpoint": {source_id: {} for source_id in source_configs},
             "create_timestamp": int(time.time()),
-            "sources": list(configs.values()),
+            "sources": list(source_configs.values()),
         }
     )
-    if await db.fetchval(statement("indexes/create"), index_uid, index_id, metadata) is None:
+    if await database.fetchval(statement("indexes/create"), index_uid, index_id, metadata) is None:
         raise errors.AlreadyExists(errors.index(index_id))
     return pb.CreateIndexResponse(
         index_uid=ids.index_uid_message(index_uid), index_metadata_json=metadata
     )
 
 
-async def update_index(db: Database, request: pb.UpdateIndexRequest) -> pb.IndexMetadataResponse:
-    """Replace the settings and the doc mapping of an index, and return its metadata.
+async def update_index(
+    database: Database, request: pb.UpdateIndexRequest
+) -> pb.IndexMetadataResponse:
+    """Replace an index's settings and doc mapping. The row is written only if they differ.
 
-    `NotFound`, `JsonDeserializeError`, or `InvalidArgument` if the doc mapping cannot follow the
-    current one. Nothing is written when nothing differs.
+    Raises:
+        NotFound: The index does not exist.
+        JsonDeserializeError: A document in the request is malformed.
+        InvalidArgument: The new doc mapping is incompatible with the current one.
     """
     index_uid = required_index_uid(request)
     update = index_config.decode_update(request)
-    async with lock(db, index_uid) as (_, index):
+    async with lock(database, index_uid) as (_, index):
         index_config.apply_update(index.config, update)
     return pb.IndexMetadataResponse(index_metadata_serialized_json=index.to_json())
 
 
-async def delete_index(db: Database, request: pb.DeleteIndexRequest) -> None:
-    """Delete one incarnation of an index with its splits, shards and delete tasks.
+async def delete_index(database: Database, request: pb.DeleteIndexRequest) -> None:
+    """Delete one incarnation of an index, along with its splits, shards and delete tasks.
 
-    `NotFound` if it does not exist, so a repeated call fails. `Db` while metrics splits are left:
-    their foreign key does not cascade.
+    Raises:
+        NotFound: The index does not exist. The call is therefore not idempotent.
+        Db: The index still has metrics splits, whose foreign key does not cascade.
     """
     index_uid = required_index_uid(request)
-    if await db.fetchval(statement("indexes/delete"), index_uid) is None:
+    if await database.fetchval(statement("indexes/delete"), index_uid) is None:
         raise errors.NotFound(errors.index(index_id_of(index_uid)))
 
 
 async def list_index_stats(
-    db: Database, request: pb.ListIndexStatsRequest
+    database: Database, request: pb.ListIndexStatsRequest
 ) -> pb.ListIndexStatsResponse:
-    """Return number and size of splits by state for all indexes that match the patterns.
+    """Return split counts and sizes by state for each matching index, including empty ones.
 
-    An index without splits appears with zeros. `Internal` for bad patterns.
+    Raises:
+        Internal: The patterns are invalid, or a split has an unknown state.
     """
     patterns = IndexPatterns.parse(request.index_id_patterns, "list_index_stats")
-    wanted, arguments = patterns.to_sql()
-    sql = statement("indexes/stats").replace(":wanted", wanted)
-    rows = await db.fetch(sql, *arguments)
+    where = patterns.to_where_clause()
+    sql = statement("indexes/stats", conditions=where.to_sql())
+    rows = await database.fetch(sql, *where.parameters)
     return pb.ListIndexStatsResponse(index_stats=map(_index_stats, rows))
 
 
 def _index_stats(row: asyncpg.Record) -> pb.IndexStats:
     if row["unknown"]:
         raise errors.Internal("invalid split state")
-    # Clients rely on all three parts being present, zero or not.
-    staged, published, marked = (
-        pb.SplitStats(num_splits=row[state], total_size_bytes=row[f"{state}_bytes"])
-        for state in ("staged", "published", "marked")
-    )
-    uid = ids.index_uid_message(row["index_uid"])
+    # Quickwit requires all three submessages, even if they are zero.
     return pb.IndexStats(
-        index_uid=uid, staged=staged, published=published, marked_for_deletion=marked
+        index_uid=ids.index_uid_message(row["index_uid"]),
+        staged=pb.SplitStats(num_splits=row["staged"], total_size_bytes=row["staged_bytes"]),
+        published=pb.SplitStats(
+            num_splits=row["published"], total_size_bytes=row["published_bytes"]
+        ),
+        marked_for_deletion=pb.SplitStats(
+            num_splits=row["marked"], total_size_bytes=row["marked_bytes"]
+        ),
     )

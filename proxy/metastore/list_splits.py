@@ -1,222 +1,190 @@
-"""Lists of splits: stored documents with the columns that win over them, never parsed.
-
-Facts: the columns state, index UID, delete opstamp and all timestamps win over the stored document.
-Messages hold 100 splits each. Here those after the first 2,000 splits hold 200: no client counts
-them, and each costs time, whatever is in it. Still larger ones are slower: for each of them a
-client gets memory from the system and gives it back.
-"""
+"""The ListSplits and ListStaleSplits RPCs."""
 
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing
-from struct import Struct
-from typing import Any, Final
+from itertools import starmap
+from typing import Final
 
-import asyncpg
+import msgspec
 
 from proxy import errors
-from proxy.metastore import documents
+from proxy.metastore import split_sql
+from proxy.metastore.batches import BATCH_ROWS, DocumentQuery, fetch_all, fetch_batches
 from proxy.metastore.requests import required_index_uid
-from proxy.metastore.split_query import ANY, FEW, I64_MAX, decode_query
-from proxy.metastore.splits import SplitMetadata, with_new_names
+from proxy.metastore.split_query import UNBOUNDED, ListSplitsQuery, decode_query
+from proxy.metastore.split_rows import SPLIT_SCALAR_COLUMNS, SplitRow, render_split
+from proxy.metastore.statements import BIGINT_MAX, statement
+from proxy.metastore.tag_filter import TagGroup, TagMatcher, normalize
 from proxy.postgres.pool import Database
-from proxy.postgres.queries import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 
-# Splits in a message, first and later.
-CHUNK_SPLITS: Final = 100
-LARGE_CHUNK_SPLITS: Final = 200
-# How many splits are read from the database at once; what a node holds of a list is twice that.
-BATCH_ROWS: Final = 2000
 DEFAULT_MAX_MESSAGE_SIZE: Final = 20 * 1024 * 1024
+# Quickwit's error message for a corrupt row.
 INVALID_SPLIT: Final = "failed to convert `PgSplit` to `Split`"
 
-# Three timestamps in PostgreSQL's binary form: microseconds since 2000; the smallest is -infinity.
-_TIMES: Final = Struct(">qqq")
-_YEAR_2000: Final = 946_684_800
-_NEVER: Final = -(2**63)
+# Quickwit sends 100 splits per message, but clients do not rely on that. After the first batch we
+# send more, to reduce the per-message overhead. Even larger messages are slower, because the client
+# then allocates each one directly from the operating system.
+_INITIAL_SPLITS_PER_MESSAGE: Final = 100
+_SPLITS_PER_MESSAGE: Final = 200
 
-# How documents begin that were staged here: `splits.SplitMetadata` puts these keys first.
-_STAGED_HERE: Final = re.compile(
-    r'\{"index_uid":"[^"]*+","create_timestamp":[0-9]++,"delete_opstamp":[0-9]++'
-)
-_STATES: Final = {
-    "Staged": "Staged",
-    "Published": "Published",
-    "MarkedForDeletion": "MarkedForDeletion",
-    # Names of old versions.
-    "New": "Staged",
-    "ScheduledForDeletion": "MarkedForDeletion",
-}
+# PostgreSQL evaluates every group of a tag filter for every split. Filters with more groups than
+# this are evaluated by the node instead.
+_MAX_SQL_TAG_GROUPS: Final = 64
+
+# The protobuf tag of `splits_serialized_json`: field 1, length-delimited.
+_SPLITS_FIELD_TAG: Final = b"\x0a"
+
+_SplitBatches = AsyncGenerator[list[SplitRow], None]
 
 
 async def list_splits(
-    db: Database,
+    database: Database,
     request: pb.ListSplitsRequest,
     *,
     max_message_size: int = DEFAULT_MAX_MESSAGE_SIZE,
 ) -> AsyncGenerator[bytes, None]:
-    """Yield serialized messages with the splits that match a query, from one snapshot.
+    """Stream the splits that match a query, all from one snapshot.
 
-    No message at all when there are none. A message holds fewer splits where it would exceed
-    `max_message_size` bytes. `JsonDeserializeError` for the query comes before the first message; a
-    row that is no split ends the stream with `Internal`.
+    Yields:
+        Serialized `ListSplitsResponse` messages. An empty result yields none.
+
+    Raises:
+        JsonDeserializeError: The query is malformed. Raised before the first message.
+        Internal: A stored split is corrupt.
     """
-    size = CHUNK_SPLITS
-    async with aclosing(_read_splits(db, request)) as batches:
+    splits_per_message = _INITIAL_SPLITS_PER_MESSAGE
+    async with aclosing(_find_splits(database, decode_query(request))) as batches:
         async for rows in batches:
-            for message in encode_messages(rows, _join, size, max_message_size):
+            for message in _encode_messages(rows, splits_per_message, max_message_size):
                 yield message
-            size = LARGE_CHUNK_SPLITS
+            splits_per_message = _SPLITS_PER_MESSAGE
 
 
 async def list_stale_splits(
-    db: Database, request: pb.ListStaleSplitsRequest
+    database: Database, request: pb.ListStaleSplitsRequest, *, max_message_size: int
 ) -> pb.ListSplitsResponse:
     """List up to `num_splits` published, mature splits below a delete opstamp, stalest first.
 
-    One message, `[]` when there are none or the index is unknown.
+    An unknown index produces an empty list.
     """
-    index_uid = required_index_uid(request)
-    rows = await db.fetch(
-        read_query(__package__, "splits/list") + read_query(__package__, "splits/list_stale"),
-        index_uid,
-        min(request.delete_opstamp, I64_MAX),
-        min(request.num_splits, I64_MAX),
+    query = DocumentQuery(
+        sql=statement("splits/list_stale"),
+        parameters=[
+            required_index_uid(request),
+            min(request.delete_opstamp, BIGINT_MAX),
+            min(request.num_splits, BIGINT_MAX),
+        ],
+        columns=SPLIT_SCALAR_COLUMNS,
+        document="split_metadata_json",
     )
-    return pb.ListSplitsResponse(splits_serialized_json=f"[{','.join(map(render_split, rows))}]")
+    rows = await fetch_all(database, query, max_message_size)
+    splits = ",".join(render_split(SplitRow(*row)) for row in rows)
+    return pb.ListSplitsResponse(splits_serialized_json=f"[{splits}]")
 
 
-async def _read_splits(
-    db: Database, request: pb.ListSplitsRequest
-) -> AsyncGenerator[list[asyncpg.Record], None]:
-    """Yield the rows of a list, all of one snapshot."""
-    query = decode_query(request)
-    sql, values = query.to_sql()
-    # By one plan for all values PostgreSQL would read all splits of an index for those of an hour.
-    has_range = query.time_range != ANY
-    if query.limit is not None and query.limit <= BATCH_ROWS:
-        yield await db.fetch(sql, *values, custom_plan=has_range)
-        return
-    if query.sort_by == "None" and query.offset is None:
-        if has_range and query.limit is None:
-            # To plan a statement takes longer than to read all splits of small indexes.
-            few, few_values = query.to_sql_of_few()
-            rows = await db.fetch(few, *few_values)
-            if len(rows) <= FEW:
-                yield [row for (row,) in rows if row is not None]
-                return
-        # Most lists are short and take one round trip. The first rows of a long one are read twice.
-        first = sql
-        if has_range or query.limit is not None:
-            first = read_query(__package__, "splits/first").replace(":query", sql)
-        # As a value, for which PostgreSQL soon takes a plan that does not depend on it.
-        first += f"LIMIT ${len(values) + 1}::bigint"
-        rows = await db.fetch(first, *values, BATCH_ROWS + 1, custom_plan=has_range)
-        if len(rows) <= BATCH_ROWS:
-            yield rows
-            return
-    stream = db.stream(sql, *values, batch_rows=BATCH_ROWS)
-    async with aclosing(read_ahead(stream)) as batches:
-        async for rows in batches:
-            yield rows
+def encode_response(splits: bytes) -> bytes:
+    """Serialize a `ListSplitsResponse` from comma-separated JSON objects.
 
-
-async def read_ahead(
-    batches: AsyncGenerator[list[asyncpg.Record], None],
-) -> AsyncGenerator[list[asyncpg.Record], None]:
-    """Yield batches of rows while the database makes the next one."""
-    following = asyncio.ensure_future(anext(batches, None))
-    try:
-        while (rows := await following) is not None:
-            following = asyncio.ensure_future(anext(batches, None))
-            # Let it ask the database before the rows at hand are rendered.
-            await asyncio.sleep(0)
-            yield rows
-    finally:
-        following.cancel()
-        await asyncio.gather(following, return_exceptions=True)
-        await batches.aclose()
-
-
-def encode_messages(
-    rows: Sequence[Any], join: Callable[[Sequence[Any]], bytes], size: int, max_message_size: int
-) -> Iterator[bytes]:
-    """Yield serialized `ListSplitsResponse`s of `size` splits, or fewer where those are too large.
-
-    `join` returns the JSON of the splits of some rows, with commas between them.
+    The message is framed by hand because the protobuf library would copy the text three times.
     """
-    for start in range(0, len(rows), size):
-        part = rows[start : start + size]
-        splits = join(part)
-        # Field 1 and its length as a varint. The protobuf library would copy the text three times.
-        head, length = bytearray(b"\n"), len(splits) + 2
-        while length > 0x7F:
-            head.append(length & 0x7F | 0x80)
-            length >>= 7
-        message = b"".join((head, b"%c[" % length, splits, b"]"))
-        if len(message) > max_message_size and len(part) > 1:
-            yield from encode_messages(part, join, (len(part) + 1) // 2, max_message_size)
+    length = len(splits) + len(b"[]")
+    varint = bytearray()
+    while length > 0x7F:
+        varint.append(length & 0x7F | 0x80)
+        length >>= 7
+    varint.append(length)
+    return b"".join((_SPLITS_FIELD_TAG, varint, b"[", splits, b"]"))
+
+
+def _find_splits(database: Database, query: ListSplitsQuery) -> _SplitBatches:
+    if query.tags is None:
+        return _filter_in_database(database, query, None)
+    tags = normalize(query.tags)
+    # The syntax tree can be large, and would otherwise live as long as the stream.
+    query.tags = None
+    if tags.count_groups() <= _MAX_SQL_TAG_GROUPS:
+        return _filter_in_database(database, query, tags)
+    return _filter_on_node(database, query, tags)
+
+
+async def _filter_in_database(
+    database: Database, query: ListSplitsQuery, tags: TagGroup | None
+) -> _SplitBatches:
+    """Evaluate the whole query in PostgreSQL."""
+    where = split_sql.column_filters(query)
+    if tags is not None:
+        where.conditions.append(split_sql.tag_condition(tags, where))
+    order_by = split_sql.order_by(query)
+    pagination = split_sql.pagination(query, where)
+    has_small_limit = query.limit is not None and query.limit <= BATCH_ROWS
+    has_id_filter = bool(query.included_split_ids or query.excluded_split_ids)
+    select = DocumentQuery(
+        sql=statement(
+            "splits/list", conditions=where.to_sql(), order_by=order_by, pagination=pagination
+        ),
+        parameters=where.parameters,
+        columns=SPLIT_SCALAR_COLUMNS,
+        document="split_metadata_json",
+        # A generic plan reads all of an index's splits even for a narrow time range, and searches
+        # ID lists linearly instead of hashing them.
+        custom_plan=query.time_range != UNBOUNDED or has_id_filter,
+        # Avoid sorting a long list twice.
+        expect_single_batch=has_small_limit or not order_by,
+    )
+    async with aclosing(fetch_batches(database, select)) as batches:
+        async for rows in batches:
+            yield list(starmap(SplitRow, rows))
+
+
+async def _filter_on_node(
+    database: Database, query: ListSplitsQuery, tags: TagGroup
+) -> _SplitBatches:
+    """Fetch the splits that match the other filters, then apply the tag filter and pagination."""
+    where = split_sql.column_filters(query)
+    select = DocumentQuery(
+        sql=statement(
+            "splits/list_with_tags", conditions=where.to_sql(), order_by=split_sql.order_by(query)
+        ),
+        parameters=where.parameters,
+        columns=SPLIT_SCALAR_COLUMNS,
+        document="tags_and_metadata",
+        expect_single_batch=False,
+    )
+    matcher = await asyncio.to_thread(TagMatcher, tags)
+    to_skip = query.offset or 0
+    remaining = BIGINT_MAX if query.limit is None else query.limit
+    async with aclosing(fetch_batches(database, select)) as batches:
+        async for rows in batches:
+            matches = []
+            for row in starmap(SplitRow, rows):
+                tags_json, _, row.split_metadata_json = row.split_metadata_json.partition("\n")
+                if matcher.matches(msgspec.json.decode(tags_json)):
+                    matches.append(row)
+                # A single evaluation can touch the entire filter, so let other requests run.
+                await asyncio.sleep(0)
+            page = matches[to_skip : to_skip + remaining]
+            to_skip = max(0, to_skip - len(matches))
+            remaining -= len(page)
+            yield page
+            if remaining == 0:
+                return
+
+
+def _encode_messages(
+    rows: Sequence[SplitRow], splits_per_message: int, max_message_size: int
+) -> Iterator[bytes]:
+    """Yield serialized responses, halving any that would exceed `max_message_size`."""
+    for start in range(0, len(rows), splits_per_message):
+        chunk = rows[start : start + splits_per_message]
+        try:
+            message = encode_response(",".join(map(render_split, chunk)).encode())
+        except errors.JsonDeserializeError as error:
+            raise errors.Internal(INVALID_SPLIT, str(error)) from error
+        if len(message) > max_message_size and len(chunk) > 1:
+            yield from _encode_messages(chunk, (len(chunk) + 1) // 2, max_message_size)
         else:
             yield message
-
-
-def _join(rows: Sequence[Any]) -> bytes:
-    try:
-        return ",".join(map(render_split, rows)).encode()
-    except errors.JsonDeserializeError as error:
-        raise errors.Internal(INVALID_SPLIT, str(error)) from error
-
-
-def render_split(row: Iterable[Any]) -> str:
-    """Return the JSON text of a `Split` from a row of `splits/list`.
-
-    `JsonDeserializeError` for an unknown state or a document that is not that of a split.
-    """
-    stored_state, times, index_uid, opstamp, text = row
-    state = _STATES.get(stored_state)
-    if state is None:
-        raise errors.JsonDeserializeError("SplitState", f"unknown split state `{stored_state}`")
-    updated, created, published = _TIMES.unpack(times)
-    created = created // 1_000_000 + _YEAR_2000
-    start = (
-        f'{{"split_state":"{state}",'
-        f'"update_timestamp":{updated // 1_000_000 + _YEAR_2000},"publish_timestamp":'
-        f"{'null' if published == _NEVER else published // 1_000_000 + _YEAR_2000},"
-    )
-    if keys := _STAGED_HERE.match(text):
-        return (
-            f'{start}"index_uid":"{index_uid}","create_timestamp":{created},'
-            f'"delete_opstamp":{opstamp}{text[keys.end() :]}'
-        )
-    try:
-        # Quotes inside of a string are escaped, so these are keys; unknown keys come after them.
-        uid = text.index('"index_uid":"') + 13
-        # Fails for a quote in the UID, and for white space after it.
-        after_uid = text.index('","', uid, text.index('"', uid) + 3)
-        time = text.index('"create_timestamp":', after_uid) + 19
-        after_time = text.index(",", time)
-        stamp = text.index('"delete_opstamp":', after_time) + 17
-        after_stamp = text.index(",", stamp)
-    except ValueError:
-        return start + _replace_keys(text, index_uid, created, opstamp)
-    return (
-        f"{start}{text[1:uid]}{index_uid}{text[after_uid:time]}{created}"
-        f"{text[after_time:stamp]}{opstamp}{text[after_stamp:]}"
-    )
-
-
-def _replace_keys(text: str, index_uid: str, create_timestamp: int, delete_opstamp: int) -> str:
-    """Return the members of a document with white space, another order or keys of old versions."""
-    document: dict[str, Any] = with_new_names(
-        documents.decode(text, documents.Fields, "SplitMetadata")
-    )
-    document["index_uid"] = index_uid
-    document["create_timestamp"] = create_timestamp
-    document["delete_opstamp"] = delete_opstamp
-    changed = documents.encode(document)
-    documents.decode(changed, SplitMetadata, "SplitMetadata")
-    return changed[1:]

@@ -1,128 +1,118 @@
-"""The metastore on one database: a handler for each RPC, and the one translation of its errors."""
+"""Dispatches RPCs to their handlers, retries transient failures and translates database errors."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Any, Final, cast
+from typing import Final, cast
 
 import asyncpg
 from google.protobuf.message import Message
 
 from proxy import errors
-from proxy.metastore import (
-    delete_tasks,
-    identity,
-    indexes,
-    parquet_splits,
-    publish,
-    shards,
-    sources,
-    splits,
-    templates,
-)
-from proxy.metastore.index_reads import READS, DatabaseIndexRows
-from proxy.metastore.list_splits import DEFAULT_MAX_MESSAGE_SIZE, list_splits, list_stale_splits
+from proxy.metastore.handlers import build_handlers
+from proxy.metastore.list_splits import DEFAULT_MAX_MESSAGE_SIZE, list_splits
 from proxy.postgres.errors import CONNECTION_LOST, DRIVER_ERRORS, translate
 from proxy.postgres.pool import Database
-from proxy.rpcs import RPCS, Rpc
+from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.rpcs import Rpc
 
-# A handler takes the request type of its own RPC. It returns None for a response without fields.
-Handler = Callable[[Database, Any], Awaitable[Message | None]]
-
-
-def _find_handler(rpc: Rpc) -> Handler:
-    """Return the function that is named after an RPC: `indexes.create_index` for `CreateIndex`.
-
-    Metrics and sketches share their functions: `parquet_splits.stage_splits` serves both
-    `StageMetricsSplits` and `StageSketchSplits`.
-    """
-    if rpc.name in READS:
-        return lambda db, request: READS[rpc.name](DatabaseIndexRows(db), request)
-    if rpc.name == "ListStaleSplits":
-        return list_stale_splits
-    modules = [delete_tasks, identity, indexes, publish, shards, sources, splits, templates]
-    name = rpc.metric_name.replace("_metrics", "").replace("_sketch", "")
-    if name != rpc.metric_name:
-        modules = [parquet_splits]
-    (handler,) = [getattr(module, name) for module in modules if hasattr(module, name)]
-    return cast("Handler", handler)
-
-
-# An RPC without a handler, or with two, fails at import.
-_HANDLERS: Final = {rpc.name: _find_handler(rpc) for rpc in RPCS.values() if not rpc.is_streaming}
-
-# RPCs that insert rows of an index: a broken foreign key says that the index does not exist.
-_INSERTING: Final = frozenset(
-    {"StageSplits", "CreateDeleteTask", "StageMetricsSplits", "StageSketchSplits"}
+# For these requests, a foreign key violation means that the index does not exist.
+_INSERT_REQUESTS: Final = (
+    pb.StageSplitsRequest,
+    pb.StageMetricsSplitsRequest,
+    pb.StageSketchSplitsRequest,
+    pb.DeleteQuery,
 )
 
-# These errors roll a transaction back, and seldom happen twice. A cached plan becomes invalid
-# when a migration changes a table. The deletion of an index locks its splits in any order, so that
-# others that change them can deadlock with it. A standby ends reads that hold up its replay.
+# These errors roll back the transaction and rarely recur.
 _ROLLED_BACK: Final = (
+    # A migration changed a table and invalidated a prepared statement.
     asyncpg.InvalidCachedStatementError,
+    # Deleting an index locks its splits in arbitrary order, unlike every other write.
     asyncpg.DeadlockDetectedError,
+    # A standby canceled a query that conflicted with WAL replay.
     asyncpg.SerializationError,
 )
 
 
 class Metastore:
-    """All 43 RPCs on one `Database`. Raises `MetastoreError`s only.
+    """Serves the metastore RPCs from one database. All failures are raised as `MetastoreError`.
 
-    On a read-only database a write is `Forbidden` before any statement is sent; the session itself
-    would refuse it as well.
+    Args:
+        database: The connection pool. If it is read-only, writes fail without reaching PostgreSQL.
+        max_message_size: Maximum size of a response message in bytes.
+        redact_secrets: Whether reads hide the credentials in source parameters.
     """
 
     def __init__(
-        self, database: Database, *, max_message_size: int = DEFAULT_MAX_MESSAGE_SIZE
+        self,
+        database: Database,
+        *,
+        max_message_size: int = DEFAULT_MAX_MESSAGE_SIZE,
+        redact_secrets: bool = False,
     ) -> None:
         self.database = database
         self._max_message_size = max_message_size
+        self._handlers = build_handlers(
+            max_message_size=max_message_size, redact_secrets=redact_secrets
+        )
 
-    async def unary(self, rpc: Rpc, request: Message) -> Message:
-        """Serve one unary RPC."""
+    async def unary(self, rpc: Rpc, request: Message, *, fail_fast: bool = False) -> Message:
+        """Serve a unary RPC, retrying once if that is safe.
+
+        Args:
+            rpc: The RPC to serve.
+            request: A message of `rpc.request_type`.
+            fail_fast: Fail immediately if the database is unavailable, instead of waiting for it.
+        """
         if self.database.read_only and not rpc.is_read:
             raise errors.Forbidden(
-                f"{rpc.name} is a write and this node serves a read-only replica: "
-                "only a `metastore` node takes it"
+                f"{rpc.name} is a write, but this node is a read-only replica: "
+                "send writes to a `metastore` node"
             )
-        may_repeat = True
+        database = self.database.with_options(writes=not rpc.is_read, fail_fast=fail_fast)
+        can_retry = True
         while True:
             try:
-                return await _HANDLERS[rpc.name](self.database, request) or rpc.response_type()
+                response = await self._handlers[rpc.name](database, request)
+                return rpc.response_type() if response is None else response
             except DRIVER_ERRORS as error:
-                if not may_repeat or not _is_repeatable(rpc, error):
+                if not can_retry or not _is_safe_to_retry(rpc, error):
                     raise _translate(rpc, request, error) from error
-                may_repeat = False
+                can_retry = False
 
-    async def stream(self, rpc: Rpc, request: Any) -> AsyncGenerator[bytes, None]:
-        """Yield the serialized messages of `ListSplits`. `aclose` releases the connection early."""
-        may_repeat = True
+    async def stream(
+        self, rpc: Rpc, request: Message, *, fail_fast: bool = False
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield the serialized responses of ListSplits. The arguments are as for `unary`.
+
+        Close the generator to release its database connection early.
+        """
+        database = self.database.with_options(writes=False, fail_fast=fail_fast)
+        list_request = cast("pb.ListSplitsRequest", request)
+        can_retry = True
         while True:
-            answers = list_splits(self.database, request, max_message_size=self._max_message_size)
+            messages = list_splits(database, list_request, max_message_size=self._max_message_size)
             try:
-                async with aclosing(answers):
-                    async for answer in answers:
-                        may_repeat = False
-                        yield answer
+                async with aclosing(messages):
+                    async for message in messages:
+                        can_retry = False
+                        yield message
                 return
             except DRIVER_ERRORS as error:
-                if not may_repeat or not _is_repeatable(rpc, error):
+                if not can_retry or not _is_safe_to_retry(rpc, error):
                     raise _translate(rpc, request, error) from error
-                may_repeat = False
+                can_retry = False
 
 
-def _is_repeatable(rpc: Rpc, error: Exception) -> bool:
-    """Whether a call that failed can simply be made again.
-
-    A connection that was lost may have committed a write.
-    """
+def _is_safe_to_retry(rpc: Rpc, error: Exception) -> bool:
+    # A write may have committed just before its connection was lost.
     return isinstance(error, _ROLLED_BACK) or (rpc.is_read and isinstance(error, CONNECTION_LOST))
 
 
-def _translate(rpc: Rpc, request: Any, error: Exception) -> errors.MetastoreError:
-    if rpc.name in _INSERTING:
+def _translate(rpc: Rpc, request: Message, error: Exception) -> errors.MetastoreError:
+    if isinstance(request, _INSERT_REQUESTS):
         return translate(error, request.index_uid.index_id)
     translated = translate(error)
     if rpc.is_streaming and isinstance(translated, errors.Db):

@@ -1,38 +1,28 @@
-"""JSON documents of metrics and sketch splits: their metadata, and the query that lists them.
-
-Facts: a merge window exists only where `window_start` is there and `window_duration_secs` is
-positive. With `sort_fields` the time range of a query is that of the merge window, and splits
-without one are left out; otherwise it is the time range of the data. Creation and update times are
-compared as epoch seconds, rounded to the nearest.
-"""
+"""The JSON documents for metrics and sketch splits: split metadata and list queries."""
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
 from proxy.metastore import documents
 from proxy.metastore.documents import U64, Count, Integer, SmallCount
-from proxy.metastore.split_query import (
-    IS_IMMATURE,
-    IS_MATURE,
-    Bound,
-    Conditions,
-    Limit,
-    Range,
-    SplitState,
-    Unsigned,
-)
+from proxy.metastore.split_query import Bound, FilterRange, FiniteBound, SplitState, Unsigned
+from proxy.metastore.split_sql import INTEGER_COMPARISON, IS_IMMATURE, IS_MATURE, add_range
 from proxy.metastore.splits import Immature, Mature, maturity_timestamp
+from proxy.metastore.statements import WhereClause
 
-METADATA_STRUCT: Final = "quickwit_parquet_engine::split::metadata::ParquetSplitMetadata"
-QUERY_STRUCT: Final = "quickwit_metastore::metastore::ListParquetSplitsQuery"
+METADATA_STRUCT_NAME: Final = "quickwit_parquet_engine::split::metadata::ParquetSplitMetadata"
+QUERY_STRUCT_NAME: Final = "quickwit_metastore::metastore::ListParquetSplitsQuery"
 
-_TAGS: Final = ("service", "env", "datacenter", "region", "host")
+_TAG_KEYS: Final = ("service", "env", "datacenter", "region", "host")
+_HAS_TAG: Final = "{column} @> ARRAY[{value}::text]"
+# As in Quickwit, the column is rounded to the nearest second before it is compared.
+_EPOCH_COMPARISON: Final = "extract(epoch FROM {column})::bigint {operator} {value}::bigint"
 
 
-class _TimeRange(msgspec.Struct):
+class _ParquetTimeRange(msgspec.Struct):
     start_secs: Count
     end_secs: Count
 
@@ -43,13 +33,16 @@ class _SystemTime(msgspec.Struct):
 
 
 class ParquetSplitMetadata(msgspec.Struct, kw_only=True):
-    """The document of a metrics or sketch split: what Quickwit's nodes need to read it."""
+    """The fields that Quickwit needs in order to deserialize a metrics or sketch split.
+
+    A split has a merge window only if `window_start` is set and `window_duration_secs` is positive.
+    """
 
     kind: Literal["Metrics", "Sketches"] = "Metrics"
     partition_id: U64 = U64()
     split_id: Annotated[str, msgspec.Meta(max_length=50)]
     index_uid: str
-    time_range: _TimeRange
+    time_range: _ParquetTimeRange
     num_rows: Count
     size_bytes: Count
     metric_names: list[str]
@@ -66,8 +59,8 @@ class ParquetSplitMetadata(msgspec.Struct, kw_only=True):
     row_keys_proto: list[Annotated[int, msgspec.Meta(ge=0, le=255)]] | None = None
     zonemap_regexes: dict[str, str] = {}
 
-    def row(self, document: documents.Fields) -> dict[str, Any]:
-        """Return the columns of the split; `document` is the whole of its document."""
+    def to_columns(self, document: documents.Fields) -> dict[str, object]:
+        """Return the input record for `parquet/stage`, given the split's complete document."""
         has_window = self.window_start is not None and self.window_duration_secs > 0
         if not has_window:
             document.pop("window_start", None)
@@ -78,7 +71,7 @@ class ParquetSplitMetadata(msgspec.Struct, kw_only=True):
             "time_range_start": self.time_range.start_secs,
             "time_range_end": self.time_range.end_secs,
             "metric_names": sorted(set(self.metric_names)),
-            **{f"tag_{key}": self.low_cardinality_tags.get(key) for key in _TAGS},
+            **{f"tag_{key}": self.low_cardinality_tags.get(key) for key in _TAG_KEYS},
             "high_cardinality_tag_keys": sorted(set(self.high_cardinality_tag_keys)),
             "num_rows": self.num_rows,
             "size_bytes": self.size_bytes,
@@ -96,13 +89,17 @@ class ParquetSplitMetadata(msgspec.Struct, kw_only=True):
 
 
 class ListParquetSplitsQuery(msgspec.Struct, kw_only=True):
-    """Which metrics or sketch splits to list."""
+    """Selects metrics or sketch splits.
+
+    `time_range` normally applies to the split's data. If `sort_fields` is set, it applies to the
+    merge window instead, and excludes splits that have none.
+    """
 
     index_uid: str
-    time_range: Range
-    delete_opstamp: Range
-    update_timestamp: Range
-    create_timestamp: Range
+    time_range: FilterRange
+    delete_opstamp: FilterRange
+    update_timestamp: FilterRange
+    create_timestamp: FilterRange
     mature: Bound
     split_states: list[SplitState] = []
     metric_names: list[str] = []
@@ -117,29 +114,32 @@ class ListParquetSplitsQuery(msgspec.Struct, kw_only=True):
     after_split_id: str | None = None
     limit: Unsigned | None = None
 
-    def conditions(self) -> Conditions:
-        """Return the conditions on the rows to list."""
-        where = Conditions()
-        where.add("index_uid = $", self.index_uid)
-        where.add("split_state = ANY($::text[])", self.split_states or None)
-        where.add("metric_names && $::text[]", self.metric_names or None)
-        for key in _TAGS:
-            where.add(f"tag_{key} @> ARRAY[$::text]", getattr(self, f"tag_{key}"))
-        where.add("sort_fields = $", self.sort_fields)
-        where.add("node_id = $", self.node_id)
-        where.add("time_range_end <= $::bigint", self.max_time_range_end)
-        where.add("split_id > $", self.after_split_id)
-        start, end = "time_range_start", "time_range_end"
-        if self.sort_fields is not None:
-            start, end = "window_start", "window_start + window_duration_secs"
-        where.add_range(self.time_range, f"{end} > $::bigint", f"{start} < $::bigint")
-        for column, bounds in (
-            ("extract(epoch FROM update_timestamp)::bigint", self.update_timestamp),
-            ("extract(epoch FROM create_timestamp)::bigint", self.create_timestamp),
-            ("delete_opstamp", self.delete_opstamp),
-        ):
-            where.add_range(bounds, f"{column} > $::bigint", f"{column} < $::bigint")
-        if isinstance(self.mature, Limit):
+    def to_where_clause(self) -> WhereClause:
+        """Build the SQL conditions for this query."""
+        where = WhereClause()
+        where.add("index_uid = {value}", self.index_uid)
+        where.add("split_state = ANY({value}::text[])", self.split_states or None)
+        where.add("metric_names && {value}::text[]", self.metric_names or None)
+        where.add(_HAS_TAG, self.tag_service, column="tag_service")
+        where.add(_HAS_TAG, self.tag_env, column="tag_env")
+        where.add(_HAS_TAG, self.tag_datacenter, column="tag_datacenter")
+        where.add(_HAS_TAG, self.tag_region, column="tag_region")
+        where.add(_HAS_TAG, self.tag_host, column="tag_host")
+        where.add("sort_fields = {value}", self.sort_fields)
+        where.add("node_id = {value}", self.node_id)
+        where.add("time_range_end <= {value}::bigint", self.max_time_range_end)
+        where.add("split_id > {value}", self.after_split_id)
+        if self.sort_fields is None:
+            split_start = "time_range_start"
+            split_end = "time_range_end"
+        else:
+            split_start = "window_start"
+            split_end = "window_start + window_duration_secs"
+        add_range(where, self.time_range, INTEGER_COMPARISON, split_end, split_start)
+        add_range(where, self.update_timestamp, _EPOCH_COMPARISON, "update_timestamp")
+        add_range(where, self.create_timestamp, _EPOCH_COMPARISON, "create_timestamp")
+        add_range(where, self.delete_opstamp, INTEGER_COMPARISON, "delete_opstamp")
+        if isinstance(self.mature, FiniteBound):
             where.add(IS_MATURE, self.mature.included)
             where.add(IS_IMMATURE, self.mature.excluded)
         return where

@@ -1,9 +1,7 @@
-"""The splits of metrics and of sketches: two tables with one behaviour.
+"""The RPCs for metrics and sketch splits, which use separate tables but behave identically.
 
-Facts: a split ID is unique over its whole table. Staging takes the index UID from inside each
-metadata document, and commits what it could stage before it reports the rest. Marking, deleting and
-listing do not check that the index exists. A trigger stamps the publish time of a split that
-becomes published. Lists are ordered by split ID.
+Split IDs are unique across a whole table, not just within an index. Marking, deleting and listing
+do not check that the index exists.
 """
 
 from __future__ import annotations
@@ -11,20 +9,21 @@ from __future__ import annotations
 from typing import Final, get_args
 
 import asyncpg
-from google.protobuf.message import Message
 
 from proxy import errors
 from proxy.metastore import documents
+from proxy.metastore.batches import DocumentQuery, fetch_all
 from proxy.metastore.parquet_documents import (
-    METADATA_STRUCT,
-    QUERY_STRUCT,
+    METADATA_STRUCT_NAME,
+    QUERY_STRUCT_NAME,
     ListParquetSplitsQuery,
     ParquetSplitMetadata,
 )
-from proxy.metastore.publish import publishing
-from proxy.metastore.requests import required_index_uid, statement
+from proxy.metastore.publish import publish_transaction
+from proxy.metastore.requests import required_index_uid
 from proxy.metastore.split_query import SplitState
-from proxy.metastore.splits import change, delete
+from proxy.metastore.splits import SplitTable, delete_marked, modify_in_batches
+from proxy.metastore.statements import statement
 from proxy.postgres.pool import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
@@ -38,41 +37,49 @@ _DeleteRequest = pb.DeleteMetricsSplitsRequest | pb.DeleteSketchSplitsRequest
 _STATES: Final = get_args(SplitState)
 
 
-def _table(request: Message) -> str:
-    return "sketch_splits" if "Sketch" in type(request).__name__ else "metrics_splits"
+async def stage_splits(table: SplitTable, database: Database, request: _StageRequest) -> None:
+    """Insert splits as staged, overwriting any that are already staged.
 
+    Each split belongs to the index named in its document, not the one in the request.
 
-async def stage_splits(db: Database, request: _StageRequest) -> None:
-    """Insert splits, or overwrite those that are still staged.
-
-    `FailedPrecondition` with the splits in another state; the others are staged all the same.
-    `NotFound(Index)` when a document is of an unknown index: then nothing is staged.
+    Raises:
+        FailedPrecondition: Some splits are in another state. The rest are staged anyway.
+        NotFound: A document names an unknown index. Nothing is staged.
     """
     required_index_uid(request)
+    split_ids = []
     rows = []
     for text in request.splits_metadata_json:
-        split = documents.decode(text, ParquetSplitMetadata, METADATA_STRUCT)
-        rows.append(split.row(documents.decode(text, documents.Fields, METADATA_STRUCT)))
+        split = documents.decode(text, ParquetSplitMetadata, METADATA_STRUCT_NAME)
+        split_ids.append(split.split_id)
+        rows.append(
+            split.to_columns(documents.decode(text, documents.Fields, METADATA_STRUCT_NAME))
+        )
     if not rows:
         return
-    # Committed before the refusal: what could be staged stays staged.
-    sql = statement("parquet/stage", _table(request))
-    written = {split_id for (split_id,) in await db.fetch(sql, documents.encode(rows))}
-    refused = [row["split_id"] for row in rows if row["split_id"] not in written]
-    if refused:
+    sql = statement("parquet/stage", table=table)
+    written = {row["split_id"] for row in await database.fetch(sql, documents.encode(rows))}
+    rejected = [split_id for split_id in split_ids if split_id not in written]
+    if rejected:
         raise errors.FailedPrecondition(
-            errors.splits(refused), "splits are not in the Staged state"
+            errors.splits(rejected), "splits are not in the Staged state"
         )
 
 
-async def publish_splits(db: Database, request: _PublishRequest) -> None:
-    """Publish staged splits, mark those that they replace, and advance a checkpoint: all or none.
+async def publish_splits(table: SplitTable, database: Database, request: _PublishRequest) -> None:
+    """Atomically publish staged splits, mark the splits they replace, and advance a checkpoint.
 
-    Errors of `publishing`, then `NotFound(Splits)` unless every staged ID is staged, and named
-    once; `FailedPrecondition` unless every replaced ID is published.
+    Errors from `publish_transaction` take precedence over those below.
+
+    Raises:
+        NotFound: A new split is not staged, or is listed twice.
+        FailedPrecondition: A replaced split is not published.
     """
-    staged, replaced = request.staged_split_ids, request.replaced_split_ids
-    async with publishing(db, request, statement("parquet/publish", _table(request))) as counts:
+    staged = request.staged_split_ids
+    replaced = request.replaced_split_ids
+    async with publish_transaction(
+        database, request, statement("parquet/publish", table=table)
+    ) as counts:
         if counts["published"] != len(staged):
             raise errors.NotFound(errors.splits(staged))
         if counts["marked"] != len(replaced):
@@ -83,27 +90,34 @@ async def publish_splits(db: Database, request: _PublishRequest) -> None:
             )
 
 
-async def list_splits(db: Database, request: _ListRequest) -> _ListResponse:
-    """Return the splits that satisfy a query, by split ID, in one answer."""
-    # Required, yet the index that counts is the one inside the query.
+async def list_splits(
+    table: SplitTable, database: Database, request: _ListRequest, *, max_message_size: int
+) -> _ListResponse:
+    """List the splits that match a query, in ID order."""
+    # The field is required, although the index UID in the query is the one that is used.
     required_index_uid(request)
-    query = documents.decode(request.query_json, ListParquetSplitsQuery, QUERY_STRUCT)
-    where = query.conditions()
-    table = _table(request)
-    sql = statement("parquet/list", table).replace(":conditions", " AND ".join(where.texts))
-    if query.limit is not None:
-        sql += f"LIMIT {where.bind(query.limit)}"
-    texts = [_record(table, row) for row in await db.fetch(sql, *where.values)]
-    if isinstance(request, pb.ListSketchSplitsRequest):
-        return pb.ListSketchSplitsResponse(splits_serialized_json=texts)
-    return pb.ListMetricsSplitsResponse(splits_serialized_json=texts)
+    query = documents.decode(request.query_json, ListParquetSplitsQuery, QUERY_STRUCT_NAME)
+    where = query.to_where_clause()
+    limit = "ALL" if query.limit is None else where.bind(query.limit)
+    select = DocumentQuery(
+        sql=statement("parquet/list", table=table, conditions=where.to_sql(), limit=limit),
+        parameters=where.parameters,
+        columns="split_id, split_state, update_timestamp",
+        document="split_metadata_json",
+    )
+    splits = [
+        _render_split(table, row) for row in await fetch_all(database, select, max_message_size)
+    ]
+    if table is SplitTable.SKETCHES:
+        return pb.ListSketchSplitsResponse(splits_serialized_json=splits)
+    return pb.ListMetricsSplitsResponse(splits_serialized_json=splits)
 
 
-def _record(table: str, row: asyncpg.Record) -> str:
-    """Return the JSON of a listed split: its state, update time and stored metadata."""
+def _render_split(table: SplitTable, row: asyncpg.Record) -> str:
+    """Render a row as JSON. The document is nested, so its keys cannot shadow the columns."""
     split_id, state, updated, metadata = row
     try:
-        documents.decode(metadata, ParquetSplitMetadata, METADATA_STRUCT)
+        documents.decode(metadata, ParquetSplitMetadata, METADATA_STRUCT_NAME)
     except errors.JsonDeserializeError as error:
         family = table.removesuffix("_splits")
         raise errors.Internal(
@@ -113,12 +127,18 @@ def _record(table: str, row: asyncpg.Record) -> str:
     return f'{{"state":"{state}","update_timestamp":{updated},"metadata":{metadata}}}'
 
 
-async def mark_splits_for_deletion(db: Database, request: _MarkRequest) -> None:
-    """Mark staged and published splits for deletion; other IDs do not matter."""
-    sql = statement("splits/mark", _table(request))
-    await change(db, sql, required_index_uid(request), request.split_ids)
+async def mark_splits_for_deletion(
+    table: SplitTable, database: Database, request: _MarkRequest
+) -> None:
+    """Mark splits for deletion, ignoring unknown and already marked ones."""
+    sql = statement("splits/mark", table=table)
+    await modify_in_batches(database, sql, required_index_uid(request), request.split_ids)
 
 
-async def delete_splits(db: Database, request: _DeleteRequest) -> None:
-    """Delete marked splits. `FailedPrecondition`, and none deleted, if one is in use."""
-    await delete(db, _table(request), required_index_uid(request), request.split_ids)
+async def delete_splits(table: SplitTable, database: Database, request: _DeleteRequest) -> None:
+    """Delete splits that are marked for deletion.
+
+    Raises:
+        FailedPrecondition: A split is staged or published. Nothing is deleted.
+    """
+    await delete_marked(database, table, required_index_uid(request), request.split_ids)

@@ -1,8 +1,8 @@
-"""Publishing: splits change their state and a checkpoint advances, all or nothing.
+"""Publishing, which atomically changes split states and advances a source's checkpoint.
 
-Facts: sources of type `ingest`, and `file` sources with notifications, keep their positions in the
-table `shards`, guarded by publish tokens; all others in `checkpoint` of the index metadata. The
-same conflict is `FailedPrecondition` for the latter and `InvalidArgument` for the former.
+Some sources track their positions in the `shards` table, guarded by publish tokens. The others use
+the checkpoint in the index metadata. As in Quickwit, a position conflict is `InvalidArgument` for
+the former and `FailedPrecondition` for the latter.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ import asyncpg
 
 from proxy import errors
 from proxy.metastore import documents
-from proxy.metastore.checkpoints import STRUCT, CheckpointDelta, find_conflict
+from proxy.metastore.checkpoints import STRUCT_NAME, CheckpointDelta, find_conflict
 from proxy.metastore.index_metadata import LockedIndex, lock
-from proxy.metastore.requests import required_index_uid, statement
+from proxy.metastore.requests import required_index_uid
 from proxy.metastore.sources import is_shard_tracked
+from proxy.metastore.statements import statement
 from proxy.postgres.pool import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
@@ -27,42 +28,56 @@ PublishRequest = (
 )
 
 
-async def publish_splits(db: Database, request: pb.PublishSplitsRequest) -> None:
-    """Publish staged splits, mark those that they replace, and advance a checkpoint.
+async def publish_splits(database: Database, request: pb.PublishSplitsRequest) -> None:
+    """Publish staged splits, mark the splits they replace, and advance a checkpoint.
 
-    Errors in this order: those of `publishing`, `NotFound(Splits)`, `FailedPrecondition` for
-    splits that are not staged, then for replaced ones that are not published. Not idempotent.
+    The call is not idempotent. Errors from `publish_transaction` take precedence over those below.
+
+    Raises:
+        NotFound: A split does not exist.
+        FailedPrecondition: A new split is not staged, or a replaced split is not published.
     """
-    async with publishing(db, request, statement("splits/publish")) as outcome:
+    async with publish_transaction(database, request, statement("splits/publish")) as outcome:
         if missing := outcome["missing"]:
             raise errors.NotFound(errors.splits(missing))
-        if refused := outcome["not_staged"]:
-            raise errors.FailedPrecondition(errors.splits(refused), "splits are not staged")
-        if refused := outcome["not_published"]:
-            # The text does not match the condition, but it is the one that Quickwit sends.
+        if rejected := outcome["not_staged"]:
+            raise errors.FailedPrecondition(errors.splits(rejected), "splits are not staged")
+        if rejected := outcome["not_published"]:
+            # The message is misleading, but matches Quickwit's.
             raise errors.FailedPrecondition(
-                errors.splits(refused), "splits are not marked for deletion"
+                errors.splits(rejected), "splits are not marked for deletion"
             )
 
 
 @asynccontextmanager
-async def publishing(
-    db: Database, request: PublishRequest, sql: str
+async def publish_transaction(
+    database: Database, request: PublishRequest, sql: str
 ) -> AsyncIterator[asyncpg.Record]:
-    """Lock the index, advance the checkpoint, and run `sql` on the staged and replaced splits.
+    """Lock the index, advance the checkpoint and update the splits, then commit on exit.
 
-    Yields the row that `sql` returns, and commits unless the caller raises.
+    Args:
+        database: The connection pool.
+        request: A publish request for any kind of split.
+        sql: A statement that takes the index UID, the staged IDs and the replaced IDs.
 
-    `JsonDeserializeError` for the delta, `NotFound(Index)`, `NotFound(Source)`; then for a source
-    with shards `InvalidArgument` (no token, or a delta that does not fit), `NotFound(Shard)`,
-    `InvalidPublishToken`; for any other `FailedPrecondition` when the delta does not fit.
+    Yields:
+        The statement's result row. The caller raises an exception to roll back.
+
+    Raises:
+        JsonDeserializeError: The checkpoint delta is malformed.
+        NotFound: The index, the source or a shard does not exist.
+        InvalidArgument: The publish token is missing, or the delta conflicts with a shard.
+        InvalidPublishToken: Another token owns one of the shards.
+        FailedPrecondition: The delta conflicts with the checkpoint in the index metadata.
     """
     index_uid = required_index_uid(request)
     delta = None
     if request.HasField("index_checkpoint_delta_json_opt"):
-        delta = documents.decode(request.index_checkpoint_delta_json_opt, CheckpointDelta, STRUCT)
-    # The row is rewritten also when nothing changed, as Quickwit does.
-    async with lock(db, index_uid, always_save=True) as (connection, index):
+        delta = documents.decode(
+            request.index_checkpoint_delta_json_opt, CheckpointDelta, STRUCT_NAME
+        )
+    # Like Quickwit, rewrite the index row even if the checkpoint is unchanged.
+    async with lock(database, index_uid, always_save=True) as (connection, index):
         if delta is not None:
             if not is_shard_tracked(index.source(delta.source_id)):
                 _advance_checkpoint(index, delta)
@@ -73,7 +88,8 @@ async def publishing(
                     f"publish token is required for publishing splits for source "
                     f"`{delta.source_id}`"
                 )
-        staged, replaced = list(request.staged_split_ids), list(request.replaced_split_ids)
+        staged = list(request.staged_split_ids)
+        replaced = list(request.replaced_split_ids)
         (outcome,) = await connection.fetch(sql, index_uid, staged, replaced)
         yield outcome
 
@@ -90,8 +106,8 @@ async def _advance_shards(
     connection: asyncpg.Connection, index_uid: str, delta: CheckpointDelta, publish_token: str
 ) -> None:
     queue_id = f"{index_uid}/{delta.source_id}"
-    shards = (index_uid, delta.source_id, list(delta.partitions))
-    rows = await connection.fetch(statement("shards/lock"), *shards)
+    shard_keys = (index_uid, delta.source_id, list(delta.partitions))
+    rows = await connection.fetch(statement("shards/lock"), *shard_keys)
     if len(rows) < len(delta.partitions):
         raise errors.NotFound(errors.shard(queue_id))
     for row in rows:
@@ -100,6 +116,6 @@ async def _advance_shards(
     positions = {row["shard_id"]: row["publish_position_inclusive"] for row in rows}
     if conflict := find_conflict(positions, delta):
         raise errors.InvalidArgument(conflict)
-    ends = [interval.end for interval in delta.partitions.values()]
-    # This server's clock, as for every shard.
-    await connection.execute(statement("shards/advance"), *shards, ends, time.time())
+    new_positions = [interval.end for interval in delta.partitions.values()]
+    # Shard timestamps come from the node's clock, not the database's.
+    await connection.execute(statement("shards/advance"), *shard_keys, new_positions, time.time())

@@ -1,20 +1,20 @@
-"""Shards: the pieces of a source's ingest queue, their position, publish token and state.
+"""The RPCs for shards, the partitions of a source's ingest queue.
 
-Facts: `update_timestamp` is stamped with this server's clock, not the database's. The column
-`leader_id` is the ingester. A position that begins with `~` is the end of the shard: everything in
-it is indexed. Every sub-message of a shard is present in an answer, also when empty.
+A shard is fully indexed once its position starts with `~`. The `leader_id` column holds its
+ingester, and `update_timestamp` comes from the node's clock rather than the database's.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 import asyncpg
 
 from proxy import errors, ids
-from proxy.metastore.requests import required_index_uid, statement
+from proxy.metastore.requests import required_index_uid
+from proxy.metastore.statements import statement
 from proxy.postgres.pool import Database
 from proxy.proto.quickwit import ingest_pb2
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -25,161 +25,190 @@ _STATES: Final[dict[str, ingest_pb2.ShardState.ValueType]] = {
     "unavailable": ingest_pb2.SHARD_STATE_UNAVAILABLE,
     "closed": ingest_pb2.SHARD_STATE_CLOSED,
 }
-# The states that a list can be filtered by.
-_FILTERS: Final = {number: name for name, number in _STATES.items() if number}
-
-# Index UID, source, shard, ingester, doc mapping and publish token.
-_NewShard = tuple[str, str, str, str, str | None, str | None]
+# ListShards can filter by any state except `unspecified`.
+_STATE_FILTERS: Final = {number: name for name, number in _STATES.items() if number}
 
 
-async def open_shards(db: Database, request: pb.OpenShardsRequest) -> pb.OpenShardsResponse:
-    """Open shards, or return them unchanged where they exist; answers keep the request's order.
+class _NewShard(NamedTuple):
+    """A validated OpenShards subrequest, in the parameter order of `shards/open`."""
 
-    The request is checked whole before the first insert; then each shard is a statement of its own,
-    and the earlier ones stay when a later one fails. `Db` for an unknown index or a missing
-    `doc_mapping_uid`; `NotFound(Source)` when a shard vanishes between insert and read.
+    index_uid: str
+    source_id: str
+    shard_id: str
+    ingester_id: str
+    doc_mapping_uid: str | None
+    publish_token: str | None
+
+
+async def open_shards(database: Database, request: pb.OpenShardsRequest) -> pb.OpenShardsResponse:
+    """Open shards and return them in request order. Existing shards are returned unchanged.
+
+    The whole request is validated first. Each shard is then committed separately, so a failure does
+    not undo the earlier ones.
+
+    Raises:
+        Db: The index does not exist, or `doc_mapping_uid` is missing.
+        NotFound: An existing shard was deleted concurrently.
     """
-    new = [
-        _new_shard(subrequest, f"subrequests[{position}]")
+    new_shards = [
+        _parse_subrequest(subrequest, f"subrequests[{position}]")
         for position, subrequest in enumerate(request.subrequests)
     ]
     response = pb.OpenShardsResponse()
-    if new:
-        async with db.acquire() as connection:
-            for subrequest, values in zip(request.subrequests, new, strict=True):
-                shard = await _open(connection, values)
+    if new_shards:
+        async with database.acquire() as connection:
+            for subrequest, new_shard in zip(request.subrequests, new_shards, strict=True):
+                shard = await _open_shard(connection, new_shard)
                 response.subresponses.add(subrequest_id=subrequest.subrequest_id, open_shard=shard)
     return response
 
 
 async def acquire_shards(
-    db: Database, request: pb.AcquireShardsRequest
+    database: Database, request: pb.AcquireShardsRequest
 ) -> pb.AcquireShardsResponse:
-    """Give shards to a publish token; return those it got, by shard ID, as they are now.
+    """Assign shards to a publish token, and return the acquired shards in ID order.
 
-    Shards that a newer token holds, and unknown ones, are left out. Neither the state nor the
-    update time of a shard changes.
+    Unknown shards and those held by a newer token are omitted. States and timestamps are unchanged.
     """
-    index_uid, shard_ids = required_index_uid(request), _shard_ids(request.shard_ids)
+    index_uid = required_index_uid(request)
+    shard_ids = _decode_shard_ids(request.shard_ids)
     sql = statement("shards/acquire")
-    rows = await db.fetch(sql, index_uid, request.source_id, shard_ids, request.publish_token)
-    return pb.AcquireShardsResponse(acquired_shards=map(_shard, rows))
+    rows = await database.fetch(sql, index_uid, request.source_id, shard_ids, request.publish_token)
+    return pb.AcquireShardsResponse(acquired_shards=map(_shard_message, rows))
 
 
-async def delete_shards(db: Database, request: pb.DeleteShardsRequest) -> pb.DeleteShardsResponse:
-    """Delete shards that are fully indexed, or all of them with `force`.
+async def delete_shards(
+    database: Database, request: pb.DeleteShardsRequest
+) -> pb.DeleteShardsResponse:
+    """Delete the requested shards if they are fully indexed, or unconditionally with `force`.
 
-    Those that exist and are not fully indexed are `failures`; every other ID of the request, also
-    an unknown one, is a success. A request without IDs gets an empty answer.
+    Shards that remain are reported as failures. All other IDs, even unknown ones, are successes.
     """
-    index_uid, shard_ids = required_index_uid(request), _shard_ids(request.shard_ids)
+    index_uid = required_index_uid(request)
+    shard_ids = _decode_shard_ids(request.shard_ids)
     if not shard_ids:
         return pb.DeleteShardsResponse()
     sql = statement("shards/delete")
-    rows = await db.fetch(sql, index_uid, request.source_id, shard_ids, request.force)
-    kept = {shard_id for (shard_id,) in rows}
+    rows = await database.fetch(sql, index_uid, request.source_id, shard_ids, request.force)
+    retained = {row["shard_id"] for row in rows}
     return pb.DeleteShardsResponse(
         index_uid=request.index_uid,
         source_id=request.source_id,
-        successes=[_shard_id(text) for text in shard_ids if text not in kept],
-        failures=[_shard_id(text) for text in dict.fromkeys(shard_ids) if text in kept],
+        successes=[
+            _shard_id_message(shard_id) for shard_id in shard_ids if shard_id not in retained
+        ],
+        failures=[
+            _shard_id_message(shard_id)
+            for shard_id in dict.fromkeys(shard_ids)
+            if shard_id in retained
+        ],
     )
 
 
-async def prune_shards(db: Database, request: pb.PruneShardsRequest) -> None:
-    """Delete shards whose last update is more than `max_age_secs` ago, whatever their state.
+async def prune_shards(database: Database, request: pb.PruneShardsRequest) -> None:
+    """Delete shards older than `max_age_secs`, then all but the newest `max_count`.
 
-    Then delete all but the `max_count` most recently updated. `interval_secs` is for the caller.
+    Age is measured from the last update, regardless of state. Only the caller uses `interval_secs`.
     """
     index_uid = required_index_uid(request)
     if request.HasField("max_age_secs"):
-        oldest = time.time() - request.max_age_secs
-        await db.execute(statement("shards/prune_age"), index_uid, request.source_id, oldest)
+        cutoff = time.time() - request.max_age_secs
+        await database.execute(statement("shards/prune_age"), index_uid, request.source_id, cutoff)
     if request.HasField("max_count"):
         sql = statement("shards/prune_count")
-        await db.execute(sql, index_uid, request.source_id, request.max_count)
+        await database.execute(sql, index_uid, request.source_id, request.max_count)
 
 
-async def list_shards(db: Database, request: pb.ListShardsRequest) -> pb.ListShardsResponse:
-    """Return an answer for each distinct (index, source) of the request, also without shards.
+async def list_shards(database: Database, request: pb.ListShardsRequest) -> pb.ListShardsResponse:
+    """List shards in ID order, with one subresponse per distinct source, even if it is empty.
 
-    An absent, unspecified or unknown state does not filter. Several subrequests for one source are
-    merged. Shards are ordered by ID.
+    Subrequests for the same source are merged. A missing or unknown state disables the filter.
     """
-    answers: dict[tuple[str, str], pb.ListShardsSubresponse] = {}
-    wanted = []
+    subresponses: dict[tuple[str, str], pb.ListShardsSubresponse] = {}
+    index_uids = []
+    source_ids = []
+    states = []
     for position, subrequest in enumerate(request.subrequests):
-        index_uid = _index_uid(subrequest, f"subrequests[{position}]")
-        wanted.append((index_uid, subrequest.source_id, _FILTERS.get(subrequest.shard_state)))
-        answers[index_uid, subrequest.source_id] = pb.ListShardsSubresponse(
+        index_uid = _subrequest_index_uid(subrequest, f"subrequests[{position}]")
+        index_uids.append(index_uid)
+        source_ids.append(subrequest.source_id)
+        states.append(_STATE_FILTERS.get(subrequest.shard_state))
+        subresponses[index_uid, subrequest.source_id] = pb.ListShardsSubresponse(
             index_uid=subrequest.index_uid, source_id=subrequest.source_id
         )
-    if wanted:
-        columns = [list(column) for column in zip(*wanted, strict=True)]
-        for row in await db.fetch(statement("shards/list"), *columns):
-            answers[row["index_uid"], row["source_id"]].shards.append(_shard(row))
-    return pb.ListShardsResponse(subresponses=answers.values())
+    if subresponses:
+        for row in await database.fetch(statement("shards/list"), index_uids, source_ids, states):
+            subresponses[row["index_uid"], row["source_id"]].shards.append(_shard_message(row))
+    return pb.ListShardsResponse(subresponses=subresponses.values())
 
 
-def _new_shard(subrequest: pb.OpenShardSubrequest, path: str) -> _NewShard:
-    """Return the values of `shards/open` but the time. `InvalidArgument` with the wrong field."""
-    index_uid = _index_uid(subrequest, path)
+def _parse_subrequest(subrequest: pb.OpenShardSubrequest, path: str) -> _NewShard:
+    """Validate a subrequest. `path` identifies it in error messages."""
+    index_uid = _subrequest_index_uid(subrequest, path)
     if not subrequest.HasField("shard_id"):
         raise errors.InvalidArgument(f"{path}: field `shard_id` is required")
     doc_mapping_uid = None
-    # The database refuses a shard without one, as with Quickwit.
+    # As in Quickwit, a missing doc mapping UID is left for the database to reject.
     if subrequest.HasField("doc_mapping_uid"):
         doc_mapping_uid = ids.ulid_from_wire(
             subrequest.doc_mapping_uid.doc_mapping_uid, f"{path}.doc_mapping_uid"
         )
-    return (
-        index_uid,
-        subrequest.source_id,
-        _text(subrequest.shard_id, f"{path}.shard_id"),
-        subrequest.ingester_id,
-        doc_mapping_uid,
-        subrequest.publish_token if subrequest.HasField("publish_token") else None,
+    return _NewShard(
+        index_uid=index_uid,
+        source_id=subrequest.source_id,
+        shard_id=_decode_shard_id(subrequest.shard_id, f"{path}.shard_id"),
+        ingester_id=subrequest.ingester_id,
+        doc_mapping_uid=doc_mapping_uid,
+        publish_token=subrequest.publish_token if subrequest.HasField("publish_token") else None,
     )
 
 
-async def _open(connection: asyncpg.Connection, new: _NewShard) -> ingest_pb2.Shard:
-    row = await connection.fetchrow(statement("shards/open"), *new, time.time())
+async def _open_shard(connection: asyncpg.Connection, shard: _NewShard) -> ingest_pb2.Shard:
+    row = await connection.fetchrow(statement("shards/open"), *shard, time.time())
     if row is None:
-        row = await connection.fetchrow(statement("shards/fetch"), *new[:3])
+        row = await connection.fetchrow(
+            statement("shards/fetch"), shard.index_uid, shard.source_id, shard.shard_id
+        )
     if row is None:
-        # Quickwit names the whole index UID here.
-        raise errors.NotFound(errors.source(new[0], new[1]))
-    return _shard(row)
+        # Quickwit reports the index UID here, not the ID.
+        raise errors.NotFound(errors.source(shard.index_uid, shard.source_id))
+    return _shard_message(row)
 
 
-def _index_uid(subrequest: pb.OpenShardSubrequest | pb.ListShardsSubrequest, path: str) -> str:
+def _subrequest_index_uid(
+    subrequest: pb.OpenShardSubrequest | pb.ListShardsSubrequest, path: str
+) -> str:
     try:
         return required_index_uid(subrequest)
     except errors.InvalidArgument as error:
         raise errors.InvalidArgument(f"{path}: {error.message}") from error
 
 
-def _shard_ids(messages: Iterable[ingest_pb2.ShardId]) -> list[str]:
-    return [_text(message, f"shard_ids[{n}]") for n, message in enumerate(messages)]
+def _decode_shard_ids(messages: Iterable[ingest_pb2.ShardId]) -> list[str]:
+    return [
+        _decode_shard_id(message, f"shard_ids[{position}]")
+        for position, message in enumerate(messages)
+    ]
 
 
-def _text(shard_id: ingest_pb2.ShardId, field: str) -> str:
+def _decode_shard_id(shard_id: ingest_pb2.ShardId, field: str) -> str:
     try:
         return shard_id.shard_id.decode()
     except UnicodeDecodeError as error:
         raise errors.InvalidArgument(f"field `{field}` must be UTF-8 text") from error
 
 
-def _shard_id(text: str) -> ingest_pb2.ShardId:
-    return ingest_pb2.ShardId(shard_id=text.encode())
+def _shard_id_message(shard_id: str) -> ingest_pb2.ShardId:
+    return ingest_pb2.ShardId(shard_id=shard_id.encode())
 
 
-def _shard(row: asyncpg.Record) -> ingest_pb2.Shard:
+def _shard_message(row: asyncpg.Record) -> ingest_pb2.Shard:
+    """Convert a row to a message. Quickwit requires every submessage, even if it is empty."""
     position = row["publish_position_inclusive"].encode()
     return ingest_pb2.Shard(
         index_uid=ids.index_uid_message(row["index_uid"]),
         source_id=row["source_id"],
-        shard_id=_shard_id(row["shard_id"]),
+        shard_id=_shard_id_message(row["shard_id"]),
         ingester_id=row["leader_id"],
         shard_state=_STATES[row["shard_state"]],
         publish_position_inclusive=ingest_pb2.Position(position=position),

@@ -1,7 +1,7 @@
-"""Sources of an index: where documents come from, and how far each of them has been read.
+"""The RPCs that manage the sources of an index.
 
-Facts: every change is one transaction under the lock of the index's row; an unknown index or
-another incarnation is `NotFound(Index)`; what changes nothing writes nothing.
+Each RPC runs in one transaction that locks the index row, and skips the write if nothing changed.
+All of them raise `NotFound` if the requested incarnation of the index does not exist.
 """
 
 from __future__ import annotations
@@ -13,19 +13,20 @@ import msgspec
 from proxy import errors, ids
 from proxy.metastore import documents
 from proxy.metastore.documents import Fields
-from proxy.metastore.index_metadata import Version, lock
-from proxy.metastore.requests import required_index_uid, statement
+from proxy.metastore.index_metadata import FormatVersion, lock
+from proxy.metastore.requests import required_index_uid
+from proxy.metastore.statements import statement
 from proxy.postgres.pool import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
-STRUCT: Final = "quickwit_config::source_config::SourceConfig"
+STRUCT_NAME: Final = "quickwit_config::source_config::SourceConfig"
 _RESERVED_IDS: Final = frozenset({"_ingest-cli-source", "_ingest-api-source", "_ingest-source"})
 
 
 class _SourceConfig(msgspec.Struct):
-    """What the metastore relies on in a source config."""
+    """The fields of a source config that the metastore uses."""
 
-    version: Version
+    version: FormatVersion
     source_id: str
     source_type: str
     num_pipelines: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)] = 1
@@ -38,87 +39,95 @@ class _FileParams(msgspec.Struct):
 
 
 def decode_new(text: str) -> tuple[str, msgspec.Raw]:
-    """Return the ID of a source and its config, which is stored as it came.
+    """Validate a source config, and return its ID and its unmodified JSON.
 
-    `JsonDeserializeError` if the config lacks what the metastore relies on.
+    Raises:
+        JsonDeserializeError: The config is malformed.
     """
-    config = documents.decode(text, _SourceConfig, STRUCT)
+    config = documents.decode(text, _SourceConfig, STRUCT_NAME)
     problem = ids.identifier_problem("source", config.source_id)
     if problem and config.source_id not in _RESERVED_IDS:
-        raise errors.JsonDeserializeError(STRUCT, problem)
+        raise errors.JsonDeserializeError(STRUCT_NAME, problem)
     if config.source_type == "stdin":
-        reason = "a source of type `stdin` is only for local ingestion by the command line"
-        raise errors.JsonDeserializeError(STRUCT, reason)
-    return config.source_id, documents.decode(text, msgspec.Raw, STRUCT)
+        reason = "`stdin` sources can only be used for local ingestion from the command line"
+        raise errors.JsonDeserializeError(STRUCT_NAME, reason)
+    return config.source_id, documents.decode(text, msgspec.Raw, STRUCT_NAME)
 
 
 def is_shard_tracked(config: msgspec.Raw) -> bool:
-    """Whether the positions of a source live in the table `shards`, not in the index metadata.
+    """Return whether a source's positions are stored in `shards` rather than the index metadata.
 
-    They do for sources of type `ingest`, and for `file` sources with notifications.
+    This applies to `ingest` sources and to `file` sources with notifications.
     """
-    source = documents.decode(config, _SourceConfig, STRUCT)
+    source = documents.decode(config, _SourceConfig, STRUCT_NAME)
     if source.source_type != "file":
         return source.source_type == "ingest"
-    return bool(documents.decode(source.params, _FileParams, STRUCT).notifications)
+    return bool(documents.decode(source.params, _FileParams, STRUCT_NAME).notifications)
 
 
-async def add_source(db: Database, request: pb.AddSourceRequest) -> None:
-    """Add a source with an empty checkpoint, or with the one it left behind.
+async def add_source(database: Database, request: pb.AddSourceRequest) -> None:
+    """Add a source, keeping any existing checkpoint with the same ID.
 
-    `AlreadyExists` if the source ID is taken, `JsonDeserializeError` for a config that lacks what
-    the metastore relies on.
+    Raises:
+        AlreadyExists: The source ID is taken.
+        JsonDeserializeError: The config is malformed.
     """
     index_uid = required_index_uid(request)
     source_id, config = decode_new(request.source_config_json)
-    async with lock(db, index_uid) as (_, index):
+    async with lock(database, index_uid) as (_, index):
         if source_id in index.sources:
             raise errors.AlreadyExists(errors.source(index.index_id, source_id))
         index.sources[source_id] = config
         index.checkpoint.setdefault(source_id, {})
 
 
-async def update_source(db: Database, request: pb.UpdateSourceRequest) -> None:
-    """Replace the config of a source; its checkpoint stays.
+async def update_source(database: Database, request: pb.UpdateSourceRequest) -> None:
+    """Replace a source's config, keeping its checkpoint.
 
-    `NotFound` for the index or the source; `JsonDeserializeError` as for a new source.
+    Raises:
+        NotFound: The index or source does not exist.
+        JsonDeserializeError: The config is malformed.
     """
     index_uid = required_index_uid(request)
     source_id, config = decode_new(request.source_config_json)
-    async with lock(db, index_uid) as (_, index):
-        index.source(source_id)
+    async with lock(database, index_uid) as (_, index):
+        index.source(source_id)  # Raises NotFound.
         index.sources[source_id] = config
 
 
-async def toggle_source(db: Database, request: pb.ToggleSourceRequest) -> None:
-    """Enable or disable a source. `NotFound` for the index or the source."""
+async def toggle_source(database: Database, request: pb.ToggleSourceRequest) -> None:
+    """Enable or disable a source.
+
+    Raises:
+        NotFound: The index or source does not exist.
+    """
     index_uid = required_index_uid(request)
-    async with lock(db, index_uid) as (_, index):
+    async with lock(database, index_uid) as (_, index):
         current = index.source(request.source_id)
-        if documents.decode(current, _SourceConfig, STRUCT).enabled != request.enable:
-            config = documents.decode(current, Fields, STRUCT)
+        if documents.decode(current, _SourceConfig, STRUCT_NAME).enabled != request.enable:
+            config = documents.decode(current, Fields, STRUCT_NAME)
             config["enabled"] = documents.raw(request.enable)
             index.sources[request.source_id] = documents.raw(config)
 
 
-async def delete_source(db: Database, request: pb.DeleteSourceRequest) -> None:
-    """Remove a source with its checkpoint and all its shards.
+async def delete_source(database: Database, request: pb.DeleteSourceRequest) -> None:
+    """Delete a source along with its checkpoint and shards.
 
-    `NotFound` for the index or the source.
+    Raises:
+        NotFound: The index or source does not exist.
     """
     index_uid = required_index_uid(request)
-    async with lock(db, index_uid) as (connection, index):
-        index.source(request.source_id)
+    async with lock(database, index_uid) as (connection, index):
+        index.source(request.source_id)  # Raises NotFound.
         del index.sources[request.source_id]
         index.checkpoint.pop(request.source_id, None)
         await connection.execute(statement("sources/delete_shards"), index_uid, request.source_id)
 
 
-async def reset_source_checkpoint(db: Database, request: pb.ResetSourceCheckpointRequest) -> None:
-    """Forget how far a source has been read; the source and its shards stay.
-
-    `NotFound` for the index only: an unknown source is success without a write.
-    """
+async def reset_source_checkpoint(
+    database: Database, request: pb.ResetSourceCheckpointRequest
+) -> None:
+    """Clear a source's checkpoint, keeping its shards. An unknown source is ignored."""
     index_uid = required_index_uid(request)
-    async with lock(db, index_uid) as (_, index):
+    async with lock(database, index_uid) as (_, index):
         index.checkpoint.pop(request.source_id, None)

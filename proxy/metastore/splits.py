@@ -1,15 +1,16 @@
-"""Splits: staging, marking and deleting them, and their delete opstamps.
+"""The RPCs that stage, mark and delete splits, and update their delete opstamps.
 
-Facts: "now" is the database's transaction time in UTC. Every change locks the rows of the splits it
-names, in one order, before it decides. What an unknown index means differs from RPC to RPC and is
-said at each function.
+Every statement locks its splits in ID order before checking their state, which prevents deadlocks.
+Timestamps are the database's transaction time in UTC. The handling of an unknown index differs
+between RPCs, to match Quickwit.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any, Final
+from enum import StrEnum
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -17,64 +18,78 @@ from msgspec import Meta
 from proxy import errors, ids
 from proxy.metastore import documents
 from proxy.metastore.documents import U64, Count, Integer
-from proxy.metastore.index_metadata import Version
-from proxy.metastore.requests import index_id_of, required_index_uid, statement
-from proxy.metastore.split_query import I64_MAX
+from proxy.metastore.index_metadata import FormatVersion
+from proxy.metastore.requests import index_id_of, required_index_uid
+from proxy.metastore.statements import BIGINT_MAX, statement
 from proxy.postgres.pool import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
-STAGED_STRUCT: Final = "alloc::vec::Vec<quickwit_metastore::split_metadata::SplitMetadata>"
-# Long lists of splits are changed in parts that take the database about so many seconds.
-_PART_SECONDS: Final = 0.5
-# Splits in the first part, and the most that are named in one.
-_FIRST_PART: Final = 10
-_MAX_NAMES: Final = 10_000
+STAGED_STRUCT_NAME: Final = "alloc::vec::Vec<quickwit_metastore::split_metadata::SplitMetadata>"
+
+# Bulk changes are committed in batches, which are sized to take about this long.
+_TARGET_BATCH_SECONDS: Final = 0.5
+_INITIAL_BATCH_SIZE: Final = 10
+_MAX_BATCH_GROWTH: Final = 10
+_MAX_IDS_PER_STATEMENT: Final = 10_000
+
+# Keys that old Quickwit versions wrote under another name.
+_RENAMED_KEYS: Final = {"index_id": "index_uid", "size_in_bytes": "uncompressed_docs_size_in_bytes"}
+# Keys that ListSplits adds from columns. They appear when a listed split is staged again.
+_COLUMN_ONLY_KEYS: Final = frozenset({"split_state", "update_timestamp", "publish_timestamp"})
+
+
+class SplitTable(StrEnum):
+    """The tables that hold splits."""
+
+    DOCUMENTS = "splits"
+    METRICS = "metrics_splits"
+    SKETCHES = "sketch_splits"
 
 
 class Mature(msgspec.Struct, frozen=True, tag_field="type", tag="mature"):
-    """The split will not be merged any more."""
+    """The split is no longer a merge candidate."""
 
 
 class Immature(msgspec.Struct, frozen=True, tag_field="type", tag="immature"):
-    """The split may be merged for some time after its creation."""
+    """The split is a merge candidate until its maturation period has elapsed."""
 
     maturation_period_millis: U64
 
 
 def maturity_timestamp(maturity: Mature | Immature, create_timestamp: int) -> int:
-    """Return when a split becomes mature, in Unix seconds; 0 if it is."""
+    """Return the Unix time at which a split matures, or 0 if it was created mature."""
     if isinstance(maturity, Mature):
         return 0
     return create_timestamp + maturity.maturation_period_millis // 1000
 
 
-class _TimeRange(msgspec.Struct):
+class _SplitTimeRange(msgspec.Struct):
     start: Integer
     end: Integer
 
 
-class _Footer(msgspec.Struct):
+class _FooterOffsets(msgspec.Struct):
     start: Count
     end: Count
 
 
 class SplitMetadata(msgspec.Struct):
-    """The document of a split: what Quickwit's nodes need to read it.
+    """The fields that Quickwit needs in order to deserialize a split.
 
-    A single document that they cannot read makes every list of the index fail.
+    They are validated when staging, because one unreadable split breaks every listing of its index.
     """
 
-    version: Version
+    version: FormatVersion
     split_id: Annotated[str, Meta(max_length=50)]
     index_uid: str
     num_docs: U64
     uncompressed_docs_size_in_bytes: U64
-    # The database computes the size of the split from it.
-    footer_offsets: _Footer
+    # A generated column derives the split's size from these offsets.
+    footer_offsets: _FooterOffsets
     partition_id: U64 = U64()
     source_id: str | None = None
     node_id: Annotated[str, Meta(max_length=253)] | None = None
-    time_range: _TimeRange | None = None
+    time_range: _SplitTimeRange | None = None
     create_timestamp: Integer = msgspec.field(default_factory=lambda: int(time.time()))
     maturity: Mature | Immature = Mature()
     tags: list[str] = []
@@ -82,24 +97,24 @@ class SplitMetadata(msgspec.Struct):
     num_merge_ops: U64 = U64()
     doc_mapping_uid: Annotated[str, Meta(pattern=ids.ULID_PATTERN)] = ids.NIL_ULID
 
-    def row(self, index_uid: str, document: documents.Fields) -> dict[str, Any]:
-        """Return the columns of the split; `document` is the whole of its document."""
+    def to_columns(self, index_uid: str, document: documents.Fields) -> dict[str, object]:
+        """Return the input record for `splits/stage`, given the split's complete document."""
         tags = sorted(set(self.tags))
-        # Old indexers append the number of a pipeline.
+        # Old indexers append a pipeline number to the node ID.
         node_id = "unknown" if self.node_id is None else self.node_id.rsplit("/", 1)[0]
-        # The keys that columns win over come first: there `list_splits.render_split` finds them.
-        first = {
+        # Put the keys that columns override first, where `render_split` can replace them cheaply.
+        leading_keys = {
             "index_uid": index_uid,
             "create_timestamp": self.create_timestamp,
             "delete_opstamp": self.delete_opstamp,
         }
         return {
             "split_id": self.split_id,
-            "time_range_start": self.time_range and self.time_range.start,
-            "time_range_end": self.time_range and self.time_range.end,
+            "time_range_start": self.time_range.start if self.time_range else None,
+            "time_range_end": self.time_range.end if self.time_range else None,
             "tags": tags,
             "split_metadata_json": documents.encode(
-                first | document | {"index_uid": index_uid, "tags": tags, "node_id": node_id}
+                leading_keys | document | {"index_uid": index_uid, "tags": tags, "node_id": node_id}
             ),
             "delete_opstamp": self.delete_opstamp,
             "maturity_timestamp": maturity_timestamp(self.maturity, self.create_timestamp),
@@ -107,114 +122,151 @@ class SplitMetadata(msgspec.Struct):
         }
 
 
-def with_new_names(document: documents.Fields) -> documents.Fields:
-    """Return the document of a split of any version: its keys by the names they have today."""
-    renamed = {"index_id": "index_uid", "size_in_bytes": "uncompressed_docs_size_in_bytes"}
-    return {renamed.get(key, key): value for key, value in document.items()}
+def normalize_keys(document: documents.Fields) -> documents.Fields:
+    """Rename legacy keys in a split document, and drop those that belong only in columns."""
+    return {
+        _RENAMED_KEYS.get(key, key): value
+        for key, value in document.items()
+        if key not in _COLUMN_ONLY_KEYS
+    }
 
 
-async def stage_splits(db: Database, request: pb.StageSplitsRequest) -> None:
-    """Insert splits as Staged, or overwrite those that are Staged; all or none.
+async def stage_splits(database: Database, request: pb.StageSplitsRequest) -> None:
+    """Atomically insert splits as staged, overwriting any that are already staged.
 
-    The index is the request's, whatever the documents say; an empty list succeeds for any index.
-    `JsonDeserializeError` with the path of what Quickwit's nodes could not read; `InvalidArgument`
-    for a value that cannot be stored; `NotFound(Index)` for an unknown UID; `FailedPrecondition`
-    with the splits that are published or marked.
+    The request's index UID overrides the one in each document. An empty list always succeeds.
+
+    Raises:
+        JsonDeserializeError: Quickwit would be unable to deserialize a document.
+        InvalidArgument: A value does not fit in its column.
+        NotFound: The index does not exist.
+        FailedPrecondition: A split is already published or marked for deletion.
     """
     index_uid = required_index_uid(request)
-    text = request.split_metadata_list_serialized_json
-    whole = [*map(with_new_names, documents.decode(text, list[documents.Fields], STAGED_STRUCT))]
-    splits = documents.decode(documents.encode(whole), list[SplitMetadata], STAGED_STRUCT)
+    submitted = documents.decode(
+        request.split_metadata_list_serialized_json, list[documents.Fields], STAGED_STRUCT_NAME
+    )
+    normalized = [normalize_keys(document) for document in submitted]
+    splits = documents.decode(documents.encode(normalized), list[SplitMetadata], STAGED_STRUCT_NAME)
     if not splits:
         return
-    rows = [split.row(index_uid, document) for split, document in zip(splits, whole, strict=True)]
-    async with db.transaction() as connection:
+    rows = [
+        split.to_columns(index_uid, document)
+        for split, document in zip(splits, normalized, strict=True)
+    ]
+    async with database.transaction() as connection:
         written = await connection.fetch(
             statement("splits/stage"), index_uid, documents.encode(rows)
         )
         if len(written) < len(splits):
-            staged = {split_id for (split_id,) in written}
-            refused = [split.split_id for split in splits if split.split_id not in staged]
-            raise errors.FailedPrecondition(errors.splits(refused), "splits are not staged")
+            staged = {row["split_id"] for row in written}
+            rejected = [split.split_id for split in splits if split.split_id not in staged]
+            raise errors.FailedPrecondition(errors.splits(rejected), "splits are not staged")
 
 
-async def mark_splits_for_deletion(db: Database, request: pb.MarkSplitsForDeletionRequest) -> None:
-    """Mark staged and published splits for deletion; unknown and marked ones are left alone.
+async def mark_splits_for_deletion(
+    database: Database, request: pb.MarkSplitsForDeletionRequest
+) -> None:
+    """Mark splits for deletion, ignoring unknown and already marked ones.
 
-    `NotFound(Index)` only when none of the splits exists and no incarnation of the index ID does.
+    Raises:
+        NotFound: No incarnation of the index exists.
     """
     index_uid = required_index_uid(request)
-    if not await change(db, statement("splits/mark"), index_uid, request.split_ids):
-        await _require(db, "splits/index_id_exists", index_id_of(index_uid))
+    sql = statement("splits/mark", table=SplitTable.DOCUMENTS)
+    if not await modify_in_batches(database, sql, index_uid, request.split_ids):
+        await _require_index(database, "splits/index_id_exists", index_id_of(index_uid))
 
 
-async def delete_splits(db: Database, request: pb.DeleteSplitsRequest) -> None:
-    """Delete splits that are marked for deletion; unknown ones are ignored.
+async def delete_splits(database: Database, request: pb.DeleteSplitsRequest) -> None:
+    """Delete splits that are marked for deletion, ignoring unknown ones.
 
-    `FailedPrecondition`, and nothing deleted, when one is staged or published; `NotFound(Index)`
-    when none of the splits exists and this incarnation of the index does not either.
+    Raises:
+        FailedPrecondition: A split is staged or published. Nothing is deleted.
+        NotFound: This incarnation of the index does not exist.
     """
     index_uid = required_index_uid(request)
-    if not await delete(db, "splits", index_uid, request.split_ids):
-        await _require(db, "splits/index_uid_exists", index_uid)
+    if not await delete_marked(database, SplitTable.DOCUMENTS, index_uid, request.split_ids):
+        await _require_index(database, "splits/index_uid_exists", index_uid)
 
 
 async def update_splits_delete_opstamp(
-    db: Database, request: pb.UpdateSplitsDeleteOpstampRequest
+    database: Database, request: pb.UpdateSplitsDeleteOpstampRequest
 ) -> None:
-    """Set the delete opstamp of splits in any state; unknown splits are ignored.
+    """Set the delete opstamp of splits in any state, ignoring unknown ones.
 
-    An empty list succeeds for any index. `NotFound(Index)` when none of the splits exists and this
-    incarnation of the index does not either.
+    Raises:
+        NotFound: The list is not empty, and this incarnation of the index does not exist.
     """
-    index_uid, opstamp = required_index_uid(request), request.delete_opstamp
-    if opstamp > I64_MAX:
-        raise errors.InvalidArgument(f"field `delete_opstamp` must be at most {I64_MAX}")
+    index_uid = required_index_uid(request)
+    opstamp = request.delete_opstamp
+    if opstamp > BIGINT_MAX:
+        raise errors.InvalidArgument(f"field `delete_opstamp` must be at most {BIGINT_MAX}")
     sql = statement("splits/update_opstamp")
-    if request.split_ids and not await change(db, sql, index_uid, request.split_ids, opstamp):
-        await _require(db, "splits/index_uid_exists", index_uid)
+    if request.split_ids and not await modify_in_batches(
+        database, sql, index_uid, request.split_ids, opstamp
+    ):
+        await _require_index(database, "splits/index_uid_exists", index_uid)
 
 
-# Also for the tables of metrics and sketch splits
+async def delete_marked(
+    database: Database, table: SplitTable, index_uid: str, split_ids: Sequence[str]
+) -> bool:
+    """Delete marked splits from `table`, and return whether any were deleted.
 
-
-async def delete(db: Database, table: str, index_uid: str, split_ids: Sequence[str]) -> bool:
-    """Delete marked splits; return whether there were any.
-
-    `FailedPrecondition`, and nothing deleted, when one is staged or published.
+    Raises:
+        FailedPrecondition: A split is staged or published. Nothing is deleted.
     """
-    # A marked split stays marked, so that what may be deleted now may be deleted later.
-    in_use = await db.fetchval(statement("splits/in_use", table), index_uid, list(split_ids))
+    # Marking is irreversible, so this check remains valid for all the batches below.
+    in_use = await database.fetchval(
+        statement("splits/in_use", table=table), index_uid, list(split_ids)
+    )
     if in_use:
         raise errors.FailedPrecondition(
             errors.splits(in_use), f"splits `{', '.join(in_use)}` are not deletable"
         )
-    return await change(db, statement("splits/delete", table), index_uid, split_ids)
+    return await modify_in_batches(
+        database, statement("splits/delete", table=table), index_uid, split_ids
+    )
 
 
-async def change(
-    db: Database, sql: str, index_uid: str, split_ids: Iterable[str], *values: object
+async def modify_in_batches(
+    database: Database, sql: str, index_uid: str, split_ids: Iterable[str], *parameters: object
 ) -> bool:
-    """Run a statement on splits; return whether it changed any.
+    """Apply a statement to many splits in short, separately committed batches.
 
-    Each part of a long list is committed on its own, and takes little time also on a slow database:
-    a call that ran out of time gets further when it is repeated.
+    A call that times out keeps its progress, so retries eventually succeed even on a slow database.
+
+    Args:
+        database: The connection pool.
+        sql: A statement that takes the index UID, split IDs and a row limit, and skips the splits
+            that it has already modified.
+        index_uid: The index that owns the splits.
+        split_ids: The splits to modify.
+        *parameters: Any further parameters of the statement.
+
+    Returns:
+        Whether any split was modified.
     """
-    names = sorted(set(split_ids))
-    has_changed, limit = False, _FIRST_PART
-    while names:
+    pending_ids = sorted(set(split_ids))
+    batch_size = _INITIAL_BATCH_SIZE
+    has_changed = False
+    while pending_ids:
+        candidates = pending_ids[:_MAX_IDS_PER_STATEMENT]
         started = time.monotonic()
-        tag = await db.execute(sql, index_uid, names[:_MAX_NAMES], limit, *values)
-        changed, seconds = int(tag.split()[-1]), time.monotonic() - started
-        if changed < limit:
-            names = names[_MAX_NAMES:]
-        if changed:
+        command_tag = await database.execute(sql, index_uid, candidates, batch_size, *parameters)
+        elapsed = time.monotonic() - started
+        row_count = int(command_tag.split()[-1])
+        if row_count < batch_size:
+            del pending_ids[:_MAX_IDS_PER_STATEMENT]
+        if row_count:
             has_changed = True
-            limit = max(1, min(10 * limit, int(changed * _PART_SECONDS / seconds)))
+            ideal_size = int(row_count * _TARGET_BATCH_SECONDS / elapsed)
+            batch_size = max(1, min(ideal_size, _MAX_BATCH_GROWTH * batch_size))
     return has_changed
 
 
-async def _require(db: Database, query: str, index: str) -> None:
-    """Raise `NotFound` unless the index with this ID or UID exists."""
-    if not await db.fetchval(statement(query), index):
-        raise errors.NotFound(errors.index(index_id_of(index)))
+async def _require_index(database: Database, statement_name: str, index_key: str) -> None:
+    """Raise `NotFound` unless the statement finds an index with this ID or UID."""
+    if not await database.fetchval(statement(statement_name), index_key):
+        raise errors.NotFound(errors.index(index_id_of(index_key)))

@@ -1,8 +1,6 @@
-"""Index templates: the settings that a new index gets when its ID matches a pattern.
+"""The RPCs for index templates, which supply the config for automatically created indexes.
 
-Facts: a template is stored as it was sent. Of the templates that match, the highest priority wins,
-then the first ID. `_` in a pattern stands for any one character. With several negative patterns an
-ID is excluded only if it matches all of them.
+Templates are stored and returned exactly as received.
 """
 
 from __future__ import annotations
@@ -13,41 +11,42 @@ import msgspec
 
 from proxy import errors, ids
 from proxy.metastore import documents
+from proxy.metastore.batches import DocumentQuery, fetch_all
 from proxy.metastore.documents import Fields, SmallCount
-from proxy.metastore.index_metadata import Version
-from proxy.metastore.requests import statement
+from proxy.metastore.index_metadata import FormatVersion
+from proxy.metastore.statements import statement
 from proxy.postgres.pool import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
-STRUCT: Final = "quickwit_config::index_template::IndexTemplate"
-# The answer repeats a template for each ID that it matches: more would fit into no message.
-MAX_INDEX_IDS: Final = 10_000
+STRUCT_NAME: Final = "quickwit_config::index_template::IndexTemplate"
 
 
 class _IndexTemplate(msgspec.Struct):
-    """What the metastore relies on in a template."""
+    """The fields of a template that the metastore uses."""
 
-    version: Version
+    version: FormatVersion
     template_id: str
     index_id_patterns: list[str]
     doc_mapping: Fields
     priority: SmallCount = 0
 
 
-async def create_index_template(db: Database, request: pb.CreateIndexTemplateRequest) -> None:
-    """Store a template; with `overwrite` replace the one of that ID.
+async def create_index_template(database: Database, request: pb.CreateIndexTemplateRequest) -> None:
+    """Create a template, or replace it if `overwrite` is set.
 
-    `AlreadyExists(IndexTemplate)` without `overwrite`; `JsonDeserializeError` for a document that
-    lacks what the metastore relies on; `InvalidArgument` for a bad ID or pattern.
+    Raises:
+        AlreadyExists: The template ID is taken and `overwrite` is not set.
+        JsonDeserializeError: The template is malformed.
+        InvalidArgument: The template ID or a pattern is invalid.
     """
-    template = documents.decode(request.index_template_json, _IndexTemplate, STRUCT)
-    problem = _find_problem(template)
+    template = documents.decode(request.index_template_json, _IndexTemplate, STRUCT_NAME)
+    problem = _validation_error(template)
     if problem:
         raise errors.InvalidArgument(
-            f"invalid index template `{template.template_id[:300]}`: `{problem}`"
+            f"invalid index template `{template.template_id[: ids.MAX_ECHOED_CHARS]}`: `{problem}`"
         )
     patterns = [pattern.replace("*", "%") for pattern in template.index_id_patterns]
-    created = await db.fetchval(
+    created = await database.fetchval(
         statement("templates/upsert" if request.overwrite else "templates/insert"),
         template.template_id,
         [pattern for pattern in patterns if not pattern.startswith("-")],
@@ -59,55 +58,73 @@ async def create_index_template(db: Database, request: pb.CreateIndexTemplateReq
         raise errors.AlreadyExists(errors.index_template(template.template_id))
 
 
-def _find_problem(template: _IndexTemplate) -> str | None:
+def _validation_error(template: _IndexTemplate) -> str | None:
     if not template.index_id_patterns:
         return "`index_id_patterns` must not be empty"
-    problem = ids.identifier_problem("template", template.template_id)
+    if problem := ids.identifier_problem("template", template.template_id):
+        return problem
     for pattern in template.index_id_patterns:
-        # The `-` of an exclusion counts as one of the characters that an ID must have.
-        shortest = 2 if pattern.startswith("-") else 3
-        problem = problem or ids.index_pattern_problem(pattern.removeprefix("-"), shortest)
-    return problem
+        # Quickwit counts the `-` of an exclusion toward the minimum length.
+        min_length = 2 if pattern.startswith("-") else 3
+        if problem := ids.index_pattern_problem(pattern.removeprefix("-"), min_length):
+            return problem
+    return None
 
 
 async def get_index_template(
-    db: Database, request: pb.GetIndexTemplateRequest
+    database: Database, request: pb.GetIndexTemplateRequest
 ) -> pb.GetIndexTemplateResponse:
-    """Return a template as it was sent. `NotFound(IndexTemplate)` if there is none of that ID."""
-    text = await db.fetchval(statement("templates/get"), request.template_id)
-    if text is None:
+    """Return one template.
+
+    Raises:
+        NotFound: The template does not exist.
+    """
+    template_json = await database.fetchval(statement("templates/get"), request.template_id)
+    if template_json is None:
         raise errors.NotFound(errors.index_template(request.template_id))
-    return pb.GetIndexTemplateResponse(index_template_json=text)
+    return pb.GetIndexTemplateResponse(index_template_json=template_json)
 
 
 async def find_index_template_matches(
-    db: Database, request: pb.FindIndexTemplateMatchesRequest
+    database: Database, request: pb.FindIndexTemplateMatchesRequest, *, max_message_size: int
 ) -> pb.FindIndexTemplateMatchesResponse:
-    """Return the template that applies to each index ID; IDs without one are left out.
+    """Find the template for each index ID, omitting IDs that have none.
 
-    `InvalidArgument` for more than 10,000 IDs.
+    The highest priority wins, then the lowest template ID. As in Quickwit, `_` in a pattern matches
+    any character, and an index ID is excluded only if it matches every negative pattern.
     """
-    index_ids = list(request.index_ids)
-    if len(index_ids) > MAX_INDEX_IDS:
-        raise errors.InvalidArgument(
-            f"field `index_ids` must have at most {MAX_INDEX_IDS} elements, got {len(index_ids)}"
-        )
-    rows = await db.fetch(statement("templates/find"), index_ids)
-    return pb.FindIndexTemplateMatchesResponse(
-        matches=[pb.IndexTemplateMatch(**dict(row)) for row in rows]
+    query = DocumentQuery(
+        sql=statement("templates/find"),
+        parameters=[list(request.index_ids)],
+        columns="index_id, template_id",
+        document="index_template_json",
     )
+    response = pb.FindIndexTemplateMatchesResponse()
+    for row in await fetch_all(database, query, max_message_size):
+        response.matches.add(
+            index_id=row["index_id"],
+            template_id=row["template_id"],
+            index_template_json=row["document"],
+        )
+    return response
 
 
 async def list_index_templates(
-    db: Database, request: pb.ListIndexTemplatesRequest
+    database: Database, request: pb.ListIndexTemplatesRequest, *, max_message_size: int
 ) -> pb.ListIndexTemplatesResponse:
-    """Return all templates as they were sent, ordered by ID."""
-    rows = await db.fetch(statement("templates/list"))
-    return pb.ListIndexTemplatesResponse(
-        index_templates_json=[row["index_template_json"] for row in rows]
+    """List all templates in ID order."""
+    query = DocumentQuery(
+        sql=statement("templates/list"),
+        parameters=[],
+        columns="template_id",
+        document="index_template_json",
     )
+    rows = await fetch_all(database, query, max_message_size)
+    return pb.ListIndexTemplatesResponse(index_templates_json=[row["document"] for row in rows])
 
 
-async def delete_index_templates(db: Database, request: pb.DeleteIndexTemplatesRequest) -> None:
-    """Delete templates; unknown IDs do not matter."""
-    await db.execute(statement("templates/delete"), list(request.template_ids))
+async def delete_index_templates(
+    database: Database, request: pb.DeleteIndexTemplatesRequest
+) -> None:
+    """Delete templates, ignoring unknown IDs."""
+    await database.execute(statement("templates/delete"), list(request.template_ids))

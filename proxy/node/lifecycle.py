@@ -163,7 +163,11 @@ class Node:
             if forwarding is None:
                 raise ValueError(f"a `{self.config.role.value}` node needs backends")
             return forwarding
-        metastore = Metastore(self.database, max_message_size=self.config.grpc.max_message_size)
+        metastore = Metastore(
+            self.database,
+            max_message_size=self.config.grpc.max_message_size,
+            redact_secrets=self.config.proxy.search_only,
+        )
         database = DatabaseHandler(self.config, metastore, self.monitor, self._get_readiness)
         if forwarding is None and self.cache is None:
             return database

@@ -205,6 +205,10 @@ class Database:
                 async with asyncio.timeout(timeout):
                     await pool.close()
 
+    def with_options(self, *, writes: bool, fail_fast: bool) -> Database:
+        """Return the pool for one request. It still takes both options from `current_call`."""
+        return self
+
     def stats(self) -> PoolStats:
         """Return the pool's figures."""
         pool = self._pool

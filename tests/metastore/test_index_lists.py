@@ -82,11 +82,11 @@ async def test_patterns_use_the_index_on_ids(database: Database) -> None:
     await insert_indexes(database, 2345)
     await database.execute("ANALYZE indexes")
     patterns = ["index-1", "index-17*", "other*", "-index-170*"]
-    wanted, arguments = IndexPatterns.parse(patterns, "list").to_sql()
-    sql = f"SELECT index_id FROM indexes WHERE {wanted}"
-    found = {row["index_id"] for row in await database.fetch(sql, *arguments)}
+    where = IndexPatterns.parse(patterns, "list").to_where_clause()
+    sql = f"SELECT index_id FROM indexes WHERE {where.to_sql()}"
+    found = {row["index_id"] for row in await database.fetch(sql, *where.parameters)}
     assert found == {"index-1", "index-17"} | {f"index-17{n}" for n in range(1, 10)} | {
         f"index-17{n}" for n in range(10, 100)
     }
-    plan = "\n".join(row[0] for row in await database.fetch(f"EXPLAIN {sql}", *arguments))
+    plan = "\n".join(row[0] for row in await database.fetch(f"EXPLAIN {sql}", *where.parameters))
     assert "Seq Scan" not in plan

@@ -98,7 +98,7 @@ async def test_a_write_is_repeated_when_a_migration_changed_its_table(
 
 async def test_a_read_only_database_gets_no_write() -> None:
     replica = Database(parse_postgres_uri("postgresql://nowhere/x"), PoolSettings(), read_only=True)
-    with pytest.raises(errors.Forbidden, match="only a `metastore` node takes it"):
+    with pytest.raises(errors.Forbidden, match="send writes to a `metastore` node"):
         await call(replica, "GetClusterIdentity")
 
 

@@ -7,13 +7,14 @@ from typing import Any
 import pytest
 
 from proxy import errors
-from proxy.metastore import documents
-from proxy.metastore.split_query import STRUCT, ListSplitsQuery
-from tests.support.documents import OPEN_RANGE, compact, split_query
+from proxy.metastore.split_query import ListSplitsQuery, decode_query
+from proxy.metastore.split_sql import column_filters
+from tests.metastore.splits import list_request
+from tests.support.documents import OPEN_RANGE
 
 
 def decode(**filters: Any) -> ListSplitsQuery:
-    return documents.decode(compact(split_query(**filters)), ListSplitsQuery, STRUCT)
+    return decode_query(list_request(**filters))
 
 
 @pytest.mark.parametrize(
@@ -49,4 +50,4 @@ def test_an_error_names_the_path(filters: dict[str, Any], path: str) -> None:
     ],
 )
 def test_a_datetime_is_whole_unix_seconds(moment: Any, seconds: int) -> None:
-    assert decode(mature={"Excluded": moment}).to_sql()[1] == [seconds]
+    assert column_filters(decode(mature={"Excluded": moment})).parameters == [seconds]

@@ -10,8 +10,8 @@ from contextlib import suppress
 import pytest
 
 from proxy.metastore import Metastore, parquet_splits, splits
+from proxy.metastore.statements import statement
 from proxy.postgres.pool import Database
-from proxy.postgres.queries import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
 from tests.metastore.splits import UID, fill, numbered
@@ -57,7 +57,7 @@ async def test_a_change_gets_further_with_each_call_however_slow_the_database(
     else:
         texts = [compact(parquet_split(name, UID)) for name in names]
         request = pb.StageMetricsSplitsRequest(index_uid=INDEX, splits_metadata_json=texts)
-        await parquet_splits.stage_splits(database, request)
+        await parquet_splits.stage_splits(splits.SplitTable.METRICS, database, request)
     if "Delete" in rpc[:6]:
         await database.execute(f"UPDATE {table} SET split_state = 'MarkedForDeletion'")
     request = RPCS[rpc].request_type(index_uid=INDEX, split_ids=names[::-1])
@@ -128,12 +128,12 @@ async def test_no_plan_reads_the_index_again_for_each_split(
         "update_opstamp": "text, text[], bigint, bigint",
         "publish": "text, text[], text[]",
     }
-    statement = read_query("proxy.metastore", f"splits/{query}")
+    sql = statement(f"splits/{query}", table="splits")
     arguments = values.replace("$1", f"'{UID}'").replace("$2", f"'{{{','.join(names[::50])}}}'")
     async with database.transaction() as connection:
         await connection.execute(f"SET LOCAL plan_cache_mode = {plan}")
         await connection.execute(
-            f"PREPARE change ({types.get(query, 'text, text[], bigint')}) AS {statement}"
+            f"PREPARE change ({types.get(query, 'text, text[], bigint')}) AS {sql}"
         )
         text = await connection.fetchval(
             f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) EXECUTE change ({arguments})"

@@ -15,7 +15,7 @@ WITH RECURSIVE searched (index_uid, reach) AS (
     WHERE searched.reach IS NOT NULL
 )
 
-SELECT split_json
+SELECT split_json, tags
 FROM searched
 CROSS JOIN splits
     ON splits.index_uid = searched.index_uid AND splits.reach = searched.reach

@@ -1,4 +1,4 @@
--- The delete tasks of an index after an opstamp, oldest first.
+-- List the delete tasks of index $1 after opstamp $2, oldest first.
 SELECT
     opstamp,
     floor(extract(epoch FROM create_timestamp))::bigint AS create_timestamp,

@@ -1,5 +1,5 @@
--- The cluster's identity; the proposed one is kept when there is none yet.
--- The update changes nothing: it makes RETURNING show the stored value on conflict as well.
+-- Get the cluster's identity, storing $1 if there is none yet.
+-- The no-op update makes RETURNING produce the existing value on conflict.
 INSERT INTO kv (key, value)
 VALUES ('cluster_identity', $1)
 ON CONFLICT (key) DO UPDATE SET key = excluded.key

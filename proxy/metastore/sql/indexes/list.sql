@@ -1,8 +1,8 @@
--- Read the metadata of the indexes that meet a condition.
+-- List the metadata of the indexes that match a condition.
 SELECT
     index_uid,
     index_id,
-    index_metadata_json,
-    floor(extract(EPOCH FROM create_timestamp))::bigint AS create_timestamp
+    floor(extract(EPOCH FROM create_timestamp))::bigint AS create_timestamp,
+    index_metadata_json
 FROM indexes
-WHERE :wanted
+WHERE {conditions}

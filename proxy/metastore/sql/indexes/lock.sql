@@ -1,4 +1,4 @@
--- Lock the row of an index until the end of the transaction and read its metadata.
+-- Read an index's metadata and lock its row until the transaction ends.
 SELECT
     index_metadata_json,
     floor(extract(EPOCH FROM create_timestamp))::bigint AS create_timestamp

@@ -1,4 +1,4 @@
--- Count splits and add up their sizes by state, for each index that matches the patterns.
+-- Compute split counts and total sizes by state for each matching index.
 SELECT
     i.index_uid,
     count(*) FILTER (WHERE s.split_state = 'Staged') AS staged,
@@ -14,5 +14,5 @@ SELECT
         AS marked_bytes
 FROM indexes AS i
 LEFT JOIN splits AS s ON s.index_uid = i.index_uid
-WHERE :wanted
+WHERE {conditions}
 GROUP BY i.index_uid

@@ -1,9 +1,10 @@
--- The splits of an index that satisfy the conditions of a query, by ID.
+-- List the metrics or sketch splits that match a query.
 SELECT
     split_id,
     split_state,
     extract(epoch FROM update_timestamp)::bigint AS update_timestamp,
     split_metadata_json
-FROM parquet_splits
-WHERE :conditions
+FROM {table}
+WHERE {conditions}
 ORDER BY split_id
+LIMIT {limit}

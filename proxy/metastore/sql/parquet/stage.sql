@@ -1,6 +1,6 @@
--- Stage splits: insert them or overwrite those still staged; return the IDs that were written.
--- A split in another state is left alone. An overwritten split keeps its index and creation time.
-INSERT INTO parquet_splits (
+-- Insert splits, overwriting only those that are still staged, and return the IDs written.
+-- An overwritten split keeps its index and creation time.
+INSERT INTO {table} (
     split_id, split_state, index_uid, time_range_start, time_range_end, metric_names,
     tag_service, tag_env, tag_datacenter, tag_region, tag_host, high_cardinality_tag_keys,
     num_rows, size_bytes, split_metadata_json, window_start, window_duration_secs, sort_fields,
@@ -44,5 +44,5 @@ ON CONFLICT (split_id) DO UPDATE SET
     zonemap_regexes = excluded.zonemap_regexes,
     maturity_timestamp = excluded.maturity_timestamp,
     update_timestamp = excluded.update_timestamp
-WHERE parquet_splits.split_state = 'Staged'
+WHERE {table}.split_state = 'Staged'
 RETURNING split_id

@@ -1,6 +1,6 @@
--- Give shards to a publish token: a token with `/` always wins and never holds against a newer
--- plan; between two plan tokens the later string wins. Refused and unknown shards do not come back.
--- Rows are locked in one order, so that two overlapping acquisitions cannot deadlock.
+-- Assign shards to publish token $4, and return those that were acquired. If either the old or the
+-- new token contains `/`, the new one wins. Otherwise both come from indexing plans, and the greater
+-- one wins. Rows are locked in ID order to prevent deadlocks.
 WITH locked AS (
     SELECT index_uid, source_id, shard_id
     FROM shards

@@ -1,4 +1,4 @@
--- Move shards to the positions that a publish reached; the end of a shard closes it.
+-- Advance shards $3 to positions $4, closing those that have reached their end.
 UPDATE shards SET
     publish_position_inclusive = reached.position,
     shard_state = CASE

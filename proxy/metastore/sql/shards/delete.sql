@@ -1,4 +1,4 @@
--- Delete shards that are fully indexed (or all, when forced); return those that had to stay.
+-- Delete shards that are fully indexed, or all of them if $4 is true. Returns those that remain.
 WITH locked AS (
     SELECT shard_id, ($4 OR starts_with(publish_position_inclusive, '~')) AS is_deletable
     FROM shards

@@ -1,4 +1,4 @@
--- One shard as it is.
+-- Get one shard.
 SELECT
     index_uid, source_id, shard_id, leader_id, shard_state::text, publish_position_inclusive,
     publish_token, doc_mapping_uid,

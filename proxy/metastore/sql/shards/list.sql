@@ -1,15 +1,15 @@
--- The shards of several sources, each source with or without a filter on the state.
--- OFFSET keeps the inner query apart, so that each source is looked up by its key: PostgreSQL does
--- not know how many are asked for, and would rather read all shards.
+-- List the shards of several sources. A NULL state selects all of a source's shards.
+-- OFFSET 0 prevents the subquery from being flattened, which forces one index lookup per source.
+-- The planner cannot tell how many sources are requested, and would otherwise scan the table.
 SELECT
-    found.index_uid, found.source_id, found.shard_id, found.leader_id, found.shard_state,
-    found.publish_position_inclusive, found.publish_token, found.doc_mapping_uid,
-    found.update_timestamp
+    matching.index_uid, matching.source_id, matching.shard_id, matching.leader_id, matching.shard_state,
+    matching.publish_position_inclusive, matching.publish_token, matching.doc_mapping_uid,
+    matching.update_timestamp
 FROM (
     SELECT index_uid, source_id, array_agg(shard_state) AS states
-    FROM unnest($1::text[], $2::text[], $3::text[]) AS asked (index_uid, source_id, shard_state)
+    FROM unnest($1::text[], $2::text[], $3::text[]) AS subrequests (index_uid, source_id, shard_state)
     GROUP BY index_uid, source_id
-) AS wanted
+) AS requested
 CROSS JOIN LATERAL (
     SELECT
         index_uid, source_id, shard_id, leader_id, shard_state::text AS shard_state,
@@ -17,12 +17,12 @@ CROSS JOIN LATERAL (
         floor(extract(epoch FROM update_timestamp))::bigint AS update_timestamp
     FROM shards
     WHERE
-        shards.index_uid = wanted.index_uid
-        AND shards.source_id = wanted.source_id
+        shards.index_uid = requested.index_uid
+        AND shards.source_id = requested.source_id
         AND (
-            array_position(wanted.states, NULL) IS NOT NULL
-            OR shards.shard_state::text = ANY(wanted.states)
+            array_position(requested.states, NULL) IS NOT NULL
+            OR shards.shard_state::text = ANY(requested.states)
         )
     OFFSET 0
-) AS found
+) AS matching
 ORDER BY index_uid, source_id, shard_id

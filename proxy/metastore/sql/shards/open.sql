@@ -1,4 +1,4 @@
--- Open a shard: open, at the beginning. No row comes back when the shard is already there.
+-- Create an open shard at the beginning position. Returns no row if the shard already exists.
 INSERT INTO shards (
     index_uid, source_id, shard_id, leader_id, follower_id, doc_mapping_uid, publish_token,
     update_timestamp

@@ -1,4 +1,4 @@
--- Keep a source's most recently updated shards, delete the others.
+-- Delete all but the $3 most recently updated shards of a source.
 DELETE FROM shards
 WHERE
     index_uid = $1

@@ -1,13 +1,14 @@
--- Delete some splits, but none that is staged or published. The forms are those of `splits/mark`.
-WITH named AS MATERIALIZED (
+-- Delete up to $3 of splits $2, skipping staged and published ones.
+-- See mark.sql for the planner workarounds.
+WITH locked AS MATERIALIZED (
     SELECT ARRAY[splits.index_uid] AS index_uids, splits.split_id
-    FROM (SELECT DISTINCT unnest($2::text[]) AS split_id) AS wanted
-    INNER JOIN splits ON splits.index_uid = $1 AND splits.split_id = wanted.split_id
+    FROM (SELECT DISTINCT unnest($2::text[]) AS split_id) AS requested
+    INNER JOIN {table} AS splits ON splits.index_uid = $1 AND splits.split_id = requested.split_id
     WHERE splits.split_state NOT IN ('Staged', 'Published')
     ORDER BY splits.split_id
     LIMIT $3::bigint
     FOR UPDATE OF splits
 )
-DELETE FROM splits
-USING named
-WHERE splits.index_uid = ANY(named.index_uids) AND splits.split_id = named.split_id
+DELETE FROM {table} AS splits
+USING locked
+WHERE splits.index_uid = ANY(locked.index_uids) AND splits.split_id = locked.split_id

@@ -1,10 +1,10 @@
--- Publish staged splits and mark the replaced ones, all or none; answer the IDs that prevent it.
--- The forms are those of `splits/mark`.
-WITH named AS MATERIALIZED (
-    -- Locked in one order, so that calls naming the same splits wait instead of deadlocking.
+-- Publish splits $2 and mark splits $3 for deletion. If any split is missing or in the wrong state,
+-- change nothing and return the offending IDs. See mark.sql for the planner workarounds.
+WITH locked AS MATERIALIZED (
+    -- Lock in ID order, so that overlapping requests cannot deadlock.
     SELECT ARRAY[splits.index_uid] AS index_uids, splits.split_id, splits.split_state
-    FROM (SELECT DISTINCT unnest($2::text[] || $3::text[]) AS split_id) AS wanted
-    INNER JOIN splits ON splits.index_uid = $1 AND splits.split_id = wanted.split_id
+    FROM (SELECT DISTINCT unnest($2::text[] || $3::text[]) AS split_id) AS requested
+    INNER JOIN splits ON splits.index_uid = $1 AND splits.split_id = requested.split_id
     ORDER BY splits.split_id
     LIMIT cardinality($2::text[] || $3::text[])
     FOR UPDATE OF splits
@@ -18,21 +18,21 @@ compared AS MATERIALIZED (
     SELECT
         expected.split_id,
         expected.split_state AS expected_state,
-        named.split_state AS actual_state
-    FROM expected LEFT JOIN named USING (split_id)
+        locked.split_state AS actual_state
+    FROM expected LEFT JOIN locked USING (split_id)
 ),
 changed AS (
     UPDATE splits SET
-        split_state = CASE named.split_state
+        split_state = CASE locked.split_state
             WHEN 'Staged' THEN 'Published'
             ELSE 'MarkedForDeletion'
         END,
         update_timestamp = CURRENT_TIMESTAMP AT TIME ZONE 'UTC',
         publish_timestamp = CURRENT_TIMESTAMP AT TIME ZONE 'UTC'
-    FROM named
+    FROM locked
     WHERE
-        splits.index_uid = ANY(named.index_uids)
-        AND splits.split_id = named.split_id
+        splits.index_uid = ANY(locked.index_uids)
+        AND splits.split_id = locked.split_id
         AND NOT EXISTS (
             SELECT 1 FROM compared WHERE actual_state IS DISTINCT FROM expected_state
         )

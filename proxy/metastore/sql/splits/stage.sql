@@ -1,6 +1,6 @@
--- Insert new splits as Staged and overwrite those that are Staged; answer the IDs written.
--- The row of the index is locked before the first split, in the order in which a publish locks.
--- Splits come in the database's own order, like everywhere: calls wait instead of deadlocking.
+-- Insert splits, overwriting only those that are still staged, and return the IDs written.
+-- To prevent deadlocks, locks are taken in the same order as for a publish: the index row first,
+-- then the splits by ID in the database's collation.
 WITH locked AS MATERIALIZED (
     SELECT index_uid FROM indexes WHERE index_uid = $1 FOR KEY SHARE
 )

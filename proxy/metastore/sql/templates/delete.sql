@@ -1,2 +1,2 @@
--- Delete index templates; unknown IDs do not matter.
+-- Delete index templates, ignoring unknown IDs.
 DELETE FROM index_templates WHERE template_id = ANY ($1)

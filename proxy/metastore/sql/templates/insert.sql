@@ -1,4 +1,4 @@
--- Add an index template; no row comes back when its ID is taken.
+-- Create an index template. Returns no row if the ID is taken.
 INSERT INTO index_templates (
     template_id, positive_index_id_patterns, negative_index_id_patterns, priority,
     index_template_json

@@ -1,2 +1,2 @@
--- All index templates, by ID.
-SELECT index_template_json FROM index_templates ORDER BY template_id
+-- List all index templates.
+SELECT template_id, index_template_json FROM index_templates ORDER BY template_id

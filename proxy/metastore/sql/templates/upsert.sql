@@ -1,4 +1,4 @@
--- Add an index template or replace the whole of an existing one.
+-- Create or replace an index template.
 INSERT INTO index_templates (
     template_id, positive_index_id_patterns, negative_index_id_patterns, priority,
     index_template_json
