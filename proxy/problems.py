@@ -14,8 +14,29 @@ class ProblemCode(StrEnum):
     """The cause of a problem. The values appear in gossip and in `status.json`."""
 
     # Node
+    STARTING = auto()
     DRAINING = auto()
+    CONFIG_WARNING = auto()
+    FALLBACK_LIMIT_REACHED = auto()
     NO_BACKEND = auto()
+    REQUESTS_FAILING = auto()
+
+    # Cluster membership
+    CLUSTER_ID_MISMATCH = auto()
+    DUPLICATE_NODE_ID = auto()
+    LOOPBACK_ADDRESS = auto()
+    NO_PEERS = auto()
+    PEER_NOT_DISCOVERED = auto()
+    SEARCHER_FALLBACK = auto()
+
+    # Observed on other nodes, and shown only on the status page
+    FOREIGN_DATABASE = auto()
+    NO_PRIMARY = auto()
+    NO_REPLICA = auto()
+    NODE_EJECTED = auto()
+    NODE_NOT_READY = auto()
+    NODE_UNREACHABLE = auto()
+    PRIMARY_IN_RECOVERY = auto()
 
     # Database
     DATABASE_UNREACHABLE = auto()

@@ -21,8 +21,11 @@ from proxy.gossip import Membership
 from proxy.gossip.discovery import MembershipDiscovery
 from proxy.metastore import Metastore
 from proxy.postgres.pool import Database
+from proxy.problems import Problem, ProblemCode
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.roles import Role
+from proxy.routing import node_state
+from proxy.routing.database_report import DatabaseReport
 from proxy.routing.freshness import Freshness
 from proxy.routing.readiness import NodeReport, Readiness, judge
 from proxy.rpcs import SERVICE
@@ -355,6 +358,23 @@ class Node:
             serve_stale=proxy.serve_stale,
         )
         self.readiness = judge(report, now)
+        typed = None
+        if database is not None:
+            detail = database.problem or database.schema_problem
+            problem = Problem(ProblemCode.DATABASE_UNREACHABLE, detail) if detail else None
+            typed = DatabaseReport(problem=problem, freshness=database.freshness)
+        self.state = node_state.evaluate(
+            node_state.NodeReport(
+                database=typed,
+                cache=None if copy is None else copy.status,
+                backends=report.backends,
+                is_discovering=report.is_searching,
+                is_draining=report.is_draining,
+                max_lag=report.max_lag,
+                serve_stale=report.serve_stale,
+            ),
+            now,
+        )
         if is_replica:
             self._log_age()
         self._changed.set()

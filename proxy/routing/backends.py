@@ -141,6 +141,7 @@ class BackendStatus:
     lag: float | None = None
     lsn: int | None = None
     in_flight: int = 0
+    has_database: bool = True
     problem: str | None = None
 
     @property
