@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
-from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
+from collections.abc import Callable
 from time import monotonic
-from typing import Any, Final
+from typing import Final
 
 from proxy import errors
-from proxy.cache import queries
 from proxy.cache.follower import Follower, LostTrackError
-from proxy.cache.queries import READS
+from proxy.cache.reader import CacheReader
 from proxy.cache.store import Store, in_thread
 from proxy.metastore.list_splits import DEFAULT_MAX_MESSAGE_SIZE
 from proxy.postgres.connector import Connection
@@ -22,7 +20,6 @@ from proxy.postgres.pool import Database
 from proxy.problems import Problem, ProblemCode
 from proxy.routing.cache_status import CacheState, CacheStatus
 from proxy.routing.freshness import Freshness
-from proxy.rpcs import Rpc
 
 # Seconds between two polls, at least.
 PAUSE: Final = 0.35
@@ -119,28 +116,10 @@ class Cache:
             split_count=self.splits,
         )
 
-    # Answers
-
-    def search(self, rpc: Rpc, request: Any) -> AsyncGenerator[bytes, None] | None:
-        """Return the messages that the database would answer; None for a call that is no search.
-
-        The copy is read when the first message is. `JsonDeserializeError` for a malformed query.
-        """
-        query = queries.decode_search(request) if rpc.name == "ListSplits" else None
-        return self._answer(rpc, query or request) if query or rpc.name in READS else None
-
-    async def _answer(self, rpc: Rpc, request: Any) -> AsyncGenerator[bytes, None]:
-        if self._follower is None:
-            raise errors.Unavailable(f"there is no local copy: {self.problem}")
-        self.answered += 1
-        store = self._follower.store
-        if rpc.name in READS:
-            answer = await READS[rpc.name](queries.CopiedIndexRows(store), request)
-            yield answer.SerializeToString()
-            return
-        async with aclosing(queries.list_splits(store, request, self._max_message_size)) as found:
-            async for message in found:
-                yield message
+    @property
+    def reader(self) -> CacheReader | None:
+        """The reader of the cache file, or None if there is none to serve."""
+        return None if self._follower is None else self._reader
 
     # Following
 
@@ -228,5 +207,7 @@ class Cache:
 
     async def _replace(self, follower: Follower | None, freshness: Freshness | None = None) -> None:
         previous, self._follower, self.freshness = self._follower, follower, freshness
+        if follower is not None:
+            self._reader: CacheReader = CacheReader(follower.store.path, _log.warning)
         if previous is not None:
             await in_thread(previous.store.close)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from proxy import errors
+from proxy.cache.columns import encode_tags
 from proxy.metastore import documents
 from proxy.metastore.split_rows import SplitRow, render_split
 from proxy.postgres.queries import read_query
@@ -51,6 +52,7 @@ class Store:
         _delete_leftovers(folder)
         self._directory = Path(tempfile.mkdtemp(prefix=PREFIX, dir=folder))
         self._resources.callback(shutil.rmtree, self._directory, ignore_errors=True)
+        self.path = self._directory / "copy.sqlite"
         lock = self._resources.enter_context((self._directory / "lock").open("w"))
         fcntl.flock(lock, fcntl.LOCK_EX)
         self._writer = self._resources.enter_context(closing(self._connect()))
@@ -128,7 +130,9 @@ class Store:
             keys = ((index_uid, split_id) for _, _, index_uid, _, _, split_id, *_ in splits)
             writer.executemany("DELETE FROM splits WHERE index_uid = ? AND split_id = ?", keys)
             published = [_split_values(row) for row in splits if row[0] == "Published"]
-            writer.executemany("INSERT INTO splits VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", published)
+            writer.executemany(
+                "INSERT INTO splits VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, NULL)", published
+            )
             writer.execute(read_query(__package__, "add_to_totals"), (len(published),))
             if kept is not None:
                 sql = read_query(__package__, "find_deleted")
@@ -175,7 +179,7 @@ def _split_values(row: Any) -> tuple[object, ...]:
     start, end = -math.inf if start is None else start, math.inf if end is None else end
     reach = 1 << int(max(0, end - start)).bit_length() if end - start < 2**62 else math.inf
     # The database stores no text with this character.
-    all_tags = "\0".join(("", *(tag for tag in tags if isinstance(tag, str)), ""))
+    all_tags = encode_tags([tag for tag in tags if isinstance(tag, str)])
     return index_uid, split_id, reach, end, start, all_tags, size, xmin, text
 
 

@@ -30,15 +30,16 @@ from proxy.routing.freshness import Freshness
 from proxy.routing.readiness import NodeReport, Readiness, judge
 from proxy.rpcs import SERVICE
 from proxy.server import health
-from proxy.server.call import Handler
+from proxy.server.cache_handler import CacheHandler
+from proxy.server.call import CallHandler
 from proxy.server.cluster_info import ClusterInfo
 from proxy.server.cluster_service import CLUSTER_SERVICE, ClusterService
 from proxy.server.database_handler import DatabaseHandler
-from proxy.server.forwarding import ForwardingHandler
+from proxy.server.forwarding_handler import ForwardingHandler
 from proxy.server.grpc_server import GrpcServer
+from proxy.server.handler_chain import HandlerChain
 from proxy.server.metastore_service import MetastoreService
 from proxy.server.proxy_service import PROXY_SERVICE, ProxyService
-from proxy.server.replica_handler import ReplicaHandler
 from proxy.status.gauges import NodeGauges
 from proxy.status.http import HttpServer
 from proxy.status.page import StatusPage
@@ -103,7 +104,6 @@ class Node:
             self._create_handler(),
             self.metrics,
             self._cluster_info,
-            self.database,
         )
         self.grpc = self._create_grpc_server()
         self.metrics.register(NodeGauges(self))
@@ -160,7 +160,7 @@ class Node:
             max_message_size=config.grpc.max_message_size,
         )
 
-    def _create_handler(self) -> Handler:
+    def _create_handler(self) -> CallHandler:
         forwarding = None if self.client is None else ForwardingHandler(self.config, self.client)
         if self.database is None or self.monitor is None:
             if forwarding is None:
@@ -171,18 +171,30 @@ class Node:
             max_message_size=self.config.grpc.max_message_size,
             redact_secrets=self.config.proxy.search_only,
         )
-        database = DatabaseHandler(self.config, metastore, self.monitor, self._get_readiness)
+        database = DatabaseHandler(
+            self.config, metastore, self.monitor, self.metrics, lambda: self.state
+        )
         if forwarding is None and self.cache is None:
             return database
-        copy = self.cache
-        return ReplicaHandler(self.config, copy, database, forwarding, self._get_readiness)
+        cache = None if self.cache is None else CacheHandler(self.config, self.cache, self.metrics)
+        return HandlerChain(
+            self.config,
+            self.monitor,
+            self.metrics,
+            lambda: self.state,
+            cache=cache,
+            database=database,
+            forwarding=forwarding,
+        )
 
     def _get_readiness(self) -> Readiness:
         return self.readiness
 
     def _create_grpc_server(self) -> GrpcServer:
         config = self.config
-        own = ProxyService(config, self.monitor, self._cluster_info, self._get_freshness)
+        own = ProxyService(
+            config, self.monitor, self._cluster_info, self._get_freshness, self.cache
+        )
         services = {
             SERVICE: self.service.generic_handler(),
             PROXY_SERVICE: own.generic_handler(),
@@ -289,7 +301,7 @@ class Node:
         self._is_open = False
         started = time.monotonic()
         deadline = started + self.config.proxy.drain_timeout
-        log.info("draining", extra={"in_flight": self.service.load_shedder.in_flight})
+        log.info("draining", extra={"in_flight": self.service.in_flight})
         self._is_draining = True
         self.refresh()
         async with AsyncExitStack() as closing:
@@ -318,8 +330,8 @@ class Node:
             patience = 1.0 if age is None else age * _AGE_JITTER + QUIET
             deadline = min(deadline, time.monotonic() + patience)
             begun = -1
-            while begun != self.service.calls_begun and time.monotonic() < deadline:
-                begun = self.service.calls_begun
+            while begun != self.service.calls_started and time.monotonic() < deadline:
+                begun = self.service.calls_started
                 if await self._hurried(QUIET):
                     return
 
@@ -362,7 +374,11 @@ class Node:
         if database is not None:
             detail = database.problem or database.schema_problem
             problem = Problem(ProblemCode.DATABASE_UNREACHABLE, detail) if detail else None
-            typed = DatabaseReport(problem=problem, freshness=database.freshness)
+            typed = DatabaseReport(
+                problem=problem,
+                freshness=database.freshness,
+                is_schema_ready=not database.schema_problem,
+            )
         self.state = node_state.evaluate(
             node_state.NodeReport(
                 database=typed,

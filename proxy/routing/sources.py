@@ -1,87 +1,142 @@
-"""Who answers a call at the node of a replica, and who is asked when that fails. Pure.
+"""The order in which a replica node tries its cache, its database and its peers.
 
-| call                                                | sources                      |
-|-----------------------------------------------------|------------------------------|
-| a write, or a call that was forwarded to this node  | database                     |
-| any read, while no other node serves                | database                     |
-| a read that needs a primary, while one serves       | other nodes                  |
-| any other read, while the database is down          | other nodes                  |
-| any other read, while the data is over its bound    | other nodes, database: stale |
-| any other read                                      | database, other nodes        |
+1. A write goes to the database, which rejects it. A read that needs the primary goes to a peer.
+   A call that was forwarded to this node is never forwarded again.
+2. The cache comes before the database, unless the database has newer data.
+3. Peers come after local sources, except for stale sources whose data is older than a peer's.
+4. A table lock that blocks the database also blocks the peers, so the cache comes first.
 
-For a search the local copy comes before these sources, or after them:
-
-| the copy                                                         | place        |
-|------------------------------------------------------------------|--------------|
-| is within the bound                                              | first        |
-| has stopped following, and the database takes calls              | last         |
-| is over the bound                                                | last: stale  |
-| is over the bound, and neither database nor other nodes are good | first: stale |
-
-A call that sets a bound of its own gets no stale answer.
+A call that sets its own lag limit never gets a response that exceeds it.
 """
 
 from __future__ import annotations
 
-from enum import Enum, auto
-from typing import NamedTuple
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import StrEnum, auto
 
+from proxy.routing.cache_status import CacheStatus
 from proxy.routing.consistency import Consistency, RequestHeaders
-from proxy.routing.readiness import Readiness
+from proxy.routing.freshness import Freshness, is_stale, lag_seconds
+from proxy.routing.node_state import NodeState
+from proxy.routing.requirements import may_use_replica
+from proxy.routing.selection import is_newer
 from proxy.rpcs import Rpc
 
 
-class Source(Enum):
-    """Where an answer comes from."""
+class ReadSource(StrEnum):
+    """Where a replica node can get a response."""
 
-    COPY = auto()
-    STALE_COPY = auto()
+    CACHE = auto()
     DATABASE = auto()
-    OTHER_NODES = auto()
+    PEERS = auto()
 
 
-class CopyReport(NamedTuple):
-    """A local copy that can answer a call, and the settings that it is judged by.
+@dataclass(slots=True)
+class SourceConditions:
+    """The state of a node's sources when a call arrives.
 
-    Times are in seconds. A lag that is unknown is infinite.
+    Attributes:
+        node: The node's state, including its lag limit.
+        cache: The state of the cache, or None if it cannot serve the request.
+        database: The freshness of the database, or None if unknown.
+        lowest_peer_lag: Returns the lag of the most recent peer. Only called if data is stale.
+        now: Monotonic time in seconds.
     """
 
-    lag: float
-    is_following: bool
-    max_lag: float | None
-    serve_stale: bool
+    node: NodeState
+    cache: CacheStatus | None
+    database: Freshness | None
+    lowest_peer_lag: Callable[[], float | None]
+    now: float
+
+    def freshness(self, source: ReadSource) -> Freshness | None:
+        """Return the freshness of the cache or the database."""
+        if source is ReadSource.CACHE and self.cache is not None:
+            return self.cache.freshness
+        return self.database
+
+    def lag(self, source: ReadSource) -> float | None:
+        """Return the lag of the cache or the database in seconds, or None if it is unknown."""
+        return lag_seconds(self.freshness(source), self.now)
+
+    def is_stale(self, source: ReadSource) -> bool:
+        """Return whether the cache or the database exceeds the node's lag limit."""
+        return is_stale(self.freshness(source), self.node.report.max_lag, self.now)
+
+    @property
+    def is_primary_locked(self) -> bool:
+        """Whether a table lock is blocking reads on the primary and, in turn, on every standby.
+
+        A stale standby may be holding a lock that the primary has long since released.
+        """
+        if self.cache is None or not self.cache.is_blocked:
+            return False
+        return self.node.has_database and not self.is_stale(ReadSource.DATABASE)
+
+
+def requires_database(headers: RequestHeaders) -> bool:
+    """Return whether a call asks for the primary or a WAL position, which the cache lacks."""
+    if headers.consistency is Consistency.PRIMARY:
+        return True
+    return headers.min_lsn is not None or headers.want_lsn
 
 
 def order_sources(
-    rpc: Rpc,
-    headers: RequestHeaders,
-    readiness: Readiness,
-    copy: CopyReport | None,
-    *,
-    is_forwarded: bool,
-) -> list[Source]:
-    """Return the sources of a call in the order in which they are asked."""
-    others = [Source.DATABASE] if is_forwarded else _without_copy(rpc, headers, readiness)
-    needs_position = headers.min_lsn is not None or headers.want_lsn
-    if copy is None or needs_position or headers.consistency is Consistency.PRIMARY:
-        return others
-    if all(bound is None or copy.lag <= bound for bound in (copy.max_lag, headers.max_lag)):
-        is_first = copy.is_following or not readiness.serves_itself
-        return [Source.COPY, *others] if is_first else [*others, Source.COPY]
-    if headers.max_lag is not None or not copy.serve_stale:
-        return others
-    # A node that forwarded the call has found nobody better.
-    is_first = readiness.serves_copy and (is_forwarded or not readiness.has_fresh_backend)
-    return [Source.STALE_COPY, *others] if is_first else [*others, Source.STALE_COPY]
+    rpc: Rpc, headers: RequestHeaders, conditions: SourceConditions, *, is_forwarded: bool
+) -> list[ReadSource]:
+    """Return the sources to try for a call, best first. There is always at least one."""
+    node = conditions.node
+    can_forward = node.can_forward and rpc.is_read and not is_forwarded
+    if can_forward and node.has_primary and not may_use_replica(rpc, headers):
+        return [ReadSource.PEERS]
+
+    sources = []
+    limits_staleness = headers.max_lag is not None or headers.min_lsn is not None
+    if not can_forward or (node.has_database and not (node.is_stale and limits_staleness)):
+        sources.append(ReadSource.DATABASE)
+
+    cache = conditions.cache
+    if cache is not None and _is_cache_acceptable(cache, headers, conditions):
+        if _is_database_better(cache, conditions):
+            sources.append(ReadSource.CACHE)
+        else:
+            sources.insert(0, ReadSource.CACHE)
+
+    if can_forward:
+        sources.insert(_rank_of_peers(sources, conditions), ReadSource.PEERS)
+    return sources
 
 
-def _without_copy(rpc: Rpc, headers: RequestHeaders, readiness: Readiness) -> list[Source]:
-    if not rpc.is_read or not readiness.can_forward:
-        return [Source.DATABASE]
-    needs_primary = not (rpc.is_stale_tolerant or headers.allow_replica)
-    if not readiness.serves_itself or (needs_primary and readiness.has_primary):
-        return [Source.OTHER_NODES]
-    if not readiness.why_stale:
-        return [Source.DATABASE, Source.OTHER_NODES]
-    asks_for_age = headers.max_lag is not None or headers.min_lsn is not None
-    return [Source.OTHER_NODES] if asks_for_age else [Source.OTHER_NODES, Source.DATABASE]
+def _is_cache_acceptable(
+    cache: CacheStatus, headers: RequestHeaders, conditions: SourceConditions
+) -> bool:
+    if requires_database(headers) or is_stale(cache.freshness, headers.max_lag, conditions.now):
+        return False
+    return conditions.node.report.serve_stale or not conditions.is_stale(ReadSource.CACHE)
+
+
+def _is_database_better(cache: CacheStatus, conditions: SourceConditions) -> bool:
+    if cache.is_blocked or not conditions.node.has_database:
+        return False
+    if conditions.is_stale(ReadSource.CACHE) and not conditions.is_stale(ReadSource.DATABASE):
+        return True
+    if cache.is_in_sync:
+        return False
+    database_lag = conditions.lag(ReadSource.DATABASE)
+    if database_lag is None:
+        # Nothing can be compared, but the cache is known to have stopped tracking the database.
+        return conditions.is_stale(ReadSource.CACHE) or conditions.node.report.max_lag is None
+    return is_newer(database_lag, conditions.lag(ReadSource.CACHE))
+
+
+def _rank_of_peers(local_sources: list[ReadSource], conditions: SourceConditions) -> int:
+    """Return how many of the local sources are tried before the peers."""
+    for rank, source in enumerate(local_sources):
+        if not conditions.is_stale(source) or conditions.is_primary_locked:
+            continue
+        if conditions.node.has_fresh_backend:
+            return rank
+        if is_newer(conditions.lowest_peer_lag(), conditions.lag(source)):
+            return rank
+    return len(local_sources)

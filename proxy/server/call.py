@@ -1,62 +1,136 @@
-"""One call that a node serves, and what can serve it."""
+"""The state of one metastore call, and the interface of the handlers that serve it."""
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from google.protobuf.message import DecodeError, Message
+from google.protobuf.unknown_fields import UnknownFieldSet
+
+from proxy import errors
+from proxy.cache.reader import CacheQuery
 from proxy.config import NodeConfig
 from proxy.routing import consistency
 from proxy.routing.freshness import Freshness
 from proxy.rpcs import Rpc
 from proxy.telemetry.calls import CallRecord, Metadata
 
-# Quickwit's clients set no deadline, and give up after so many seconds.
-CALLER_TIMEOUT: Final = 10.0
+# Quickwit's clients send no deadline, but cancel a call after this long.
+QUICKWIT_TIMEOUT_SECONDS: Final = 10.0
+
+ResponseMessages = AsyncGenerator[bytes, None]
 
 
-@dataclass
+@dataclass(kw_only=True)
 class ServerCall(CallRecord):
-    """A call under way. The metadata is sent to the caller before and after the answer.
+    """A call that this node is serving.
 
-    `deadline` is in monotonic seconds, infinite when the caller set none.
+    Attributes:
+        method: The RPC being called.
+        payload: The serialized request.
+        peer: The caller's address, as reported by gRPC.
+        deadline: The caller's deadline in monotonic seconds, or infinity.
+        request: The request message, once `decode_request` has been called.
+        cache_query: The request as a cache query, if the cache can serve it.
+        fail_fast: Whether to fail instead of waiting for an unavailable database, because another
+            source can serve the call.
+        is_blocking_others: Returns whether other calls are waiting for resources that this call
+            holds. If so, its stream is closed soon after the caller stops reading.
+        peer_lag: The lag of a forwarded response in seconds, if known.
+        initial_metadata: Sent before the first response message.
+        trailing_metadata: Sent with the status.
     """
 
+    method: Rpc
+    payload: bytes
+    peer: str
     deadline: float = math.inf
+    request: Message | None = None
+    cache_query: CacheQuery | None = None
+    fail_fast: bool = False
+    is_blocking_others: Callable[[], bool] | None = None
+    peer_lag: float | None = None
     initial_metadata: Metadata = ()
     trailing_metadata: Metadata = ()
 
     @property
-    def time_left(self) -> float:
+    def time_remaining(self) -> float:
         """Seconds until the caller's deadline."""
         return self.deadline - time.monotonic()
 
     @property
     def is_forwarded(self) -> bool:
-        """Whether another node, or a client that judges replicas itself, has sent the call."""
-        return any(key == consistency.FORWARDED for key, _ in self.metadata)
+        """Whether the sender is another node, or a client that selects replicas itself."""
+        return consistency.FORWARDED in dict(self.metadata)
 
-    def describe(
-        self, config: NodeConfig, freshness: Freshness | None, *more: tuple[str, str]
+    def decode_request(self) -> Message:
+        """Return the request message, decoding it on first use.
+
+        Raises:
+            InvalidArgument: The request is malformed.
+        """
+        if self.request is None:
+            self.request = decode_request(self.method, self.payload)
+        return self.request
+
+    def start_attempt(self, *, fail_fast: bool) -> None:
+        """Prepare to try a source, discarding whatever the previous source reported."""
+        self.fail_fast = fail_fast
+        self.is_blocking_others = None
+        self.served_by = ""
+        self.route = ""
+        self.initial_metadata = ()
+        self.trailing_metadata = ()
+
+    def set_origin(
+        self, config: NodeConfig, freshness: Freshness | None, *extra: tuple[str, str]
     ) -> None:
-        """Say after the answer that this node served it, and how old its data may be now."""
-        facts = [(consistency.SERVED_BY, config.node_id), (consistency.ROLE, config.role.value)]
+        """Report in the trailing metadata that this node served the call, and with what lag."""
+        metadata = [(consistency.SERVED_BY, config.node_id), (consistency.ROLE, config.role.value)]
         if freshness is not None:
-            facts.append((consistency.LAG, consistency.format_lag(freshness.lag(time.monotonic()))))
+            lag = freshness.lag(time.monotonic())
+            metadata.append((consistency.LAG, consistency.format_lag(lag)))
         if self.route:
-            facts.append((consistency.ROUTE, self.route))
-        self.trailing_metadata = (*facts, *more)
+            metadata.append((consistency.ROUTE, self.route))
+        self.trailing_metadata = (*metadata, *extra)
 
 
-class Handler(Protocol):
-    """Serves the RPCs of the metastore from bytes to bytes.
+class CallHandler(Protocol):
+    """Serves metastore calls, for example from the cache, the database or another node."""
 
-    Raises `MetastoreError`. One that was raised because another node failed the call has that
-    node's `grpc.aio.AioRpcError` as its cause.
+    def handle(self, call: ServerCall) -> ResponseMessages:
+        """Yield the serialized response messages: exactly one, unless the RPC is streaming.
+
+        Raises:
+            MetastoreError: The call failed. If another node failed it, the error's cause is the
+                `grpc.aio.AioRpcError` received from that node.
+        """
+
+
+def decode_request(rpc: Rpc, payload: bytes) -> Message:
+    """Decode a serialized request.
+
+    Raises:
+        InvalidArgument: The request is malformed.
     """
-
-    def answer(self, rpc: Rpc, request: bytes, call: ServerCall) -> AsyncGenerator[bytes, None]:
-        """Yield the messages of the answer: one, unless the RPC streams."""
+    descriptor = rpc.request_type.DESCRIPTOR
+    try:
+        request = rpc.request_type.FromString(payload)
+    except DecodeError as error:
+        raise errors.InvalidArgument(
+            f"the request is not a {descriptor.full_name}: {error}"
+        ) from error
+    # protobuf silently treats a field with the wrong wire type as an unknown field.
+    unknown_fields = UnknownFieldSet(request)
+    for position in range(len(unknown_fields)):
+        field = descriptor.fields_by_number.get(unknown_fields[position].field_number)
+        if field is not None:
+            raise errors.InvalidArgument(
+                f"the request is not a {descriptor.full_name}: "
+                f"field `{field.name}` has the wrong type"
+            )
+    return request

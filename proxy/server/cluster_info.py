@@ -1,12 +1,9 @@
-"""Who the primary is, and who else is a member: the answer to `GetClusterInfo`.
-
-Gossip knows it where a `metastore` node is a member. Otherwise the node's routing client does, by
-its connections to those that `proxy.primary` names.
-"""
+"""Identifies the cluster's primary nodes and other members, for `GetClusterInfo` and for errors."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import dataclass
 from typing import Final
 
 from proxy import errors
@@ -18,14 +15,27 @@ from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import BackendRole, BackendStatus, Eligibility
 
-# Characters of a text that another node wrote.
-_MAX_TEXT: Final = 128
+# Free-form values from other members are truncated to this many characters.
+_MAX_VALUE_LENGTH: Final = 128
+
+
+@dataclass(frozen=True, slots=True)
+class PrimaryReferral:
+    """Advice for a caller whose request needs a primary node.
+
+    Attributes:
+        hint: Text to append to the error message.
+        address: The gRPC address of a primary node, if one is known.
+    """
+
+    hint: str
+    address: str | None = None
 
 
 class ClusterInfo:
-    """Answers from the node's membership, else from its routing `client`.
+    """Finds primary nodes through gossip or, failing that, among the backends of the node's client.
 
-    A node that routes calls names no primary that it cannot reach.
+    A node that forwards calls reports only the primary nodes that it can reach.
     """
 
     def __init__(
@@ -35,117 +45,137 @@ class ClusterInfo:
         self._membership = membership
         self._client = client
 
-    def refer_to_primary(self) -> tuple[str, str | None]:
-        """Return where to send a call that needs a primary, in words and as a gRPC address.
+    def refer_to_primary(self) -> PrimaryReferral | None:
+        """Return where to send a request that needs a primary node, or why there is none.
 
-        Without an address a replica's node says why. Others say nothing: a `metastore` node is a
-        primary itself, and the client of a router has said why.
+        Only a replica node explains a missing primary. A primary node is one itself, and a router's
+        client has already put the reason in the error.
+        """
+        addresses = self._other_primary_addresses()
+        if addresses:
+            return PrimaryReferral(f"send it to the primary at {addresses[0]}", addresses[0])
+        if self._config.role is not Role.READ_REPLICA:
+            return None
+        reason = self._explain_missing_primary(self._membership.view)
+        return PrimaryReferral(f"no primary is known: {reason}")
+
+    def describe(self, *, without_primary: bool = False) -> pb.GetClusterInfoResponse:
+        """Return the primary nodes and the other members.
+
+        Raises:
+            Unavailable: No primary node is known, and `without_primary` is false.
         """
         view = self._membership.view
+        response = pb.GetClusterInfoResponse(
+            cluster_id=self._config.cluster_id, answered_by=self._config.node_id
+        )
+        if view is not None:
+            for member in view.members:
+                if not member.keys:
+                    continue
+                description = _describe_member(member, view.duplicates)
+                if _is_primary_node(member) and self._primary_problem(member) is None:
+                    response.primaries.append(description)
+                else:
+                    response.members.append(description)
+
+        response.source = "gossip" if response.primaries and self._config.proxy.gossip else "static"
+        if not response.primaries:
+            response.primaries.extend(map(_describe_backend, self._reachable_primaries()))
+        if not response.primaries:
+            response.problem = self._explain_missing_primary(view)
+            if not without_primary:
+                raise errors.Unavailable(f"no primary is known: {response.problem}")
+        return response
+
+    def _other_primary_addresses(self) -> list[str]:
         if self._client is not None:
-            addresses = [backend.address for backend in self._reached_primaries()]
-        else:
-            members = () if view is None else view.members
-            others = [one for one in members if one.is_primary and not one.is_self]
-            addresses = [one.grpc_address for one in others if one.is_ready and one.grpc_address]
-            addresses = addresses or [*self._config.proxy.primary]
-        if addresses:
-            return f"send it to the primary at {addresses[0]}", addresses[0]
-        if self._config.role is not Role.READ_REPLICA:
-            return "", None
-        return f"no primary is known: {self._why_none(view)}", None
+            return [backend.address for backend in self._reachable_primaries()]
+        view = self._membership.view
+        members = () if view is None else view.members
+        addresses = [
+            member.grpc_address
+            for member in members
+            if member.is_primary and member.is_ready and member.grpc_address and not member.is_self
+        ]
+        return addresses or list(self._config.proxy.primary)
 
-    def _reached_primaries(self) -> list[BackendStatus]:
-        backends = () if self._client is None else self._client.backends()
-        primaries = [backend for backend in backends if backend.role is BackendRole.PRIMARY]
-        return [one for one in primaries if one.is_serving and one.reason != Eligibility.STANDBY]
+    def _reachable_primaries(self) -> list[BackendStatus]:
+        if self._client is None:
+            return []
+        return [
+            backend
+            for backend in self._client.backends()
+            if backend.role is BackendRole.PRIMARY
+            and backend.is_serving
+            and backend.reason is not Eligibility.STANDBY
+        ]
 
-    def answer(self, *, without_primary: bool = False) -> pb.GetClusterInfoResponse:
-        """Return who the primary is, and who else is there.
+    def _primary_problem(self, member: MemberView) -> str | None:
+        """Return why callers should not be sent to a primary node, or None if they can be."""
+        problem = _member_problem(member)
+        if problem is not None or self._client is None:
+            return problem
+        for backend in self._reachable_primaries():
+            # Quickwit's own nodes do not report their ID, and may be known by another address.
+            is_same_node = not backend.node_id or backend.node_id == member.node_id
+            if is_same_node or backend.address == member.grpc_address:
+                return None
+        return "this node cannot reach it"
 
-        `Unavailable`, with the reason, when no primary is known, unless asked `without_primary`.
-        """
-        view, config = self._membership.view, self._config
-        members = [member for member in view.members if member.keys] if view else []
-        named = [one for one in members if _is_candidate(one) and not self._problem_of(one)]
-        duplicates = view.duplicates if view else ()
-        primaries = [_describe(member, duplicates) for member in named]
-        if not named:
-            primaries = [
-                pb.ClusterMember(
-                    node_id=backend.node_id or None,
-                    role=Role.METASTORE.value,
-                    services=[Role.METASTORE.value],
-                    live=True,
-                    ready=True,
-                    grpc_address=backend.address,
-                    availability_zone=backend.zone or None,
-                )
-                for backend in self._reached_primaries()
-            ]
-        problem = "" if primaries else self._why_none(view)
-        if problem and not without_primary:
-            raise errors.Unavailable(f"no primary is known: {problem}")
-        return pb.GetClusterInfoResponse(
-            cluster_id=config.cluster_id,
-            answered_by=config.node_id,
-            source="gossip" if named and config.proxy.gossip else "static",
-            primaries=primaries,
-            members=[_describe(one, duplicates) for one in members if one not in named],
-            problem=problem,
-        )
-
-    def _problem_of(self, member: MemberView) -> str:
-        """Return why a primary cannot be named, "" if it can."""
-        # One of Quickwit's own nodes does not tell its ID, and may be known by another address.
-        is_reached = self._client is None or any(
-            backend.address == member.grpc_address or backend.node_id in (member.node_id, "")
-            for backend in self._reached_primaries()
-        )
-        return problem_of(member) or ("" if is_reached else "this node cannot reach it")
-
-    def _why_none(self, view: ClusterView | None) -> str:
-        if self._config.proxy.search_only:
+    def _explain_missing_primary(self, view: ClusterView | None) -> str:
+        config = self._config
+        if config.proxy.search_only:
             return (
-                f"cluster `{self._config.cluster_id}` only searches (`proxy.search_only`): the "
-                "control plane and indexers belong to the cluster that writes to its database"
+                f"cluster `{config.cluster_id}` is search-only (`proxy.search_only`): run the "
+                "control plane and indexers in the cluster that writes to its database"
             )
-        candidates = [one for one in view.members if _is_candidate(one)] if view else []
-        if candidates:
-            return "; ".join(f"`{one.node_id}`: {self._problem_of(one)}" for one in candidates)
-        if not self._config.proxy.gossip:
+        members = () if view is None else view.members
+        problems = [
+            f"`{member.node_id}`: {self._primary_problem(member)}"
+            for member in members
+            if _is_primary_node(member)
+        ]
+        if problems:
+            return "; ".join(problems)
+        if not config.proxy.gossip:
             return (
-                "gossip is off (`proxy.gossip`) and `proxy.primary` names no node: turn gossip on, "
-                "or name the `metastore` nodes"
+                "gossip is disabled and `proxy.primary` is empty: enable `proxy.gossip`, "
+                "or list the `metastore` nodes"
             )
         if view is None:
-            return f"node `{self._config.node_id}` has not joined its cluster yet"
-        missing = f"no member of cluster `{view.cluster_id}` has the service `metastore`: start one"
-        return self._membership.why_alone or missing
+            return f"node `{config.node_id}` has not joined its cluster yet"
+        return self._membership.why_alone or (
+            f"no member of cluster `{view.cluster_id}` runs the `metastore` service: start one"
+        )
 
 
-def _is_candidate(member: MemberView) -> bool:
+def _is_primary_node(member: MemberView) -> bool:
     return member.is_primary or member.role is Role.METASTORE
 
 
-def problem_of(member: MemberView) -> str:
-    """Return why a member cannot be used, "" if it can."""
+def _member_problem(member: MemberView) -> str | None:
+    """Return why a member cannot be used, or None if it can."""
     if member.status is MemberStatus.LEFT:
-        return "it has stopped"
+        return "it has shut down"
     if not member.is_live:
-        return "it gives no sign of life"
+        return "it is unreachable"
     if member.grpc_address is None:
-        return "it publishes no gRPC address"
+        return "it advertises no gRPC address"
     if member.role is not None and member.rest_address is None:
-        return "it publishes no REST address"
-    return "" if member.is_ready else "it is not ready"
+        return "it advertises no REST address"
+    if not member.is_ready:
+        return "it is not ready"
+    return None
 
 
-def _describe(member: MemberView, duplicates: Collection[str]) -> pb.ClusterMember:
-    """Return a member as the answer has it; what is unknown is left out."""
+def _describe_member(member: MemberView, duplicate_ids: Collection[str]) -> pb.ClusterMember:
+    """Convert a gossip member, leaving unknown fields unset."""
     services = sorted(member.services)
     role = ",".join(services) if member.role is None else member.role.value
-    is_twice = member.node_id in duplicates
+    problem = _member_problem(member)
+    if problem is None and member.node_id in duplicate_ids:
+        problem = "two processes share its node ID"
     return pb.ClusterMember(
         node_id=member.node_id,
         role=role or None,
@@ -156,8 +186,24 @@ def _describe(member: MemberView, duplicates: Collection[str]) -> pb.ClusterMemb
         grpc_address=member.grpc_address,
         rest_address=member.rest_address,
         gossip_address=member.gossip_address or None,
-        availability_zone=member.availability_zone and member.availability_zone[:_MAX_TEXT],
-        version=member.version and member.version[:_MAX_TEXT],
+        availability_zone=_truncate(member.availability_zone),
+        version=_truncate(member.version),
         lag_at_most=member.lag,
-        problem=problem_of(member) or ("two processes have its node ID" if is_twice else ""),
+        problem=problem or "",
     )
+
+
+def _describe_backend(primary: BackendStatus) -> pb.ClusterMember:
+    return pb.ClusterMember(
+        node_id=primary.node_id or None,
+        role=Role.METASTORE.value,
+        services=[Role.METASTORE.value],
+        live=True,
+        ready=True,
+        grpc_address=primary.address,
+        availability_zone=primary.zone or None,
+    )
+
+
+def _truncate(value: str | None) -> str | None:
+    return None if value is None else value[:_MAX_VALUE_LENGTH]

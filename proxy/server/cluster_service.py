@@ -1,7 +1,7 @@
-"""Quickwit's `ClusterService`: gives a starting node the state of the whole cluster at once.
+"""Quickwit's `ClusterService`, from which a starting node fetches the entire gossip state.
 
-Quickwit's nodes ask any member that is ready. A wrong cluster ID is answered with INTERNAL and the
-JSON of Quickwit's `ClusterError` in `qw-error-bin`.
+Quickwit's nodes call it on any ready member. A wrong cluster ID fails with INTERNAL and a
+JSON-encoded `ClusterError` in `qw-error-bin`.
 """
 
 from __future__ import annotations
@@ -15,24 +15,23 @@ from proxy.config import NodeConfig
 from proxy.gossip import Membership
 from proxy.gossip.members import MemberSnapshot
 from proxy.proto.quickwit import cluster_pb2 as pb
+from proxy.server.responses import Context
 
 CLUSTER_SERVICE: Final = "quickwit.cluster.ClusterService"
-# What a repeated message costs beyond its own bytes, at most.
-_FRAMING: Final = 16
-
-Context = grpc.aio.ServicerContext[Any, Any]
+# An upper bound on the encoding overhead of one element of a repeated field.
+_FRAMING_BYTES: Final = 16
 
 
 class ClusterService:
-    """Answers `FetchClusterState` from the node's membership."""
+    """Serves `FetchClusterState` from the node's membership."""
 
     def __init__(self, config: NodeConfig, membership: Membership) -> None:
         self._cluster_id = config.cluster_id
-        self._limit = config.grpc.max_message_size
+        self._max_message_size = config.grpc.max_message_size
         self._membership = membership
 
     def generic_handler(self) -> grpc.GenericRpcHandler:
-        """Return the service's handlers for a gRPC server."""
+        """Return the service's method handlers."""
         handler = grpc.unary_unary_rpc_method_handler(
             cast("Any", self.fetch_cluster_state),
             request_deserializer=pb.FetchClusterStateRequest.FromString,
@@ -43,10 +42,10 @@ class ClusterService:
     async def fetch_cluster_state(
         self, request: pb.FetchClusterStateRequest, context: Context
     ) -> pb.FetchClusterStateResponse:
-        """Return the state of all members that fit into a message.
+        """Return the state of as many members as fit in one message.
 
-        Small ones first: metastores are small, and without them a node cannot start. Gossip brings
-        the others.
+        The smallest states go first. They include the metastores, without which a node cannot
+        start. The rest arrive later through gossip.
         """
         if request.cluster_id != self._cluster_id:
             metadata = ((errors.ERROR_METADATA_KEY, b'{"internal":"wrong cluster"}'),)
@@ -55,18 +54,20 @@ class ClusterService:
         response = pb.FetchClusterStateResponse(cluster_id=self._cluster_id)
         size = response.ByteSize()
         for state in sorted(states, key=pb.NodeState.ByteSize):
-            size += state.ByteSize() + _FRAMING
-            if size > self._limit:
+            size += state.ByteSize() + _FRAMING_BYTES
+            if size > self._max_message_size:
                 break
             response.node_states.append(state)
         return response
 
 
 def _node_state(member: MemberSnapshot) -> pb.NodeState:
-    who = member.member_id
+    member_id = member.member_id
     return pb.NodeState(
         chitchat_id=pb.ChitchatId(
-            node_id=who.node_id, generation_id=who.generation, gossip_advertise_addr=who.address
+            node_id=member_id.node_id,
+            generation_id=member_id.generation,
+            gossip_advertise_addr=member_id.address,
         ),
         key_values=[pb.VersionedKeyValue(**record._asdict()) for record in member.records],
         max_version=member.max_version,

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+import time
+from collections.abc import Callable
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
-
-from google.protobuf.message import DecodeError, Message
-from google.protobuf.unknown_fields import UnknownFieldSet
+from typing import Final
 
 from proxy import errors
 from proxy.config import NodeConfig
@@ -15,96 +13,129 @@ from proxy.metastore import Metastore
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.routing import consistency
 from proxy.routing.consistency import Consistency, RequestHeaders
-from proxy.routing.readiness import Readiness
-from proxy.rpcs import Rpc
-from proxy.server.call import ServerCall
+from proxy.routing.freshness import Freshness, is_stale
+from proxy.routing.node_state import NodeState
+from proxy.routing.selection import Route
+from proxy.server.admission import DatabaseAdmission
+from proxy.server.call import ResponseMessages, ServerCall
+from proxy.telemetry.metrics import Metrics
+
+# Every open stream holds a batch of rows. Beyond this many, stalled streams are closed early.
+MAX_UNCONTENDED_STREAMS: Final = 32
 
 
-@dataclass(frozen=True)
 class DatabaseHandler:
-    """A `Handler` on the node's metastore.
+    """A `CallHandler` that runs calls on PostgreSQL.
 
-    A read that the database cannot serve as its caller asks (age, position) is `Unavailable`: it
-    certainly did nothing, and another node may serve it. Every answer says who served it and how
-    old its data may be.
+    A read whose consistency requirements the database cannot meet fails with `Unavailable`, so
+    that the caller can retry it on another node.
     """
 
-    config: NodeConfig
-    metastore: Metastore
-    monitor: DatabaseMonitor
-    readiness: Callable[[], Readiness]
+    def __init__(
+        self,
+        config: NodeConfig,
+        metastore: Metastore,
+        monitor: DatabaseMonitor,
+        metrics: Metrics,
+        get_state: Callable[[], NodeState],
+    ) -> None:
+        self._config = config
+        self._metastore = metastore
+        self._monitor = monitor
+        self._get_state = get_state
+        self._admission = DatabaseAdmission(metastore.database, metrics)
+        self._open_streams = 0
 
-    async def answer(
-        self, rpc: Rpc, request: bytes, call: ServerCall
-    ) -> AsyncGenerator[bytes, None]:
-        """Yield the messages of the answer."""
-        message, readiness = decode_request(rpc, request), self.readiness()
-        freshness = self.monitor.freshness
-        call.route = "stale" if readiness.why_stale else ""
+    async def handle(self, call: ServerCall) -> ResponseMessages:
+        """Yield the response messages."""
+        rpc = call.method
+        # Read before the query starts, so that the query's snapshot is at least this recent.
+        freshness = self._monitor.freshness
+        call.route = Route.STALE.value if self._get_state().is_stale else ""
+        ticket = self._admission.admit(rpc)
         try:
-            if self.monitor.report.schema_problem:
-                reasons = "; ".join(readiness.problems.values())
-                raise errors.Unavailable(f"node {self.config.node_id} is not ready: {reasons}")
+            request = call.decode_request()
             headers = consistency.read_headers(rpc, call.metadata)
-            if headers is not consistency.NO_HEADERS and rpc.is_read:
-                await self._check_headers(headers, call)
+            self._check_schema()
+            if rpc.is_read:
+                self._check_consistency(call, headers, freshness)
+                if headers.min_lsn is not None:
+                    await self._wait_for_lsn(headers.min_lsn)
             if rpc.is_streaming:
-                async with aclosing(self.metastore.stream(rpc, message)) as answers:
-                    async for answer in answers:
-                        yield answer
+                async with aclosing(self._stream(call)) as messages:
+                    async for message in messages:
+                        # From here on the caller sets the pace, and must not lock out others.
+                        self._admission.release(rpc, ticket)
+                        yield message
             else:
-                yield (await self.metastore.unary(rpc, message)).SerializeToString()
+                response = await self._metastore.unary(rpc, request, fail_fast=call.fail_fast)
+                yield response.SerializeToString()
         finally:
-            call.describe(self.config, freshness)
+            self._admission.release(rpc, ticket)
+            call.set_origin(self._config, freshness)
         if headers.want_lsn:
-            # Without an answer the caller gets no position, and must not rely on a replica.
-            with suppress(errors.MetastoreError):
-                if (lsn := (await self.monitor.read_position()).lsn) is not None:
-                    position = consistency.LSN, consistency.format_lsn(lsn)
-                    call.describe(self.config, freshness, position)
+            await self._report_lsn(call, freshness)
 
-    async def _check_headers(self, headers: RequestHeaders, call: ServerCall) -> None:
-        """Return once the database can serve a read as its caller asks."""
-        node, lag, bound = f"node {self.config.node_id}", self.monitor.lag, headers.max_lag
-        if self.config.role.is_read_only and headers.consistency is Consistency.PRIMARY:
-            raise errors.Unavailable(
-                f"{node} serves a replica and `{consistency.CONSISTENCY}` asks for the primary: "
-                "only a `metastore` node takes the call"
-            )
-        # A node that forwarded the call has judged the database, and knows more of the primary.
-        if bound is not None and (lag is None or lag > bound) and not call.is_forwarded:
-            age = "of unknown age" if lag is None else f"up to {lag:.3f} s old"
-            raise errors.Unavailable(
-                f"the data of {node} is {age} and `{consistency.MAX_LAG}` allows {bound:g} s: "
-                "try another node"
-            )
-        lsn, wait = headers.min_lsn, self.config.proxy.min_lsn_wait
+    async def _stream(self, call: ServerCall) -> ResponseMessages:
+        call.is_blocking_others = self._are_streams_contended
+        request = call.decode_request()
+        messages = self._metastore.stream(call.method, request, fail_fast=call.fail_fast)
+        self._open_streams += 1
         try:
-            if lsn is None or await self.monitor.wait_for_position(lsn, wait):
-                return
-        except errors.MetastoreError as error:
-            raise errors.Unavailable(f"{node} cannot tell its position: {error}") from error
-        raise errors.Unavailable(
-            f"the data of {node} has not reached `{consistency.MIN_LSN}` "
-            f"{consistency.format_lsn(lsn)} within {wait:g} s: try another node"
-        )
+            async for message in messages:
+                yield message
+        finally:
+            self._open_streams -= 1
+            await messages.aclose()
 
+    def _are_streams_contended(self) -> bool:
+        if self._open_streams > MAX_UNCONTENDED_STREAMS:
+            return True
+        return self._metastore.database.stats().waiting > 0
 
-def decode_request(rpc: Rpc, request: bytes) -> Message:
-    """Return the message of a request. `InvalidArgument` when it is malformed."""
-    descriptor = rpc.request_type.DESCRIPTOR
-    try:
-        message = rpc.request_type.FromString(request)
-    except DecodeError as error:
-        raise errors.InvalidArgument(
-            f"the request is not a {descriptor.full_name}: {error}"
-        ) from error
-    # The library takes a field of the wrong type for an unknown one and goes on without it.
-    unknown = UnknownFieldSet(message)
-    for number in {unknown[position].field_number for position in range(len(unknown))}:
-        if number in descriptor.fields_by_number:
-            name = descriptor.fields_by_number[number].name
-            raise errors.InvalidArgument(
-                f"the request is not a {descriptor.full_name}: field `{name}` has another type"
+    def _check_schema(self) -> None:
+        report = self._get_state().report.database
+        if report is not None and not report.is_schema_ready:
+            reason = report.problem.detail if report.problem else "the schema is incomplete"
+            raise errors.Unavailable(f"node {self._config.node_id} is not ready: {reason}")
+
+    def _check_consistency(
+        self, call: ServerCall, headers: RequestHeaders, freshness: Freshness | None
+    ) -> None:
+        node_id = self._config.node_id
+        if headers.consistency is Consistency.PRIMARY and self._config.role.is_read_only:
+            raise errors.Unavailable(
+                f"node {node_id} is a replica node, but `{consistency.CONSISTENCY}` requires the "
+                "primary: only a `metastore` node can serve this request"
             )
-    return message
+        # A forwarding node has already checked the lag, with better knowledge of the primary.
+        now = time.monotonic()
+        if is_stale(freshness, headers.max_lag, now) and not call.is_forwarded:
+            lag = "unknown" if freshness is None else f"up to {freshness.lag(now):.3f} s"
+            raise errors.Unavailable(
+                f"the lag of node {node_id} is {lag}, but `{consistency.MAX_LAG}` allows "
+                f"{headers.max_lag:g} s: try another node"
+            )
+
+    async def _wait_for_lsn(self, lsn: int) -> None:
+        node_id = self._config.node_id
+        timeout = self._config.proxy.min_lsn_wait
+        try:
+            is_reached = await self._monitor.wait_for_position(lsn, timeout)
+        except errors.MetastoreError as error:
+            raise errors.Unavailable(
+                f"node {node_id} cannot read its WAL position: {error}"
+            ) from error
+        if not is_reached:
+            raise errors.Unavailable(
+                f"node {node_id} has not reached `{consistency.MIN_LSN}` "
+                f"{consistency.format_lsn(lsn)} within {timeout:g} s: try another node"
+            )
+
+    async def _report_lsn(self, call: ServerCall, freshness: Freshness | None) -> None:
+        # The call has succeeded either way. A caller that gets no position must avoid replicas.
+        with suppress(errors.MetastoreError):
+            position = await self._monitor.read_position()
+            if position.lsn is not None:
+                lsn = consistency.format_lsn(position.lsn)
+                call.set_origin(self._config, freshness, (consistency.LSN, lsn))

@@ -1,4 +1,4 @@
-"""The gRPC server of a node: its limits, TLS, health and reflection."""
+"""The gRPC server: transport options, listening, reflection and shutdown."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from proxy.tls import TlsFiles
 
 REFLECTION_V1: Final = "grpc.reflection.v1.ServerReflection"
 
-# Bytes of a request's metadata, as in Quickwit. The library would refuse half of it at random.
-_MAX_METADATA: Final = 16 * 1024
-# The library's limits are 32-bit integers.
-_MAX_INT: Final = 0x7FFFFFFF
+# Quickwit's limit. By default, grpcio starts to reject requests at random at half this size.
+_MAX_METADATA_BYTES: Final = 16 * 1024
+# grpcio's options are 32-bit integers.
+_INT32_MAX: Final = 0x7FFFFFFF
 
 
 def server_options(settings: GrpcSettings) -> list[tuple[str, Any]]:
-    """Return the options of the gRPC server.
+    """Return the channel options for the gRPC server.
 
-    Requests up to twice `max_message_size` are read, so that one that is slightly too large gets an
-    error that says so. Clients may ping at any rate.
+    Requests up to twice `max_message_size` are accepted by the transport, so that a slightly
+    oversized one gets an error that names the setting. Clients may ping at any rate.
     """
     options: dict[str, Any] = {
-        "grpc.max_receive_message_length": min(2 * settings.max_message_size, _MAX_INT),
-        "grpc.max_send_message_length": min(settings.max_message_size + 1024, _MAX_INT),
-        "grpc.max_metadata_size": _MAX_METADATA,
-        "grpc.absolute_max_metadata_size": 2 * _MAX_METADATA,
+        "grpc.max_receive_message_length": min(2 * settings.max_message_size, _INT32_MAX),
+        "grpc.max_send_message_length": min(settings.max_message_size + 1024, _INT32_MAX),
+        "grpc.max_metadata_size": _MAX_METADATA_BYTES,
+        "grpc.absolute_max_metadata_size": 2 * _MAX_METADATA_BYTES,
         "grpc.so_reuseport": 0,
         "grpc.keepalive_permit_without_calls": 1,
         "grpc.http2.min_recv_ping_interval_without_data_ms": 100,
@@ -52,14 +52,16 @@ def server_options(settings: GrpcSettings) -> list[tuple[str, Any]]:
     }
     for name, seconds in durations.items():
         if seconds is not None:
-            options[name] = int(seconds * 1000)
+            options[name] = min(int(seconds * 1000), _INT32_MAX)
     return list(options.items())
 
 
 class GrpcServer:
-    """Binds the node's gRPC port in `open` and answers until `close`.
+    """Serves the given services, plus health checks and reflection, on the node's gRPC port.
 
-    `services` are the handlers by full service name; health and reflection are added.
+    Attributes:
+        port: The bound port, or 0 before `open`.
+        health: The health service, through which the node publishes its state.
     """
 
     def __init__(
@@ -77,7 +79,11 @@ class GrpcServer:
         self._server: grpc.aio.Server | None = None
 
     async def open(self) -> None:
-        """Listen. `Io` when the address cannot be bound. Idempotent."""
+        """Start listening. Idempotent.
+
+        Raises:
+            Io: The address cannot be bound.
+        """
         if self._server is not None:
             return
         server = grpc.aio.server(options=server_options(self._settings))
@@ -91,33 +97,36 @@ class GrpcServer:
                 self.port = server.add_secure_port(self._address, self._tls.server_credentials())
         except RuntimeError as error:
             raise errors.Io(
-                f"cannot listen on {self._address} for gRPC: is another process using "
-                "`grpc_listen_port`, and is `listen_address` an address of this host"
+                f"cannot listen on {self._address} for gRPC: check that no other process is using "
+                "`grpc_listen_port` and that `listen_address` is an address of this host"
             ) from error
         await server.start()
         self._server = server
 
-    async def close(self, timeout: float, hurry: asyncio.Event) -> None:
-        """Refuse new calls and give those in flight `timeout` seconds, or until `hurry` is set.
+    async def close(self, timeout: float, force: asyncio.Event) -> None:
+        """Reject new calls and wait for those in flight. Idempotent.
 
-        Idempotent.
+        Args:
+            timeout: Seconds after which the remaining calls are canceled.
+            force: Cancels the remaining calls as soon as it is set.
         """
-        server, self._server = self._server, None
+        server = self._server
         if server is None:
             return
-        self.health.end_watches()
+        self._server = None
+        self.health.close_watches()
         stopping = asyncio.create_task(server.stop(timeout), name="grpc-stop")
-        hurrying = asyncio.create_task(hurry.wait(), name="grpc-hurry")
-        await asyncio.wait({stopping, hurrying}, return_when=asyncio.FIRST_COMPLETED)
-        hurrying.cancel()
+        forced = asyncio.create_task(force.wait(), name="grpc-force")
+        await asyncio.wait({stopping, forced}, return_when=asyncio.FIRST_COMPLETED)
+        forced.cancel()
         if not stopping.done():
-            # Without a time: with one the library can crash when the first stop ends meanwhile.
+            # With a grace period here, grpcio can crash if the first stop completes concurrently.
             await server.stop(None)
         await stopping
 
 
 class _SymbolPool:
-    """The default descriptor pool, which does not find the file of a method by its name."""
+    """Wraps the default descriptor pool, which cannot look up a file by the name of a method."""
 
     _pool = descriptor_pool.Default()
 
@@ -129,7 +138,8 @@ class _SymbolPool:
             return self._pool.FindFileContainingSymbol(symbol)
         except KeyError:
             service, _, method = symbol.rpartition(".")
-            self._pool.FindServiceByName(service).methods_by_name[method]
+            if method not in self._pool.FindServiceByName(service).methods_by_name:
+                raise
             return self._pool.FindFileContainingSymbol(service)
 
 
@@ -141,7 +151,7 @@ def _add_reflection(server: grpc.aio.Server, services: tuple[str, ...]) -> None:
         request_deserializer=reflection_pb2.ServerReflectionRequest.FromString,
         response_serializer=reflection_pb2.ServerReflectionResponse.SerializeToString,
     )
-    # v1 is v1alpha under another name; the library only knows the latter.
+    # grpcio registers only v1alpha. v1 is the same protocol under another name.
     for name in (REFLECTION_V1, reflection.SERVICE_NAME):
         service = grpc.method_handlers_generic_handler(name, {"ServerReflectionInfo": handler})
         server.add_generic_rpc_handlers((service,))

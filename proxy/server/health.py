@@ -1,8 +1,11 @@
-"""The gRPC health service of a node (`grpc.health.v1`).
+"""The node's gRPC health service (`grpc.health.v1`).
 
-Quickwit publishes a node's readiness under the empty service name. The further names tell what the
-node serves: `read.stale` reads of any age from its own database, `read.fresh` reads of a known age,
-`write` writes.
+Quickwit publishes a node's readiness under the empty service name. Three additional names describe
+what the node can serve:
+
+- `read.stale`: reads from its own data, whatever the lag
+- `read.fresh`: reads with a known lag that is within the limit
+- `write`: writes
 """
 
 from __future__ import annotations
@@ -23,9 +26,9 @@ _NOT_SERVING: Final = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
 class HealthService(health.aio.HealthServicer):
-    """The library's health service, whose watches end when the node drains.
+    """grpcio's health service, extended to close `Watch` streams on shutdown.
 
-    The library never ends a watch, so that a graceful stop would take its whole time.
+    grpcio never closes them itself, so a graceful stop would always use up its grace period.
     """
 
     def __init__(self) -> None:
@@ -34,19 +37,19 @@ class HealthService(health.aio.HealthServicer):
         self._published: Mapping[str, bool] = {}
 
     async def publish(self, services: Mapping[str, bool]) -> None:
-        """Publish which services serve; watchers hear of changes at once."""
+        """Set whether each service is serving, and notify watchers of changes."""
         for service, is_serving in services.items() - self._published.items():
             await self.set(service, _SERVING if is_serving else _NOT_SERVING)
         self._published = services
 
-    def end_watches(self) -> None:
-        """End all watches with UNAVAILABLE, and refuse new ones."""
+    def close_watches(self) -> None:
+        """Close current and future `Watch` streams with UNAVAILABLE."""
         self._drained.set()
 
     async def Watch(
         self, request: health_pb2.HealthCheckRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> None:
-        """Send the status of a service after each change, until the node drains."""
+        """Stream a service's status changes until the node shuts down."""
         watch = asyncio.ensure_future(super().Watch(request, context))
         drained = asyncio.ensure_future(self._drained.wait())
         try:

@@ -1,59 +1,69 @@
-"""This project's own gRPC service: replication positions, and who the primary is."""
+"""This project's own gRPC service, which reports replication state and cluster membership."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Callable
-from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import grpc
 
 from proxy import errors
+from proxy.cache import Cache
 from proxy.config import NodeConfig
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.routing.consistency import format_lsn
 from proxy.routing.freshness import Freshness
 from proxy.server.cluster_info import ClusterInfo
-from proxy.server.metastore_service import STATUS
+from proxy.server.responses import Context, abort
 
 PROXY_SERVICE: Final = "metastore.proxy.v1.ProxyService"
 
-# The part of the caller's time that the database may take to tell its position.
-_SHARE: Final = 0.7
-
-Context = grpc.aio.ServicerContext[Any, Any]
+# The fraction of the caller's timeout that the database may take to report its WAL position.
+_DATABASE_TIMEOUT_FRACTION: Final = 0.7
 
 
 class ProxyService:
-    """Answers `GetReplication` and `GetClusterInfo`. A router has no `monitor`."""
+    """Implements `metastore.proxy.v1.ProxyService`."""
 
     def __init__(
         self,
         config: NodeConfig,
         monitor: DatabaseMonitor | None,
         cluster_info: ClusterInfo,
-        freshness: Callable[[], Freshness | None],
+        get_freshness: Callable[[], Freshness | None],
+        cache: Cache | None,
     ) -> None:
+        """Create the service.
+
+        Args:
+            config: The node's configuration.
+            monitor: The monitor of the node's database, or None on a router.
+            cluster_info: The node's view of the cluster.
+            get_freshness: Returns the freshness of the data that searches are served from.
+            cache: The node's cache, if it has one.
+        """
         self._config = config
         self._monitor = monitor
-        self._get_freshness = freshness
         self._cluster_info = cluster_info
+        self._get_freshness = get_freshness
+        self._cache = cache
 
     def generic_handler(self) -> grpc.GenericRpcHandler:
-        """Return the service's handlers for a gRPC server."""
+        """Return the service's method handlers."""
+        # The casts are needed because grpcio's type stubs do not cover coroutine handlers.
         return grpc.method_handlers_generic_handler(
             PROXY_SERVICE,
             {
                 "GetReplication": grpc.unary_unary_rpc_method_handler(
-                    partial(_answer, self.get_replication),
+                    cast("Any", self.get_replication),
                     request_deserializer=pb.GetReplicationRequest.FromString,
                     response_serializer=pb.GetReplicationResponse.SerializeToString,
                 ),
                 "GetClusterInfo": grpc.unary_unary_rpc_method_handler(
-                    partial(_answer, self.get_cluster_info),
+                    cast("Any", self.get_cluster_info),
                     request_deserializer=pb.GetClusterInfoRequest.FromString,
                     response_serializer=pb.GetClusterInfoResponse.SerializeToString,
                 ),
@@ -61,42 +71,43 @@ class ProxyService:
         )
 
     async def get_replication(
-        self, _request: pb.GetReplicationRequest, time_left: float | None
+        self, _request: pb.GetReplicationRequest, context: Context
     ) -> pb.GetReplicationResponse:
-        """Return the position of the node's database, within the caller's time if it hangs."""
-        config = self._config
-        answer = pb.GetReplicationResponse(
-            node_id=config.node_id,
-            role=config.role.value,
-            availability_zone=config.availability_zone or "",
+        """Report the node's lag and WAL position. Responds in time even if the database hangs."""
+        response = pb.GetReplicationResponse(
+            node_id=self._config.node_id,
+            role=self._config.role.value,
+            availability_zone=self._config.availability_zone or "",
         )
         if self._monitor is None:
-            return answer
-        if (freshness := self._get_freshness()) is not None:
-            answer.lag = freshness.lag(time.monotonic())
-            answer.lag_proof = freshness.source.value
+            return response
+        freshness = self._get_freshness()
+        if freshness is not None:
+            response.lag = freshness.lag(time.monotonic())
+            response.lag_proof = freshness.source.value
+        if self._monitor.report.problem:
+            return response
+
+        timeout: float | None = context.time_remaining()
+        if timeout is not None:
+            timeout *= _DATABASE_TIMEOUT_FRACTION
         try:
-            async with asyncio.timeout(None if time_left is None else time_left * _SHARE):
+            async with asyncio.timeout(timeout):
                 position = await self._monitor.read_position()
         except (TimeoutError, errors.MetastoreError):
-            return answer
-        answer.database_reachable = True
-        answer.in_recovery = position.in_recovery
-        answer.lsn = "" if position.lsn is None else format_lsn(position.lsn)
-        answer.timeline = position.timeline
-        answer.cluster_identity = position.identity
-        return answer
+            return response
+        response.database_reachable = True
+        response.in_recovery = position.in_recovery
+        response.lsn = "" if position.lsn is None else format_lsn(position.lsn)
+        response.timeline = position.timeline
+        response.cluster_identity = position.identity
+        return response
 
     async def get_cluster_info(
-        self, request: pb.GetClusterInfoRequest, _time_left: float | None
+        self, request: pb.GetClusterInfoRequest, context: Context
     ) -> pb.GetClusterInfoResponse:
-        """Return who the primary is. `Unavailable`, with the reason, when none is known."""
-        return self._cluster_info.answer(without_primary=request.without_primary)
-
-
-async def _answer(method: Any, request: Any, context: Context) -> Any:
-    try:
-        return await method(request, context.time_remaining())
-    except errors.MetastoreError as error:
-        metadata = ((errors.ERROR_METADATA_KEY, error.to_json()),)
-        await context.abort(STATUS[error.code], errors.status_message(error), metadata)
+        """Report the cluster's members, or fail with the reason why no primary node is known."""
+        try:
+            return self._cluster_info.describe(without_primary=request.without_primary)
+        except errors.MetastoreError as error:
+            await abort(context, error)

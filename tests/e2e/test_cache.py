@@ -9,7 +9,7 @@ from typing import Any, Final
 import grpc
 
 from proxy.roles import Role
-from proxy.server.replica_handler import MIN_ATTEMPT
+from proxy.server.handler_chain import MIN_ATTEMPT_SECONDS
 from tests.e2e.conftest import locked
 from tests.e2e.searcher import INDEX, Searcher
 from tests.support.cluster import SCALE, create_request, own_cluster, scaled
@@ -103,5 +103,5 @@ async def test_a_slow_primary_is_better_than_a_stale_copy() -> None:
         await until(is_forwarded)
         async with locked(cluster):
             read = asyncio.create_task(is_forwarded())
-            await asyncio.sleep(2 * MIN_ATTEMPT)
+            await asyncio.sleep(2 * MIN_ATTEMPT_SECONDS)
         assert await read

@@ -47,7 +47,7 @@ async def test_a_replica_node_alone_is_the_metastore_of_a_cluster_that_searches(
             assert facts["x-metastore-served-by"] == "search-1"
             assert float(facts["x-metastore-lag"]) < 5
             assert "x-metastore-route" not in facts
-            with pytest.raises(grpc.aio.AioRpcError, match="only searches") as refused:
+            with pytest.raises(grpc.aio.AioRpcError, match="is search-only") as refused:
                 await client.call("CreateIndex", create_request("none"))
             # Quickwit's nodes do not repeat such a call.
             assert refused.value.code() is grpc.StatusCode.PERMISSION_DENIED

@@ -1,4 +1,4 @@
-"""What a gRPC client learns from the server itself."""
+"""gRPC server reflection."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ async def test_reflection_finds_every_kind_of_symbol(version: str) -> None:
         "quickwit.metastore.IndexMetadataRequest.index_id",
     )
     async with grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
-        ask: Any = channel.stream_stream(
+        reflect: Any = channel.stream_stream(
             f"/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo",
             pb.ServerReflectionRequest.SerializeToString,
             pb.ServerReflectionResponse.FromString,
         )
         requests = [pb.ServerReflectionRequest(file_containing_symbol=name) for name in symbols]
-        answers = [answer async for answer in ask(iter(requests))]
-    assert len(answers) == len(symbols)
-    for answer in answers:
-        files = answer.file_descriptor_response.file_descriptor_proto
+        responses = [response async for response in reflect(iter(requests))]
+    assert len(responses) == len(symbols)
+    for response in responses:
+        files = response.file_descriptor_response.file_descriptor_proto
         names = [FileDescriptorProto.FromString(file).name for file in files]
-        assert "proxy/proto/quickwit/metastore.proto" in names, answer
+        assert "proxy/proto/quickwit/metastore.proto" in names, response
     await server.close(1.0, asyncio.Event())

@@ -34,8 +34,8 @@ async def test_a_caller_that_takes_no_message_does_not_count_as_in_flight(
             )
             stream = list_splits(request)
             assert await stream.read()
-            assert node.service.load_shedder.in_flight == 1
-            await until(lambda: not node.service.load_shedder.in_flight)
+            assert node.service.in_flight == 1
+            await until(lambda: not node.service.in_flight)
 
 
 async def test_a_call_whose_caller_had_to_give_up_is_a_failure(migrated_database: Scratch) -> None:
@@ -51,9 +51,9 @@ async def test_a_call_whose_caller_had_to_give_up_is_a_failure(migrated_database
             await session.execute("LOCK TABLE indexes IN ACCESS EXCLUSIVE MODE")
             for end, counted in ((1.5, "failed"), (60.0, "cancelled")):
                 waiting = call(request, timeout=end)
-                await until(lambda: node.service.load_shedder.in_flight)
+                await until(lambda: node.service.in_flight)
                 if counted == "cancelled":
                     waiting.cancel()
-                await until(lambda: not node.service.load_shedder.in_flight)
+                await until(lambda: not node.service.in_flight)
                 served = node.metrics.routes["served"]
                 assert {**served.by_status, "failed": served.failed}[counted] == 1

@@ -1,16 +1,16 @@
-"""What the log shows of a request."""
+"""Request summaries in log lines."""
 
 from __future__ import annotations
 
 import pytest
 
 from proxy.rpcs import RPCS
-from proxy.server.request_text import describe_request
+from proxy.server.request_summary import summarize_request
 from tests.support.documents import Document, compact, split_query, tag, unknown_uid
 
 
 @pytest.mark.parametrize(
-    ("name", "fields", "text"),
+    ("name", "fields", "expected"),
     [
         ("CreateDeleteTask", {"end_timestamp": 2, "query_ast": "secret"}, "end_timestamp=2"),
         ("ToggleSource", {"source_id": "a", "enable": True}, "source_id=a enable=true"),
@@ -24,9 +24,9 @@ from tests.support.documents import Document, compact, split_query, tag, unknown
             {"query_json": compact(split_query(limit=3, tags=tag("secret")))},
             "limit=3 tags=...",
         ),
-        ("ListSplits", {"query_json": "[]"}, "query does not parse"),
+        ("ListSplits", {"query_json": "[]"}, "malformed query"),
     ],
 )
-def test_names_and_numbers_are_shown_and_no_data(name: str, fields: Document, text: str) -> None:
+def test_summary_omits_user_data(name: str, fields: Document, expected: str) -> None:
     rpc = RPCS[name]
-    assert describe_request(rpc, rpc.request_type(**fields).SerializeToString()) == text
+    assert summarize_request(rpc, rpc.request_type(**fields).SerializeToString()) == expected

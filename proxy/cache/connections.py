@@ -1,0 +1,171 @@
+"""Read-only SQLite connections, and the threads that run expensive queries on them."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from time import monotonic
+from typing import Final, TypeVar
+
+from proxy import errors
+
+T = TypeVar("T")
+Read = Callable[[sqlite3.Connection], T]
+
+# A read that takes longer on the event loop is interrupted and restarted in a thread.
+INLINE_BUDGET_SECONDS: Final = 0.003
+_QUERY_THREADS: Final = 2
+# SQLite instructions between checks for interruption. In a thread, each check waits for the GIL.
+_INLINE_CHECK_INSTRUCTIONS: Final = 1000
+_THREAD_CHECK_INSTRUCTIONS: Final = 200_000
+
+_CORRUPTION_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+# The low byte of an extended result code is the primary code.
+_PRIMARY_CODE_MASK: Final = 0xFF
+
+
+class _InterruptedError(Exception):
+    """A read was stopped by its progress handler."""
+
+
+class ReadPool:
+    """Runs reads on a cache file, using connections and threads that nothing else shares.
+
+    Most reads take less time than a handoff to a thread, so they run on the event loop.
+    Every method raises `Unavailable` if SQLite fails or the pool is closed.
+    """
+
+    def __init__(self, path: Path, on_corruption: Callable[[str], None]) -> None:
+        self._uri = f"{path.absolute().as_uri()}?mode=ro"
+        self._on_corruption = on_corruption
+        self._loop = asyncio.get_running_loop()
+        self._idle: deque[sqlite3.Connection] = deque()
+        self._is_closed = False
+        self._query_threads = ThreadPoolExecutor(_QUERY_THREADS, "cache-query")
+        self._bulk_thread = ThreadPoolExecutor(1, "cache-bulk")
+
+    async def run(self, read: Read[T], snapshot: sqlite3.Connection | None = None) -> T:
+        """Run a read on the event loop or, if it turns out to be expensive, in a thread.
+
+        Args:
+            read: A function that runs queries. It may be interrupted and called again.
+            snapshot: A connection from `snapshot`, if several reads must see the same data.
+        """
+        deadline = monotonic() + INLINE_BUDGET_SECONDS
+        try:
+            return self._execute(
+                read, snapshot, lambda: monotonic() > deadline, _INLINE_CHECK_INSTRUCTIONS
+            )
+        except _InterruptedError:
+            return await self._run_in_thread(self._query_threads, read, snapshot)
+
+    async def run_bulk(self, read: Read[T]) -> T:
+        """Run one step of a long transfer.
+
+        All transfers take turns in one thread, which leaves the event loop free for small reads.
+        """
+        return await self._run_in_thread(self._bulk_thread, read, None)
+
+    @contextmanager
+    def snapshot(self) -> Iterator[sqlite3.Connection]:
+        """Open a read transaction. It delays checkpoints, so never wait for a caller inside it."""
+        connection = self._acquire()
+        try:
+            connection.execute("BEGIN")
+            yield connection
+        finally:
+            connection.rollback()
+            self._release(connection)
+
+    def close(self) -> None:
+        """Close idle connections and interrupt running reads, which then close theirs."""
+        self._is_closed = True
+        self._query_threads.shutdown(wait=False)
+        self._bulk_thread.shutdown(wait=False)
+        self._close_idle()
+
+    async def _run_in_thread(
+        self, executor: ThreadPoolExecutor, read: Read[T], snapshot: sqlite3.Connection | None
+    ) -> T:
+        self._check_open()
+        canceled = threading.Event()
+
+        def should_stop() -> bool:
+            return canceled.is_set() or self._is_closed
+
+        job = executor.submit(
+            self._execute, read, snapshot, should_stop, _THREAD_CHECK_INSTRUCTIONS
+        )
+        try:
+            return await asyncio.wrap_future(job)
+        except _InterruptedError:
+            raise errors.Unavailable("the cache is closed") from None
+        except asyncio.CancelledError:
+            canceled.set()
+            # The caller is about to release its snapshot, which the thread may still be using.
+            while snapshot is not None and not job.done():
+                with suppress(asyncio.CancelledError, Exception):
+                    await asyncio.wrap_future(job)
+            raise
+
+    def _execute(
+        self,
+        read: Read[T],
+        snapshot: sqlite3.Connection | None,
+        should_stop: Callable[[], bool],
+        check_instructions: int,
+    ) -> T:
+        connection = snapshot or self._acquire()
+        connection.set_progress_handler(should_stop, check_instructions)
+        try:
+            return read(connection)
+        except sqlite3.Error as error:
+            code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & _PRIMARY_CODE_MASK
+            if code == sqlite3.SQLITE_INTERRUPT:
+                raise _InterruptedError from None
+            # A truncated file looks like an empty database.
+            if code in _CORRUPTION_CODES or "no such table" in str(error):
+                self._loop.call_soon_threadsafe(self._on_corruption, str(error))
+            raise errors.Unavailable(f"cannot read the cache: {error}") from error
+        finally:
+            connection.set_progress_handler(None, 0)
+            if snapshot is None:
+                self._release(connection)
+
+    def _acquire(self) -> sqlite3.Connection:
+        self._check_open()
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return self._connect()
+
+    def _connect(self) -> sqlite3.Connection:
+        try:
+            connection = sqlite3.connect(
+                self._uri, uri=True, isolation_level=None, check_same_thread=False
+            )
+            connection.execute("PRAGMA temp_store = MEMORY")
+        except sqlite3.Error as error:
+            raise errors.Unavailable(f"cannot open the cache: {error}") from error
+        return connection
+
+    def _release(self, connection: sqlite3.Connection) -> None:
+        self._idle.append(connection)
+        if self._is_closed:
+            self._close_idle()
+
+    def _close_idle(self) -> None:
+        # Another thread can empty the queue between a length check and `pop`.
+        with suppress(IndexError):
+            while True:
+                self._idle.pop().close()
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise errors.Unavailable("the cache is closed")

@@ -1,0 +1,126 @@
+"""Queries for cached index metadata."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from proxy import errors
+from proxy.cache.connections import ReadPool
+from proxy.metastore import documents
+from proxy.metastore.index_patterns import IndexPatterns
+from proxy.metastore.index_reads import IndexBatches, RenderedIndex
+from proxy.postgres import read_query
+
+# Each list holds a connection and a snapshot while it is being compressed.
+MAX_CONCURRENT_LISTS: Final = 8
+_BATCH_ROWS: Final = 64
+_BATCH_BYTES: Final = 256 * 1024
+
+_SELECT: Final = "SELECT index_uid, index_id, document, error FROM "
+_BY_ID: Final = _SELECT + "indexes WHERE index_id = ?"
+_BY_UID: Final = _SELECT + "indexes WHERE index_uid = ?"
+_BY_ROW_IDS: Final = _SELECT + "json_each(?) CROSS JOIN indexes ON indexes.rowid = value"
+_FIND_BY_NAME: Final = read_query(__package__, "read/indexes_by_name")
+_FIND_BY_PATTERN: Final = read_query(__package__, "read/indexes_by_pattern")
+
+
+class CachedIndexReader:
+    """An `IndexReader` that queries the cache."""
+
+    def __init__(self, pool: ReadPool) -> None:
+        self._pool = pool
+        self._list_slots = asyncio.Semaphore(MAX_CONCURRENT_LISTS)
+
+    async def get_by_id(self, index_id: str) -> RenderedIndex | None:
+        """Look up an index by ID."""
+        return await self._pool.run(partial(_fetch_one, _BY_ID, index_id))
+
+    async def get_by_uid(self, index_uid: str) -> RenderedIndex | None:
+        """Look up an index by UID."""
+        return await self._pool.run(partial(_fetch_one, _BY_UID, index_uid))
+
+    def get_many(self, index_ids: Sequence[str], index_uids: Sequence[str]) -> IndexBatches:
+        """Yield the indexes that have any of these IDs or UIDs."""
+        # SQLite's JSON functions truncate a string at a NUL, which no stored name contains.
+        parameters = {
+            "ids": documents.encode([name for name in index_ids if "\0" not in name]),
+            "uids": documents.encode([name for name in index_uids if "\0" not in name]),
+        }
+        return self._list(_FIND_BY_NAME, parameters)
+
+    def list_matching(self, patterns: IndexPatterns) -> IndexBatches:
+        """Yield the indexes whose IDs match the patterns."""
+        included = patterns.included
+        if len(included) == 1 and "*" not in included[0] and not patterns.excluded:
+            return self._list_one(included[0])
+        globs = [_to_glob(pattern) for pattern in included]
+        parameters = {
+            "included": documents.encode({glob: _literal_prefix(glob) for glob in globs}),
+            "excluded": documents.encode([_to_glob(pattern) for pattern in patterns.excluded]),
+        }
+        return self._list(_FIND_BY_PATTERN, parameters)
+
+    async def _list_one(self, index_id: str) -> IndexBatches:
+        index = await self.get_by_id(index_id)
+        if index is not None:
+            yield [index]
+
+    async def _list(self, sql: str, parameters: Mapping[str, str]) -> IndexBatches:
+        async with self._list_slots:
+            with self._pool.snapshot() as snapshot:
+                row_ids = await self._pool.run(partial(_find_row_ids, sql, parameters), snapshot)
+                while row_ids:
+                    fetch = partial(_fetch_batch, row_ids[:_BATCH_ROWS])
+                    batch = await self._pool.run(fetch, snapshot)
+                    if not batch:
+                        raise errors.Unavailable("cannot read the cache: an index is missing")
+                    del row_ids[: len(batch)]
+                    yield batch
+
+
+def _find_row_ids(
+    sql: str, parameters: Mapping[str, str], connection: sqlite3.Connection
+) -> list[int]:
+    (row_ids_json,) = connection.execute(sql, parameters).fetchone()
+    return sorted(msgspec.json.decode(row_ids_json, type=set[int]))
+
+
+def _fetch_one(sql: str, key: str, connection: sqlite3.Connection) -> RenderedIndex | None:
+    rows = connection.execute(sql, (key,)).fetchall()
+    return _to_index(*rows[0]) if rows else None
+
+
+def _fetch_batch(row_ids: list[int], connection: sqlite3.Connection) -> list[RenderedIndex]:
+    """Fetch indexes in the given order, stopping early once the batch is full."""
+    batch = []
+    size = 0
+    with closing(connection.execute(_BY_ROW_IDS, (documents.encode(row_ids),))) as rows:
+        for row in rows:
+            index = _to_index(*row)
+            batch.append(index)
+            size += len(index.metadata_json)
+            if size >= _BATCH_BYTES:
+                break
+    return batch
+
+
+def _to_index(index_uid: str, index_id: str, document: bytes | None, error: str) -> RenderedIndex:
+    if document is None:
+        raise errors.JsonDeserializeError("IndexMetadata", error)
+    return RenderedIndex(index_uid, index_id, document)
+
+
+def _to_glob(pattern: str) -> str:
+    """Convert an index ID pattern. If it has a wildcard, `_` matches any character, as in LIKE."""
+    return pattern.replace("_", "?") if "*" in pattern else pattern
+
+
+def _literal_prefix(glob: str) -> str:
+    return glob.partition("*")[0].partition("?")[0]

@@ -1,0 +1,130 @@
+"""Serves searchers' requests from a cache file, with the responses that PostgreSQL would give.
+
+A list of splits holds no SQLite snapshot while it is being sent. One statement selects the IDs of
+all matching documents, and each message is then built from a batch of those IDs. This is consistent
+because documents are immutable, and are purged only when no list can still refer to them. A slow
+caller therefore neither holds a connection nor prevents WAL checkpoints.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from google.protobuf.message import Message
+
+from proxy.cache.connections import ReadPool
+from proxy.cache.index_queries import CachedIndexReader
+from proxy.cache.split_queries import SplitSearch, build_message
+from proxy.metastore import index_reads
+from proxy.metastore.split_query import UNBOUNDED, ListSplitsQuery, decode_query
+from proxy.proto.quickwit import metastore_pb2 as pb
+
+# Every message has a fixed cost, but every open stream holds one in memory.
+MESSAGE_BYTES: Final = 256 * 1024
+# Lists with more messages are bulk transfers, which are built outside the event loop.
+MAX_INLINE_MESSAGES: Final = 8
+
+IndexRequest = pb.IndexMetadataRequest | pb.IndexesMetadataRequest | pb.ListIndexesMetadataRequest
+CacheQuery = IndexRequest | SplitSearch
+
+# The query that searchers send, apart from its indexes, time range and tags.
+_SEARCH_TEMPLATE: Final = ListSplitsQuery(
+    split_states=["Published"],
+    time_range=UNBOUNDED,
+    delete_opstamp=UNBOUNDED,
+    update_timestamp=UNBOUNDED,
+    create_timestamp=UNBOUNDED,
+    mature="Unbounded",
+    sort_by="None",
+)
+
+
+def to_cache_query(request: Message) -> CacheQuery | None:
+    """Translate a request to a cache query, or return None if only the database can serve it.
+
+    Raises:
+        JsonDeserializeError: The request contains a malformed split query.
+    """
+    if isinstance(request, IndexRequest):
+        return request
+    if not isinstance(request, pb.ListSplitsRequest):
+        return None
+    query = decode_query(request)
+    remainder = msgspec.structs.replace(query, index_uids=None, time_range=UNBOUNDED, tags=None)
+    if query.index_uids is None or remainder != _SEARCH_TEMPLATE:
+        return None
+    # PostgreSQL rejects a NUL, whereas SQLite's JSON functions would truncate the string.
+    if "\\u0000" in request.query_json:
+        return None
+    return SplitSearch(query)
+
+
+class CacheReader:
+    """The read side of one cache file. Must be created and used on the event loop.
+
+    Attributes:
+        retired_sequence: The highest committed sequence number in `retired_documents`. The writer
+            updates it after each commit.
+    """
+
+    def __init__(self, path: Path, on_corruption: Callable[[str], None]) -> None:
+        """Create a reader.
+
+        Args:
+            path: The SQLite file, which is opened on first use.
+            on_corruption: Called with SQLite's error message if a read finds the file damaged.
+        """
+        self.retired_sequence = 0
+        self._pool = ReadPool(path, on_corruption)
+        self._indexes = CachedIndexReader(self._pool)
+        # The value that `retired_sequence` had when each running list started.
+        self._pinned_sequences: list[int] = []
+
+    @property
+    def purgeable_sequence(self) -> int:
+        """The sequence number up to which no running or future list needs retired documents."""
+        return min(self._pinned_sequences, default=self.retired_sequence)
+
+    def read(self, query: CacheQuery, max_message_size: int) -> AsyncGenerator[bytes, None]:
+        """Yield the serialized response messages for a query, all from one snapshot.
+
+        Raises:
+            Unavailable: The cache cannot be read.
+            MetastoreError: Any other error is the one that the database would return.
+        """
+        if isinstance(query, SplitSearch):
+            return self._list_splits(query, max_message_size)
+        return self._read_indexes(query)
+
+    async def close(self) -> None:
+        """Close all connections. Running lists fail with `Unavailable`."""
+        self._pool.close()
+
+    async def _read_indexes(self, request: IndexRequest) -> AsyncGenerator[bytes, None]:
+        response: Message
+        if isinstance(request, pb.IndexMetadataRequest):
+            response = await index_reads.index_metadata(self._indexes, request)
+        elif isinstance(request, pb.IndexesMetadataRequest):
+            response = await index_reads.indexes_metadata(self._indexes, request)
+        else:
+            response = await index_reads.list_indexes_metadata(self._indexes, request)
+        yield response.SerializeToString()
+
+    async def _list_splits(
+        self, search: SplitSearch, max_message_size: int
+    ) -> AsyncGenerator[bytes, None]:
+        # Halving the limit leaves ample room for separators and framing.
+        batch_bytes = min(MESSAGE_BYTES, max_message_size // 2)
+        sequence = self.retired_sequence
+        self._pinned_sequences.append(sequence)
+        try:
+            batches = await self._pool.run(partial(search.find_batches, batch_bytes))
+            run = self._pool.run if len(batches) <= MAX_INLINE_MESSAGES else self._pool.run_bulk
+            for document_ids in batches:
+                yield await run(partial(build_message, document_ids))
+        finally:
+            self._pinned_sequences.remove(sequence)

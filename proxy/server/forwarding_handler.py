@@ -1,0 +1,120 @@
+"""Forwards calls to other nodes without decoding the request or the response."""
+
+from __future__ import annotations
+
+from secrets import token_hex
+from typing import Final
+
+from proxy import errors
+from proxy.client import MetastoreClient, ResponseInfo
+from proxy.config import NodeConfig
+from proxy.roles import Role
+from proxy.routing import consistency
+from proxy.routing.backends import BackendRole
+from proxy.routing.consistency import Consistency
+from proxy.server.call import ResponseMessages, ServerCall
+from proxy.server.responses import end_to_end_metadata
+from proxy.telemetry.calls import REQUEST_ID, Metadata
+
+# More than any reasonable deployment needs.
+MAX_HOPS: Final = 4
+# Used when the caller sets no deadline, because the client would apply its own default.
+MAX_TIMEOUT_SECONDS: Final = 86_400.0
+
+_ORIGIN_KEYS: Final = (consistency.SERVED_BY, consistency.ROLE, consistency.ROUTE, consistency.LAG)
+
+
+class ForwardingHandler:
+    """A `CallHandler` that forwards calls, along with their deadline, metadata and cancellation.
+
+    To prevent loops, every node appends its name to `x-metastore-forwarded` and rejects calls that
+    already carry that name.
+    """
+
+    def __init__(self, config: NodeConfig, client: MetastoreClient) -> None:
+        self._client = client
+        self._node_id = config.node_id
+        # The suffix keeps the name unique even if two nodes share an ID by mistake.
+        self._hop_name = f"{config.node_id}/{token_hex(4)}"
+        self._is_advertised_as_primary = (
+            config.role is Role.ROUTER and Role.METASTORE.value in config.proxy.router.advertise_as
+        )
+
+    def lowest_peer_lag(self) -> float | None:
+        """Return the lowest known lag of any serving backend, in seconds."""
+        lags = [backend.lag for backend in self._client.backends() if backend.is_serving]
+        return min((lag for lag in lags if lag is not None), default=None)
+
+    async def handle(self, call: ServerCall) -> ResponseMessages:
+        """Yield the messages of another node's response."""
+        rpcs = self._client.rpc
+        metadata = self._outgoing_metadata(call)
+        timeout = min(call.time_remaining, MAX_TIMEOUT_SECONDS)
+        if not call.method.is_streaming:
+            response = await rpcs.call_raw(
+                call.method, call.payload, timeout=timeout, metadata=metadata
+            )
+            _relay_origin(call, response)
+            yield response.message
+            return
+        stream = rpcs.stream_raw(call.method, call.payload, timeout=timeout, metadata=metadata)
+        async with stream as messages:
+            async for message in messages:
+                if call.messages == 0:
+                    _relay_origin(call, messages.info)
+                yield message
+            _relay_origin(call, messages.info)
+
+    def _outgoing_metadata(self, call: ServerCall) -> Metadata:
+        """Return the metadata for the next node, or raise `Unavailable` on a forwarding loop."""
+        hops: list[str] = []
+        for key, value in call.metadata:
+            if key == consistency.FORWARDED:
+                hops.extend(str(value).split(","))
+        if self._hop_name in hops or len(hops) >= MAX_HOPS:
+            raise errors.Unavailable(
+                f"node {self._node_id} detected a forwarding loop: check that "
+                "`proxy.primary` and `proxy.replicas` do not lead back to the node itself"
+            )
+        metadata = [
+            *_relayed(call.metadata, omit=(consistency.FORWARDED, REQUEST_ID)),
+            (consistency.FORWARDED, ",".join([*hops, self._hop_name])),
+            (REQUEST_ID, call.request_id),
+        ]
+        if self._defaults_to_primary(call):
+            metadata.append((consistency.CONSISTENCY, Consistency.PRIMARY.value))
+        return metadata
+
+    def _defaults_to_primary(self, call: ServerCall) -> bool:
+        """Return whether a call goes to a primary node although it does not ask for one.
+
+        Quickwit's control plane and indexers read their own writes, and they treat a router that
+        advertises `metastore` as a primary node.
+        """
+        if not self._is_advertised_as_primary:
+            return False
+        if any(key.startswith("x-metastore-") for key, _ in call.metadata):
+            return False
+        return any(backend.role is BackendRole.PRIMARY for backend in self._client.backends())
+
+
+def _relay_origin(call: ServerCall, info: ResponseInfo | None) -> None:
+    """Pass on the other node's metadata, with the route and lag that the client determined."""
+    if info is None:
+        return
+    call.served_by = info.served_by
+    call.route = info.route
+    call.peer_lag = info.lag
+    origin = [
+        (consistency.SERVED_BY, info.served_by),
+        (consistency.ROLE, info.role),
+        (consistency.ROUTE, info.route),
+    ]
+    if info.lag is not None:
+        origin.append((consistency.LAG, consistency.format_lag(info.lag)))
+    call.initial_metadata = _relayed(info.initial_metadata, omit=_ORIGIN_KEYS)
+    call.trailing_metadata = (*origin, *_relayed(info.trailing_metadata, omit=_ORIGIN_KEYS))
+
+
+def _relayed(metadata: Metadata, *, omit: tuple[str, ...]) -> Metadata:
+    return tuple((key, value) for key, value in end_to_end_metadata(metadata) if key not in omit)

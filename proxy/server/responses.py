@@ -1,0 +1,123 @@
+"""Sends response messages, metadata and errors to a gRPC caller."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Any, Final, NoReturn
+
+import grpc
+
+from proxy import errors
+from proxy.errors import Code
+from proxy.routing import consistency
+from proxy.server.call import ServerCall
+from proxy.telemetry.calls import Metadata
+
+# How long a stream may stall while other calls are waiting for its resources.
+CONTENDED_STALL_TIMEOUT_SECONDS: Final = 2.0
+_STALL_CHECK_INTERVAL_SECONDS: Final = 0.2
+
+_STATUS_CODES: Final = {Code(status.value[0]): status for status in grpc.StatusCode}
+_CONNECTION_HEADERS: Final = frozenset({"content-type", "te", "user-agent", "connection", "host"})
+
+Context = grpc.aio.ServicerContext[Any, Any]
+
+
+class ResponseWriter:
+    """Writes the messages of a streaming response, and detects a caller that stops reading.
+
+    A stalled write is left pending rather than canceled. The first write carries the initial
+    metadata, and if it is canceled, grpcio sends that metadata again with the status, which fails.
+    """
+
+    def __init__(self, context: Context, call: ServerCall, stall_timeout: float | None) -> None:
+        self._context = context
+        self._call = call
+        self._stall_timeout = stall_timeout
+        self._write: asyncio.Task[None] | None = None
+
+    async def write(self, message: bytes) -> None:
+        """Send one message.
+
+        Raises:
+            Timeout: The caller has stopped reading.
+        """
+        started = time.monotonic()
+        self._write = asyncio.create_task(self._send(message))
+        try:
+            while not self._write.done():
+                self._check_stall(time.monotonic() - started)
+                await asyncio.wait([self._write], timeout=_STALL_CHECK_INTERVAL_SECONDS)
+        finally:
+            self._call.send_time += time.monotonic() - started
+        self._write.result()
+        self._call.messages += 1
+        self._call.sent_bytes += len(message)
+
+    async def flush(self) -> None:
+        """Wait for a stalled write, which has to complete before the status can be sent."""
+        if self._write is not None:
+            await self._write
+
+    async def _send(self, message: bytes) -> None:
+        try:
+            await self._context.write(message)
+        except (grpc.aio.BaseError, asyncio.InvalidStateError):
+            # The caller has disconnected or canceled the call.
+            raise asyncio.CancelledError from None
+
+    def _check_stall(self, seconds: float) -> None:
+        if self._stall_timeout is None:
+            return
+        if seconds >= self._stall_timeout:
+            raise errors.Timeout(
+                f"the caller did not read the response for {self._stall_timeout:g} s "
+                "(`proxy.stalled_stream_timeout`)"
+            )
+        is_blocking = self._call.is_blocking_others
+        if seconds >= CONTENDED_STALL_TIMEOUT_SECONDS and is_blocking and is_blocking():
+            raise errors.Timeout(
+                f"the caller did not read the response for {seconds:.0f} s "
+                "while other requests were waiting"
+            )
+
+
+async def abort(
+    context: Context, error: errors.MetastoreError, metadata: Metadata = ()
+) -> NoReturn:
+    """Fail a call with a status and with Quickwit's encoding of the error in `qw-error-bin`."""
+    trailers = (*metadata, (errors.ERROR_METADATA_KEY, error.to_json()))
+    await context.abort(_STATUS_CODES[error.code], errors.status_message(error), trailers)
+
+
+async def abort_if_relayed(context: Context, error: errors.MetastoreError) -> None:
+    """If an error came from another node, fail the call with it exactly as it was received.
+
+    This preserves error variants that this version does not recognize.
+    """
+    cause = error.__cause__
+    if not isinstance(cause, grpc.aio.AioRpcError):
+        return
+    received = end_to_end_metadata(tuple(cause.trailing_metadata() or ()))
+    if errors.ERROR_METADATA_KEY not in dict(received):
+        return
+    origin: dict[str, str] = {}
+    if error.served_by:
+        origin[consistency.SERVED_BY] = error.served_by
+        origin[consistency.ROUTE] = error.route
+    if error.lag is not None:
+        origin[consistency.LAG] = consistency.format_lag(error.lag)
+    trailers = [(key, value) for key, value in received if key not in origin]
+    await context.abort(cause.code(), cause.details() or "", (*trailers, *origin.items()))
+
+
+def end_to_end_metadata(metadata: Metadata) -> Metadata:
+    """Return the metadata that a proxy passes on, omitting what applies to one connection."""
+    return tuple((key, value) for key, value in metadata if not _is_hop_by_hop(key))
+
+
+def _is_hop_by_hop(key: str) -> bool:
+    if key == "grpc-status-details-bin":
+        return False
+    return key.startswith(("grpc-", ":")) or key in _CONNECTION_HEADERS
