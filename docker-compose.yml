@@ -23,8 +23,6 @@ x-node: &node
   build: {context: ., dockerfile: config/docker/Dockerfile}
   pull_policy: build
   read_only: true
-  # For the local copy of the replica nodes.
-  tmpfs: /tmp
   healthcheck: &healthcheck
     test: [CMD, metastore-proxy-health]
     interval: 10s
@@ -119,6 +117,7 @@ services:
       <<: *node-environment
       QW_NODE_ID: replica-1
       QW_METASTORE_READ_REPLICA_URI: postgresql://quickwit_ro@postgres-replica/quickwit
+    volumes: ["replica-1:/quickwit/qwdata"]
     depends_on:
       migrate: {condition: service_completed_successfully}
       postgres-replica: {condition: service_healthy}
@@ -128,6 +127,7 @@ services:
     environment:
       <<: *replica-environment
       QW_NODE_ID: replica-2
+    volumes: ["replica-2:/quickwit/qwdata"]
 
   router:
     <<: *node
@@ -233,6 +233,8 @@ services:
 volumes:
   postgres-primary:
   postgres-replica:
+  replica-1:
+  replica-2:
   prometheus:
   grafana:
   quickwit-indexer:

@@ -1,4 +1,4 @@
-"""What the Helm chart renders to."""
+"""Helpers for rendering the Helm chart and inspecting its manifests."""
 
 from __future__ import annotations
 
@@ -16,14 +16,16 @@ from tests.deploy.values_schema import CHART
 from tests.support.programs import find_program
 
 Manifest = dict[str, Any]
+Values = dict[str, Any]
 
 
-def helm(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run `helm` to its end, with nobody's settings."""
+def helm(*arguments: str | Path, stdin: str = "") -> subprocess.CompletedProcess[str]:
+    """Run `helm`, isolated from the user's configuration."""
     with tempfile.TemporaryDirectory() as home:
         return subprocess.run(
             [find_program("helm"), *arguments],
             env={"HOME": home, "PATH": os.environ["PATH"]},
+            input=stdin,
             capture_output=True,
             text=True,
             check=False,
@@ -31,28 +33,38 @@ def helm(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
         )
 
 
-def template(
-    values: Manifest | None = None, *, release: str = "metastore-proxy", chart: Path = CHART
+def render(
+    values: Values | None = None, *, release: str = "metastore-proxy", chart: Path = CHART
 ) -> list[Manifest]:
-    """Return the objects of a release in the namespace `quickwit`, with values of a file."""
-    manifests: list[Manifest] = json.loads(_rendered(json.dumps(values or {}), release, chart))
-    return manifests
+    """Render a release in the `quickwit` namespace. The result is cached, so do not modify it."""
+    return _render(json.dumps(values or {}), release, chart)
 
 
 @cache
-def _rendered(values: str, release: str, chart: Path) -> str:
-    with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
-        file.write(values)
-        file.flush()
-        arguments = ["--namespace", "quickwit", "--values", file.name]
-        done = helm("template", release, chart, *arguments)
-    assert done.returncode == 0, done.stderr
-    return json.dumps([one for one in YAML(typ="safe").load_all(done.stdout) if one])
-
-
-def named(manifests: list[Manifest], kind: str, end: str = "") -> Manifest:
-    """Return the one object of a kind whose name ends so."""
-    (found,) = (
-        one for one in manifests if one["kind"] == kind and one["metadata"]["name"].endswith(end)
+def _render(values_json: str, release: str, chart: Path) -> list[Manifest]:
+    result = helm(
+        "template", release, chart, "--namespace=quickwit", "--values=-", stdin=values_json
     )
-    return found
+    assert result.returncode == 0, result.stderr
+    return [manifest for manifest in YAML(typ="safe").load_all(result.stdout) if manifest]
+
+
+def find_manifest(manifests: list[Manifest], kind: str, suffix: str = "") -> Manifest:
+    """Return the only manifest of the given kind whose name ends with `suffix`."""
+    (match,) = (
+        manifest
+        for manifest in manifests
+        if manifest["kind"] == kind and manifest["metadata"]["name"].endswith(suffix)
+    )
+    return match
+
+
+def pod_spec(workload: Manifest) -> Manifest:
+    """Return the pod spec of a Deployment, StatefulSet or Job."""
+    return workload["spec"]["template"]["spec"]
+
+
+def main_container(workload: Manifest) -> Manifest:
+    """Return a workload's only regular container."""
+    (container,) = pod_spec(workload)["containers"]
+    return container

@@ -1,4 +1,4 @@
-"""Databases that the scripts of `config/postgres` set up."""
+"""Helpers for running the setup scripts in `config/postgres`."""
 
 from __future__ import annotations
 
@@ -20,28 +20,41 @@ READ_WRITE = Credentials("quickwit_rw", PASSWORDS["READ_WRITE_PASSWORD"])
 READ_ONLY = Credentials("quickwit_ro", PASSWORDS["READ_ONLY_PASSWORD"])
 
 
+class ScriptError(Exception):
+    """A psql script failed. The message is its error output."""
+
+
 async def run_script(
-    pair: PostgresPair, script: str, database: str, who: Credentials | None = None, **given: str
-) -> str:
-    """Run a file by psql as an operator does; return what it says if it fails, else ""."""
-    who = who or Credentials("postgres", pair.password)
+    pair: PostgresPair,
+    script: str,
+    database: str,
+    login: Credentials | None = None,
+    **variables: str,
+) -> None:
+    """Run a script with psql, as the superuser by default.
+
+    Raises:
+        ScriptError: psql exited with an error.
+    """
+    login = login or Credentials("postgres", pair.password)
     process = await asyncio.create_subprocess_exec(
         str(pair.binaries / "psql"),
         "--no-psqlrc",
-        f"--dbname={pair.primary_uri(user=who.user, password=who.password)}",
+        f"--dbname={pair.primary_uri(user=login.user, password=login.password)}",
         f"--file={SETUP / script}",
-        env={"METASTORE_DATABASE": database, **given},
+        env={"METASTORE_DATABASE": database, **variables},
         stdout=asyncio.subprocess.DEVNULL,
         stderr=asyncio.subprocess.PIPE,
     )
-    _, said = await process.communicate()
-    return said.decode() if process.returncode else ""
+    _, stderr = await process.communicate()
+    if process.returncode:
+        raise ScriptError(stderr.decode())
 
 
 @asynccontextmanager
-async def granted_database(pair: PostgresPair) -> AsyncIterator[Scratch]:
-    """Lend a database that `roles.sql` has made, without a schema."""
+async def provisioned_database(pair: PostgresPair) -> AsyncIterator[Scratch]:
+    """Yield a database created by `roles.sql`, with no tables yet."""
     async with scratch_database(pair) as scratch:
         await pair.drop_database(scratch.name)
-        assert await run_script(pair, "roles.sql", scratch.name, **PASSWORDS) == ""
+        await run_script(pair, "roles.sql", scratch.name, **PASSWORDS)
         yield scratch

@@ -1,30 +1,50 @@
-"""The Helm chart: what each switch installs, and what its values refuse."""
+"""Tests for the manifests that the Helm chart renders and the values that it accepts."""
 
 from __future__ import annotations
 
 import json
 import re
 import shutil
+import tempfile
 from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
-from typing import Any
 
 import kubernetes_validate
 import pytest
 from ruamel.yaml import YAML
 
-from proxy.config import load_config
+from proxy.config import NodeConfig, load_config
 from tests.deploy import values_schema
-from tests.deploy.helm import Manifest, helm, named, template
+from tests.deploy.helm import (
+    Manifest,
+    Values,
+    find_manifest,
+    helm,
+    main_container,
+    pod_spec,
+    render,
+)
 from tests.deploy.values_schema import CHART
 
 pytestmark = [pytest.mark.slow, pytest.mark.background]
 
-DEFAULT = ["ConfigMap", "Deployment", "PodDisruptionBudget", "Service", "ServiceAccount"]
-NODES = ["Deployment", "PodDisruptionBudget", "Service"]
-ALL = {
+SERVICE_BY_COMPONENT = {
+    "metastore": "metastore",
+    "read-replica": "metastore_read_replica",
+    "router": "metastore_router",
+}
+DIGEST = "sha256:" + "0" * 64
+READER = {"podSelector": {"matchLabels": {"app": "reader"}}}
+WRITER = {"ipBlock": {"cidr": "fd00::/8"}}
+PROMETHEUS = {"namespaceSelector": {"matchLabels": {"name": "monitoring"}}}
+SIDECAR = {"name": "sql-proxy", "image": "sql-proxy:2"}
+INIT_CONTAINER = {"name": "wait", "image": "busybox"}
+
+ALL_ROLES = {"metastore": {"enabled": True}, "router": {"enabled": True}}
+AUTOSCALED = {"autoscaling": {"enabled": True}}
+ALL_FEATURES = {
     "metastore": {
         "enabled": True,
         "migration": {"enabled": True},
@@ -32,233 +52,440 @@ ALL = {
     },
     "router": {"enabled": True, "tolerations": [{"operator": "Exists"}]},
     "autoscaling": {"enabled": True},
-    "networkPolicy": {"enabled": True, "clients": [{"ipBlock": {"cidr": "fd00::/8"}}]},
-    "monitoring": {"podMonitor": True, "rules": True, "labels": {"release": "prometheus"}},
+    "networkPolicy": {
+        "enabled": True,
+        "readers": [READER],
+        "writers": [WRITER],
+        "monitoring": [PROMETHEUS],
+    },
+    "monitoring": {
+        "podMonitor": True,
+        "rules": True,
+        "runbookUrl": "https://wiki.example.org/runbook",
+        "labels": {"release": "prometheus"},
+    },
     "config": {"rest": {"tls": {"cert_path": "/tls/tls.crt", "key_path": "/tls/tls.key"}}},
     "extraEnv": [{"name": "OTEL_EXPORTER_OTLP_ENDPOINT", "value": "http://collector:4317"}],
+    "extraEnvFrom": [{"secretRef": {"name": "extra"}}],
     "extraVolumes": [{"name": "tls", "secret": {"secretName": "metastore-tls"}}],
     "extraVolumeMounts": [{"name": "tls", "mountPath": "/tls", "readOnly": True}],
+    "image": {"digest": DIGEST},
     "imagePullSecrets": [{"name": "registry"}],
+    "initContainers": [INIT_CONTAINER],
+    "priorityClassName": "search-critical",
     "additionalLabels": {"team": "search"},
     "serviceAccount": {"annotations": {"example.org/role": "metastore"}},
     "podSecurityContext": {"runAsUser": None},
 }
-# Of each switch the values, and the kinds of the objects that it adds.
-SWITCHES: dict[str, tuple[dict[str, Any], list[str]]] = {
-    "nothing": ({}, []),
-    "metastore nodes": ({"metastore": {"enabled": True}}, NODES),
-    "the migration": ({"metastore": ALL["metastore"]}, [*NODES, "Job"]),
-    "routers": ({"router": {"enabled": True}}, NODES),
-    "autoscalers": ({"autoscaling": {"enabled": True}}, ["HorizontalPodAutoscaler"]),
-    "network policies": ({"networkPolicy": {"enabled": True}}, ["NetworkPolicy"]),
-    "monitors": ({"monitoring": {"podMonitor": True}}, ["PodMonitor"]),
+
+ROLE_KINDS = ["ConfigMap", "Deployment", "PodDisruptionBudget", "Service"]
+DEFAULT_KINDS = [*ROLE_KINDS, "ServiceAccount"]
+# The values that enable each feature, and the kinds of resources that it adds.
+FEATURES: dict[str, tuple[Values, list[str]]] = {
+    "defaults": ({}, []),
+    "primary nodes": ({"metastore": {"enabled": True}}, ROLE_KINDS),
+    "migration": ({"metastore": ALL_FEATURES["metastore"]}, [*ROLE_KINDS, "Job"]),
+    "routers": ({"router": {"enabled": True}}, ROLE_KINDS),
+    "autoscaling": (AUTOSCALED, ["HorizontalPodAutoscaler"]),
+    "network policy": ({"networkPolicy": {"enabled": True}}, ["NetworkPolicy"]),
+    "pod monitor": ({"monitoring": {"podMonitor": True}}, ["PodMonitor"]),
     "rules": ({"monitoring": {"rules": True}}, ["PrometheusRule"]),
-    "everything": (
-        ALL,
-        [*NODES, *NODES, "Job", "NetworkPolicy", "PodMonitor", "PrometheusRule"]
-        + ["HorizontalPodAutoscaler"] * 2,
+    "all": (
+        ALL_FEATURES,
+        ROLE_KINDS * 2
+        + ["NetworkPolicy"] * 3
+        + ["HorizontalPodAutoscaler"] * 2
+        + ["Job", "PodMonitor", "PrometheusRule"],
     ),
 }
 
 
-@cache
-def _validate(manifest: str) -> None:
-    for version in ("1.27", "1.37"):
-        # The oldest version that the chart allows, and the newest one.
-        kubernetes_validate.validate(json.loads(manifest), version, strict=True)
-
-
-@pytest.mark.parametrize("switch", SWITCHES)
-def test_a_switch_adds_what_it_says(switch: str) -> None:
-    values, added = SWITCHES[switch]
-    manifests = template(values)
-    assert sorted(one["kind"] for one in manifests) == sorted([*DEFAULT, *added])
+def validate(manifests: list[Manifest], oldest_version: str = "1.27") -> None:
+    """Validate built-in resources against the oldest and newest supported Kubernetes schemas."""
     for manifest in manifests:
         if not manifest["apiVersion"].startswith("monitoring."):
-            _validate(json.dumps(manifest))
+            for version in (oldest_version, "1.37"):
+                _validate(json.dumps(manifest), version)
 
 
-def test_lint() -> None:
-    done = helm("lint", "--strict", CHART)
-    assert done.returncode == 0, done.stdout + done.stderr
+@cache
+def _validate(manifest_json: str, version: str) -> None:
+    kubernetes_validate.validate(json.loads(manifest_json), version, strict=True)
 
 
-def test_the_chart_is_that_of_the_program() -> None:
-    for path, text in values_schema.files().items():
+def workloads(manifests: list[Manifest]) -> list[Manifest]:
+    """Return the manifests that create pods."""
+    return [manifest for manifest in manifests if "template" in manifest.get("spec", {})]
+
+
+def node_config(values: Values, component: str = "read-replica") -> NodeConfig:
+    """Load a component's rendered config file the way its node does."""
+    config_map = find_manifest(render(values), "ConfigMap", component)
+    service = SERVICE_BY_COMPONENT[component]
+    environ = {}
+    if component != "router":
+        environ[f"QW_{service.upper()}_URI"] = "postgresql://postgres/quickwit"
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory) / "node.yaml"
+        path.write_text(config_map["data"]["node.yaml"])
+        return load_config(path, environ=environ, services=[service])
+
+
+@pytest.mark.parametrize("feature", FEATURES)
+def test_feature_adds_valid_resources(feature: str) -> None:
+    values, added_kinds = FEATURES[feature]
+    manifests = render(values)
+    assert sorted(manifest["kind"] for manifest in manifests) == sorted(DEFAULT_KINDS + added_kinds)
+    validate(manifests)
+
+
+def test_helm_lint() -> None:
+    result = helm("lint", "--strict", CHART)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_generated_files_are_up_to_date() -> None:
+    for path, text in values_schema.generate_files().items():
         assert path.read_text() == text, "run python -m tests.deploy.values_schema"
 
 
-def test_typos_are_refused(tmp_path: Path) -> None:
-    """Also in the node config, where the chart sets some keys itself: the last two."""
+def test_misspelled_and_chart_managed_keys_are_rejected() -> None:
     values = {
         "readReplicas": {},
         "readReplica": {"replicas": 3, "database": {"uriSecrets": {}}},
         "config": {
             "prox": {},
-            "proxy": {"max_lags": "5s", "drain_timeout": "1min"},
+            "proxy": {"max_lags": "5s", "drain_timeout": "1min", "cache": {"max_size": "1GB"}},
             "metastore": {"postgres": {"max_connection": 5}},
             "grpc": {"tls": {"cert_pth": "/tls/tls.crt"}},
             "cluster_id": "other",
         },
     }
-    path = tmp_path / "values.json"
-    path.write_text(json.dumps(values))
-    done = helm("template", "x", CHART, "--values", path)
-    assert done.returncode != 0
-    assert set(re.findall(r"'(\w+)'", done.stderr)) == {
-        *("readReplicas", "replicas", "uriSecrets", "prox", "max_lags", "drain_timeout"),
-        *("max_connection", "cert_pth", "cluster_id"),
+    misspelled = {
+        "readReplicas",
+        "replicas",
+        "uriSecrets",
+        "prox",
+        "max_lags",
+        "max_connection",
+        "cert_pth",
     }
+    chart_managed = {"cluster_id", "drain_timeout", "max_size"}
+    result = helm("template", CHART, "--values=-", stdin=json.dumps(values))
+    assert result.returncode != 0
+    assert set(re.findall(r"'(\w+)'", result.stderr)) == misspelled | chart_managed
 
 
-def test_the_chart_can_be_copied(tmp_path: Path) -> None:
-    """With the alerts; and packaged, which `tests.deploy.test_workflows` does."""
-    copy = shutil.copytree(CHART, tmp_path / "chart", symlinks=True)
-    rules = named(template({"monitoring": {"rules": True}}, chart=copy), "PrometheusRule")
-    written = [YAML(typ="safe").load(path)["groups"] for path in sorted(CHART.glob("rules/*"))]
-    assert rules["spec"]["groups"] == [group for groups in written for group in groups] != []
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("readReplica.cache.size", "4GB"),
+        ("image.digest", "latest"),
+        ("config.data_dir", "qwdata"),
+        ("config.proxy.allowed_writers", ""),
+    ],
+)
+def test_malformed_value_is_rejected(key: str, value: str) -> None:
+    result = helm("template", CHART, f"--set={key}={value}")
+    assert result.returncode != 0
+    assert key.replace(".", "/") in result.stderr
 
 
-def test_the_nodes_join_the_cluster_of_a_release_of_quickwits_chart(tmp_path: Path) -> None:
-    def config_of(values: Manifest) -> Any:
-        path = tmp_path / "node.yaml"
-        path.write_text(named(template(values), "ConfigMap")["data"]["node.yaml"])
-        uri = {"QW_METASTORE_READ_REPLICA_URI": "postgresql://replica/quickwit"}
-        return load_config(path, environ=uri, services=["metastore_read_replica"])
+def test_chart_directory_is_self_contained(tmp_path: Path) -> None:
+    chart = shutil.copytree(CHART, tmp_path / "chart", symlinks=True)
+    rules = find_manifest(render({"monitoring": {"rules": True}}, chart=chart), "PrometheusRule")
+    expected = []
+    for path in sorted(CHART.glob("rules/*")):
+        expected += YAML(typ="safe").load(path)["groups"]
+    assert expected
+    assert rules["spec"]["groups"] == expected
 
-    config = config_of({})
+
+def test_alerts_link_to_configured_runbook() -> None:
+    groups = find_manifest(render(ALL_FEATURES), "PrometheusRule")["spec"]["groups"]
+    alerts = [rule for group in groups for rule in group["rules"] if "alert" in rule]
+    assert alerts
+    for alert in alerts:
+        anchor = alert["alert"].lower()
+        assert alert["annotations"]["runbook_url"] == f"https://wiki.example.org/runbook#{anchor}"
+
+
+def test_default_config_matches_quickwit_chart() -> None:
+    config = node_config({})
     assert config.cluster_id == "quickwit-quickwit"
     assert config.peer_seeds == ("quickwit-headless",)
-    assert (config.proxy.max_lag, config.proxy.forward, config.warnings) == (10.0, True, ())
-    config = config_of({"cluster": {"id": "logs", "peerSeeds": ["qw-headless.search", "10.0.0.7"]}})
-    assert (config.cluster_id, config.peer_seeds) == ("logs", ("qw-headless.search", "10.0.0.7"))
+    assert config.proxy.max_lag == 10.0
+    assert config.proxy.forward
     assert not config.proxy.search_only
-    assert config_of({"config": {"proxy": {"search_only": True}}}).proxy.search_only
+    assert config.warnings == ()
 
 
-def _selects(selector: Manifest, manifest: Manifest) -> bool:
-    labels = manifest["spec"]["template"]["metadata"]["labels"]
-    return selector.items() <= labels.items()
+def test_values_override_default_config() -> None:
+    config = node_config(
+        {
+            "cluster": {"id": "logs", "peerSeeds": ["qw-headless.search", "10.0.0.7"]},
+            "config": {"proxy": {"search_only": True, "cache": {"enabled": False}}},
+        }
+    )
+    assert config.cluster_id == "logs"
+    assert config.peer_seeds == ("qw-headless.search", "10.0.0.7")
+    assert config.proxy.search_only
+    assert not config.proxy.cache.enabled
 
 
-def test_every_object_concerns_pods_of_its_own_alone() -> None:
-    """Neither another role's, nor those of a second release in the same namespace."""
-    ours, others = template(ALL), template(release="standby-b")
-    pods = [one for one in [*ours, *others] if one["kind"] in {"Deployment", "Job"}]
-    for manifest in ours:
-        spec, name = manifest.get("spec", {}), manifest["metadata"]["name"]
+@pytest.mark.parametrize(
+    ("size", "size_bytes"), [("500M", 500e6), ("1.5Gi", 1.5 * 2**30), ("2Ti", 2 * 2**40)]
+)
+def test_cache_limit_is_derived_from_volume_size(size: str, size_bytes: float) -> None:
+    values = {"readReplica": {"cache": {"size": size}}}
+    config = node_config(values)
+    assert config.proxy.cache.max_size == int(0.9 * size_bytes)
+
+    deployment = find_manifest(render(values), "Deployment")
+    container = main_container(deployment)
+    assert {"name": "cache", "emptyDir": {"sizeLimit": size}} in pod_spec(deployment)["volumes"]
+    assert {"name": "cache", "mountPath": config.data_dir} in container["volumeMounts"]
+    assert container["resources"]["requests"]["ephemeral-storage"] == size
+
+
+def test_persistent_cache_uses_stateful_set() -> None:
+    cache_values = {"size": "20Gi", "persistence": {"enabled": True, "storageClass": "ssd"}}
+    manifests = render({"readReplica": {"cache": cache_values}, **AUTOSCALED})
+    validate(manifests)
+
+    (stateful_set,) = workloads(manifests)
+    (claim,) = stateful_set["spec"]["volumeClaimTemplates"]
+    assert claim["metadata"] == {"name": "cache"}
+    assert claim["spec"]["storageClassName"] == "ssd"
+    assert claim["spec"]["resources"] == {"requests": {"storage": "20Gi"}}
+    assert [volume["name"] for volume in pod_spec(stateful_set)["volumes"]] == ["config"]
+    assert pod_spec(stateful_set)["securityContext"]["fsGroup"] == 1005
+    assert "ephemeral-storage" not in main_container(stateful_set)["resources"]["requests"]
+    autoscaler = find_manifest(manifests, "HorizontalPodAutoscaler")
+    assert autoscaler["spec"]["scaleTargetRef"]["kind"] == "StatefulSet"
+
+
+def test_rollouts_and_evictions_wait_for_ready_replacement() -> None:
+    manifests = render()
+    deployment = find_manifest(manifests, "Deployment")
+    assert deployment["spec"]["strategy"]["rollingUpdate"]["maxUnavailable"] == 0
+    assert main_container(deployment)["readinessProbe"]["httpGet"]["path"] == "/health/readyz"
+    budget = find_manifest(manifests, "PodDisruptionBudget")
+    assert budget["spec"]["maxUnavailable"] < deployment["spec"]["replicas"]
+
+
+@pytest.mark.parametrize(
+    "writers", [None, (), ("indexer.example.org", "spiffe://example.org/router")]
+)
+def test_allowed_writers_apply_to_primary_nodes_and_routers(
+    writers: tuple[str, ...] | None,
+) -> None:
+    tls = {
+        "cert_path": "/tls/tls.crt",
+        "key_path": "/tls/tls.key",
+        "ca_path": "/tls/ca.crt",
+        "verify_client_cert": True,
+    }
+    values = {**ALL_ROLES, "config": {"grpc": {"tls": tls}, "proxy": {"allowed_writers": writers}}}
+    for component in ("metastore", "router"):
+        assert node_config(values, component).proxy.allowed_writers == writers
+
+
+def test_read_only_router_does_not_restrict_primary_nodes() -> None:
+    values = {**ALL_ROLES, "router": {"enabled": True, "readOnly": True}}
+    assert node_config(values, "router").proxy.allowed_writers == ()
+    assert node_config(values, "metastore").proxy.allowed_writers is None
+
+
+def reachable_ports(manifests: list[Manifest], peer: Manifest) -> set[tuple[str, int]]:
+    """Return the `(component, port)` pairs that the network policies open to a peer."""
+    reachable = set()
+    for component in SERVICE_BY_COMPONENT:
+        for rule in find_manifest(manifests, "NetworkPolicy", component)["spec"]["ingress"]:
+            # To Kubernetes, an empty `from` means everyone.
+            if not rule.get("from") or peer in rule["from"]:
+                reachable.update((component, port["port"]) for port in rule["ports"])
+    return reachable
+
+
+def test_network_policy_separates_readers_writers_and_monitoring() -> None:
+    manifests = render(ALL_FEATURES)
+    assert reachable_ports(manifests, READER) == {("read-replica", 7281)}
+    assert reachable_ports(manifests, WRITER) == {(name, 7281) for name in SERVICE_BY_COMPONENT}
+    assert reachable_ports(manifests, PROMETHEUS) == {(name, 7280) for name in SERVICE_BY_COMPONENT}
+
+
+def test_network_policy_admits_only_cluster_members_by_default() -> None:
+    manifests = render({**ALL_ROLES, "networkPolicy": {"enabled": True}})
+    assert reachable_ports(manifests, {"namespaceSelector": {}}) == set()
+    quickwit = {"podSelector": {"matchLabels": {"app.kubernetes.io/name": "quickwit"}}}
+    assert {port for _, port in reachable_ports(manifests, quickwit)} == {7281, 7282}
+
+
+@pytest.mark.parametrize(
+    "restriction",
+    [
+        {"router": {"enabled": True, "readOnly": True}},
+        {"config": {"proxy": {"allowed_writers": []}}},
+    ],
+)
+def test_readers_can_reach_routers_that_restrict_writes(restriction: Values) -> None:
+    policy = {"enabled": True, "readers": [READER]}
+    manifests = render({**ALL_ROLES, "networkPolicy": policy, **restriction})
+    assert reachable_ports(manifests, READER) == {("read-replica", 7281), ("router", 7281)}
+
+
+def test_selectors_do_not_match_other_roles_or_releases() -> None:
+    release = render(ALL_FEATURES)
+    other_release = render(release="standby-b")
+    other_names = {manifest["metadata"]["name"] for manifest in other_release}
+    for manifest in release:
+        name = manifest["metadata"]["name"]
+        assert name not in other_names
+        spec = manifest.get("spec", {})
         selector = spec.get("podSelector") or spec.get("selector")
         if selector is None:
             continue
-        found = [
-            one["metadata"]["name"]
-            for one in pods
-            if _selects(selector.get("matchLabels", selector), one)
-        ]
-        of_all = manifest["kind"] in {"NetworkPolicy", "PodMonitor"}
-        roles = ["metastore", "read-replica", "router"]
-        assert sorted(found) == ([f"{name}-{role}" for role in roles] if of_all else [name])
-    assert not {one["metadata"]["name"] for one in ours} & {
-        one["metadata"]["name"] for one in others
-    }
+        labels = selector.get("matchLabels", selector)
+        selected = sorted(
+            workload["metadata"]["name"]
+            for workload in workloads(release + other_release)
+            if labels.items() <= workload["spec"]["template"]["metadata"]["labels"].items()
+        )
+        if manifest["kind"] == "PodMonitor":
+            assert selected == [f"{name}-{component}" for component in SERVICE_BY_COMPONENT]
+        else:
+            assert selected == [name]
 
 
-def test_pods_are_as_users_and_the_restricted_security_standard_want_them() -> None:
-    manifests = template({**ALL, "fullnameOverride": "logs"})
+def test_common_values_apply_to_all_resources_and_pods() -> None:
+    manifests = render({**ALL_FEATURES, "fullnameOverride": "logs"})
     for manifest in manifests:
         assert manifest["metadata"]["name"].startswith("logs")
         assert manifest["metadata"]["labels"]["team"] == "search"
-    account = named(manifests, "ServiceAccount")["metadata"]
+    account = find_manifest(manifests, "ServiceAccount")["metadata"]
     assert account["annotations"] == {"example.org/role": "metastore"}
-    places = {}
-    for manifest in manifests:
-        if manifest["kind"] in {"Deployment", "Job"}:
-            assert manifest["spec"]["template"]["metadata"]["labels"]["team"] == "search"
-            spec = manifest["spec"]["template"]["spec"]
-            # A migration runs before there is an account.
-            assert spec.get("serviceAccountName", "logs") == account["name"]
-            places[manifest["metadata"]["name"]] = spec.get("nodeSelector"), spec.get("tolerations")
-            assert spec["securityContext"] == {
-                "runAsNonRoot": True,
-                "seccompProfile": {"type": "RuntimeDefault"},
-            }
-            (container,) = spec["containers"]
-            assert container["securityContext"] == {
-                "allowPrivilegeEscalation": False,
-                "capabilities": {"drop": ["ALL"]},
-                "readOnlyRootFilesystem": True,
-            }
-    assert places == {
-        "logs-metastore": ({"disk": "fast"}, None),
-        "logs-migration": ({"disk": "fast"}, None),
-        "logs-read-replica": (None, None),
-        "logs-router": (None, [{"operator": "Exists"}]),
+    for workload in workloads(manifests):
+        assert workload["spec"]["template"]["metadata"]["labels"]["team"] == "search"
+        assert pod_spec(workload)["priorityClassName"] == "search-critical"
+        assert main_container(workload)["image"].endswith(f"@{DIGEST}")
+        assert main_container(workload)["envFrom"] == ALL_FEATURES["extraEnvFrom"]
+        # The migration runs before the service account is created.
+        expected_account = None if workload["kind"] == "Job" else account["name"]
+        assert pod_spec(workload).get("serviceAccountName") == expected_account
+
+
+def test_scheduling_values_apply_per_role() -> None:
+    placement = {}
+    for workload in workloads(render(ALL_FEATURES)):
+        spec = pod_spec(workload)
+        placement[workload["metadata"]["name"]] = (
+            spec.get("nodeSelector"),
+            spec.get("tolerations"),
+        )
+    assert placement == {
+        "metastore-proxy-metastore": ({"disk": "fast"}, None),
+        "metastore-proxy-migration": ({"disk": "fast"}, None),
+        "metastore-proxy-read-replica": (None, None),
+        "metastore-proxy-router": (None, [{"operator": "Exists"}]),
     }
 
 
-def test_a_migration_that_fails_ends_before_helm_gives_up() -> None:
-    """Helm then shows its log, and removes it."""
-    job = named(template(ALL), "Job")
+def test_pods_meet_restricted_security_standard() -> None:
+    for workload in workloads(render(ALL_FEATURES)):
+        assert pod_spec(workload)["securityContext"] == {
+            "runAsNonRoot": True,
+            "seccompProfile": {"type": "RuntimeDefault"},
+        }
+        assert main_container(workload)["securityContext"] == {
+            "allowPrivilegeEscalation": False,
+            "capabilities": {"drop": ["ALL"]},
+            "readOnlyRootFilesystem": True,
+        }
+
+
+def test_sidecars_are_native_so_that_migration_job_can_complete() -> None:
+    values = {**ALL_FEATURES, "sidecars": [SIDECAR]}
+    manifests = render(values)
+    validate([find_manifest(manifests, "Job")], oldest_version="1.29")
+    for workload in workloads(manifests):
+        assert pod_spec(workload)["initContainers"] == [
+            {**SIDECAR, "restartPolicy": "Always"},
+            INIT_CONTAINER,
+        ]
+    result = helm("template", CHART, "--kube-version=1.28", "--values=-", stdin=json.dumps(values))
+    assert "sidecars requires Kubernetes 1.29" in result.stderr
+
+
+def test_migration_fails_before_helm_times_out() -> None:
+    job = find_manifest(render(ALL_FEATURES), "Job")
     assert job["metadata"]["annotations"]["helm.sh/hook-delete-policy"].endswith(",hook-failed")
-    # Kubernetes waits 10 s before it tries again, and then twice as long each time.
+    # The Job controller's backoff starts at 10 s and doubles with each retry.
     assert sum(10 * 2**attempt for attempt in range(job["spec"]["backoffLimit"])) < 200
 
 
-SCALED = {"autoscaling": {"enabled": True}}
-
-
-class _Kubernetes(BaseHTTPRequestHandler):
-    """Of Kubernetes' API what Helm asks for. An autoscaler has given the Deployment 7 pods."""
+class FakeKubernetesApi(BaseHTTPRequestHandler):
+    """The endpoints that Helm queries, for a cluster where the Deployment has scaled to 7 pods."""
 
     def do_GET(self) -> None:
-        path, found = self.path.partition("?")[0], template(SCALED)
-        versions = [one["apiVersion"] for one in found if "/" in one["apiVersion"]]
-        answer: Manifest = {}
-        if path in {"/api", "/version"}:
-            answer = {"versions": ["v1"], "major": "1", "minor": "37", "gitVersion": "v1.37.0"}
-        elif path == "/apis":
-            groups = {version.partition("/")[0]: version for version in versions}
-            answer["groups"] = [
-                {"name": name, "versions": [{"groupVersion": version, "version": version[-2:]}]}
-                for name, version in groups.items()
-            ]
-        elif path.endswith("/deployments/metastore-proxy-read-replica"):
-            answer = {**named(found, "Deployment"), "spec": {"replicas": 7}}
-        elif (version := path.removeprefix("/apis/").removeprefix("/api/")) in {"v1", *versions}:
-            kinds = {one["kind"] for one in found if one["apiVersion"] == version}
-            resources = [
-                {"name": f"{kind.lower()}s", "kind": kind, "namespaced": True} for kind in kinds
-            ]
-            answer = {"groupVersion": version, "resources": resources}
-        self.send_response(200 if answer else 404)
+        body = self._lookup(self.path.partition("?")[0])
+        self.send_response(200 if body else 404)
         self.send_header("Content-Type", "application/json")
         self.end_headers()
-        self.wfile.write(json.dumps(answer).encode())
+        self.wfile.write(json.dumps(body).encode())
+
+    def _lookup(self, path: str) -> Manifest:
+        manifests = render(AUTOSCALED)
+        if path in {"/api", "/version"}:
+            return {"versions": ["v1"], "major": "1", "minor": "37", "gitVersion": "v1.37.0"}
+        if path == "/apis":
+            groups = []
+            for api_version in {manifest["apiVersion"] for manifest in manifests} - {"v1"}:
+                name, version = api_version.split("/")
+                versions = [{"groupVersion": api_version, "version": version}]
+                groups.append({"name": name, "versions": versions})
+            return {"groups": groups}
+        if path.endswith("/deployments/metastore-proxy-read-replica"):
+            return {**find_manifest(manifests, "Deployment"), "spec": {"replicas": 7}}
+
+        api_version = path.removeprefix("/apis/").removeprefix("/api/")
+        resources = [
+            {"name": f"{manifest['kind'].lower()}s", "kind": manifest["kind"], "namespaced": True}
+            for manifest in manifests
+            if manifest["apiVersion"] == api_version
+        ]
+        return {"groupVersion": api_version, "resources": resources} if resources else {}
 
     def log_message(self, *_: object) -> None:
-        """Say nothing."""
+        """Suppress the access log."""
 
 
-def test_autoscaling_keeps_the_size_of_a_running_release() -> None:
-    template(SCALED)
-    with ThreadingHTTPServer(("127.0.0.1", 0), _Kubernetes) as server:
+def test_upgrade_preserves_autoscaled_replica_count() -> None:
+    render(AUTOSCALED)  # Cache the manifests for the request handler.
+    with ThreadingHTTPServer(("127.0.0.1", 0), FakeKubernetesApi) as server:
         Thread(target=server.serve_forever, daemon=True).start()
-        api = ("--kube-apiserver", f"http://127.0.0.1:{server.server_port}", "--dry-run=server")
-        options = ("--namespace", "quickwit", "--set", "autoscaling.enabled=true")
-        unchecked = ("--is-upgrade", "--disable-openapi-validation")
-        done = helm("template", "metastore-proxy", CHART, *options, *api, *unchecked)
+        result = helm(
+            "template",
+            "metastore-proxy",
+            CHART,
+            "--namespace=quickwit",
+            "--set=autoscaling.enabled=true",
+            f"--kube-apiserver=http://127.0.0.1:{server.server_port}",
+            "--dry-run=server",
+            "--is-upgrade",
+            "--disable-openapi-validation",
+        )
         server.shutdown()
-    assert "\n  replicas: 7\n" in done.stdout, done.stderr
+    assert "\n  replicas: 7\n" in result.stdout, result.stderr
 
 
-def test_a_password_can_come_from_another_secret_than_the_uri() -> None:
+def test_password_can_come_from_separate_secret() -> None:
     database = {
         "uri": "postgresql://quickwit_ro@replica/quickwit",
         "passwordSecret": {"name": "postgres-app"},
     }
-    deployment = named(template({"readReplica": {"database": database}}), "Deployment")
-    (container,) = deployment["spec"]["template"]["spec"]["containers"]
-    environment = {one.pop("name"): one for one in container["env"]}
-    assert environment["QW_METASTORE_READ_REPLICA_URI"] == {"value": database["uri"]}
+    deployment = find_manifest(render({"readReplica": {"database": database}}), "Deployment")
+    environment = main_container(deployment)["env"]
+    assert {"name": "QW_METASTORE_READ_REPLICA_URI", "value": database["uri"]} in environment
     secret = {"name": "postgres-app", "key": "password"}
-    assert environment["PGPASSWORD"] == {"valueFrom": {"secretKeyRef": secret}}
+    assert {"name": "PGPASSWORD", "valueFrom": {"secretKeyRef": secret}} in environment

@@ -1,4 +1,4 @@
-"""`docker-compose.yml`, as Docker Compose itself reads it. That needs no engine."""
+"""Checks `docker-compose.yml` as parsed by Docker Compose, which needs no Docker daemon."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from proxy.config import load_config
-from tests.deploy.containers import IMAGE, ROOT, instructions
+from tests.deploy.containers import DOCKER_DIRECTORY, ROOT, instructions
 from tests.support.programs import find_program
 
 NODES = ["migrate", "metastore", "replica-1", "replica-2", "router"]
@@ -21,10 +21,10 @@ NODES = ["migrate", "metastore", "replica-1", "replica-2", "router"]
 
 @cache
 def services() -> dict[str, Any]:
-    """Return all services. Nothing is set that the file could take its values from."""
+    """Return the services of all profiles, with every variable at its default."""
     program = find_program("docker-compose")
     options = ("--env-file", os.devnull, "--profile", "*")
-    done = subprocess.run(
+    result = subprocess.run(
         [program, *options, "config", "--format", "json"],
         cwd=ROOT,
         env={},
@@ -32,22 +32,23 @@ def services() -> dict[str, Any]:
         text=True,
         check=False,
     )
-    assert (done.returncode, done.stderr) == (0, "")
-    found: dict[str, Any] = json.loads(done.stdout)["services"]
-    return found
+    assert (result.returncode, result.stderr) == (0, "")
+    return json.loads(result.stdout)["services"]
 
 
 @pytest.mark.parametrize("name", NODES)
-def test_a_node_accepts_its_configuration(name: str) -> None:
+def test_node_config_is_valid(name: str) -> None:
     service = services()[name]
     role = service["command"][-1].replace("migrate", "metastore")
-    config = load_config(IMAGE / "node.yaml", environ=service["environment"], services=[role])
+    config = load_config(
+        DOCKER_DIRECTORY / "node.yaml", environ=service["environment"], services=[role]
+    )
     assert config.warnings == ()
     assert set(config.peer_seeds) <= services().keys()
 
 
-def test_the_modes_of_a_checkout_do_not_matter() -> None:
-    """Nothing of it is mounted: images have copies that every user can read."""
+def test_host_file_permissions_do_not_matter() -> None:
+    """Files are copied into the images as world-readable, never bind-mounted."""
     for service in services().values():
         assert {mount["type"] for mount in service.get("volumes", [])} <= {"volume"}
         assert service["pull_policy"] == "build"
@@ -57,13 +58,27 @@ def test_the_modes_of_a_checkout_do_not_matter() -> None:
                 _, mode, source, _ = line.split()
                 assert mode == "--chmod=755"
                 assert (Path(build["context"]) / source).exists(), line
-    # A directory that it makes has the same mode.
+    # COPY applies the same mode to any directory it creates, so the execute bit is required.
     assert instructions()["COPY"].startswith("--chmod=755 ")
 
 
-def test_ports_are_open_to_this_machine_alone() -> None:
+def test_ports_are_published_only_on_localhost() -> None:
     ports = [port for service in services().values() for port in service.get("ports", [])]
     assert {port["host_ip"] for port in ports} == {"127.0.0.1"}
-    # What the last service tells to open.
-    said = re.findall(r"localhost:(\d+)", services()["ready"]["command"][0])
-    assert set(said) < {port["published"] for port in ports}
+    # Every address that the `ready` service prints must be published.
+    printed_ports = re.findall(r"localhost:(\d+)", services()["ready"]["command"][0])
+    assert set(printed_ports) < {port["published"] for port in ports}
+
+
+@pytest.mark.parametrize("name", ["replica-1", "replica-2"])
+def test_replica_node_keeps_cache_in_its_own_volume(name: str) -> None:
+    service = services()[name]
+    config = load_config(
+        DOCKER_DIRECTORY / "node.yaml",
+        environ=service["environment"],
+        services=["metastore_read_replica"],
+    )
+    data_dir = str(Path(instructions()["WORKDIR"]) / config.data_dir)
+    (volume,) = service["volumes"]
+    assert volume["source"] == name
+    assert volume["target"] == data_dir == instructions()["VOLUME"]

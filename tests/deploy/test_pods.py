@@ -1,108 +1,146 @@
-"""The chart's pods, run as the kubelet runs them: what is rendered works."""
+"""Runs the chart's pods as local processes, with their rendered config, environment and probes."""
 
 from __future__ import annotations
 
 import signal
+from dataclasses import dataclass
 from pathlib import Path
 
 from proxy.client import MetastoreClient, NotFound
 from proxy.proto.quickwit import metastore_pb2 as pb
-from tests.deploy.containers import Container, Machine
-from tests.deploy.helm import Manifest, named, template
-from tests.deploy.roles import OWNER, READ_ONLY, READ_WRITE, granted_database
-from tests.support.documents import compact, index_config
+from proxy.routing.consistency import CACHE
+from tests.deploy.containers import Container, ContainerHost
+from tests.deploy.helm import Manifest, find_manifest, main_container, render
+from tests.deploy.roles import OWNER, READ_ONLY, READ_WRITE, provisioned_database
+from tests.support.cluster import create_request
+from tests.support.plain import PlainClient
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 VALUES = {
     "metastore": {"enabled": True, "migration": {"enabled": True}},
     "router": {"enabled": True},
-    # Services stop naming a pod at once here, and on a busy machine any call may be slow.
+    # There are no Service endpoints to wait for, and any request can be slow on a busy machine.
     "config": {"proxy": {"shutdown_delay": "100ms", "slow_query_threshold": "0s"}},
 }
+READ_REQUEST = pb.IndexMetadataRequest(index_id="web-logs")
 
 
-def start_pod(machine: Machine, workload: Manifest, config: str, secret: Manifest) -> Container:
-    """Start a pod of a Deployment or a Job. `config` is that of the ConfigMap."""
-    name, address = f"{workload['metadata']['name']}-x2k9q", machine.next_address()
-    fields = {
-        "metadata.name": name,
-        "status.podIP": address,
-        "metadata.labels['topology.kubernetes.io/zone']": "",
-    }
-    spec = workload["spec"]["template"]["spec"]
-    (described,) = spec["containers"]
-    environment = {}
-    for one in described["env"]:
-        source = one.get("valueFrom", {})
-        if reference := source.get("secretKeyRef"):
+@dataclass
+class FakeKubelet:
+    """Starts the pods of a rendered release.
+
+    Attributes:
+        host: Runs the containers.
+        manifests: The release's resources.
+        secret: The contents of the `metastore-proxy` Secret.
+        seed_address: The address that Service names resolve to, which is that of the first node.
+    """
+
+    host: ContainerHost
+    manifests: list[Manifest]
+    secret: dict[str, str]
+    seed_address: str | None = None
+
+    def start(self, kind: str, component: str) -> Container:
+        """Start one pod of a workload."""
+        workload = find_manifest(self.manifests, kind, component)
+        name = f"{workload['metadata']['name']}-x2k9q"
+        container = main_container(workload)
+        environment = {entry["name"]: self._resolve(entry, name) for entry in container["env"]}
+        mounts = {mount["name"]: mount["mountPath"] for mount in container.get("volumeMounts", [])}
+        if "config" in mounts:
+            assert environment["QW_CONFIG"] == mounts["config"]
+            environment["QW_CONFIG"] = str(self._write_config(component, mounts))
+        return self.host.start(name, container["args"], environment)
+
+    async def check_probes(self, component: str, pod: Container) -> None:
+        """Wait until a pod is ready, and assert that all of its probes pass."""
+        container = main_container(find_manifest(self.manifests, "Deployment", component))
+        ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+        await pod.wait_ready(ports["health"])
+        for kind in ("startupProbe", "livenessProbe", "readinessProbe"):
+            probe = container[kind]["httpGet"]
+            assert await pod.probe(probe["path"], ports[probe["port"]])
+
+    def _resolve(self, entry: Manifest, pod_name: str) -> str:
+        if "value" in entry:
+            return entry["value"]
+        if reference := entry["valueFrom"].get("secretKeyRef"):
             assert reference["name"] == "metastore-proxy"
-            environment[one["name"]] = secret[reference["key"]]
-        elif source:
-            environment[one["name"]] = fields[source["fieldRef"]["fieldPath"]]
-        else:
-            environment[one["name"]] = one["value"]
-    for mount in described.get("volumeMounts", []):
-        if mount["name"] == "local-copy":
-            continue
-        path = machine.directory / f"{name}.yaml"
+            return self.secret[reference["key"]]
+        fields = {
+            "metadata.name": pod_name,
+            "status.podIP": self.host.next_address(),
+            "metadata.labels['topology.kubernetes.io/zone']": "",
+        }
+        return fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
+
+    def _write_config(self, component: str, mounts: dict[str, str]) -> Path:
+        config = find_manifest(self.manifests, "ConfigMap", component)["data"]["node.yaml"]
+        if self.seed_address is None:
+            self.seed_address = self.host.next_address()
+        for service in ("quickwit-headless", "metastore-proxy-metastore"):
+            config = config.replace(service, self.seed_address)
+        if "cache" in mounts:
+            config = config.replace(mounts["cache"], str(self.host.directory / "cache"))
+        path = self.host.directory / f"{component}.yaml"
         path.write_text(config)
-        assert environment["QW_CONFIG"] == mount["mountPath"]
-        environment["QW_CONFIG"] = str(path)
-    return machine.start(name, described["args"], environment)
+        return path
 
 
-async def test_a_cluster_of_pods(pg: PostgresPair, tmp_path: Path) -> None:
-    manifests = template(VALUES)
-    config = named(manifests, "ConfigMap")["data"]["node.yaml"]
-    host = Machine(tmp_path)
-    async with granted_database(pg) as database:
-        # With a line's end, as `kubectl create secret --from-file` leaves it.
+async def is_served_by(replica: Container, client: MetastoreClient) -> bool:
+    try:
+        response = await client.rpc.index_metadata(READ_REQUEST)
+    except NotFound:
+        return False
+    return response.served_by == replica.name
+
+
+async def serves_from_cache(replica: Container) -> bool:
+    request = pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
+    async with PlainClient(f"{replica.address}:7281") as client:
+        _, metadata = await client.call("ListIndexesMetadata", request)
+    return CACHE in metadata
+
+
+async def terminate(*pods: Container) -> None:
+    """Stop pods, and assert that they exit cleanly without having logged a warning."""
+    for pod in pods:
+        pod.send_signal(signal.SIGTERM)
+    for pod in pods:
+        assert await pod.wait(30) == 0, pod.log
+        assert "WARN" not in pod.log, pod.log
+
+
+async def test_rendered_pods_form_working_cluster(pg: PostgresPair, tmp_path: Path) -> None:
+    manifests = render(VALUES)
+    async with provisioned_database(pg) as database:
+        # `kubectl create secret --from-file` keeps the trailing newline.
         secret = {
             "owner-uri": f"{database.uris_as(OWNER)[0]}\n",
             "primary-uri": f"{database.uris_as(READ_WRITE)[0]}\n",
             "replica-uri": f"{database.uris_as(READ_ONLY)[1]}\n",
         }
-        migration = start_pod(host, named(manifests, "Job"), "", secret)
+        kubelet = FakeKubelet(ContainerHost(tmp_path), manifests, secret)
+        migration = kubelet.start("Job", "migration")
         assert await migration.wait(60) == 0, migration.log
         await pg.wait_caught_up()
-        # The names of Services are those of pods here.
-        for name in ("quickwit-headless", "metastore-proxy-metastore"):
-            config = config.replace(name, host.next_address())
-        pods = {
-            component: start_pod(host, named(manifests, "Deployment", component), config, secret)
-            for component in ("-metastore", "-read-replica", "-router")
-        }
-        for name, pod in pods.items():
-            (described,) = named(manifests, "Deployment", name)["spec"]["template"]["spec"][
-                "containers"
-            ]
-            ports = {port["name"]: port["containerPort"] for port in described["ports"]}
-            await pod.wait_ready(ports["health"])
-            for kind in ("startupProbe", "livenessProbe", "readinessProbe"):
-                probe = described[kind]["httpGet"]
-                assert await pod.passes(probe["path"], ports[probe["port"]])
 
-        router, replica = pods["-router"], pods["-read-replica"]
-        async with MetastoreClient(
-            primaries=[f"{router.address}:7281"], allow_writes=True
-        ) as client:
-            request = pb.CreateIndexRequest(index_config_json=compact(index_config("web-logs")))
-            await client.rpc.create_index(request, timeout=30)
+        primary = kubelet.start("Deployment", "metastore")
+        replica = kubelet.start("Deployment", "read-replica")
+        router = kubelet.start("Deployment", "router")
+        await kubelet.check_probes("metastore", primary)
+        await kubelet.check_probes("read-replica", replica)
+        await kubelet.check_probes("router", router)
 
-            async def is_served_by_the_replica() -> bool:
-                read = pb.IndexMetadataRequest(index_id="web-logs")
-                try:
-                    return (await client.rpc.index_metadata(read)).served_by == replica.name
-                except NotFound:
-                    return False
-
-            await until(is_served_by_the_replica)
+        router_address = f"{router.address}:7281"
+        async with MetastoreClient(primaries=[router_address], allow_writes=True) as client:
+            await client.rpc.create_index(create_request("web-logs"), timeout=30)
+            await until(lambda: is_served_by(replica, client))
+        await until(lambda: serves_from_cache(replica), lambda: replica.log)
         await until(lambda: router.execute("metastore-proxy", "status").returncode == 0)
-        # A router whose nodes go first complains.
-        for stopping in ([router], [pods["-metastore"], replica]):
-            for pod in stopping:
-                pod.send_signal(signal.SIGTERM)
-            for pod in stopping:
-                assert await pod.wait(30) == 0, pod.log
-                assert "WARN" not in pod.log, pod.log
+
+        # Stop the router first, because it logs a warning when it loses its backends.
+        await terminate(router)
+        await terminate(primary, replica)

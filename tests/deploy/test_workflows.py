@@ -1,4 +1,4 @@
-"""The workflows for GitHub: what runs on a push, and what a tag releases."""
+"""Tests for the GitHub Actions workflows."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from ruamel.yaml import YAML
 
 from proxy import __version__
 from tests.deploy.containers import ROOT
-from tests.deploy.helm import named, template
+from tests.deploy.helm import find_manifest, main_container, render
 from tests.support.programs import find_program
 
 WORKFLOWS: Final = ROOT / ".github" / "workflows"
-# Says what it was called with, and does nothing.
+# A fake command that only records its arguments.
 STUB: Final = '#!/bin/sh\necho "$(basename "$0") $*" >>"$CALLS"\n'
 
 
 def test_actionlint() -> None:
-    found = find_program("actionlint")
-    done = subprocess.run([found], cwd=ROOT, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout + done.stderr) == (0, "")
+    actionlint = find_program("actionlint")
+    result = subprocess.run([actionlint], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout + result.stderr) == (0, "")
 
 
 def test_actions_are_pinned() -> None:
@@ -33,8 +33,8 @@ def test_actions_are_pinned() -> None:
         assert re.fullmatch(r"[\w/-]+@[0-9a-f]{40} # v[\d.]+", action)
 
 
-def test_a_tag_releases_image_chart_and_notes(tmp_path: Path) -> None:
-    """Each command of the workflow but those that talk to GitHub."""
+def test_release_publishes_image_chart_and_notes(tmp_path: Path) -> None:
+    """Runs the release job's shell steps, with stubs for the commands that contact GitHub."""
     checkout = tmp_path / "checkout"
     shutil.copytree(ROOT / "config", checkout / "config")
     (checkout / "proxy").mkdir()
@@ -64,11 +64,11 @@ def test_a_tag_releases_image_chart_and_notes(tmp_path: Path) -> None:
 
     image = f"ghcr.io/acme/metastore-proxy:{__version__}"
     calls = (tmp_path / "calls").read_text()
-    assert f"--tag {image} --push" in calls
+    assert f"--sbom=true --provenance=mode=max --tag {image} --push" in calls
     assert f"helm push metastore-proxy-{__version__}.tgz oci://ghcr.io/acme/charts\n" in calls
     (chart,) = checkout.glob("*.tgz")
-    pod = named(template(chart=chart), "Deployment")["spec"]["template"]["spec"]
-    assert pod["containers"][0]["image"] == image
+    deployment = find_manifest(render(chart=chart), "Deployment")
+    assert main_container(deployment)["image"] == image
     notes = (checkout / "notes.md").read_text()
     assert notes.startswith("\n### Before you upgrade\n")
     assert "\n## " not in notes

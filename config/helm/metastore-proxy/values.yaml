@@ -1,51 +1,60 @@
-# With these values the chart installs two nodes on a streaming replica of PostgreSQL, and a Service.
-# They need one thing of yours, a Secret with the replica's URI:
+# By default, the chart installs two replica nodes and a Service. The only prerequisite is a Secret
+# containing the URI of a PostgreSQL standby:
 #
 #   kubectl create secret generic metastore-proxy \
 #     --from-literal=replica-uri='postgresql://quickwit_ro:password@postgres-replica:5432/quickwit'
 #
-# All that is `enabled: false` below is a switch.
+# See docs/deploy.md for a walkthrough.
 
 # The Quickwit cluster that the nodes join.
 cluster:
-  # By default NAMESPACE-quickwit, the ID of a release `quickwit` of Quickwit's chart. To ask for it:
+  # Defaults to NAMESPACE-quickwit, which matches a Quickwit release named `quickwit`. To look it up:
   # kubectl exec quickwit-searcher-0 -- printenv QW_CLUSTER_ID
   id: ""
-  # Quickwit's headless Service; in another namespace `quickwit-headless.NAMESPACE`.
+  # Quickwit's headless Service. Use `quickwit-headless.NAMESPACE` if it is in another namespace.
   peerSeeds: [quickwit-headless]
 
 image:
   repository: metastore-proxy
-  # The chart's appVersion by default.
+  # Defaults to the chart's appVersion.
   tag: ""
+  # Pins the image, as in `sha256:...`. Takes precedence over the tag.
+  digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# In place of the release's name, with which all names begin.
+# Prefix for resource names. Derived from the release name by default.
 fullnameOverride: ""
-# For all objects and pods.
+# Labels added to all resources and pods.
 additionalLabels: {}
-# Nodes never call Kubernetes; the annotations tie them to an identity of your cloud.
+# Nodes do not use the Kubernetes API. Use the annotations to bind a cloud workload identity.
 serviceAccount:
   create: true
   annotations: {}
   name: ""
 
-# Nodes on a PostgreSQL replica. Quickwit's searchers send their reads here once Quickwit's config has
-# `searcher.use_metastore_read_replica: true`. For another replica install another release.
+# Replica nodes. Searchers use them when Quickwit's config sets `searcher.use_metastore_read_replica:
+# true`. Install one release per standby.
 readReplica:
   enabled: true
   replicaCount: 2
   database:
-    # The Secret with the URI.
+    # The Secret that contains the database URI.
     uriSecret: {name: metastore-proxy, key: replica-uri}
-    # Or the URI without its password, such as postgresql://quickwit_ro@postgres-replica:5432/quickwit,
-    # and the Secret with the password.
+    # Alternatively, a URI without a password (postgresql://quickwit_ro@postgres-replica:5432/quickwit)
+    # and a Secret that contains the password.
     uri: ""
     passwordSecret: {name: "", key: password}
-  # The most that the local copy of the metastore may take on a machine's disk. A million splits take 1.7Gi,
-  # and twice that while the copy is loaded anew. Kubernetes evicts a pod that takes more.
-  localCopyLimit: 4Gi
+  cache:
+    # Size of each pod's cache volume. `proxy.cache.max_size` is set to 90% of it, so a node whose cache
+    # does not fit falls back to SQL instead of being evicted.
+    size: 4Gi
+    # Run a StatefulSet with persistent volumes, so that the cache survives pod replacement. If disabled,
+    # the cache is in an emptyDir, and each pod requests `size` of ephemeral storage.
+    persistence:
+      enabled: false
+      # Defaults to the cluster's default storage class.
+      storageClass: ""
   resources:
     requests: {cpu: 250m, memory: 128Mi}
     limits: {memory: 512Mi}
@@ -53,7 +62,7 @@ readReplica:
   tolerations: []
   affinity: {}
 
-# Nodes on the primary in place of Quickwit's, whose chart then has `metastore.replicaCount: 0`.
+# Primary nodes. To replace Quickwit's own, also set `metastore.replicaCount: 0` in Quickwit's chart.
 metastore:
   enabled: false
   replicaCount: 2
@@ -67,8 +76,8 @@ metastore:
   nodeSelector: {}
   tolerations: []
   affinity: {}
-  # A Job that completes the schema before each install and upgrade, as the owner of the tables. Without
-  # it the nodes do so when they start, and the user of their URI must own the tables.
+  # Run migrations in a Job, as the table owner, before each install and upgrade. If disabled, the
+  # primary nodes migrate at startup, and their database user must own the tables.
   migration:
     enabled: false
     database:
@@ -76,10 +85,12 @@ metastore:
       uri: ""
       passwordSecret: {name: "", key: password}
 
-# The routing client as a Service, for gRPC callers that are not members of the cluster.
+# Routers, for gRPC clients that are not cluster members.
 router:
   enabled: false
   replicaCount: 2
+  # Deny all writes at the routers, regardless of `config.proxy.allowed_writers`. Works without TLS.
+  readOnly: false
   resources:
     requests: {cpu: 250m, memory: 128Mi}
     limits: {memory: 512Mi}
@@ -87,36 +98,48 @@ router:
   tolerations: []
   affinity: {}
 
-# Quickwit's node config with our section `proxy`. Cluster, addresses, ports and databases have no place
+# The node config for all roles; see docs/configuration.md. The chart sets the cluster ID, addresses,
+# ports, database URIs and cache size limit, so those keys are not accepted here.
 # here: the chart sets them.
 config:
+  # Mount path of the cache volume.
+  data_dir: /quickwit/qwdata
   grpc:
-    # A peer that vanished with its machine is noticed, and its calls go elsewhere.
+    # Detects peers whose host has failed, so that requests move to another node.
     keep_alive: {interval: 10s, timeout: 5s}
   proxy:
-    # Whether this cluster only searches, on the database of another one: docs/search-only.md.
+    # Enable if this cluster only searches another cluster's data. See docs/search-only.md.
     search_only: false
+    # Client certificate identities that may write, enforced by primary nodes and routers. Include the
+    # routers' own identity. If unset, every client may write; an empty list denies all writes.
+    # allowed_writers: [quickwit.example.org, metastore.example.org]
     router:
-      # Searchers send their reads to the replica nodes themselves.
+      # Searchers connect directly to the replica nodes.
       advertise_as: none
-    # A pod that ends serves on until no Service names it any more.
+    # Keep serving after SIGTERM until the pod has been removed from all Services.
     shutdown_delay: 5s
     log_format: json
 
-# After 5 s less than this a node that ends gives up the calls that are left.
+# A terminating node cancels its remaining requests 5 s before this period expires.
 terminationGracePeriodSeconds: 30
-
-# The rest is for all pods.
-extraEnv: []
-# Certificates for `grpc.tls` and `rest.tls` of the config, or the CA of a database.
-extraVolumes: []
-extraVolumeMounts: []
 podAnnotations:
   prometheus.io/scrape: "true"
   prometheus.io/port: "7280"
+
+# The following values apply to all pods, including the migration Job.
+priorityClassName: ""
+# Containers such as the Cloud SQL Auth Proxy. They run as native sidecars (Kubernetes 1.29 or newer),
+# which start before `initContainers` and stop after the node has drained or the migration has finished.
+sidecars: []
+initContainers: []
+extraEnv: []
+extraEnvFrom: []
+# For example, the certificates for `grpc.tls` and `rest.tls`, or the database's CA.
+extraVolumes: []
+extraVolumeMounts: []
 podSecurityContext:
   runAsNonRoot: true
-  # Any other number will do. `null` lets the cluster choose, as OpenShift wants it.
+  # Any user ID works. On OpenShift, set this to `null` to let the cluster assign one.
   runAsUser: 1005
   seccompProfile: {type: RuntimeDefault}
 securityContext:
@@ -124,36 +147,42 @@ securityContext:
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
 
-# Replica nodes and routers come and go with their load; `replicaCount` is then the least.
+# Scale replica nodes and routers with load. `replicaCount` becomes the minimum.
 autoscaling:
   enabled: false
   maxReplicas: 8
-  # As a HorizontalPodAutoscaler (autoscaling/v2) has them.
+  # HorizontalPodAutoscaler metrics (autoscaling/v2).
   metrics:
     - type: Resource
       resource:
         name: cpu
         target: {type: Utilization, averageUtilization: 70}
 
-# Lets only these reach the pods; it concerns no others. Lists as in `from` of a NetworkPolicy.
+# Restricts ingress to this release's pods. Each list has the format of a NetworkPolicy's `from` field,
+# except that an empty list allows no one.
 networkPolicy:
   enabled: false
-  # gRPC, besides Quickwit's pods and our own.
-  clients: []
-  # Metrics and status page.
-  monitoring:
-    - namespaceSelector: {}
-  # Quickwit's pods, in the same namespace unless a `namespaceSelector` says otherwise.
+  # gRPC access to replica nodes. Also to routers, if `router.readOnly` or
+  # `config.proxy.allowed_writers` restricts writes.
+  readers: []
+  # gRPC access to all nodes.
+  writers: []
+  # HTTP access to metrics and the status page. Add your Prometheus here.
+  monitoring: []
+  # Quickwit's pods. Like metastore-proxy pods, they have gossip and gRPC access to all nodes. Add a
+  # `namespaceSelector` if they are in another namespace.
   quickwit:
     - podSelector:
         matchLabels: {app.kubernetes.io/name: quickwit}
 
-# Objects for the Prometheus operator.
+# Resources for the Prometheus Operator.
 monitoring:
   podMonitor: false
   rules: false
+  # URL of config/prometheus/RUNBOOK.md or your copy of it. Each alert links to its own section.
+  runbookUrl: ""
   interval: 15s
-  # What the operator selects them by, such as `release: kube-prometheus-stack`.
+  # Labels that the operator selects on, such as `release: kube-prometheus-stack`.
   labels: {}
-  # With `rest.tls` in the config: how Prometheus verifies the pods.
+  # TLS settings for scraping, used when `config.rest.tls` is set.
   tlsConfig: {}

@@ -23,7 +23,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end -}}
 
-{{/* The environment of a container that has the database `database` in `variable`. */}}
+{{/* Environment entries that set `.variable` to the URI from the `.database` values. */}}
 {{- define "metastore-proxy.database" -}}
 - name: {{ .variable }}
 {{- with .database }}
@@ -41,11 +41,31 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 {{- end -}}
 
-{{/* What the pods of nodes and of the migration have in common: `root` is the chart's, `role` the role's values. */}}
+{{/* Pod spec fields shared by nodes and the migration Job. Takes the `.root` context and the `.role` values. */}}
 {{- define "metastore-proxy.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
-securityContext: {{ toJson .root.Values.podSecurityContext }}
+{{- $security := deepCopy .root.Values.podSecurityContext }}
+{{- if and ((.role.cache).persistence).enabled $security.runAsUser }}
+{{- /* A new volume is owned by root. OnRootMismatch keeps the cache file private on later mounts. */}}
+{{- $security = merge $security (dict "fsGroup" $security.runAsUser "fsGroupChangePolicy" "OnRootMismatch") }}
+{{- end }}
+securityContext: {{ toJson $security }}
+{{- with .root.Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
+{{- if and .root.Values.sidecars (semverCompare "<1.29.0-0" .root.Capabilities.KubeVersion.Version) }}
+{{- fail "sidecars requires Kubernetes 1.29 or newer" }}
+{{- end }}
+{{- if or .root.Values.sidecars .root.Values.initContainers }}
+initContainers:
+  {{- range .root.Values.sidecars }}
+  - {{ set (deepCopy .) "restartPolicy" "Always" | toJson }}
+  {{- end }}
+  {{- range .root.Values.initContainers }}
+  - {{ toJson . }}
+  {{- end }}
+{{- end }}
 {{- with .root.Values.imagePullSecrets }}
 imagePullSecrets: {{ toJson . }}
 {{- end }}
@@ -58,11 +78,45 @@ imagePullSecrets: {{ toJson . }}
 
 {{- define "metastore-proxy.container" -}}
 image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- with .Values.image.digest }}@{{ . }}{{ end }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext: {{ toJson .Values.securityContext }}
+{{- with .Values.extraEnvFrom }}
+envFrom: {{ toJson . }}
+{{- end }}
 {{- end -}}
 
-{{/* Quickwit's nodes, and ours: they find each other also while Quickwit's are not there yet. */}}
+{{/* 90% of a Kubernetes quantity, in bytes. The rest is headroom for file system overhead. */}}
+{{- define "metastore-proxy.cacheMaxSize" -}}
+{{- $bytesPerUnit := dict "M" 1e6 "G" 1e9 "T" 1e12 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $unit := regexFind "[A-Za-z]+$" . }}
+{{- mulf (trimSuffix $unit .) (get $bytesPerUnit $unit) 0.9 | int64 }}
+{{- end -}}
+
+{{/* A node's config file. Takes the `.root` context and the `.role` values. */}}
+{{- define "metastore-proxy.config" -}}
+{{- $config := deepCopy .root.Values.config }}
+{{- if .role.readOnly }}
+{{- $_ := set $config.proxy "allowed_writers" list }}
+{{- end }}
+{{- with .role.cache }}
+{{- $maxSize := printf "%s B" (include "metastore-proxy.cacheMaxSize" .size) }}
+{{- $config = merge $config (dict "proxy" (dict "cache" (dict "max_size" $maxSize))) }}
+{{- end -}}
+version: "0.8"
+cluster_id: {{ .root.Values.cluster.id | default (printf "%s-quickwit" .root.Release.Namespace) | quote }}
+peer_seeds: {{ include "metastore-proxy.seeds" .root }}
+# Both IPv4 and IPv6.
+listen_address: "::"
+grpc_listen_port: 7281
+# The port that Quickwit's chart uses.
+gossip_listen_port: 7282
+# For kubelet probes. Stays plain HTTP even when `rest.tls` is set.
+health: {listen_port: 7283}
+{{ toYaml $config }}
+{{- end -}}
+
+{{/* Gossip seeds. The primary nodes are included so that a cluster can form before Quickwit is running. */}}
 {{- define "metastore-proxy.seeds" -}}
 {{- $seeds := .Values.cluster.peerSeeds }}
 {{- if .Values.metastore.enabled }}

@@ -1,6 +1,6 @@
 {{- if and .Values.metastore.enabled .Values.metastore.migration.enabled }}
-# Runs before anything else of the release is there, and so needs nothing of it. If it fails, Helm shows why
-# (from 3.18 on), changes nothing, and removes it.
+# This hook runs before the release's other resources exist, so it must not depend on them. If it fails,
+# Helm prints its log (since 3.18), deletes it and leaves the release unchanged.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -12,7 +12,7 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
     helm.sh/hook-output-log-policy: hook-failed
 spec:
-  # Gives up after 2 to 3 minutes, before Helm does.
+  # Fails after 2 to 3 minutes, which is within Helm's default timeout.
   backoffLimit: 4
   template:
     metadata:

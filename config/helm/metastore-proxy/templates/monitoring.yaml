@@ -19,7 +19,7 @@ spec:
       scheme: https
       tlsConfig: {{ toJson $monitoring.tlsConfig }}
       {{- end }}
-      # As alerts and dashboards name it: the node's ID.
+      # Identify nodes in alerts and dashboards by node ID, which is the pod name.
       relabelings:
         - sourceLabels: [__meta_kubernetes_pod_name]
           targetLabel: instance
@@ -35,6 +35,10 @@ metadata:
 spec:
   groups:
     {{- range $path, $_ := .Files.Glob "rules/*.yml" }}
-    {{- ($.Files.Get $path | fromYaml).groups | toYaml | nindent 4 }}
+    {{- $rules := $.Files.Get $path }}
+    {{- with $monitoring.runbookUrl }}
+    {{- $rules = replace "config/prometheus/RUNBOOK.md" . $rules }}
+    {{- end }}
+    {{- (fromYaml $rules).groups | toYaml | nindent 4 }}
     {{- end }}
 {{- end }}

@@ -1,30 +1,43 @@
-{{- if .Values.networkPolicy.enabled }}
-{{- $members := append .Values.networkPolicy.quickwit (dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "metastore-proxy"))) }}
+{{- $policy := .Values.networkPolicy }}
+{{- $members := append $policy.quickwit (dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "metastore-proxy"))) }}
+{{- /* Readers must not reach a router that would forward their writes. */}}
+{{- $routerRestrictsWrites := or .Values.router.readOnly (kindIs "slice" .Values.config.proxy.allowed_writers) }}
+{{- $admitsReaders := dict "metastore" false "read-replica" true "router" $routerRestrictsWrites }}
+{{- range $component, $role := dict "metastore" .Values.metastore "read-replica" .Values.readReplica "router" .Values.router }}
+{{- if and $policy.enabled $role.enabled }}
+{{- $clients := concat $members $policy.writers }}
+{{- if get $admitsReaders $component }}
+{{- $clients = concat $clients $policy.readers }}
+{{- end }}
+---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ include "metastore-proxy.name" . }}
+  name: {{ include "metastore-proxy.name" $ }}-{{ $component }}
   labels:
-    {{- include "metastore-proxy.labels" . | nindent 4 }}
+    {{- include "metastore-proxy.labels" $ | nindent 4 }}
+    app.kubernetes.io/component: {{ $component }}
 spec:
   podSelector:
     matchLabels:
-      {{- include "metastore-proxy.selector" . | nindent 6 }}
+      {{- include "metastore-proxy.selector" $ | nindent 6 }}
+      app.kubernetes.io/component: {{ $component }}
   policyTypes: [Ingress]
   ingress:
-    # Gossip has no authentication.
+    # Gossip is unauthenticated, so only cluster members may reach it.
     - from:
         {{- toYaml $members | nindent 8 }}
       ports:
         - {port: 7282, protocol: UDP}
     - from:
-        {{- concat $members .Values.networkPolicy.clients | toYaml | nindent 8 }}
+        {{- toYaml $clients | nindent 8 }}
       ports:
         - port: 7281
-    {{- with .Values.networkPolicy.monitoring }}
+    {{- with $policy.monitoring }}
     - from:
         {{- toYaml . | nindent 8 }}
       ports:
         - port: 7280
     {{- end }}
+{{- end }}
 {{- end }}

@@ -2,7 +2,21 @@
 {{- range $service, $role := dict "metastore" .Values.metastore "metastore_read_replica" .Values.readReplica "metastore_router" .Values.router }}
 {{- if $role.enabled }}
 {{- $component := $service | trimPrefix "metastore_" | replace "_" "-" }}
-{{- $scales := and $.Values.autoscaling.enabled (ne $service "metastore") }}
+{{- $autoscaled := and $.Values.autoscaling.enabled (ne $service "metastore") }}
+{{- $persistent := (($role.cache).persistence).enabled | default false }}
+{{- $kind := ternary "StatefulSet" "Deployment" $persistent }}
+{{- $config := include "metastore-proxy.config" (dict "root" $ "role" $role) }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-{{ $component }}
+  labels:
+    {{- include "metastore-proxy.labels" $ | nindent 4 }}
+    app.kubernetes.io/component: {{ $component }}
+data:
+  node.yaml: |
+    {{- $config | nindent 4 }}
 ---
 apiVersion: v1
 kind: Service
@@ -13,7 +27,7 @@ metadata:
     app.kubernetes.io/component: {{ $component }}
 spec:
   {{- if ne $service "metastore_router" }}
-  # Its name stands for all pods: members and the routing client choose among them.
+  # Headless, because cluster members and the Python client do their own load balancing.
   clusterIP: None
   {{- end }}
   selector:
@@ -24,24 +38,42 @@ spec:
     - {name: rest, port: 7280, targetPort: rest}
 ---
 apiVersion: apps/v1
-kind: Deployment
+kind: {{ $kind }}
 metadata:
   name: {{ $name }}-{{ $component }}
   labels:
     {{- include "metastore-proxy.labels" $ | nindent 4 }}
     app.kubernetes.io/component: {{ $component }}
 spec:
-  {{- if $scales }}
-  # The autoscaler's number. Left out it would be 1 until the autoscaler looks again.
-  {{- with (lookup "apps/v1" "Deployment" $.Release.Namespace (printf "%s-%s" $name $component)).spec }}
+  {{- if $autoscaled }}
+  # Keep the current size. Removing the field would reset it to 1 until the autoscaler's next run.
+  {{- with (lookup "apps/v1" $kind $.Release.Namespace (printf "%s-%s" $name $component)).spec }}
   replicas: {{ .replicas }}
   {{- end }}
   {{- else }}
   replicas: {{ $role.replicaCount }}
   {{- end }}
+  {{- if $persistent }}
+  serviceName: {{ $name }}-{{ $component }}
+  # An unready pod must not prevent the others from starting. Updates still replace one pod at a time.
+  podManagementPolicy: Parallel
+  volumeClaimTemplates:
+    - metadata:
+        name: cache
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $role.cache.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ $role.cache.size }}}
+  {{- else }}
+  # A pod is removed only after its replacement is ready. During a database outage, a replica node with
+  # an empty cache stays unready, so the rollout stalls instead of deleting the remaining caches.
   strategy:
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
-  # Callers resolve the Service's name again before the last old pod goes.
+  {{- end }}
+  # Gives clients time to re-resolve the Service before the last old pod is removed.
   minReadySeconds: 15
   selector:
     matchLabels:
@@ -56,7 +88,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
-        checksum/config: {{ include (print $.Template.BasePath "/config.yaml") $ | sha256sum }}
+        checksum/config: {{ sha256sum $config }}
         {{- with $.Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -73,7 +105,9 @@ spec:
             matchLabels:
               {{- include "metastore-proxy.selector" $ | nindent 14 }}
               app.kubernetes.io/component: {{ $component }}
+          {{- if not $persistent }}
           matchLabelKeys: [pod-template-hash]
+          {{- end }}
         {{- end }}
       containers:
         - name: metastore-proxy
@@ -88,7 +122,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: QW_ADVERTISE_ADDRESS
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
-            # Kubernetes tells it from 1.35 on; before, this is empty.
+            # Kubernetes sets this pod label since 1.35. On older versions, the value is empty.
             - name: QW_AVAILABILITY_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: QW_PROXY_DRAIN_TIMEOUT
@@ -119,22 +153,26 @@ spec:
             httpGet: {path: /health/readyz, port: health}
             periodSeconds: 2
             timeoutSeconds: 2
+          {{- $resources := deepCopy ($role.resources | default dict) }}
+          {{- if and $role.cache (not $persistent) }}
+          {{- $resources = merge $resources (dict "requests" (dict "ephemeral-storage" $role.cache.size)) }}
+          {{- end }}
           resources:
-            {{- toYaml $role.resources | nindent 12 }}
+            {{- toYaml $resources | nindent 12 }}
           volumeMounts:
             - {name: config, mountPath: /quickwit/node.yaml, subPath: node.yaml, readOnly: true}
-            {{- if $role.localCopyLimit }}
-            - {name: local-copy, mountPath: /tmp}
+            {{- if $role.cache }}
+            - {name: cache, mountPath: {{ quote $.Values.config.data_dir }}}
             {{- end }}
             {{- with $.Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
       volumes:
         - name: config
-          configMap: {name: {{ $name }}}
-        {{- with $role.localCopyLimit }}
-        - name: local-copy
-          emptyDir: {sizeLimit: {{ . }}}
+          configMap: {name: {{ $name }}-{{ $component }}}
+        {{- if and $role.cache (not $persistent) }}
+        - name: cache
+          emptyDir: {sizeLimit: {{ $role.cache.size }}}
         {{- end }}
         {{- with $.Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
@@ -149,13 +187,13 @@ metadata:
     app.kubernetes.io/component: {{ $component }}
 spec:
   maxUnavailable: 1
-  # A pod that is not ready never holds up the drain of a machine.
+  # Unready pods never block `kubectl drain`.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
       {{- include "metastore-proxy.selector" $ | nindent 6 }}
       app.kubernetes.io/component: {{ $component }}
-{{- if $scales }}
+{{- if $autoscaled }}
 ---
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
@@ -167,7 +205,7 @@ metadata:
 spec:
   scaleTargetRef:
     apiVersion: apps/v1
-    kind: Deployment
+    kind: {{ $kind }}
     name: {{ $name }}-{{ $component }}
   minReplicas: {{ $role.replicaCount }}
   maxReplicas: {{ max $role.replicaCount $.Values.autoscaling.maxReplicas }}

@@ -1,0 +1,50 @@
+"""Checks that the lock files are consistent with pyproject.toml and with each other."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+ROOT = Path(__file__).parents[2]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+RUNTIME = PYPROJECT["project"]["dependencies"]
+EXTRAS = PYPROJECT["project"]["optional-dependencies"]
+GROUPS = PYPROJECT["dependency-groups"]
+REQUIREMENTS_BY_LOCK_FILE = {
+    "requirements.txt": RUNTIME + EXTRAS["demo"] + EXTRAS["otlp"] + GROUPS["build"] + GROUPS["dev"],
+    "config/requirements/bench.txt": GROUPS["bench"],
+    "config/requirements/build.txt": GROUPS["build"],
+    "config/requirements/demo.txt": RUNTIME + EXTRAS["demo"] + GROUPS["build"],
+    "config/requirements/image.txt": RUNTIME + EXTRAS["otlp"],
+}
+
+
+def read_pins(lock_file: str) -> dict[str, str]:
+    """Return the version of each package, asserting that the file has only hashed pins."""
+    text = (ROOT / lock_file).read_text()
+    assert "://" not in text, "lock files must work with any package index"
+    pins = {}
+    for line in text.replace("\\\n", "").splitlines():
+        if not line.startswith("#"):
+            match = re.match(r"(?P<name>[\w.-]+)==(?P<version>\S+) .*--hash=sha256:", line)
+            assert match, line
+            pins[match["name"]] = match["version"]
+    return pins
+
+
+@pytest.mark.parametrize("lock_file", REQUIREMENTS_BY_LOCK_FILE)
+def test_lock_file_is_up_to_date(lock_file: str) -> None:
+    pins = read_pins(lock_file)
+    for requirement in map(Requirement, REQUIREMENTS_BY_LOCK_FILE[lock_file]):
+        name = canonicalize_name(requirement.name)
+        assert name in pins, "run make lock"
+        assert pins[name] in requirement.specifier, f"{name}: run make lock"
+
+    tested_pins = read_pins("requirements.txt")
+    for name in pins.keys() & tested_pins.keys():
+        assert pins[name] == tested_pins[name], f"{name}: run make lock"
