@@ -1,274 +1,207 @@
-# Each alert has a section of its name in RUNBOOK.md: what it means, how to check, what to do.
+# Alerts fire once per cluster (`namespace` and `job`), and stay quiet when another alert explains them.
+# `critical` means that users are affected and should page. `warning` can wait until working hours.
 #
-# `severity` is `critical` where callers' calls fail or nothing is left to take the next failure, and
-# `warning` where it can wait until somebody is at work. prometheus.yml says what the rules expect of
-# a scrape. Put the address at which you keep the runbook into `runbook_url`:
-#
-#   sed -i 's|config/prometheus/RUNBOOK.md|https://wiki.example.org/metastore-proxy|' alerts.yml
+# These rules depend on recording.yml and on the scrape setup in config/prometheus/prometheus.yml.
+# The chart's `monitoring.runbookUrl` replaces the path in `runbook_url`. Without Helm, edit it here.
 
 groups:
-  - name: metastore-proxy-nodes
+  - name: metastore-proxy-critical
     rules:
-      - alert: MetastoreProxyNodeDown
-        expr: |
-          up == 0
-          and on (namespace, job)
-          group by (namespace, job) (last_over_time(metastore_proxy_build_info[1d]))
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: '{{ $labels.instance }} has not answered a scrape for two minutes'
-          description: 'The process is gone, hangs, or cannot be reached on its REST port. Ask it yourself: curl http://{{ $labels.instance }}/health/livez'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxynodedown
-      - alert: MetastoreProxyNodeNotReady
-        expr: metastore_proxy_ready == 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: '{{ $labels.instance }} runs but has not been ready for five minutes'
-          description: 'It says what it waits for: curl http://{{ $labels.instance }}/health/readyz?verbose'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxynodenotready
-      - alert: MetastoreProxyEventLoopSlow
-        expr: histogram_quantile(0.99, rate(metastore_proxy_event_loop_lag_seconds_bucket[5m])) > 0.5
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: '{{ $labels.instance }} runs what is due up to {{ $value | humanizeDuration }} late'
-          description: 'Every call at this node waits as long. It has too little CPU, or too many calls.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyeventloopslow
-      - alert: MetastoreProxyCertificateReloadFailed
-        expr: increase(quickwit_tls_cert_reloads_total{result="failure"}[1h]) > 0
-        labels: {severity: warning}
-        annotations:
-          summary: '{{ $labels.instance }} could not take changed TLS files into use'
-          description: 'The certificate of before stays in force until it expires; the node''s log says what is wrong with the files.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycertificatereloadfailed
-      - alert: MetastoreProxyCertificateExpires
-        expr: metastore_proxy_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
-        for: 1h
-        labels: {severity: warning}
-        annotations:
-          summary: 'The certificate of {{ $labels.instance }} for {{ $labels.port }} expires in {{ $value | humanizeDuration }}'
-          description: 'Once it has expired nobody connects any more. Renew the files; the node takes them into use by itself.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycertificateexpires
-      - alert: MetastoreProxyCertificateExpires
-        expr: metastore_proxy_tls_certificate_expiry_timestamp_seconds - time() < 2 * 86400
-        for: 10m
+      - alert: MetastoreProxySearchesFailing
+        expr: metastore_proxy:searches_unavailable
+        for: 1m
         labels: {severity: critical}
         annotations:
-          summary: 'The certificate of {{ $labels.instance }} for {{ $labels.port }} expires in {{ $value | humanizeDuration }}'
-          description: 'Once it has expired nobody connects any more. Renew the files; the node takes them into use by itself.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycertificateexpires
+          summary: No node can serve searches
+          description: No replica node is ready, and no primary node has taken over.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxysearchesfailing
 
-  - name: metastore-proxy-replication
-    rules:
-      - alert: MetastoreProxyReplicaLagOverBound
+      - alert: MetastoreProxyWritesFailing
+        expr: metastore_proxy:writes_unavailable
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The metastore is not accepting writes
+          description: Indexers cannot publish splits. Check the primary database and the primary nodes.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxywritesfailing
+
+      # Unknown lag is reported as +Inf, and counts only after it has lasted 15 minutes.
+      - alert: MetastoreProxyCacheStale
         expr: |
-          max by (namespace, job, backend) (
-            metastore_proxy_backend_lag_seconds
-            and ignoring (reason)
-            metastore_proxy_backend_eligibility{backend_role="replica", reason="too_old"} == 1
+          count by (namespace, job) (
+            (metastore_proxy_cache_lag_seconds > 900) < +Inf
+            or (min_over_time(metastore_proxy_cache_lag_seconds[15m]) > 900 and metastore_proxy_cache_lag_seconds offset 15m and metastore_proxy_cache_lag_seconds)
           )
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: 'The data of replica {{ $labels.backend }} is {{ $value | humanizeDuration }} old; the bound is {{ with query "max(metastore_proxy_max_lag_seconds)" }}{{ . | first | value | humanizeDuration }}{{ end }}'
-          description: 'It gets no reads that have the bound; others take them, or the primary. Look at replay on its database.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyreplicalagoverbound
-      - alert: MetastoreProxyReplicaLagging
-        expr: metastore_proxy_replica_lag_seconds > 30
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: 'The data that {{ $labels.instance }} serves is {{ $value | humanizeDuration }} old'
-          description: 'Replay on its database does not keep up, or no heartbeat arrives. Reads without a bound still get this data.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyreplicalagging
-      - alert: MetastoreProxyReplicaExcluded
-        expr: metastore_proxy_backend_eligibility{backend_role="replica", reason=~"unknown_lag|foreign"} == 1
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: '{{ $labels.instance }} sends no reads to {{ $labels.backend }}: {{ $labels.reason }}'
-          description: '`unknown_lag`: nobody can tell how old its data is. `foreign`: it serves another cluster''s database.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyreplicaexcluded
-      - alert: MetastoreProxyReplicaNotInRecovery
-        expr: metastore_proxy_replica_not_in_recovery == 1
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: '{{ $labels.instance }} reads from a database that was promoted'
-          description: 'Its reads load a primary.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyreplicanotinrecovery
-      - alert: MetastoreProxyHeartbeatStale
-        expr: metastore_proxy_heartbeat_age_seconds > 30
         for: 1m
-        labels: {severity: warning}
+        labels: {severity: critical}
         annotations:
-          summary: 'The newest heartbeat that {{ $labels.instance }} shows is {{ $value | humanizeDuration }} old'
-          description: 'No metastore node stamps it, or it is not replicated. Without it a node by itself cannot tell its lag.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyheartbeatstale
+          summary: "The cache is more than 15 minutes old on {{ $value }} node(s)"
+          description: >-
+            Searches served from it miss recent data, and may soon refer to deleted splits.
+            Nodes:{{ range printf "metastore_proxy_cache_lag_seconds{namespace=%q, job=%q} > 900" $labels.namespace $labels.job | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycachestale
 
-  - name: metastore-proxy-routing
-    rules:
-      - alert: MetastoreProxyNoPrimary
-        expr: metastore_proxy:eligible_primaries:count == 0
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: '{{ $labels.instance }} has no primary to send calls to'
-          description: 'Writes fail, and reads have nothing to fall back to. Ask: metastore-proxy status --node {{ $labels.instance }}'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxynoprimary
-      - alert: MetastoreProxyNoEligibleReplica
-        expr: metastore_proxy:eligible_replicas:count == 0
-        for: 2m
-        labels: {severity: critical}
-        annotations:
-          summary: '{{ $labels.instance }} has no eligible replica: the primary takes its reads'
-          description: 'Past `proxy.fallback_concurrency` reads are stale or fail. Ask: metastore-proxy status --node {{ $labels.instance }}'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxynoeligiblereplica
-      - alert: MetastoreProxyFallbackShare
-        # Without any replica primaries serve all reads, and have no limit: nothing falls back.
+      # Computed per node kind, so that heavy search traffic cannot hide failing writes. While writes are
+      # unavailable, errors are expected everywhere except in the search RPCs on replica nodes.
+      - alert: MetastoreProxyHighErrorRate
         expr: |
-          metastore_proxy:fallback:ratio_rate5m > 0.1
-          and metastore_proxy_fallbacks_limit < +Inf
+          max by (namespace, job) (
+            sum by (namespace, job, metastore_kind) (
+              metastore_proxy:errors:rate2m{metastore_kind="read_replica", rpc=~"list_splits|list_indexes_metadata|index_metadata"}
+              or (metastore_proxy:errors:rate2m unless on (namespace, job) metastore_proxy:writes_unavailable)
+            )
+            / sum by (namespace, job, metastore_kind) (metastore_proxy:requests:rate2m)
+          ) > 0.01
+          unless on (namespace, job) metastore_proxy:searches_unavailable
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of metastore requests are failing"
+          description: The dashboard shows the status codes, and the nodes' logs show the errors.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyhigherrorrate
+
+      # Nodes with an expired certificate still report ready, so no other alert would page.
+      - alert: MetastoreProxyCertificateExpiring
+        expr: min by (namespace, job) (metastore_proxy_tls_certificate_expiry_timestamp_seconds) - time() < 2 * 86400
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "A TLS certificate expires in {{ $value | humanizeDuration }}"
+          description: Renew the certificate files. If they are already renewed, check the logs for a failed reload.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycertificateexpiring
+
+  - name: metastore-proxy-warning
+    rules:
+      - alert: MetastoreProxyDatabaseUnavailable
+        expr: count by (namespace, job) (metastore_proxy:database_unavailable)
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} node(s) cannot use PostgreSQL"
+          description: >-
+            Replica nodes forward searches or serve them from their cache.
+            Nodes:{{ range printf "metastore_proxy:database_unavailable{namespace=%q, job=%q}" $labels.namespace $labels.job | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxydatabaseunavailable
+
+      - alert: MetastoreProxyDatabaseDegraded
+        expr: |
+          count by (namespace, job, problem) (
+            metastore_proxy_problem{problem=~"lock_wait|new_connections_rejected|privileges_incomplete|schema_changed|sync_index_missing|heartbeat_failed|standby_promoted|database_diverged"}
+            unless on (namespace, job, instance) metastore_proxy:database_unavailable
+            unless on (namespace, job) metastore_proxy:writes_unavailable
+          )
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: 'The primary takes {{ $value | humanizePercentage }} of the reads of {{ $labels.instance }} in place of replicas'
-          description: 'Replicas are down, over their bound or overloaded, and the primary''s database pays for it.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyfallbackshare
-      - alert: MetastoreProxyPrimaryCapSaturated
-        expr: |
-          max_over_time(metastore_proxy_fallbacks_in_flight[1m])
-          / metastore_proxy_fallbacks_limit > 0.9
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: '{{ $labels.instance }} uses {{ $value | humanizePercentage }} of what the primary may take in place of replicas'
-          description: 'Past the limit reads are stale or fail. Bring replicas back before you raise `proxy.fallback_concurrency`.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyprimarycapsaturated
-      - alert: MetastoreProxyReadsRefused
-        expr: sum without (rpc) (rate(metastore_proxy_fallbacks_rejected_total[5m])) > 0
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: '{{ $labels.instance }} refuses {{ $value | printf "%.2g" }} reads a second'
-          description: 'No replica is eligible and the primary takes no more: searches fail.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyreadsrefused
-      - alert: MetastoreProxyStaleAnswers
-        expr: sum without (rpc) (rate(metastore_proxy_stale_responses_total[5m])) > 0
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: '{{ $labels.instance }} answers {{ $value | printf "%.2g" }} reads a second with data over the bound'
-          description: 'Replicas are too old and no primary can take the reads. `proxy.serve_stale: false` would fail them instead.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxystaleanswers
-      - alert: MetastoreProxyEjectionFlapping
-        expr: increase(metastore_proxy_backend_ejections_total[15m]) >= 3
-        labels: {severity: warning}
-        annotations:
-          summary: '{{ $labels.instance }} has ejected {{ $labels.backend }} {{ $value | humanize }} times in 15 minutes'
-          description: 'It comes back, fails again and is ejected again: it is ill but passes its health checks.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyejectionflapping
-      - alert: MetastoreProxyTargetUnresolved
-        expr: increase(metastore_proxy_resolve_failures_total[10m]) > 3
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: 'A target''s name has not resolved {{ $value | humanize }} times in ten minutes at {{ $labels.instance }}'
-          description: 'The backends that it last stood for are kept; new ones are not found.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxytargetunresolved
+          summary: "{{ $value }} node(s) report the database problem {{ $labels.problem }}"
+          description: Run `metastore-proxy status` for the cause and the fix.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxydatabasedegraded
 
-  - name: metastore-proxy-database
-    rules:
-      - alert: MetastoreProxyWritesBlocked
-        expr: metastore_proxy_problem{problem=~"synchronous_standby|read_only"} == 1
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: 'Writes at {{ $labels.instance }} do not succeed: {{ $labels.problem }}'
-          description: '`synchronous_standby`: they wait for one that is gone. `read_only`: the primary''s database refuses them.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxywritesblocked
-      - alert: MetastoreProxyDatabaseProblem
-        expr: metastore_proxy_problem{problem=~"database_connected|schema_complete|access|locks"} == 1
+      # Without a primary, lag grows on every node, and MetastoreProxyWritesFailing reports the cause.
+      - alert: MetastoreProxyReplicationLag
+        expr: |
+          count by (namespace, job) (
+            (metastore_proxy_problem{problem=~"data_stale|lag_unknown"} or on (namespace, job, instance) metastore_proxy_replica_lag_seconds > 300)
+            unless on (namespace, job, instance) metastore_proxy:database_unavailable
+            unless on (namespace, job, instance) metastore_proxy_problem{problem="database_diverged"}
+            unless on (namespace, job) metastore_proxy:writes_unavailable
+          )
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.instance }} has had trouble with its own database for five minutes: {{ $labels.problem }}'
-          description: 'It may be ready all the same, as other nodes or open connections serve. It says what to do: curl http://{{ $labels.instance }}/health/readyz?verbose'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxydatabaseproblem
-      - alert: MetastoreProxyMigrationPending
-        expr: metastore_proxy_migrations{state=~"pending|failed"} > 0
+          summary: "{{ $value }} node(s) have stale data"
+          description: Their reads go to other nodes where possible. Check replication on the standby.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyreplicationlag
+
+      - alert: MetastoreProxyCacheUnavailable
+        expr: |
+          count by (namespace, job) (
+            metastore_proxy_cache_available == 0
+            unless on (namespace, job, instance) metastore_proxy:database_unavailable
+          )
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $value }} migrations are {{ $labels.state }}, says {{ $labels.instance }}'
-          description: 'A replica node is not ready before all required ones are there. Run metastore-proxy migrate --check where the primary''s URI is set.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxymigrationpending
-      - alert: MetastoreProxyPoolExhausted
-        expr: |
-          1 - (
-            rate(metastore_proxy_pool_wait_seconds_bucket{le="0.1"}[5m])
-            / ignoring (le) rate(metastore_proxy_pool_wait_seconds_count[5m])
-          ) > 0.05
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: '{{ $value | humanizePercentage }} of the calls at {{ $labels.instance }} wait over 0.1 s for a database connection'
-          description: 'All connections of `metastore.postgres.max_connections` are busy: slow statements, or too small a pool.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxypoolexhausted
-      - alert: MetastoreProxyCallsShed
-        expr: sum without (rpc) (rate(metastore_proxy_shed_requests_total[5m])) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: '{{ $labels.instance }} refuses {{ $value | printf "%.2g" }} calls a second as too many of their kind'
-          description: 'More than twice `metastore.postgres.max_connections` of one RPC are in flight. A router tries reads elsewhere.'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycallsshed
+          summary: "The cache is unavailable on {{ $value }} node(s)"
+          description: >-
+            These nodes query PostgreSQL for every search, and cannot serve through a database outage.
+            Nodes:{{ range printf "metastore_proxy_cache_available{namespace=%q, job=%q} == 0" $labels.namespace $labels.job | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycacheunavailable
 
-  - name: metastore-proxy-error-budget
-    rules:
-      - alert: MetastoreProxyErrorBudgetBurn
+      # A database outage also makes nodes unready, so only unreachable nodes count during one.
+      - alert: MetastoreProxyNodeUnavailable
         expr: |
-          metastore_proxy:faults:ratio_rate1h > 14.4 * 0.001
-          and metastore_proxy:faults:ratio_rate5m > 14.4 * 0.001
-          and metastore_proxy:faults:ratio_rate1h * metastore_proxy:requests:rate1h * 3600 > 10
-        for: 2m
-        labels: {severity: critical, window: 1h}
+          count by (namespace, job) (
+            (metastore_proxy:node_unavailable and on (namespace, job, instance) up == 0)
+            or (metastore_proxy:node_unavailable unless on (namespace, job) metastore_proxy:database_unavailable)
+          )
+        for: 5m
+        labels: {severity: warning}
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the calls at {{ $labels.metastore_kind }} nodes of {{ $labels.job }} failed within 1h; the budget is 0.1%'
-          description: 'Worst now: {{ range printf "topk(1, metastore_proxy:faults:rate5m{job=''%s'', metastore_kind=''%s''})" $labels.job $labels.metastore_kind | query }}{{ .Labels.instance }} with {{ .Value | printf "%.2g" }} {{ .Labels.code }} a second{{ else }}nobody any more{{ end }}'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyerrorbudgetburn
-      - alert: MetastoreProxyErrorBudgetBurn
+          summary: "{{ $value }} node(s) are unreachable or not ready"
+          description: >-
+            The cluster has less capacity and redundancy.
+            Nodes:{{ range printf "metastore_proxy:node_unavailable{namespace=%q, job=%q}" $labels.namespace $labels.job | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxynodeunavailable
+
+      # The fallback limit is +Inf if there are no replica nodes, in which case reads belong on the primary.
+      - alert: MetastoreProxyReadsOnPrimary
         expr: |
-          metastore_proxy:faults:ratio_rate6h > 6 * 0.001
-          and metastore_proxy:faults:ratio_rate30m > 6 * 0.001
-          and metastore_proxy:faults:ratio_rate6h * metastore_proxy:requests:rate6h * 21600 > 10
+          group by (namespace, job) (
+            (
+              metastore_proxy_searcher_fallback == 1
+              and on (namespace, job) metastore_proxy:ready_nodes:count{role="metastore_read_replica"}
+            )
+            or (
+              sum by (namespace, job, instance) (rate(metastore_proxy_routed_requests_total{route="fallback", code="ok"}[2m]))
+              / sum by (namespace, job, instance) (rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server"}[2m])) > 0.1
+              and on (namespace, job, instance) (metastore_proxy_fallbacks_limit < +Inf or metastore_proxy:ready{role="metastore_read_replica"})
+            )
+          )
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Search traffic has fallen back to the primary database
+          description: The replica nodes are down, stale or overloaded.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyreadsonprimary
+
+      - alert: MetastoreProxyOverloaded
+        expr: |
+          count by (namespace, job) (
+            group by (namespace, job, instance) (
+              rate(metastore_proxy_shed_requests_total[2m]) > 0
+              or histogram_quantile(0.95, rate(metastore_proxy_pool_wait_seconds_bucket[2m])) > 0.1
+              or histogram_quantile(0.99, rate(metastore_proxy_event_loop_lag_seconds_bucket[2m])) > 0.5
+            )
+            unless on (namespace, job, instance) metastore_proxy:database_unavailable
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} node(s) are overloaded"
+          description: They are shedding requests, waiting for database connections or short of CPU.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyoverloaded
+
+      - alert: MetastoreProxyBackendUnhealthy
+        expr: |
+          group by (namespace, job) (
+            increase(metastore_proxy_backend_ejections_total[10m]) >= 3
+            or increase(metastore_proxy_resolve_failures_total[10m]) >= 3
+            or metastore_proxy_backend_eligibility{reason="foreign"} == 1
+          )
+          unless on (namespace, job) metastore_proxy:database_unavailable
         for: 15m
-        labels: {severity: critical, window: 6h}
+        labels: {severity: warning}
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the calls at {{ $labels.metastore_kind }} nodes of {{ $labels.job }} failed within 6h; the budget is 0.1%'
-          description: 'Worst now: {{ range printf "topk(1, metastore_proxy:faults:rate5m{job=''%s'', metastore_kind=''%s''})" $labels.job $labels.metastore_kind | query }}{{ .Labels.instance }} with {{ .Value | printf "%.2g" }} {{ .Labels.code }} a second{{ else }}nobody any more{{ end }}'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyerrorbudgetburn
-      - alert: MetastoreProxyErrorBudgetBurn
-        expr: |
-          metastore_proxy:faults:ratio_rate1d > 3 * 0.001
-          and metastore_proxy:faults:ratio_rate2h > 3 * 0.001
-          and metastore_proxy:faults:ratio_rate1d * metastore_proxy:requests:rate1d * 86400 > 10
+          summary: Some backends are excluded from routing
+          description: A backend keeps failing requests, does not resolve in DNS, or serves another cluster's database.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxybackendunhealthy
+
+      - alert: MetastoreProxyCertificateExpiring
+        expr: min by (namespace, job) (metastore_proxy_tls_certificate_expiry_timestamp_seconds) - time() < 14 * 86400 >= 2 * 86400
         for: 1h
-        labels: {severity: warning, window: 1d}
+        labels: {severity: warning}
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the calls at {{ $labels.metastore_kind }} nodes of {{ $labels.job }} failed within 1d; the budget is 0.1%'
-          description: 'Worst now: {{ range printf "topk(1, metastore_proxy:faults:rate5m{job=''%s'', metastore_kind=''%s''})" $labels.job $labels.metastore_kind | query }}{{ .Labels.instance }} with {{ .Value | printf "%.2g" }} {{ .Labels.code }} a second{{ else }}nobody any more{{ end }}'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyerrorbudgetburn
-      - alert: MetastoreProxyErrorBudgetBurn
-        expr: |
-          metastore_proxy:faults:ratio_rate3d > 1 * 0.001
-          and metastore_proxy:faults:ratio_rate6h > 1 * 0.001
-          and metastore_proxy:faults:ratio_rate3d * metastore_proxy:requests:rate3d * 259200 > 10
-        for: 3h
-        labels: {severity: warning, window: 3d}
-        annotations:
-          summary: '{{ $value | humanizePercentage }} of the calls at {{ $labels.metastore_kind }} nodes of {{ $labels.job }} failed within 3d; the budget is 0.1%'
-          description: 'Worst now: {{ range printf "topk(1, metastore_proxy:faults:rate5m{job=''%s'', metastore_kind=''%s''})" $labels.job $labels.metastore_kind | query }}{{ .Labels.instance }} with {{ .Value | printf "%.2g" }} {{ .Labels.code }} a second{{ else }}nobody any more{{ end }}'
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyerrorbudgetburn
+          summary: "A TLS certificate expires in {{ $value | humanizeDuration }}"
+          description: Renew the certificate files. If they are already renewed, check the logs for a failed reload.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycertificateexpiring

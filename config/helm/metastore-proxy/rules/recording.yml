@@ -1,159 +1,66 @@
-# What several alerts and panels need. The rules keep every label of the target (`job`, `instance`,
-# `namespace` where there is one); prometheus.yml says what they expect of a scrape.
-#
-# `metastore_proxy:faults:*` count calls that failed by the service's fault, not by their caller's: a
-# `not_found` is an answer. A call that was shed is no request here, as at Quickwit's nodes.
+# Recording rules shared by the alerts and dashboards. A cluster is identified by `namespace` and `job`.
 
 groups:
-  - name: metastore-proxy-routes
+  - name: metastore-proxy-recording
     rules:
-      # Of each routing node. Backends that leave take their series along: a node that had replicas
-      # within the hour, and has none, counts 0.
-      - record: metastore_proxy:eligible_replicas:count
-        expr: |
-          sum without (backend, backend_role, reason) (
-            metastore_proxy_backend_eligibility{backend_role="replica", reason="eligible"}
-          )
-          or
-          0 * (
-            metastore_proxy_fallbacks_in_flight
-            and ignoring (backend, backend_role, reason)
-            last_over_time(metastore_proxy_backend_eligibility{backend_role="replica", reason="eligible"}[1h])
-          )
-      # There is nothing without a primary: a node that knows none at all counts 0 as well.
-      - record: metastore_proxy:eligible_primaries:count
-        expr: |
-          sum without (backend, backend_role, reason) (
-            metastore_proxy_backend_eligibility{backend_role="primary", reason="eligible"}
-          )
-          or
-          0 * metastore_proxy_fallbacks_in_flight
-      # Stale-tolerant reads by route, tried ones included.
-      - record: metastore_proxy:routed_reads:rate5m
-        expr: |
-          sum without (rpc, backend_role, code) (
-            rate(metastore_proxy_routed_requests_total{route=~"replica|fallback|stale"}[5m])
-          )
-      - record: metastore_proxy:fallback:ratio_rate5m
-        expr: |
-          (
-            sum without (route) (metastore_proxy:routed_reads:rate5m{route="fallback"})
-            or
-            0 * sum without (route) (metastore_proxy:routed_reads:rate5m)
-          )
-          / sum without (route) (metastore_proxy:routed_reads:rate5m)
+      # Per node
 
-  - name: metastore-proxy-faults
-    rules:
-      # Of each node, by code.
-      - record: metastore_proxy:faults:rate5m
+      # `metastore_proxy_ready` with a `role` label.
+      - record: metastore_proxy:ready
+        expr: metastore_proxy_ready * ignoring (role, version) group_right metastore_proxy_build_info
+
+      # Present while a node cannot use its database at all.
+      - record: metastore_proxy:database_unavailable
         expr: |
-          sum without (rpc, status) (
-            rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server", code=~"unknown|deadline_exceeded|resource_exhausted|internal|unavailable|data_loss"}[5m])
+          group by (namespace, job, instance) (
+            metastore_proxy_problem{problem=~"database_unreachable|login_rejected|privileges_missing|schema_incomplete"}
           )
-      # Of all nodes of a kind, over the windows of the alert.
-      - record: metastore_proxy:requests:rate5m
+
+      # Present while a node is unreachable or not ready. Ignores jobs without metastore-proxy nodes.
+      - record: metastore_proxy:node_unavailable
         expr: |
-          sum by (namespace, job, metastore_kind) (
-            rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server"}[5m])
-          )
-      - record: metastore_proxy:requests:rate30m
+          group by (namespace, job, instance) (up == 0 or metastore_proxy_ready == 0)
+          and on (namespace, job) last_over_time(metastore_proxy_build_info[1d])
+
+      # Per cluster
+
+      - record: metastore_proxy:requests:rate2m
         expr: |
-          sum by (namespace, job, metastore_kind) (
-            rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server"}[30m])
+          sum by (namespace, job, metastore_kind, rpc, code) (
+            rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server"}[2m])
           )
-      - record: metastore_proxy:requests:rate1h
+
+      # Server-side failures only. Client errors, such as `not_found`, do not count.
+      - record: metastore_proxy:errors:rate2m
+        expr: metastore_proxy:requests:rate2m{code=~"unknown|deadline_exceeded|resource_exhausted|internal|unavailable|data_loss"}
+
+      # A role whose nodes have all disappeared counts as 0 for a day.
+      - record: metastore_proxy:ready_nodes:count
         expr: |
-          sum by (namespace, job, metastore_kind) (
-            rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server"}[1h])
-          )
-      - record: metastore_proxy:requests:rate2h
+          sum by (namespace, job, role) (metastore_proxy:ready)
+          or
+          0 * group by (namespace, job, role) (last_over_time(metastore_proxy_build_info[1d]))
+
+      # Present while the cluster cannot write. Quickwit's own metastore nodes are not scraped, so they
+      # are seen as the backends of other nodes. The last `or` in the aggregation covers a node that has
+      # no backends left; search-only nodes do not export that metric.
+      - record: metastore_proxy:writes_unavailable
         expr: |
-          sum by (namespace, job, metastore_kind) (
-            rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server"}[2h])
+          group by (namespace, job) (
+            max by (namespace, job) (
+              metastore_proxy:ready_nodes:count{role="metastore"}
+              or metastore_proxy_backend_eligibility{backend_role="primary", reason="eligible"}
+              or 0 * metastore_proxy_fallbacks_in_flight
+            ) == 0
+            or metastore_proxy_problem{problem=~"database_read_only|synchronous_standby_missing"}
           )
-      - record: metastore_proxy:requests:rate6h
+
+      # Present while no replica node is ready and no primary node serves searchers instead. A primary
+      # node without gossip has no searcher fallback metric, and its clients fall back on their own.
+      - record: metastore_proxy:searches_unavailable
         expr: |
-          sum by (namespace, job, metastore_kind) (
-            rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server"}[6h])
+          group by (namespace, job) (metastore_proxy:ready_nodes:count{role="metastore_read_replica"} == 0)
+          unless on (namespace, job) (
+            metastore_proxy:ready{role="metastore"} == 1
+            unless on (namespace, job, instance) metastore_proxy_searcher_fallback == 0
           )
-      - record: metastore_proxy:requests:rate1d
-        expr: |
-          sum by (namespace, job, metastore_kind) (
-            rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server"}[1d])
-          )
-      - record: metastore_proxy:requests:rate3d
-        expr: |
-          sum by (namespace, job, metastore_kind) (
-            rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server"}[3d])
-          )
-      - record: metastore_proxy:faults:ratio_rate5m
-        expr: |
-          (
-            sum by (namespace, job, metastore_kind) (
-              rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server", code=~"unknown|deadline_exceeded|resource_exhausted|internal|unavailable|data_loss"}[5m])
-            )
-            or
-            0 * metastore_proxy:requests:rate5m
-          )
-          / metastore_proxy:requests:rate5m
-      - record: metastore_proxy:faults:ratio_rate30m
-        expr: |
-          (
-            sum by (namespace, job, metastore_kind) (
-              rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server", code=~"unknown|deadline_exceeded|resource_exhausted|internal|unavailable|data_loss"}[30m])
-            )
-            or
-            0 * metastore_proxy:requests:rate30m
-          )
-          / metastore_proxy:requests:rate30m
-      - record: metastore_proxy:faults:ratio_rate1h
-        expr: |
-          (
-            sum by (namespace, job, metastore_kind) (
-              rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server", code=~"unknown|deadline_exceeded|resource_exhausted|internal|unavailable|data_loss"}[1h])
-            )
-            or
-            0 * metastore_proxy:requests:rate1h
-          )
-          / metastore_proxy:requests:rate1h
-      - record: metastore_proxy:faults:ratio_rate2h
-        expr: |
-          (
-            sum by (namespace, job, metastore_kind) (
-              rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server", code=~"unknown|deadline_exceeded|resource_exhausted|internal|unavailable|data_loss"}[2h])
-            )
-            or
-            0 * metastore_proxy:requests:rate2h
-          )
-          / metastore_proxy:requests:rate2h
-      - record: metastore_proxy:faults:ratio_rate6h
-        expr: |
-          (
-            sum by (namespace, job, metastore_kind) (
-              rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server", code=~"unknown|deadline_exceeded|resource_exhausted|internal|unavailable|data_loss"}[6h])
-            )
-            or
-            0 * metastore_proxy:requests:rate6h
-          )
-          / metastore_proxy:requests:rate6h
-      - record: metastore_proxy:faults:ratio_rate1d
-        expr: |
-          (
-            sum by (namespace, job, metastore_kind) (
-              rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server", code=~"unknown|deadline_exceeded|resource_exhausted|internal|unavailable|data_loss"}[1d])
-            )
-            or
-            0 * metastore_proxy:requests:rate1d
-          )
-          / metastore_proxy:requests:rate1d
-      - record: metastore_proxy:faults:ratio_rate3d
-        expr: |
-          (
-            sum by (namespace, job, metastore_kind) (
-              rate(quickwit_grpc_requests_total{grpc_service="metastore", kind="server", code=~"unknown|deadline_exceeded|resource_exhausted|internal|unavailable|data_loss"}[3d])
-            )
-            or
-            0 * metastore_proxy:requests:rate3d
-          )
-          / metastore_proxy:requests:rate3d

@@ -1,4 +1,4 @@
-"""Rules, alerts, dashboards and the runbook speak of series that nodes export."""
+"""Checks the rules, dashboards and runbook against the exported metrics and with promtool."""
 
 from __future__ import annotations
 
@@ -8,45 +8,46 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from ruamel.yaml import YAML
 
+from proxy.problems import ProblemCode
 from proxy.telemetry.metrics import SERIES
+from tests.monitoring.definitions import (
+    ALERTS,
+    DASHBOARDS,
+    PANEL_TARGETS,
+    PROMETHEUS_DIRECTORY,
+    RULE_FILES,
+    RULES,
+    RUNBOOK,
+    expand_variables,
+)
 from tests.support.programs import find_program
 
-CONFIG = Path(__file__).parents[2] / "config"
-PROMETHEUS = CONFIG / "prometheus"
-RUNBOOK = (PROMETHEUS / "RUNBOOK.md").read_text()
-DASHBOARDS = {
-    path.stem: json.loads(path.read_text())
-    for path in (CONFIG / "grafana/dashboards").glob("*.json")
-}
-RULE_FILES = sorted((CONFIG / "helm/metastore-proxy/rules").glob("*.yml"))
-RULES = [
-    rule
-    for path in RULE_FILES
-    for group in YAML(typ="safe").load(path)["groups"]
-    for rule in group["rules"]
-]
-ALERTS = [rule for rule in RULES if "alert" in rule]
-TARGETS = [
-    target
-    for dashboard in DASHBOARDS.values()
-    for panel in dashboard["panels"]
-    for target in panel.get("targets", ())
-]
-
-NAME = re.compile(r"\b([a-zA-Z_][\w:]*)(?![\w:])(?!\s*\()(?:\{([^}]*)\})?")
+SELECTOR = re.compile(r"\b([a-zA-Z_][\w:]*)(?![\w:])(?!\s*\()(?:\{([^}]*)\})?")
 GROUPING = re.compile(r"\b(?:by|without|on|ignoring|group_left)\s*\(([^)]*)\)")
-WORDS = {"by", "without", "on", "ignoring", "and", "or", "unless", "bool", "Inf", "group_left"}
-# Added by a scrape, and by the server to the series of alerts.
+KEYWORDS = {
+    "by",
+    "without",
+    "on",
+    "ignoring",
+    "and",
+    "or",
+    "unless",
+    "bool",
+    "Inf",
+    "group_left",
+    "group_right",
+    "offset",
+}
+# Labels that Prometheus adds to scraped series and to ALERTS.
 TARGET_LABELS = {"job", "instance", "namespace"}
 ALERT_LABELS = {"alertname", "alertstate", "severity"}
 
 
 def known_labels() -> dict[str, set[str]]:
-    """Return the labels of every series that can be queried."""
+    """Return the label names of every exported or recorded metric."""
     known = {"up": set[str](), "ALERTS": ALERT_LABELS}
-    # The library's own.
+    # Exported by prometheus_client.
     for name in ("cpu_seconds_total", "resident_memory_bytes", "open_fds", "max_fds"):
         known[f"process_{name}"] = set()
     known["process_start_time_seconds"] = set()
@@ -55,29 +56,29 @@ def known_labels() -> dict[str, set[str]]:
         if series.type == "histogram":
             known |= {f"{name}_{part}": set(series.labels) for part in ("sum", "count")}
             known[f"{name}_bucket"] = {*series.labels, "le"}
-    every = set[str]().union(*known.values())
-    return known | {rule["record"]: every for rule in RULES if "record" in rule}
+    all_labels = set[str]().union(*known.values())
+    return known | {rule["record"]: all_labels for rule in RULES if "record" in rule}
 
 
 LABELS = known_labels()
 
 
-def queried(expression: str) -> dict[str, set[str]]:
-    """Return the series in an expression, with the labels that select among them."""
+def parse_selectors(expression: str) -> dict[str, set[str]]:
+    """Return each metric in a PromQL expression, with the labels that it is filtered by."""
     text = GROUPING.sub(" ", re.sub(r"\[[^\]]*\]|\"[^\"]*\"", '""', expression))
     return {
         name: set(re.findall(r"(\w+)\s*(?:=~|!~|!=|=)", matchers))
-        for name, matchers in NAME.findall(text)
-        if name not in WORDS
+        for name, matchers in SELECTOR.findall(text)
+        if name not in KEYWORDS
     }
 
 
 def check_expression(expression: str) -> None:
     """Check that all series and labels of an expression exist."""
-    found = queried(expression)
-    assert found
+    selectors = parse_selectors(expression)
+    assert selectors
     groupable = set(TARGET_LABELS)
-    for name, labels in found.items():
+    for name, labels in selectors.items():
         assert name in LABELS, name
         assert labels <= LABELS[name] | TARGET_LABELS, name
         groupable |= LABELS[name]
@@ -85,26 +86,40 @@ def check_expression(expression: str) -> None:
         assert {label.strip() for label in grouping.split(",")} <= groupable
 
 
-def test_rules_and_panels_query_what_nodes_export() -> None:
+def test_rules_and_panels_use_exported_metrics() -> None:
     for rule in RULES:
         check_expression(rule["expr"])
-    for target in TARGETS:
+    for target in PANEL_TARGETS:
         check_expression(target["expr"])
-        shown = set(re.findall(r"\{\{(\w+)\}\}", target.get("legendFormat", "")))
-        assert shown <= TARGET_LABELS.union(*(LABELS[one] for one in queried(target["expr"])))
+        legend_labels = set(re.findall(r"\{\{(\w+)\}\}", target.get("legendFormat", "")))
+        assert legend_labels <= TARGET_LABELS.union(
+            *(LABELS[name] for name in parse_selectors(target["expr"]))
+        )
     for unknown in ("hedges_total > 0", 'ready{nope="x"} > 0', "ready) by (nope)"):
         with pytest.raises(AssertionError):
             check_expression(f"metastore_proxy_{unknown}")
 
 
-def test_dashboards_use_variables_that_they_define() -> None:
+def test_rules_use_existing_problem_codes() -> None:
+    expressions = " ".join(rule["expr"] for rule in RULES)
+    matchers = re.findall(r'problem=~?"([^"]+)"', expressions)
+    assert set("|".join(matchers).split("|")) <= set(ProblemCode)
+
+
+def test_every_alert_has_promtool_test() -> None:
+    scenarios = "".join(path.read_text() for path in PROMETHEUS_DIRECTORY.glob("tests/*.yml"))
+    for rule in ALERTS:
+        assert f'alertname="{rule["alert"]}", severity="{rule["labels"]["severity"]}"' in scenarios
+
+
+def test_dashboard_variables_are_defined() -> None:
     for dashboard in DASHBOARDS.values():
         defined = {variable["name"] for variable in dashboard["templating"]["list"]}
         used = set(re.findall(r"\$\{?(\w+)", json.dumps(dashboard)))
         assert used <= {*defined, "__rate_interval", "__all"}
 
 
-def test_each_alert_has_a_section_of_the_runbook_and_each_section_an_alert() -> None:
+def test_runbook_matches_alerts() -> None:
     sections = dict(re.findall(r"^## (\w+)\n(.*?)(?=^## |\Z)", RUNBOOK, re.MULTILINE | re.DOTALL))
     listed = re.findall(r"^\| \[`(\w+)`\]\(#(\w+)\)", sections.pop("Alerts"), re.MULTILINE)
     assert sections.keys() == {rule["alert"] for rule in ALERTS}
@@ -120,29 +135,32 @@ def test_each_alert_has_a_section_of_the_runbook_and_each_section_an_alert() -> 
 
 
 def run_promtool(*arguments: str) -> None:
-    """Run promtool where the configuration is; skip the test where there is none."""
+    """Run promtool and assert that it succeeds. Skips the test if promtool is not installed."""
     command = [find_program("promtool"), *arguments]
-    done = subprocess.run(command, cwd=PROMETHEUS, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run(
+        command, cwd=PROMETHEUS_DIRECTORY, capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_promtool_accepts_the_configuration_and_its_rules() -> None:
+def test_promtool_accepts_config_and_rules() -> None:
     run_promtool("check", "config", "prometheus.yml")
     run_promtool("check", "rules", "--lint-fatal", *map(str, RULE_FILES))
 
 
-@pytest.mark.parametrize("path", sorted((PROMETHEUS / "tests").glob("*.yml")), ids=lambda p: p.stem)
-def test_alerts_fire_when_they_should(path: Path) -> None:
+@pytest.mark.slow
+@pytest.mark.background
+@pytest.mark.parametrize(
+    "path", sorted((PROMETHEUS_DIRECTORY / "tests").glob("*.yml")), ids=lambda path: path.stem
+)
+def test_alert_scenarios(path: Path) -> None:
     run_promtool("test", "rules", str(path))
 
 
 def test_promtool_parses_every_panel(tmp_path: Path) -> None:
-    values = {"$__rate_interval": "1h", "$namespace": ".*", "$job": ".+", "$instance": ".+"}
     rules: list[dict[str, str]] = []
-    for target in TARGETS:
-        expression = target["expr"]
-        for variable, value in values.items():
-            expression = expression.replace(variable, value)
+    for target in PANEL_TARGETS:
+        expression = expand_variables(target["expr"])
         rules.append({"record": f"panel:{len(rules)}", "expr": expression})
     path = tmp_path / "panels.yml"
     path.write_text(json.dumps({"groups": [{"name": "panels", "rules": rules}]}))

@@ -1,0 +1,59 @@
+# Run with `promtool test rules`. Each check lists every alert that fires, so an extra one fails it.
+rule_files:
+  - ../../helm/metastore-proxy/rules/recording.yml
+  - ../../helm/metastore-proxy/rules/alerts.yml
+group_eval_order: [metastore-proxy-recording, metastore-proxy-critical, metastore-proxy-warning]
+
+tests:
+  - name: The initial load does not alert
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_cache_available{job="a", instance="replica-1"}
+        values: 0+0x5 1x15
+    promql_expr_test:
+      - expr: &firing count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 11m
+        exp_samples: []
+
+  - name: Unknown lag pages only after 15 minutes
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1"}
+        values: Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 14m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 17m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyCacheStale", severity="critical"}', value: 1}
+
+  - name: Nodes without a cache are named in one alert
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_cache_available{job="a", instance="replica-1"}
+        values: 0+0x20
+      - series: metastore_proxy_cache_available{job="a", instance="replica-2"}
+        values: 0+0x20
+      - series: metastore_proxy_cache_available{job="a", instance="replica-3"}
+        values: 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyCacheUnavailable", severity="warning"}', value: 1}
+    alert_rule_test:
+      - alertname: MetastoreProxyCacheUnavailable
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: a, severity: warning}
+            exp_annotations:
+              summary: The cache is unavailable on 2 node(s)
+              description: >-
+                These nodes query PostgreSQL for every search, and cannot serve through a database outage.
+                Nodes: replica-1 replica-2
+              runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycacheunavailable

@@ -1,0 +1,116 @@
+"""A Prometheus server that evaluates the shipped rules with shortened durations."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Self
+
+import aiohttp
+
+from proxy.cli.demo.processes import HOST, ChildProcess, free_port
+from tests.monitoring.definitions import RULE_FILES
+from tests.support.processes import NodeProcess
+from tests.support.programs import find_program
+from tests.support.waiting import until
+
+# One minute in the rules lasts two seconds.
+SPEEDUP: Final = 30
+SECONDS_PER_UNIT: Final = {"m": 60, "h": 3600, "d": 86400}
+
+
+def speed_up(rules: str) -> str:
+    """Divide the durations and lag thresholds in a rule file by `SPEEDUP`."""
+
+    def shorten_duration(match: re.Match[str]) -> str:
+        seconds = int(match["count"]) * SECONDS_PER_UNIT[match["unit"]]
+        return f"{seconds // SPEEDUP}s"
+
+    rules = re.sub(r"\b(?P<count>\d+)(?P<unit>[mhd])\b", shorten_duration, rules)
+    return re.sub(r"_lag_seconds(\[\w+\]\))? > \d+", rf"\g<0> / {SPEEDUP}", rules)
+
+
+@dataclass(frozen=True)
+class Sample:
+    """One element of an instant query's result."""
+
+    labels: dict[str, str]
+    value: float
+
+
+class PrometheusServer(ChildProcess):
+    """Scrapes the given nodes for the duration of an `async with` block."""
+
+    def __init__(self, directory: Path, nodes: Sequence[NodeProcess]) -> None:
+        super().__init__("prometheus", directory)
+        self._directory = directory
+        self._nodes = nodes
+        self._address = f"{HOST}:{free_port()}"
+
+    async def __aenter__(self) -> Self:
+        command = [
+            find_program("prometheus"),
+            f"--config.file={self._write_config()}",
+            f"--storage.tsdb.path={self._directory / 'data'}",
+            f"--web.listen-address={self._address}",
+        ]
+        self.launch(command, {})
+        await until(self._has_scraped_all_nodes, self.log_path.read_text, timeout=60)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.send_signal(signal.SIGTERM)
+        await self.wait(10)
+
+    async def query(self, expression: str) -> list[Sample]:
+        """Run an instant query."""
+        url = f"http://{self._address}/api/v1/query"
+        async with aiohttp.request("POST", url, data={"query": expression}) as response:
+            response.raise_for_status()
+            body = await response.json()
+        return [
+            Sample(series["metric"], float(series["value"][1])) for series in body["data"]["result"]
+        ]
+
+    async def wait_for_alerts(self, *names: str) -> None:
+        """Wait until the named alerts fire and no others are pending.
+
+        Fails if any other alert has fired since the server started, however briefly.
+        """
+        for name in names:
+            firing = f'ALERTS{{alertname="{name}", alertstate="firing"}}'
+            await self._wait_for(firing)
+        await self._wait_for('absent(ALERTS{alertstate="pending"})')
+        history = await self.query('last_over_time(ALERTS{alertstate="firing"}[1h])')
+        assert sorted(alert.labels["alertname"] for alert in history) == sorted(names), history
+        log = self.log_path.read_text()
+        assert "Evaluating rule failed" not in log, log
+        assert "Expanding alert template failed" not in log, log
+
+    async def _wait_for(self, expression: str) -> None:
+        await until(lambda: self.query(expression), lambda: expression, timeout=90)
+
+    async def _has_scraped_all_nodes(self) -> bool:
+        try:
+            return len(await self.query("up == 1")) == len(self._nodes)
+        except aiohttp.ClientError:
+            return False
+
+    def _write_config(self) -> Path:
+        for path in RULE_FILES:
+            (self._directory / path.name).write_text(speed_up(path.read_text()))
+        targets = [f"{HOST}:{node.rest_port}" for node in self._nodes]
+        config = {
+            "global": {"scrape_interval": "1s", "evaluation_interval": "500ms"},
+            "rule_files": [path.name for path in RULE_FILES],
+            "scrape_configs": [
+                {"job_name": "metastore-proxy", "static_configs": [{"targets": targets}]}
+            ],
+        }
+        path = self._directory / "prometheus.json"
+        path.write_text(json.dumps(config))
+        return path

@@ -1,0 +1,150 @@
+"""Checks which alerts fire during incidents, with a real Prometheus scraping five busy nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import aiohttp
+import grpc
+import pytest
+from google.protobuf.message import Message
+
+from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.roles import Role
+from tests.monitoring.definitions import PANEL_TARGETS, expand_variables
+from tests.monitoring.prometheus import PrometheusServer
+from tests.support.cluster import Cluster, create_request, own_cluster
+from tests.support.local import fill
+from tests.support.plain import PlainClient
+from tests.support.processes import NodeProcess
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.prometheus
+
+REQUEST_INTERVAL_SECONDS = 0.1
+
+
+async def send_forever(node: NodeProcess, rpc: str, request: Message) -> None:
+    """Send the same request repeatedly, ignoring errors."""
+    async with PlainClient(node.address) as client:
+        while True:
+            with suppress(grpc.RpcError):
+                await client.call(rpc, request, timeout=5)
+            await asyncio.sleep(REQUEST_INTERVAL_SECONDS)
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[Cluster]:
+    """Two primary nodes, two replica nodes and a router that receives reads and writes."""
+    async with own_cluster() as cluster:
+        primary = cluster.add_metastore()
+        cluster.add_metastore()
+        cluster.add_replica()
+        cluster.add_replica()
+        router = cluster.add_router()
+        await cluster.start()
+        await fill(primary.address)
+        await cluster.wait_caught_up()
+
+        read = pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
+        traffic = asyncio.gather(
+            send_forever(router, "ListIndexesMetadata", read),
+            send_forever(router, "CreateIndex", create_request("web-logs")),
+        )
+        yield cluster
+        traffic.cancel()
+        with suppress(asyncio.CancelledError):
+            await traffic
+
+
+@pytest.fixture
+async def prometheus(cluster: Cluster, tmp_path: Path) -> AsyncIterator[PrometheusServer]:
+    """A Prometheus server that has seen the cluster healthy."""
+    async with PrometheusServer(tmp_path, cluster.nodes) as server:
+        await server.wait_for_alerts()
+        yield server
+
+
+async def test_every_cache_panel_has_data(prometheus: PrometheusServer) -> None:
+    async def has_data(query: str) -> bool:
+        samples = await prometheus.query(query)
+        return bool(samples) and all(math.isfinite(sample.value) for sample in samples)
+
+    queries = [expand_variables(target["expr"]) for target in PANEL_TARGETS]
+    cache_queries = [query for query in queries if "metastore_proxy_cache_" in query]
+    assert cache_queries
+    for query in cache_queries:
+        await until(partial(has_data, query), partial(str, query))
+    # Other panels may be empty in a healthy cluster, but their queries must not fail.
+    for query in queries:
+        await prometheus.query(query)
+
+
+async def test_database_outage_raises_three_alerts_and_one_diagnostic(
+    cluster: Cluster, prometheus: PrometheusServer
+) -> None:
+    for server in cluster.pair.servers:
+        await server.stop()
+
+    await prometheus.wait_for_alerts(
+        "MetastoreProxyWritesFailing",
+        "MetastoreProxyDatabaseUnavailable",
+        "MetastoreProxyCacheStale",
+    )
+    for node in cluster.nodes:
+        async with aiohttp.request("GET", f"{node.rest_url}/status.json") as response:
+            diagnostics = (await response.json())["diagnostics"]
+        assert len(diagnostics) == 1, (node.name, diagnostics)
+    lags = await prometheus.query('{__name__=~"metastore_proxy_.+_lag_seconds"}')
+    assert lags
+    assert not any(math.isnan(lag.value) for lag in lags), lags
+
+
+async def test_primary_database_outage_raises_three_alerts(
+    cluster: Cluster, prometheus: PrometheusServer
+) -> None:
+    await cluster.pair.primary.stop()
+
+    await prometheus.wait_for_alerts(
+        "MetastoreProxyWritesFailing",
+        "MetastoreProxyDatabaseUnavailable",
+        "MetastoreProxyCacheStale",
+    )
+
+
+async def test_standby_outage_raises_three_alerts(
+    cluster: Cluster, prometheus: PrometheusServer
+) -> None:
+    await cluster.pair.standby.stop()
+
+    await prometheus.wait_for_alerts(
+        "MetastoreProxyDatabaseUnavailable",
+        "MetastoreProxyReadsOnPrimary",
+        "MetastoreProxyCacheStale",
+    )
+
+
+async def test_stopping_one_of_two_replica_nodes_does_not_page(
+    cluster: Cluster, prometheus: PrometheusServer
+) -> None:
+    cluster.of(Role.READ_REPLICA)[0].kill()
+
+    await prometheus.wait_for_alerts("MetastoreProxyNodeUnavailable")
+    assert not await prometheus.query('ALERTS{severity="critical"}')
+
+
+async def test_node_without_cache_alerts(cluster: Cluster, tmp_path: Path) -> None:
+    replica = cluster.of(Role.READ_REPLICA)[0]
+    await replica.terminate()
+    # Replace the data directory with a file, which makes it unusable even for root.
+    replica.data_dir.rename(replica.data_dir.with_suffix(".moved"))
+    replica.data_dir.touch()
+    await cluster.start()
+
+    async with PrometheusServer(tmp_path, cluster.nodes) as prometheus:
+        await prometheus.wait_for_alerts("MetastoreProxyCacheUnavailable")
