@@ -251,10 +251,10 @@ def certificate_identities(pem: bytes) -> tuple[str, ...]:
         x509.UnsupportedGeneralNameType,
     ):
         return ()
-    return (
-        *names.get_values_for_type(x509.UniformResourceIdentifier),
-        *names.get_values_for_type(x509.DNSName),
-    )
+    # Only URIs contain a colon. Dropping malformed names keeps one type from posing as the other.
+    uris = [uri for uri in names.get_values_for_type(x509.UniformResourceIdentifier) if ":" in uri]
+    dns_names = [name for name in names.get_values_for_type(x509.DNSName) if ":" not in name]
+    return (*uris, *dns_names)
 
 
 def _certificate_expiry(chain: bytes) -> float | None:

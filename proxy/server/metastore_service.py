@@ -17,7 +17,9 @@ from proxy.errors import Code
 from proxy.routing import consistency
 from proxy.routing.selection import Route
 from proxy.rpcs import RPCS, SERVICE, Rpc
+from proxy.server.access import WriteGuard
 from proxy.server.call import QUICKWIT_TIMEOUT_SECONDS, CallHandler, ServerCall
+from proxy.server.caller import Caller
 from proxy.server.cluster_info import ClusterInfo
 from proxy.server.request_summary import summarize_request, target_index
 from proxy.server.responses import Context, ResponseWriter, abort, abort_if_relayed
@@ -46,6 +48,7 @@ class MetastoreService:
         self.in_flight = 0
         self._handler = handler
         self._metrics = metrics
+        self._write_guard = WriteGuard(config.proxy.allowed_writers, metrics)
         self._cluster_info = cluster_info
         self._max_message_size = config.grpc.max_message_size
         self._slow_threshold = config.proxy.slow_query_threshold or math.inf
@@ -90,7 +93,11 @@ class MetastoreService:
         span = traces.start_server_span(call)
         code = Code.CANCELLED
         try:
-            response = await self._respond(call, context, writer)
+            if call.method.is_read:
+                response = await self._respond(call, context, writer)
+            else:
+                with self._write_guard.authorize(call, Caller.from_context(context)):
+                    response = await self._respond(call, context, writer)
             code = Code.OK
         except errors.MetastoreError as error:
             code = error.code
@@ -105,7 +112,7 @@ class MetastoreService:
             seconds = time.monotonic() - started
             if code is Code.CANCELLED and _has_timed_out(call, seconds):
                 code = Code.DEADLINE_EXCEEDED
-            self._record(call, code, seconds)
+            self._record(call, context, code, seconds)
             traces.end_span(span, code, call)
             current_call.reset(token)
         return response
@@ -139,7 +146,7 @@ class MetastoreService:
         context.set_trailing_metadata(call.trailing_metadata)
         return response
 
-    def _record(self, call: ServerCall, code: Code, seconds: float) -> None:
+    def _record(self, call: ServerCall, context: Context, code: Code, seconds: float) -> None:
         """Update the metrics for a finished call, and log it if it was slow."""
         metrics = self._metrics
         metrics.request_finished(call.method, code, seconds)
@@ -155,9 +162,9 @@ class MetastoreService:
             metrics.stale_response(call.method)
 
         if seconds > self._slow_threshold:
-            log.warning("slow request", extra=_log_fields(call, code, seconds))
+            log.warning("slow request", extra=_log_fields(call, context, code, seconds))
         elif log.isEnabledFor(logging.DEBUG):
-            log.debug("request", extra=_log_fields(call, code, seconds))
+            log.debug("request", extra=_log_fields(call, context, code, seconds))
 
     async def _abort(
         self, call: ServerCall, context: Context, error: errors.MetastoreError
@@ -187,13 +194,17 @@ def _has_timed_out(call: ServerCall, seconds: float) -> bool:
     return seconds - call.send_time > QUICKWIT_TIMEOUT_SECONDS - _DEADLINE_TOLERANCE_SECONDS
 
 
-def _log_fields(call: ServerCall, code: Code, seconds: float) -> dict[str, object]:
+def _log_fields(
+    call: ServerCall, context: Context, code: Code, seconds: float
+) -> dict[str, object]:
     """Return the fields of a call's log line, omitting those that are zero or unknown."""
+    caller = Caller.from_context(context)
     fields = {
         "rpc": call.rpc,
         "seconds": round(seconds, 4),
         "code": code.name,
-        "peer": call.peer,
+        "peer": caller.address,
+        "identity": caller.identity,
         "filter": summarize_request(call.method, call.payload),
         "served_by": call.served_by,
         "route": call.route,

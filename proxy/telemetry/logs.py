@@ -50,6 +50,7 @@ def configure_logs(
     levels |= dict.fromkeys(_NOISY, max(logging.INFO, levels[""]))
     # With a trace for each attempt to connect, of which we tell in a line.
     levels["asyncpg.pool"] = logging.ERROR
+    levels["proxy.audit"] = logging.INFO
     for module, number in levels.items():
         logging.getLogger(module).setLevel(number)
 
