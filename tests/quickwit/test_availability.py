@@ -1,0 +1,125 @@
+"""A real Quickwit cluster ingests and searches through restarts and outages, in both layouts."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Final
+
+import pytest
+
+from proxy.roles import Role
+from tests.quickwit.conftest import QuickwitLauncher, Reporter
+from tests.quickwit.workload import Workload, search_numbers
+from tests.support.cluster import DATABASE, Cluster
+from tests.support.processes import NodeProcess
+from tests.support.prometheus_text import read_metric
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.quickwit
+
+# Long enough to exceed `proxy.max_lag` and for Quickwit's own readiness checks to fail.
+OUTAGE_SECONDS: Final = 60
+
+
+async def test_replica_nodes_next_to_quickwit_metastore(
+    cluster: Cluster, quickwit: QuickwitLauncher, report: Reporter
+) -> None:
+    replicas = [cluster.add_replica(), cluster.add_replica()]
+    await quickwit.start(cluster, "metastore", metastore_uri=cluster.pair.primary_uri(DATABASE))
+    await cluster.start()
+    indexer = await quickwit.start_indexer(cluster)
+    searcher = await quickwit.start_searcher(cluster)
+
+    async with Workload(indexer, searcher, report).running() as workload:
+        async with workload.phase("steady state"):
+            await wait_for_cache_hits(replicas)
+
+        async with workload.phase("rolling restart"):
+            await restart_in_turn(replicas, workload)
+            await workload.wait_for_new_documents()
+
+        # Quickwit's metastore offers no fallback, so searches wait for a replica node.
+        async with workload.phase("loss of all replica nodes", may_fail=True):
+            for replica in replicas:
+                replica.kill()
+            await cluster.start()
+            await wait_for_cache_hits(replicas)
+            await workload.wait_for_new_documents()
+
+        async with workload.phase("database outage"), database_outage(cluster):
+            await restart_in_turn(replicas, workload)
+
+        async with workload.phase("recovery"):
+            await workload.wait_for_new_documents()
+
+
+async def test_proxy_nodes_only(
+    cluster: Cluster, quickwit: QuickwitLauncher, report: Reporter
+) -> None:
+    primaries = [cluster.add_metastore(), cluster.add_metastore()]
+    replicas = [cluster.add_replica(), cluster.add_replica()]
+    await cluster.start()
+    indexer = await quickwit.start_indexer(cluster)
+    searcher = await quickwit.start_searcher(cluster)
+
+    async with Workload(indexer, searcher, report).running() as workload:
+        async with workload.phase("steady state"):
+            await wait_for_cache_hits(replicas)
+
+        async with workload.phase("rolling restart"):
+            await restart_in_turn([*primaries, *replicas], workload)
+            await workload.wait_for_new_documents()
+
+        # Searches can fail until gossip detects the crashes.
+        async with workload.phase("loss of all replica nodes", may_fail=True):
+            for replica in replicas:
+                replica.kill()
+            await workload.wait_for_new_documents()
+
+        async with workload.phase("fallback to the primary nodes and back"):
+            await workload.wait_for_new_documents()
+            await cluster.start()
+            await wait_for_cache_hits(replicas)
+            await workload.wait_for_new_documents()
+
+        async with workload.phase("database outage"), database_outage(cluster):
+            await restart_in_turn(replicas, workload)
+            new_searcher = await quickwit.start_searcher(cluster)
+            await workload.wait_for_searches(5)
+            workload.check_result(await search_numbers(new_searcher))
+
+        async with workload.phase("recovery"):
+            await workload.wait_for_new_documents()
+
+
+async def wait_for_cache_hits(replicas: Iterable[NodeProcess]) -> None:
+    """Wait until Quickwit's requests have been served from each node's cache."""
+    for replica in replicas:
+        await until(partial(read_metric, replica, "metastore_proxy_cache_hits_total"), timeout=60)
+
+
+async def restart_in_turn(nodes: Iterable[NodeProcess], workload: Workload) -> None:
+    """Restart nodes gracefully, one at a time, as a Kubernetes rollout does."""
+    for node in nodes:
+        assert await node.terminate() == 0, node.log_tail()
+        node.start()
+        await node.wait_ready()
+        await workload.wait_for_searches(8)
+
+
+@asynccontextmanager
+async def database_outage(cluster: Cluster) -> AsyncIterator[None]:
+    """Stop all PostgreSQL servers, and run the block once the outage is a minute old."""
+    replica = cluster.of(Role.READ_REPLICA)[0]
+
+    async def cache_is_old() -> bool:
+        return await read_metric(replica, "metastore_proxy_cache_lag_seconds") > OUTAGE_SECONDS
+
+    for server in cluster.pair.servers:
+        await server.stop("immediate")
+    await until(cache_is_old, timeout=2 * OUTAGE_SECONDS)
+    yield
+    for server in cluster.pair.servers:
+        await server.start()
