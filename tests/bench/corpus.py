@@ -1,87 +1,166 @@
-"""The data of the benchmark: copies, made in SQL, of one index and one split that a node stored.
+"""The data and requests of the benchmarks.
 
-The first index has 100,000 splits of 1.2 KB, 600 for each hour, and the third a million if it is
-asked for; 1,000 others, the second among them, have 10 each. There are 10,000 indexes in all.
+A corpus has 10,000 indexes. The large index gets 600 splits per hour, and 1,000 small ones have 10
+splits each. A split document is about 1 KB and has only fields that Quickwit knows, so Quickwit's
+node returns as much data as ours.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, Self
+
 import asyncpg
+from google.protobuf.message import Message
+from rich.progress import track
 
-from proxy.client import MetastoreClient
 from proxy.proto.quickwit import metastore_pb2 as pb
-from tests.support.documents import compact, index_config, split_metadata, split_query
+from proxy.rpcs import RPCS
+from tests.bench.report import console
+from tests.support.documents import Document, compact, split_metadata, split_query
 
-INDEXES = 10_000
-LARGE, SMALL, HUGE, *OTHERS = (f"logs-{number}:{number:026}" for number in range(1, 1_003))
-SPLITS = {LARGE: 100_000, SMALL: 10, HUGE: 1_000_000}
-# In seconds: between two splits of the large index, and from the first to the last one.
-STEP = 6
-PERIOD = STEP * SPLITS[LARGE]
+INDEX_COUNT: Final = 10_000
+INDEX_UIDS: Final = [f"logs-{number}:{number:026}" for number in range(INDEX_COUNT)]
+LARGE_INDEX: Final = INDEX_UIDS[0]
+SMALL_INDEXES: Final = INDEX_UIDS[1:1001]
+SMALL_INDEX: Final = SMALL_INDEXES[0]
+SMALL_INDEX_SPLITS: Final = 10
+EMPTY_INDEXES: Final = INDEX_UIDS[1001:]
+TEMPLATE_INDEX_ID: Final = "template"
 
-_TAGS = [f"tenant_id:{number}" for number in range(1_000, 1_005)]
-# Makes the document of a split 1.2 KB long. PostgreSQL does not compress it.
-_TEXT = "".join(f"{number * 2_654_435_761 % 2**32:08x}" for number in range(75))
+TAGS_PER_SPLIT: Final = 20
+FIRST_TIMESTAMP: Final = 1_700_000_000
+SPLIT_INTERVAL_SECONDS: Final = 6
+HOUR_SECONDS: Final = 3600
+INSERT_BATCH_SPLITS: Final = 20_000
 
-_COPY_INDEX = """
+_INSERT_INDEXES: Final = """
 INSERT INTO indexes (index_uid, index_id, index_metadata_json)
-SELECT uid, split_part(uid, ':', 1), replace(index_metadata_json, index_uid, uid)
-FROM indexes, LATERAL (
-    SELECT format('logs-%s:%s', number, lpad(number::text, 26, '0')) AS uid
-    FROM generate_series(1, $1::int) AS number
-) AS wanted
-WHERE index_id = 'template'
+SELECT uid, id, replace(replace(index_metadata_json, index_uid, uid), index_id, id)
+FROM indexes, unnest($1::text[]) AS uid, split_part(uid, ':', 1) AS id
+WHERE index_id = $2
 """
-_COPY_SPLIT = """
+# $1: index UIDs. $2, $3: range of split numbers. $4: splits per index. $5: document format string.
+# $6: tags. $7: first timestamp. $8: seconds between splits.
+_INSERT_SPLITS: Final = """
 INSERT INTO splits (
     index_uid, split_id, split_state, time_range_start, time_range_end, tags, split_metadata_json,
-    delete_opstamp, maturity_timestamp, node_id, publish_timestamp, update_timestamp
+    node_id, publish_timestamp, update_timestamp
 )
 SELECT
-    owner, wanted.id, 'Published', start, start + 59, tags,
-    replace(split_metadata_json, split_id, wanted.id),
-    delete_opstamp, maturity_timestamp, 'indexer-' || number % 1000, create_timestamp,
-    -- As if they had been published one after the other.
-    update_timestamp - (1 + $2::int - number) * interval '6 seconds'
-FROM splits, unnest($1::text[]) AS owner, LATERAL (
-    SELECT number, lpad(number::text, 26, '0') AS id, (number * $3::float)::bigint AS start
-    FROM generate_series(1, $2::int) AS number
-) AS wanted
-WHERE split_id = 'template'
+    index_uid, split_id, 'Published', start, start + 59, $6::text[],
+    format($5, split_id, index_uid, start, start + 59), 'indexer-1', published, published
+FROM unnest($1::text[]) AS index_uid, generate_series($2::int, $3::int) AS number, LATERAL (
+    SELECT
+        lpad(number::text, 26, '0') AS split_id,
+        $7::bigint + number * $8::int AS start,
+        localtimestamp - ($4::int - number) * $8::int * interval '1 second' AS published
+) AS generated
 """
 
 
-async def fill(client: MetastoreClient, connection: asyncpg.Connection[asyncpg.Record]) -> None:
-    """Create the indexes, and the splits of all but the third."""
-    config = compact(index_config("template"))
-    created = await client.rpc.create_index(pb.CreateIndexRequest(index_config_json=config))
-    split = split_metadata("template", tags=_TAGS, time_range={"start": 0, "end": 59}, more=_TEXT)
-    await client.rpc.stage_splits(
-        pb.StageSplitsRequest(
-            index_uid=created.message.index_uid,
-            split_metadata_list_serialized_json=compact([split]),
-        )
-    )
-    await connection.execute(_COPY_INDEX, INDEXES)
-    await add_splits(connection, SMALL, *OTHERS)
-    await add_splits(connection, LARGE)
+@dataclass(frozen=True)
+class Request:
+    """An RPC name and its serialized request message."""
+
+    rpc: str
+    payload: bytes
+
+    @classmethod
+    def encode(cls, rpc: str, message: Message) -> Self:
+        """Serialize a request message."""
+        return cls(rpc, message.SerializeToString())
+
+    @property
+    def path(self) -> str:
+        """The gRPC method path."""
+        return RPCS[self.rpc].path
 
 
-async def add_splits(connection: asyncpg.Connection[asyncpg.Record], *index_uids: str) -> None:
-    """Create the splits of indexes that have as many as the first, over the same time."""
-    count = SPLITS[index_uids[0]]
-    await connection.execute(_COPY_SPLIT, index_uids, count, PERIOD / count, timeout=600)
-    await connection.execute("VACUUM ANALYZE splits", timeout=600)
+def index_metadata(index_id: str = "logs-1") -> Request:
+    """Return the request for the metadata of one index."""
+    return Request.encode("IndexMetadata", pb.IndexMetadataRequest(index_id=index_id))
 
 
-def splits_request(index_uid: str, hour: int | None = None) -> pb.ListSplitsRequest:
-    """Return the request for the published splits of an index, or of the hour from a second on."""
+def list_indexes(pattern: str) -> Request:
+    """Return the request for the metadata of the indexes that match a pattern."""
+    message = pb.ListIndexesMetadataRequest(index_id_patterns=[pattern])
+    return Request.encode("ListIndexesMetadata", message)
+
+
+def list_splits(index_uid: str, start: int | None = None, seconds: int = HOUR_SECONDS) -> Request:
+    """Return the request for an index's published splits, optionally within a time range."""
     query = split_query(index_uids=[index_uid], split_states=["Published"])
-    if hour is not None:
-        query["time_range"] = {"start": {"Included": hour}, "end": {"Included": hour + 3600}}
-    return pb.ListSplitsRequest(query_json=compact(query))
+    if start is not None:
+        query["time_range"] = {"start": {"Included": start}, "end": {"Excluded": start + seconds}}
+    return Request.encode("ListSplits", pb.ListSplitsRequest(query_json=compact(query)))
 
 
-def metadata_request(number: int) -> pb.IndexMetadataRequest:
-    """Return the request for the metadata of one of the indexes."""
-    return pb.IndexMetadataRequest(index_id=f"logs-{number % INDEXES + 1}")
+def split_id(number: int) -> str:
+    """Return the ID of the split with this number."""
+    return f"{number:026}"
+
+
+def split_start(number: int) -> int:
+    """Return the timestamp at which the time range of the split with this number starts."""
+    return FIRST_TIMESTAMP + number * SPLIT_INTERVAL_SECONDS
+
+
+def last_hour(splits: int) -> int:
+    """Return the start of the last hour of an index with this many splits."""
+    return split_start(splits) - HOUR_SECONDS
+
+
+def split_document(index_uid: str, number: int, tag_count: int = TAGS_PER_SPLIT) -> Document:
+    """Return the metadata of a merged split that holds the logs of several tenants."""
+    tenants = (f"tenant_id:{tenant * 2_654_435_761:012x}" for tenant in range(1, tag_count))
+    return split_metadata(
+        split_id(number),
+        index_uid=index_uid,
+        source_id="_ingest-source",
+        num_docs=10_482_113,
+        uncompressed_docs_size_in_bytes=7_340_032_511,
+        time_range={"start": split_start(number), "end": split_start(number) + 59},
+        tags=["tenant_id!", *tenants],
+        footer_offsets={"start": 1_204_113_920, "end": 1_209_356_800},
+        num_merge_ops=3,
+    )
+
+
+async def insert_indexes(connection: asyncpg.Connection) -> None:
+    """Create all indexes as copies of the template index, which must exist."""
+    await connection.execute(_INSERT_INDEXES, INDEX_UIDS, TEMPLATE_INDEX_ID)
+
+
+async def insert_splits(
+    connection: asyncpg.Connection,
+    index_uids: Sequence[str],
+    count: int,
+    tag_count: int = TAGS_PER_SPLIT,
+) -> None:
+    """Insert `count` splits per index, as if they had been published one after another."""
+    document = split_document("%2$s", 0, tag_count)
+    document["split_id"] = "%1$s"
+    document["time_range"] = "RANGE"
+    template = compact(document).replace('"RANGE"', '{"start":%3$s,"end":%4$s}')
+    batches = track(
+        range(0, count, INSERT_BATCH_SPLITS),
+        "Inserting splits",
+        console=console,
+        transient=True,
+        disable=not console.is_terminal,
+    )
+    for first in batches:
+        last = min(first + INSERT_BATCH_SPLITS, count) - 1
+        await connection.execute(
+            _INSERT_SPLITS,
+            index_uids,
+            first,
+            last,
+            count,
+            template,
+            document["tags"],
+            FIRST_TIMESTAMP,
+            SPLIT_INTERVAL_SECONDS,
+        )

@@ -1,0 +1,75 @@
+"""Draws the charts for the documentation."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import matplotlib as mpl
+from matplotlib.figure import Figure
+
+from tests.bench.environment import STANDARD_SPLITS
+from tests.bench.report import SearchCost
+
+CACHED: Final = "metastore-proxy, cached"
+UNCACHED: Final = "metastore-proxy, SQL"
+QUICKWIT: Final = "Quickwit's node"
+COLORS: Final = {CACHED: "#0969da", UNCACHED: "#80b8f0", QUICKWIT: "#8c959f"}
+STYLE: Final = {
+    "axes.spines.right": False,
+    "axes.spines.top": False,
+    "axes.titlelocation": "left",
+    "axes.titlesize": 10,
+}
+
+
+def draw(costs: Sequence[SearchCost], directory: Path) -> None:
+    """Write `search-cost.png` and `scaling.png`."""
+    with mpl.rc_context(STYLE):
+        standard = [cost for cost in costs if cost.splits == STANDARD_SPLITS]
+        _search_cost_chart(standard).savefig(directory / "search-cost.png", dpi=160)
+        _scaling_chart(costs).savefig(directory / "scaling.png", dpi=160)
+
+
+def _search_cost_chart(costs: Sequence[SearchCost]) -> Figure:
+    figure = Figure(figsize=(9, 2.3), layout="constrained")
+    figure.suptitle(f"Listing the last hour (600 splits) of {STANDARD_SPLITS:,}", weight="bold")
+    names = [cost.node for cost in costs]
+    colors = [COLORS[name] for name in names]
+    throughput, database = figure.subplots(ncols=2, sharey=True)
+    throughput.invert_yaxis()
+
+    bars = throughput.barh(names, [cost.requests_per_second for cost in costs], color=colors)
+    throughput.bar_label(bars, fmt="{:,.0f}", padding=4)
+    throughput.set_title("Requests per second (higher is better)")
+
+    bars = database.barh(names, [cost.database_cpu_ms for cost in costs], color=colors)
+    database.bar_label(bars, fmt="{:.2f} ms", padding=4)
+    database.set_title("Database CPU per request (lower is better)")
+
+    for axes in (throughput, database):
+        axes.margins(x=0.25)
+        axes.set_xticks([])
+        axes.spines["bottom"].set_visible(False)
+    return figure
+
+
+def _scaling_chart(costs: Sequence[SearchCost]) -> Figure:
+    figure = Figure(figsize=(9, 3.8), layout="constrained")
+    figure.suptitle("Cost of listing the last hour (600 splits) as an index grows", weight="bold")
+    axes = figure.subplots()
+    for name, color in COLORS.items():
+        points = [cost for cost in costs if cost.node == name]
+        if points:
+            sizes = [cost.splits for cost in points]
+            totals = [cost.node_cpu_ms + cost.database_cpu_ms for cost in points]
+            axes.loglog(sizes, totals, marker="o", color=color, label=name)
+    axes.set_xlabel("Splits in the index")
+    axes.set_ylabel("Node and database CPU (ms)")
+    axes.xaxis.set_major_formatter("{x:,.0f}")
+    axes.yaxis.set_major_formatter("{x:g}")
+    axes.yaxis.set_minor_formatter("")
+    axes.grid(axis="y", which="both", alpha=0.2)
+    axes.legend(frameon=False)
+    return figure
