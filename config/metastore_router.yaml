@@ -32,7 +32,8 @@ grpc:
   # For TLS, see metastore.yaml. Routers require `ca_path` to verify their backends.
 
 proxy:
-  # `static` uses only the backends listed below. `gossip` adds those discovered in the cluster.
+  # `static` uses only the backends listed below. `gossip` adds the cluster's replica nodes and,
+  # unless `primary` is set, its primary nodes.
   discovery: gossip
 
   # `host:port` or `dns:///name:port`. Each address that a name resolves to is a separate backend.

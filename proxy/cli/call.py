@@ -20,7 +20,7 @@ from proxy.addresses import join_address
 from proxy.cli.output import ULIDS, Printer, convert, holds_json
 from proxy.cli.problems import describe_origin
 from proxy.client import ClientOptions, MetastoreClient
-from proxy.client.metastore import split_query
+from proxy.client.arguments import split_query
 from proxy.config import ConfigError, config_path, load_config
 from proxy.config.values import parse_duration
 from proxy.ids import decode_ulid, index_uid_message

@@ -1,29 +1,26 @@
-"""The client of a metastore, a library that needs neither a server nor a database driver.
+"""An asyncio client for Quickwit's metastore. It imports no server code or database driver.
 
-::
-
-    from proxy.client import MetastoreClient, NotFound
-
+Example:
     async with MetastoreClient("metastore:7281") as metastore:
         for index in await metastore.list_indexes("logs-*"):
-            async for split in metastore.list_splits(index.uid, states=["Published"]):
+            async for split in metastore.list_splits(index.uid, states="Published"):
                 print(index.id, split.split_id, split.num_docs)
 
-`MetastoreClient` reads documents. `RoutingClient` below it has all 43 RPCs, with their protobuf
-messages. All errors of both are a `MetastoreError`.
+Internally, the `monitor` runs `discovery` and one `watcher` per backend, and publishes an immutable
+`topology`. The `executor` reads that topology to run each `call` as one or more `attempt`s.
 """
 
-from proxy.client.metastore import MetastoreClient
+from proxy.client.client import MetastoreClient
 from proxy.client.models import (
     DeleteTask,
     Document,
     Index,
+    IndexSource,
     IndexTemplate,
     Listing,
-    Source,
     Split,
 )
-from proxy.client.options import ClientOptions
+from proxy.client.options import CallOptions, ClientOptions
 from proxy.client.responses import Response, ResponseInfo, ResponseStream
 from proxy.errors import (
     AlreadyExists,
@@ -44,6 +41,7 @@ __all__ = [
     "AlreadyExists",
     "BackendSource",
     "BackendStatus",
+    "CallOptions",
     "ClientObserver",
     "ClientOptions",
     "Consistency",
@@ -51,6 +49,7 @@ __all__ = [
     "Document",
     "Forbidden",
     "Index",
+    "IndexSource",
     "IndexTemplate",
     "InvalidArgument",
     "Listing",
@@ -60,7 +59,6 @@ __all__ = [
     "Response",
     "ResponseInfo",
     "ResponseStream",
-    "Source",
     "Split",
     "Timeout",
     "TlsError",

@@ -1,4 +1,4 @@
-"""One try of a call on one backend."""
+"""A single attempt to execute a call on one backend."""
 
 from __future__ import annotations
 
@@ -6,185 +6,214 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Awaitable, Iterable
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import grpc
 
 from proxy import errors
-from proxy.client.call import Call
-from proxy.client.endpoint import Endpoint
-from proxy.client.failures import AttemptError, read_failure
+from proxy.client.call import ClientCall
+from proxy.client.channel import BackendChannel
+from proxy.client.failures import AttemptError, classify_failure
 from proxy.client.responses import ResponseInfo
 from proxy.errors import Code
 from proxy.routing import consistency
 from proxy.routing.backends import Backend, BackendRole
 from proxy.routing.requirements import may_use_replica
 from proxy.routing.retries import Failure
-from proxy.routing.selection import Route
+from proxy.routing.selection import Route, Selection
 from proxy.telemetry.calls import ClientObserver, Metadata
 from proxy.telemetry.traces import end_span, inject, start_client_span
 
+T = TypeVar("T")
+
 _ROUTES: Final = frozenset(Route)
-# What the client adds to a call's metadata itself.
-_SET_HERE: Final = frozenset(
+# These headers are rebuilt from the call's requirements rather than copied from its metadata.
+_DERIVED_HEADERS: Final = frozenset(
     {consistency.MAX_LAG, consistency.MIN_LSN, consistency.CONSISTENCY, consistency.WANT_LSN}
 )
 
 
 class Attempt:
-    """One try of a call on one backend.
+    """One gRPC call to one backend. Creating an attempt sends the request.
 
-    has_begun    the caller sees the answer from here on: no other attempt may take its place
-    is_complete  the whole answer arrived
-    served       who answers; complete once the answer is
+    Attributes:
+        backend: The backend as it was when selected.
+        is_committed: Whether the response has been handed to the caller, which rules out a retry.
+        is_complete: Whether the entire response has arrived.
+        info: The origin of the response. Available once committed, and final once complete.
     """
 
     info: ResponseInfo
 
     def __init__(
-        self, call: Call, endpoint: Endpoint, route: Route, observer: ClientObserver
+        self,
+        call: ClientCall,
+        selection: Selection,
+        channel: BackendChannel,
+        observer: ClientObserver,
     ) -> None:
+        backend, route = selection
         self.call = call
-        self.endpoint = endpoint
+        self.backend = backend
         self.route = route
-        self.has_begun = self.is_complete = False
-        self._is_abandoned = False
-        self._messages: deque[bytes] = deque()
-        self._code = Code.CANCELLED
-        self._freshness = endpoint.freshness
+        self.is_committed = False
+        self.is_complete = False
+        self._channel = channel
         self._observer = observer
-        self._started = time.monotonic()
-        call.tried.append(endpoint.address)
+        self._is_abandoned = False
+        self._buffer: deque[bytes] = deque()
+        self._code = Code.CANCELLED
+        self._started_at = time.monotonic()
+
         self._span = start_client_span(
-            call.rpc, endpoint.address, endpoint.role, route=route, attempt=len(call.tried)
+            call.rpc, backend.address, backend.role, route=route, attempt=len(call.attempted)
         )
-        metadata = _metadata_for(call, endpoint, route)
+        metadata = _request_metadata(call, backend, route)
         if self._span is not None:
             metadata = inject(self._span, metadata)
-        timeout = max(0.0, call.deadline - self._started)
-        self._sent = endpoint.send(call.rpc, call.request, timeout, metadata)
+        timeout = max(0.0, call.deadline - self._started_at)
+        self._grpc_call = channel.send(call.rpc, call.request, timeout, metadata)
 
-    async def begin(self, hold_bytes: int) -> None:
-        """Wait for the whole answer, or until `hold_bytes` of a stream have arrived.
+    async def wait_for_response(self, buffer_size: int) -> None:
+        """Buffer the response, or the first `buffer_size` bytes of a stream, and commit to it.
 
-        `AttemptError` when the attempt failed.
+        Raises:
+            AttemptError: The attempt failed.
         """
         if self.call.rpc.is_streaming:
             size = 0
-            while size <= hold_bytes and (message := await self._receive()) is not None:
-                self._messages.append(message)
+            while size <= buffer_size and (message := await self._receive()) is not None:
+                self._buffer.append(message)
                 size += len(message)
             if not self.is_complete:
-                self.info = self._served(await self._sent.initial_metadata(), ())
+                self.info = self._response_info(await self._grpc_call.initial_metadata(), ())
         else:
-            self._messages.append(await self._result(self._sent))
+            self._buffer.append(await self._translate_errors(self._grpc_call))
             await self._complete()
-        self.has_begun = True
+        self.is_committed = True
 
     async def read(self) -> bytes | None:
-        """Return the next message; None after the last. `AttemptError` as above."""
-        if self._messages:
-            return self._messages.popleft()
+        """Return the next message, or None at the end of the response.
+
+        Raises:
+            AttemptError: The stream failed.
+        """
+        if self._buffer:
+            return self._buffer.popleft()
         return None if self.is_complete else await self._receive()
 
+    def abandon(self) -> None:
+        """Fail the attempt as if the connection had been lost."""
+        self._is_abandoned = True
+        self._grpc_call.cancel()
+
+    def close(self) -> None:
+        """Cancel the gRPC call if it is still running, and record the outcome."""
+        self._grpc_call.cancel()
+        if self._span is not None:
+            end_span(self._span, self._code)
+        self._observer.attempt_finished(
+            self.call.rpc,
+            self.backend.address,
+            self.backend.role,
+            route=self.route.value,
+            code=self._code,
+        )
+
     async def _receive(self) -> bytes | None:
-        message = await self._result(self._sent.read())
-        if not isinstance(message, bytes):  # the end of the stream
+        message = await self._translate_errors(self._grpc_call.read())
+        if not isinstance(message, bytes):  # grpc.aio.EOF
             await self._complete()
             return None
-        self.endpoint.answered_at = time.monotonic()
+        self._channel.last_response_at = time.monotonic()
         return message
 
-    async def _result(self, awaited: Awaitable[Any]) -> Any:
-        """Return what the library gives. `AttemptError` in place of its errors."""
-        try:
-            return await awaited
-        except grpc.aio.AioRpcError as error:
-            self._code = Code(error.code().value[0])
-            sent = dict(error.trailing_metadata() or ()).get(errors.ERROR_METADATA_KEY)
-            found = read_failure(self.call, self._code, error.details() or "", sent)
-            found.error.__cause__ = error
-            if sent is not None:
-                served = self._served(error.initial_metadata(), error.trailing_metadata())
-                found.error.served_by = served.served_by
-                found.error.route, found.error.lag = served.route, served.lag
-                if found.failure is Failure.REQUEST:
-                    self.endpoint.answered_at = time.monotonic()
-        except asyncio.CancelledError:
-            # gRPC also raises this when the client itself has cancelled the call.
-            task = asyncio.current_task()
-            is_ours = self._is_abandoned or self.endpoint.is_closed
-            if not is_ours or (task is not None and task.cancelling()):
-                raise
-            what = "was closed during the call" if self.endpoint.is_closed else "does not answer"
-            text = f"the connection to {self.endpoint.address} {what}"
-            found = AttemptError(Failure.LOST, errors.Unavailable(text))
-        raise found
-
     async def _complete(self) -> None:
-        initial = await self._sent.initial_metadata()
-        self.info = self._served(initial, await self._sent.trailing_metadata())
-        self.is_complete, self._code = True, Code.OK
-        self.endpoint.answered_at = time.monotonic()
+        self.info = self._response_info(
+            await self._grpc_call.initial_metadata(), await self._grpc_call.trailing_metadata()
+        )
+        self.is_complete = True
+        self._code = Code.OK
+        self._channel.last_response_at = time.monotonic()
 
-    def _served(
+    async def _translate_errors(self, operation: Awaitable[T]) -> T:
+        """Await a grpcio operation, converting its errors to `AttemptError`."""
+        try:
+            return await operation
+        except grpc.aio.AioRpcError as error:
+            raise self._record_error(error) from None
+        except asyncio.CancelledError:
+            # grpcio also raises this when we cancel the gRPC call rather than the caller's task.
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise
+            if self._channel.is_closed:
+                message = f"the connection to {self.backend.address} was closed during the call"
+            elif self._is_abandoned:
+                message = f"{self.backend.address} is unresponsive"
+            else:
+                raise
+            raise AttemptError(Failure.CONNECTION, errors.Unavailable(message)) from None
+
+    def _record_error(self, grpc_error: grpc.aio.AioRpcError) -> AttemptError:
+        self._code = Code(grpc_error.code().value[0])
+        trailers = grpc_error.trailing_metadata()
+        encoded_error = dict(trailers or ()).get(errors.ERROR_METADATA_KEY)
+        result = classify_failure(self.call, self._code, grpc_error.details() or "", encoded_error)
+        result.error.__cause__ = grpc_error
+        if encoded_error is not None:
+            info = self._response_info(grpc_error.initial_metadata(), trailers)
+            result.error.served_by = info.served_by
+            result.error.route = info.route
+            result.error.lag = info.lag
+            if result.failure is Failure.REQUEST:
+                self._channel.last_response_at = time.monotonic()
+        return result
+
+    def _response_info(
         self, initial: Iterable[Any] | None, trailing: Iterable[Any] | None
     ) -> ResponseInfo:
-        initial, trailing = tuple(initial or ()), tuple(trailing or ())
-        found = dict((*initial, *trailing))
-        route, lsn = found.get(consistency.ROUTE), found.get(consistency.LSN)
-        is_copy = consistency.CACHE in found
-        if route not in _ROUTES and self._freshness is not None and not is_copy:
-            lag: float | None = self._freshness.lag(self._started)
-        else:
-            # The node knows the lag better if it routed the call, or answered from its local copy.
-            lag = consistency.parse_lag(found.get(consistency.LAG))
+        initial = tuple(initial or ())
+        trailing = tuple(trailing or ())
+        metadata = dict((*initial, *trailing))
+        was_rerouted = metadata.get(consistency.ROUTE) in _ROUTES
+        lag = self.backend.lag(self._started_at)
+        # Our measurement covers the node's database, not its cache or a node that it forwarded to.
+        if lag is None or was_rerouted or consistency.CACHE in metadata:
+            lag = consistency.parse_lag(metadata.get(consistency.LAG))
+        lsn = metadata.get(consistency.LSN)
         return ResponseInfo(
-            served_by=found.get(consistency.SERVED_BY) or self.endpoint.address,
-            role=found.get(consistency.ROLE) or self.endpoint.role.value,
-            route=route if route in _ROUTES else self.route.value,
+            served_by=metadata.get(consistency.SERVED_BY) or self.backend.address,
+            role=metadata.get(consistency.ROLE) or self.backend.role.value,
+            route=metadata[consistency.ROUTE] if was_rerouted else self.route.value,
             lag=lag,
-            backend=self.endpoint.address,
+            backend=self.backend.address,
             lsn=lsn if lsn and consistency.parse_lsn(lsn) is not None else None,
             initial_metadata=initial,
             trailing_metadata=trailing,
         )
 
-    def abandon(self) -> None:
-        """Give up on the backend: `begin` fails, and the call goes on elsewhere."""
-        self._is_abandoned = True
-        self._sent.cancel()
 
-    def end(self) -> None:
-        """Cancel what is left of the call, and tell what became of the attempt."""
-        self._sent.cancel()
-        if self._span is not None:
-            end_span(self._span, self._code)
-        rpc, endpoint, route = self.call.rpc, self.endpoint, self.route.value
-        self._observer.attempt_finished(
-            rpc, endpoint.address, endpoint.role, route=route, code=self._code
-        )
+def _request_metadata(call: ClientCall, backend: Backend, route: Route) -> Metadata:
+    """Return the metadata for one attempt.
 
-
-def _metadata_for(call: Call, backend: Backend, route: Route) -> Metadata:
-    """Return the metadata of a call for one backend.
-
-    What this client takes for a primary may be a router, which has to know all requirements. The
-    lag of a replica's database is judged here, and its node must not forward the call to another.
-    The node judges its local copy.
+    Primaries receive the requirements too, because a configured primary may really be a router.
     """
-    required = call.requirements
-    metadata = [item for item in call.metadata if item[0] not in _SET_HERE]
-    if required.min_lsn is not None:
-        metadata.append((consistency.MIN_LSN, consistency.format_lsn(required.min_lsn)))
-    if call.in_session or call.headers.want_lsn:
+    requirements = call.requirements
+    metadata = [(key, value) for key, value in call.metadata if key not in _DERIVED_HEADERS]
+    if requirements.min_lsn is not None:
+        metadata.append((consistency.MIN_LSN, consistency.format_lsn(requirements.min_lsn)))
+    if call.updates_session or call.headers.want_lsn:
         metadata.append((consistency.WANT_LSN, "true"))
-    if not required.allows_replica and may_use_replica(call.rpc, call.headers):
+    if not requirements.allows_replica and may_use_replica(call.rpc, call.headers):
         metadata.append((consistency.CONSISTENCY, consistency.Consistency.PRIMARY))
-    if required.max_lag is not None:
-        if route is not Route.STALE:
-            metadata.append((consistency.MAX_LAG, consistency.format_seconds(required.max_lag)))
-        is_replica = backend.role is BackendRole.REPLICA
-        if is_replica and all(key != consistency.FORWARDED for key, _ in metadata):
+    if requirements.max_lag is not None:
+        # The node needs the limit to decide whether its cache is fresh enough. During a table lock,
+        # selection has checked the cache's lag already, and the database is no alternative.
+        if route is not Route.STALE and not backend.tables_locked:
+            metadata.append((consistency.MAX_LAG, consistency.format_max_lag(requirements.max_lag)))
+        # This replica was selected for its lag, so it must not forward the call to another.
+        is_forwarded = any(key == consistency.FORWARDED for key, _ in metadata)
+        if backend.role is BackendRole.REPLICA and not is_forwarded:
             metadata.append((consistency.FORWARDED, "client"))
     return metadata

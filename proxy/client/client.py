@@ -1,102 +1,151 @@
-"""The routing client: reads from replicas, everything else from the primary."""
+"""The public metastore client."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Sequence
-from functools import partial
-from typing import Any, Self, TypeVar, Unpack
+import time
+from collections.abc import AsyncGenerator, Callable, Iterable
+from typing import Self, Unpack
 
-from google.protobuf.message import DecodeError, Message
+import msgspec
 
 from proxy import errors
 from proxy.addresses import parse_target
-from proxy.client.call import Call
+from proxy.client.arguments import OneOrMore, SortBy, Timestamp, split_query, string_list
 from proxy.client.discovery import Discovery
-from proxy.client.failures import AttemptError
-from proxy.client.methods import CallOptions, RpcMethods, Unary
-from proxy.client.options import DEFAULT_OPTIONS, ClientOptions
-from proxy.client.pool import BackendPool
-from proxy.client.responses import Response, ResponseInfo, ResponseStream
+from proxy.client.executor import CallExecutor
+from proxy.client.models import (
+    DeleteTask,
+    Index,
+    IndexSource,
+    IndexTemplate,
+    Listing,
+    Split,
+    SplitState,
+    decompress,
+    parse_document,
+    parse_documents,
+)
+from proxy.client.monitor import TopologyMonitor
+from proxy.client.options import DEFAULT_OPTIONS, CallOptions, ClientOptions
+from proxy.client.responses import ResponseInfo, ResponseStream
+from proxy.client.rpc import RpcClient
+from proxy.client.topology import Topology
+from proxy.ids import index_uid_message, index_uid_text
 from proxy.proto.quickwit import metastore_pb2 as pb
-from proxy.routing.backends import BackendRole, BackendSource, BackendStatus
+from proxy.routing.backends import (
+    BackendRole,
+    BackendSource,
+    BackendState,
+    BackendStatus,
+    Eligibility,
+)
 from proxy.routing.consistency import Consistency
-from proxy.routing.freshness import Freshness
-from proxy.routing.replication import PrimaryHistory, ReplicationReport
-from proxy.routing.requirements import Session
-from proxy.routing.retries import Failure
-from proxy.rpcs import RPCS, Rpc
+from proxy.routing.replication import PrimaryHistory
 from proxy.telemetry.calls import ClientObserver
 from proxy.tls import TlsFiles, TlsSettings
 
-T = TypeVar("T")
 
+class MetastoreClient:
+    """A Quickwit metastore client that reads from replicas where possible.
 
-class Client:
-    """Routes calls to the nodes that `primary`, `replicas`, `nodes` and `members` name.
+    Index and split reads go to a healthy, sufficiently fresh replica and fall back to the primary.
+    All other calls go to the primary. A failed read is retried on other nodes within its deadline.
+    A write is resent only if it is certain that it never left this process.
 
-    A target is `host:port`, `[v6]:port` or `dns:///name:port`; every address of a name is a
-    backend. `nodes` are of any role, and tell who else is there. `ValueError` for a malformed
-    target, and when there is neither a target nor `members`.
+    Failed calls raise `MetastoreError`, with the gRPC error, if any, as its `__cause__`. Canceling
+    the calling task cancels the call. A client must be used from a single event loop.
 
-    The six stale-tolerant reads go to replicas that serve and are fresh enough for `consistency`
-    and `options.max_lag`. Every other call goes to a primary, and so does each read while no such
-    replica is there. A read that fails is repeated on other backends, within its deadline. A write
-    is sent once: again only when it certainly never left this process. Writes are refused with
-    `Forbidden` unless `allow_writes` is set.
-
-    Failed calls raise a `MetastoreError`. When the node itself failed the call, the gRPC error is
-    its `__cause__`. Cancelling the caller cancels the call.
-
-    With `tls` all connections are encrypted. The client loads and watches the files unless they are
-    loaded already; after a change it connects anew, and no call fails by that.
-
-    `on_change` is called after each change of a backend. Without it a client that makes no calls
-    asks the backends for nothing: `refresh` before `backends` where it matters.
-
-    `open` and `close` are idempotent, and a closed client can be opened again. For one event loop.
+    Attributes:
+        rpc: All metastore RPCs, with protobuf requests and responses.
+        options: The client's settings.
     """
 
     def __init__(
         self,
-        *nodes: str,
-        primaries: Sequence[str] = (),
-        replicas: Sequence[str] = (),
+        *nodes: OneOrMore,
+        primaries: OneOrMore = (),
+        replicas: OneOrMore = (),
         allow_writes: bool = False,
         consistency: Consistency = Consistency.EVENTUAL,
         options: ClientOptions = DEFAULT_OPTIONS,
-        observer: ClientObserver | None = None,
-        backend_source: BackendSource | None = None,
         tls: TlsSettings | TlsFiles | None = None,
+        backend_source: BackendSource | None = None,
+        observer: ClientObserver | None = None,
         on_change: Callable[[], None] | None = None,
     ) -> None:
-        # A target that is named twice gets the later role.
-        targets = dict.fromkeys(map(parse_target, nodes), BackendRole.UNKNOWN)
-        targets |= dict.fromkeys(map(parse_target, replicas), BackendRole.REPLICA)
-        targets |= dict.fromkeys(map(parse_target, primaries), BackendRole.PRIMARY)
-        if backend_source is None and not targets:
-            raise ValueError("no node is named: name at least one target, such as `metastore:7281`")
+        """Create a client. It connects in `open` or on entering `async with`.
+
+        An address is `host:port`, `[v6]:port`, or `dns:///name:port` for all addresses of a name.
+
+        Args:
+            *nodes: Addresses of nodes in any role, from which the client discovers the rest of the
+                cluster. A router receives all calls. Quickwit's own nodes count as primaries.
+            primaries: Addresses to use as primaries, without discovering other nodes.
+            replicas: Addresses to use as replicas, without discovering other nodes.
+            allow_writes: Whether write RPCs are allowed. By default they raise `Forbidden`.
+            consistency: The default consistency level for reads.
+            options: Timeouts, limits and routing preferences.
+            tls: Enables TLS. When the files change, the client reconnects without failing calls.
+                If you pass `TlsFiles` that are already loaded, reloading them is up to you.
+            backend_source: Supplies additional backends, for example from gossip.
+            observer: Receives events for metrics.
+            on_change: Called when a backend is added or removed, or its health changes.
+
+        Raises:
+            ValueError: An address is malformed, or there is no address and no `backend_source`.
+        """
+        # If an address is listed more than once, the later role wins.
+        addresses_by_role = {
+            BackendRole.UNKNOWN: string_list(*nodes),
+            BackendRole.REPLICA: string_list(replicas),
+            BackendRole.PRIMARY: string_list(primaries),
+        }
+        targets = {
+            parse_target(address): role
+            for role, addresses in addresses_by_role.items()
+            for address in addresses
+        }
+        if not targets and backend_source is None:
+            raise ValueError("at least one node address is required, such as `metastore:7281`")
         if isinstance(tls, TlsSettings):
             tls = TlsFiles(tls, "tls")
-        self.options = options
-        self._allow_writes = allow_writes
-        self._consistency = consistency
         observer = observer or ClientObserver()
-        discovery = Discovery(targets, backend_source, observer)
-        self._pool = BackendPool(discovery, options, tls, observer, on_change)
-        self.rpc = RpcClient(self._pool, allow_writes, consistency, options.max_lag)
 
-    # Life cycle
+        self._on_change = on_change
+        self._monitor = TopologyMonitor(Discovery(targets, backend_source, observer), options, tls)
+        self._executor = CallExecutor(self._monitor, options, observer)
+        self._monitor.subscribe(self._on_topology_update)
+        self.options = options
+        self.rpc = RpcClient(
+            self._executor,
+            allow_writes=allow_writes,
+            consistency=consistency,
+            max_lag=options.max_lag,
+        )
+
+    # Lifecycle
 
     async def open(self) -> None:
-        """Connect to the backends. Waits up to `settle_timeout` seconds for their first answers.
+        """Connect, waiting up to `settle_timeout` for the backends to respond. Idempotent.
 
-        `TlsError`, a `ValueError`, when the files of `tls` cannot be used.
+        Raises:
+            TlsError: The TLS files cannot be loaded.
         """
-        await self._pool.open()
+        try:
+            await self._monitor.open()
+        except BaseException:
+            await self.close(timeout=0.0)
+            raise
 
     async def close(self, timeout: float = 5.0) -> None:
-        """Refuse new calls, give those in flight `timeout` seconds, then cancel them."""
-        await self._pool.close(timeout)
+        """Reject new calls, and cancel those still running after `timeout` seconds.
+
+        Closing is idempotent, and a closed client can be reopened.
+        """
+        await self._monitor.close(timeout)
+        # Calls on previously removed backends would otherwise run until `drain_timeout`.
+        self._executor.abandon_all()
+        await self._monitor.wait_closed()
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -105,144 +154,239 @@ class Client:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
+    # Reads
+
+    async def list_indexes(
+        self, *patterns: OneOrMore, **options: Unpack[CallOptions]
+    ) -> Listing[Index]:
+        """List the indexes whose ID matches any of `patterns`, or all indexes by default.
+
+        In a pattern, `*` matches any text. A leading `-` excludes the matching indexes.
+
+        Example:
+            await metastore.list_indexes("logs-*", "-logs-test-*", max_lag=5.0)
+        """
+        request = pb.ListIndexesMetadataRequest(index_id_patterns=string_list(*patterns) or ["*"])
+        response = await self.rpc.list_indexes_metadata(request, **options)
+        message = response.message
+        text = decompress(message.indexes_metadata_json_zstd) or message.indexes_metadata_json_opt
+        return parse_documents(Index, text, response.info)
+
+    async def get_index(self, index: str, **options: Unpack[CallOptions]) -> Index:
+        """Fetch an index by ID or UID.
+
+        Raises:
+            NotFound: The index does not exist.
+
+        Example:
+            index = await metastore.get_index("hdfs-logs")
+            print(index.uri, index.json["index_config"]["doc_mapping"])
+        """
+        if _is_uid(index):
+            request = pb.IndexMetadataRequest(index_uid=index_uid_message(index))
+        else:
+            request = pb.IndexMetadataRequest(index_id=index)
+        response = await self.rpc.index_metadata(request, **options)
+        text = response.message.index_metadata_serialized_json.encode()
+        return parse_document(Index, text, response.info)
+
+    def list_splits(
+        self,
+        index: str | None = None,
+        *,
+        states: SplitState | Iterable[SplitState] = (),
+        time_range: tuple[Timestamp | None, Timestamp | None] = (None, None),
+        tags: OneOrMore = (),
+        node_id: str | None = None,
+        limit: int | None = None,
+        sort_by: SortBy | None = None,
+        **options: Unpack[CallOptions],
+    ) -> ResponseStream[Split]:
+        """Stream the splits that match all filters, from a single snapshot.
+
+        Args:
+            index: An index ID or UID, or None for all indexes. An ID costs an extra request.
+            states: One or more of `Staged`, `Published` and `MarkedForDeletion`. Defaults to all.
+            time_range: Match splits that overlap `[start, end)`, given as Unix seconds, datetimes
+                or None for an open end. Splits without timestamps always match.
+            tags: One or more tags, such as `tenant:7`, all of which must be present.
+            node_id: Match splits created by this indexer.
+            limit: The maximum number of splits.
+            sort_by: `IndexUid` (then split ID), `Staleness` (lowest delete opstamp first) or
+                `MaturityTimestamp`. By default, the order is unspecified.
+            **options: See `CallOptions`.
+
+        Raises:
+            NotFound: During iteration, if `index` is an ID that does not exist.
+
+        Example:
+            async for split in metastore.list_splits("hdfs-logs", states="Published", limit=10):
+                print(split.split_id, split.num_docs)
+        """
+        query = split_query(states, time_range, tags, node_id=node_id, limit=limit, sort_by=sort_by)
+        return ResponseStream(self._stream_splits(index, query, options))
+
+    async def _stream_splits(
+        self, index: str | None, query: dict[str, object], options: CallOptions
+    ) -> AsyncGenerator[tuple[Split | None, ResponseInfo], None]:
+        if index is not None:
+            query["index_uids"] = [await self._resolve_uid(index, options)]
+        request = pb.ListSplitsRequest(query_json=msgspec.json.encode(query).decode())
+        async with self.rpc.list_splits(request, **options) as batches:
+            async for batch in batches:
+                if info := batches.info:
+                    for split in parse_documents(Split, batch.splits_serialized_json, info):
+                        yield split, info
+            if info := batches.info:
+                yield None, info
+
+    async def list_sources(
+        self, index: str, **options: Unpack[CallOptions]
+    ) -> Listing[IndexSource]:
+        """List the sources of an index, given its ID or UID.
+
+        Raises:
+            NotFound: The index does not exist.
+
+        Example:
+            for source in await metastore.list_sources("hdfs-logs"):
+                print(source.source_id, source.enabled)
+        """
+        return (await self.get_index(index, **options)).sources
+
+    async def list_delete_tasks(
+        self, index: str, *, after_opstamp: int = 0, **options: Unpack[CallOptions]
+    ) -> Listing[DeleteTask]:
+        """List the delete tasks of an index, from the primary unless `allow_replica` is set.
+
+        Args:
+            index: An index ID or UID.
+            after_opstamp: Return only tasks with a higher opstamp.
+            **options: See `CallOptions`.
+
+        Example:
+            tasks = await metastore.list_delete_tasks("hdfs-logs", allow_replica=True)
+        """
+        uid = index_uid_message(await self._resolve_uid(index, options))
+        request = pb.ListDeleteTasksRequest(index_uid=uid, opstamp_start=after_opstamp)
+        response = await self.rpc.list_delete_tasks(request, **options)
+        tasks = [_delete_task_document(task) for task in response.message.delete_tasks]
+        return parse_documents(DeleteTask, msgspec.json.encode(tasks), response.info)
+
+    async def list_index_templates(self, **options: Unpack[CallOptions]) -> Listing[IndexTemplate]:
+        """List all index templates, from the primary unless `allow_replica` is set.
+
+        Example:
+            templates = await metastore.list_index_templates()
+        """
+        response = await self.rpc.list_index_templates(pb.ListIndexTemplatesRequest(), **options)
+        templates = ",".join(response.message.index_templates_json)
+        return parse_documents(IndexTemplate, f"[{templates}]", response.info)
+
+    async def _resolve_uid(self, index: str, options: CallOptions) -> str:
+        return index if _is_uid(index) else (await self.get_index(index, **options)).uid
+
     # Backends
 
+    async def primary(self, timeout: float = 10.0) -> BackendStatus:
+        """Return a node that currently accepts writes, even if it is behind a router.
+
+        Raises:
+            Unavailable: No primary was found within `timeout` seconds.
+
+        Example:
+            print((await metastore.primary()).address)
+        """
+        while (primary := self._find_primary()) is None:
+            await self.wait_until(lambda _: self._find_primary() is not None, timeout)
+        return primary
+
+    def _find_primary(self) -> BackendStatus | None:
+        for address, node in self._monitor.discovery.behind_router.items():
+            if node.role is BackendRole.PRIMARY:
+                return BackendStatus(
+                    address,
+                    node.role,
+                    BackendState.SERVING,
+                    Eligibility.ELIGIBLE,
+                    node_id=node.node_id,
+                    zone=node.zone,
+                )
+        primaries = [
+            backend
+            for backend in self.backends()
+            if backend.role is BackendRole.PRIMARY and backend.reason is Eligibility.ELIGIBLE
+        ]
+        return max(primaries, key=lambda primary: primary.has_database, default=None)
+
     def backends(self) -> tuple[BackendStatus, ...]:
-        """Return all backends as they are now, primaries first; none while the client is closed."""
-        return self._pool.status()
-
-    @property
-    def primary_history(self) -> PrimaryHistory:
-        """What the primary nodes have reported about the primary database."""
-        return self._pool.history
-
-    def judge(self, report: ReplicationReport) -> Freshness | None:
-        """Return how fresh a database is, by its report and the positions of the primary."""
-        return self._pool.judge(report)
+        """Return a snapshot of all backends, primaries first. A closed client has none."""
+        return self._executor.statuses()
 
     async def wait_until(
         self, condition: Callable[[tuple[BackendStatus, ...]], bool], timeout: float = 10.0
     ) -> tuple[BackendStatus, ...]:
-        """Wait until the backends meet `condition`, and return them.
+        """Wait until the backends satisfy `condition`, and return them.
 
-        `Unavailable` after `timeout` seconds, saying what is wrong with them.
+        Raises:
+            Unavailable: The client is closed, or `timeout` seconds have passed.
         """
-        return await self._pool.wait_for_status(condition, timeout)
+        deadline = time.monotonic() + timeout
+        while True:
+            self._executor.check_open()
+            backends = self.backends()
+            if condition(backends):
+                return backends
+            time_left = deadline - time.monotonic()
+            if time_left <= 0:
+                details = self._executor.describe_backends()
+                raise errors.Unavailable(f"not ready after {timeout:g} s: {details}")
+            await self._monitor.wait_for_update(time_left)
+
+    @property
+    def primary_history(self) -> PrimaryHistory:
+        """The primary's recent WAL positions, against which a standby's lag can be measured."""
+        return self._monitor.topology.primary_history
 
     @property
     def max_lag(self) -> float | None:
-        """The option of that name."""
+        """The client-wide lag limit in seconds, if any."""
         return self.options.max_lag
 
     @property
     def fallbacks(self) -> int:
-        """Reads in flight at primaries in place of replicas."""
-        return self._pool.fallbacks
+        """The number of reads that primaries are currently serving in place of replicas."""
+        return self._executor.fallbacks
 
     @property
     def fallback_limit(self) -> int | None:
-        """The limit of `fallbacks`; None without replicas, as primaries then serve all reads."""
-        return self._pool.policy.max_fallbacks
+        """The limit on `fallbacks`, or None if the cluster has never had a replica."""
+        return self._executor.policy.max_fallbacks
+
+    def _on_topology_update(self, previous: Topology, current: Topology) -> None:
+        if self._on_change is not None and _health(previous) != _health(current):
+            self._on_change()
 
 
-class RpcClient(RpcMethods):
-    """The metastore RPCs, with protobuf requests and responses."""
-
-    def __init__(
-        self, pool: BackendPool, allow_writes: bool, consistency: Consistency, max_lag: float | None
-    ) -> None:
-        self._pool = pool
-        self._allow_writes = allow_writes
-        self._consistency = consistency
-        self.max_lag = max_lag
-
-    async def call(
-        self, rpc_name: str, request: Message, **options: Unpack[CallOptions]
-    ) -> Response[Any]:
-        """Make a unary call by the name of its RPC, such as `IndexMetadata`."""
-        rpc = _find_rpc(rpc_name, request, is_streaming=False)
-        begin = partial(self._begin, rpc, request.SerializeToString(), self._pool.session, options)
-        return await self._unary(begin, rpc.response_type.FromString)
-
-    async def call_raw(
-        self, rpc: Rpc, request: bytes, **options: Unpack[CallOptions]
-    ) -> Response[bytes]:
-        """Make a unary call for another client. It does not count for this client's session."""
-        return await self._unary(partial(self._begin, rpc, request, None, options), bytes)
-
-    def stream(
-        self, rpc_name: str, request: Message, **options: Unpack[CallOptions]
-    ) -> ResponseStream[Any]:
-        """Return the answer of a streaming RPC. The call begins when the answer is first read."""
-        rpc = _find_rpc(rpc_name, request, is_streaming=True)
-        begin = partial(self._begin, rpc, request.SerializeToString(), self._pool.session, options)
-        return ResponseStream(self._messages(begin, rpc.response_type.FromString))
-
-    def stream_raw(
-        self, rpc: Rpc, request: bytes, **options: Unpack[CallOptions]
-    ) -> ResponseStream[bytes]:
-        """Return the streamed answer of a call for another client; see `call_raw`."""
-        begin = partial(self._begin, rpc, request, None, options)
-        return ResponseStream(self._messages(begin, bytes))
-
-    def _begin(self, rpc: Rpc, raw: bytes, session: Session | None, options: CallOptions) -> Call:
-        if not rpc.is_read and not self._allow_writes:
-            raise errors.Forbidden(
-                f"{rpc.name} is a write: create the client with `allow_writes=True`"
-            )
-        return Call(rpc, raw, session, default=self._consistency, bound=self.max_lag, **options)
-
-    async def _unary(self, begin: Callable[[], Call], decode: Callable[[bytes], T]) -> Response[T]:
-        attempt = await self._pool.send(begin())
-        response = _decode(await attempt.read() or b"", decode, attempt.info)
-        return Response(**vars(attempt.info), message=response)
-
-    async def _messages(
-        self, begin: Callable[[], Call], decode: Callable[[bytes], T]
-    ) -> AsyncGenerator[tuple[T | None, ResponseInfo], None]:
-        """Yield each message with what is known of the answer, and None at the end."""
-        call = begin()
-        attempt = await self._pool.send(call)
-        count = 0
-        try:
-            while (message := await attempt.read()) is not None:
-                yield _decode(message, decode, attempt.info), attempt.info
-                count += 1
-        except AttemptError as broken:
-            if broken.failure in (Failure.REQUEST, Failure.LATE):
-                raise broken.error from broken.error.__cause__
-            raise errors.Unavailable(
-                f"{call.rpc.name} broke after {count} messages of {attempt.endpoint.address}, "
-                f"retry the call: {broken.error}"
-            ) from broken.error.__cause__
-        finally:
-            self._pool.release(attempt)
-        yield None, attempt.info
-
-    list_delete_tasks = Unary(pb.ListDeleteTasksRequest, pb.ListDeleteTasksResponse)
-    list_index_templates = Unary(pb.ListIndexTemplatesRequest, pb.ListIndexTemplatesResponse)
-
-    def list_splits(
-        self, request: pb.ListSplitsRequest, **options: Unpack[CallOptions]
-    ) -> ResponseStream[pb.ListSplitsResponse]:
-        """Return the splits that a query selects, as they arrive."""
-        return self.stream("ListSplits", request, **options)
+def _health(topology: Topology) -> dict[str, object]:
+    """Return the part of a topology that `on_change` covers. Lag changes with every poll."""
+    return {
+        address: (backend.state, backend.problem, backend.has_database, backend.is_foreign)
+        for address, backend in topology.backends.items()
+    }
 
 
-def _find_rpc(name: str, request: Message, *, is_streaming: bool) -> Rpc:
-    """Return the RPC of that name. `ValueError` and `TypeError` when it is not for the request."""
-    rpc = RPCS.get(name)
-    if rpc is None or rpc.is_streaming is not is_streaming:
-        kind = "streaming" if is_streaming else "unary"
-        raise ValueError(f"{name!r} is not a {kind} RPC of the metastore")
-    if not isinstance(request, rpc.request_type):
-        expected, got = rpc.request_type.__name__, type(request).__name__
-        raise TypeError(f"{name} takes a {expected}, got a {got}")
-    return rpc
+def _is_uid(index: str) -> bool:
+    return ":" in index
 
 
-def _decode(raw: bytes, decode: Callable[[bytes], T], served: ResponseInfo) -> T:
-    try:
-        return decode(raw)
-    except DecodeError as error:
-        raise errors.Internal(f"a message of {served.served_by} does not parse") from error
+def _delete_task_document(task: pb.DeleteTask) -> dict[str, object]:
+    query = task.delete_query
+    return {
+        "opstamp": task.opstamp,
+        "create_timestamp": task.create_timestamp,
+        "index_uid": index_uid_text(query.index_uid),
+        "start_timestamp": query.start_timestamp if query.HasField("start_timestamp") else None,
+        "end_timestamp": query.end_timestamp if query.HasField("end_timestamp") else None,
+        "query_ast": msgspec.Raw(query.query_ast.encode()),
+    }

@@ -1,4 +1,4 @@
-"""Which backends there are: those that users name, and the members of the cluster."""
+"""Finds backends from configured addresses, DNS names and cluster membership."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import Final
 import grpc
 
 from proxy.addresses import Target, join_address, look_up
-from proxy.client.endpoint import Endpoint
-from proxy.client.failures import explain
+from proxy.client.failures import describe_connection_error
+from proxy.client.watcher import POLL_TIMEOUT_SECONDS, BackendWatcher
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import BackendRole, BackendSource, DiscoveredBackend
@@ -21,24 +21,29 @@ from proxy.telemetry.calls import ClientObserver
 
 log = logging.getLogger(__name__)
 
-# Seconds that a name server has for an answer.
-_NAME_TIMEOUT: Final = 5.0
+_DNS_TIMEOUT_SECONDS: Final = 5.0
 
 
 async def resolve(host: str, port: int) -> Sequence[str]:
-    """Return the IP addresses of a name. `OSError` when it has none.
+    """Return the IP addresses of a host name.
 
-    gRPC's own resolver asks only after a disconnect, so it never finds a pod that was added.
+    gRPC's own resolver runs only after a disconnect, so it would never find newly added pods.
     """
     return await look_up(host, port, socket.SOCK_STREAM)
 
 
 class Discovery:
-    """Knows the backends that `targets` name, and those that a cluster has.
+    """Merges the configured targets with the members of the cluster.
 
-    The members come from `source`; without one the nodes that were named without a role are asked.
-    A name that does not resolve keeps its last addresses, and `problems` says why. An address of
-    both a primary and a replica is a primary's.
+    Members come from a `BackendSource`, or from querying the *seeds*: the targets that were
+    configured without a role.
+
+    Attributes:
+        has_names: Whether any target is a `dns:///` name.
+        has_seeds: Whether any target is a seed.
+        has_replicas: Whether any target is configured as a replica.
+        dns_errors: The names that currently fail to resolve. They keep their last addresses.
+        behind_router: The members reported by a router. The client does not connect to them.
     """
 
     def __init__(
@@ -47,126 +52,142 @@ class Discovery:
         source: BackendSource | None,
         observer: ClientObserver,
     ) -> None:
-        self.problems: dict[Target, str] = {}
-        self._roles = targets
-        # The last addresses of each name.
-        self._resolved: dict[Target, Sequence[str]] = {}
-        self.has_replicas = BackendRole.REPLICA in self._roles.values()
-        self.has_names = any(target.is_name for target in self._roles)
-        self.asks_nodes = BackendRole.UNKNOWN in self._roles.values()
-        self._has_resolved = self._has_asked = False
+        self.has_names = any(target.is_name for target in targets)
+        self.has_seeds = BackendRole.UNKNOWN in targets.values()
+        self.has_replicas = BackendRole.REPLICA in targets.values()
+        self.dns_errors: dict[Target, str] = {}
+        self.behind_router: Mapping[str, DiscoveredBackend] = {}
+        self._targets = targets
         self._source = source
         self._observer = observer
-        self._found: Mapping[str, DiscoveredBackend] = {}
-        self._problem = ""
-        # The members that a router told of, which get no calls from here.
-        self.behind_router: Mapping[str, DiscoveredBackend] = {}
+        self._resolved: dict[Target, Sequence[str]] = {}
+        self._members: Mapping[str, DiscoveredBackend] = {}
+        self._cluster_problem: str | None = None
+        self._is_dns_pending = self.has_names
+        self._is_query_pending = self.has_seeds
 
     async def open(self, on_change: Callable[[], None]) -> None:
-        """Call `on_change` after each change of the members that the source knows."""
+        """Subscribe to the backend source, if any, and call `on_change` after each update."""
 
         def update(members: Mapping[str, DiscoveredBackend]) -> None:
-            self._found = members
+            self._members = members
             on_change()
 
         if self._source is not None:
             await self._source.open(update)
 
     async def close(self) -> None:
-        """Stop, and forget the members. Idempotent."""
+        """Unsubscribe and forget the cluster's members. Idempotent."""
         if self._source is not None:
             await self._source.close()
-        self._found = {}
-
-    def members(self, endpoints: Iterable[Endpoint]) -> dict[str, DiscoveredBackend]:
-        """Return all backends by address. A connected node is listed once, as it was named."""
-        members = {
-            address: DiscoveredBackend(role, authority=target.address if target.is_name else None)
-            for target, role in self._roles.items()
-            for address in (self._resolved.get(target, ()) if target.is_name else [target.address])
-        }
-        named = {
-            one.node_id
-            for one in endpoints
-            if one.member.role is BackendRole.UNKNOWN and one.is_connected
-        }
-        for address, member in self._found.items():
-            known = members.get(address)
-            if known is not None and known.role is not BackendRole.UNKNOWN:
-                # The certificate of a node may have the name that led to it, and no address.
-                members[address] = replace(member, authority=known.authority)
-            elif known is None and member.node_id not in named:
-                members[address] = member
-        return members
+        self._members = {}
+        self.behind_router = {}
 
     @property
     def is_complete(self) -> bool:
-        """Whether all names were resolved, and the nodes asked, at least once."""
-        return self._has_resolved >= self.has_names and self._has_asked >= self.asks_nodes
+        """Whether the first round of DNS lookups and cluster queries has finished."""
+        return not self._is_dns_pending and not self._is_query_pending
+
+    @property
+    def no_primary_reason(self) -> str:
+        """The explanation to include in errors when no primary is known."""
+        if self._source is not None and not self.dns_errors:
+            return self._source.no_primary_reason
+        if self.has_seeds:
+            return self._cluster_problem or "no node is reachable"
+        return "DNS resolution failed" if self.dns_errors else "none is configured"
+
+    def backends(self, watchers: Iterable[BackendWatcher]) -> dict[str, DiscoveredBackend]:
+        """Return the backends that the client should be connected to, by address.
+
+        Cluster membership comes from unauthenticated gossip, so it cannot change the role or TLS
+        name of a configured backend. Nor can it add primaries if any are configured: an impostor
+        would receive writes, and could make the real nodes appear foreign or demoted.
+        """
+        has_static_primary = BackendRole.PRIMARY in self._targets.values()
+        backends = self._configured_backends()
+        # A seed may advertise a different address than the configured one. Connect only once.
+        connected_seeds = {
+            watcher.backend.node_id
+            for watcher in watchers
+            if watcher.discovered.role is BackendRole.UNKNOWN and watcher.channel.is_connected
+        }
+        for address, member in self._members.items():
+            if member.role is BackendRole.PRIMARY and has_static_primary:
+                continue
+            if configured := backends.get(address):
+                backends[address] = replace(configured, node_id=member.node_id, zone=member.zone)
+            elif member.node_id not in connected_seeds:
+                backends[address] = member
+        return backends
+
+    def _configured_backends(self) -> dict[str, DiscoveredBackend]:
+        backends = {}
+        for target, role in self._targets.items():
+            if target.is_name:
+                for address in self._resolved.get(target, ()):
+                    backends[address] = DiscoveredBackend(role, authority=target.address)
+            else:
+                backends[target.address] = DiscoveredBackend(role)
+        return backends
 
     async def resolve_names(self) -> None:
-        """Resolve all names."""
-        await asyncio.gather(*(self._resolve(one) for one in self._roles if one.is_name))
-        self._has_resolved = True
+        """Resolve all `dns:///` targets concurrently."""
+        await asyncio.gather(*(self._resolve(target) for target in self._targets if target.is_name))
+        self._is_dns_pending = False
 
     async def _resolve(self, target: Target) -> None:
         try:
-            async with asyncio.timeout(_NAME_TIMEOUT):
+            async with asyncio.timeout(_DNS_TIMEOUT_SECONDS):
                 hosts = await resolve(target.host, target.port)
-        # `UnicodeError` is for a label that is too long.
-        except (OSError, UnicodeError) as error:
-            problem = str(error) or "no answer"
-            if target not in self.problems:
-                log.warning("name not resolved", extra={"dns_name": str(target), "error": problem})
-            self.problems[target] = problem
+        except (OSError, UnicodeError) as error:  # UnicodeError: a label is too long
+            reason = str(error) or "DNS lookup timed out"
+            if target not in self.dns_errors:
+                log.warning("DNS lookup failed", extra={"dns_name": str(target), "error": reason})
+            self.dns_errors[target] = reason
             self._observer.resolve_failed(str(target))
         else:
-            self.problems.pop(target, None)
+            self.dns_errors.pop(target, None)
             self._resolved[target] = sorted({join_address(host, target.port) for host in hosts})
 
-    async def ask_nodes(self, endpoints: Iterable[Endpoint]) -> None:
-        """Ask one node after the other for the members of the cluster, until one answers.
-
-        The members that a router names do not become backends: the router takes all calls.
-        """
-        connected = [endpoint for endpoint in endpoints if endpoint.makes_reports]
-        routers = [endpoint for endpoint in connected if endpoint.role is BackendRole.ROUTER]
-        for endpoint in routers or connected:
+    async def query_cluster(self, watchers: Iterable[BackendWatcher]) -> None:
+        """Fetch the cluster's members from the first node that responds, preferring routers."""
+        nodes = [
+            watcher
+            for watcher in watchers
+            if watcher.backend.has_proxy_service and watcher.channel.is_connected
+        ]
+        routers = [node for node in nodes if node.backend.role is BackendRole.ROUTER]
+        for node in routers or nodes:
             try:
-                answer = await endpoint.get_cluster_info()
+                response = await node.channel.get_cluster_info(POLL_TIMEOUT_SECONDS)
             except grpc.aio.AioRpcError as error:
-                self._problem = explain(error)
+                self._cluster_problem = describe_connection_error(error)
                 continue
-            self._problem = answer.problem
-            members = _read_members(answer)
-            self._found = {} if routers else members
+            self._cluster_problem = response.problem or None
+            members = _ready_members(response)
+            self._members = {} if routers else members
             self.behind_router = members if routers else {}
             break
-        self._has_asked = True
-
-    @property
-    def why_no_primary(self) -> str:
-        """The reason to give when no primary is known."""
-        if self._source is not None:
-            return self._source.problem
-        if self.asks_nodes:
-            return self._problem or "no node was reached"
-        return "its name does not resolve" if self.problems else "none was named"
+        self._is_query_pending = False
 
 
-def _read_members(answer: pb.GetClusterInfoResponse) -> dict[str, DiscoveredBackend]:
-    """Return the primaries and the replicas that are ready, by address."""
-    replicas = [node for node in answer.members if node.ready and _is_replica(node)]
-    roles = {BackendRole.REPLICA: replicas, BackendRole.PRIMARY: answer.primaries}
+def _ready_members(response: pb.GetClusterInfoResponse) -> dict[str, DiscoveredBackend]:
+    """Return the primaries and ready replicas by address. A primary wins if both share one."""
+    replicas = [node for node in response.members if node.ready and _is_replica(node)]
+    by_role = {BackendRole.REPLICA: replicas, BackendRole.PRIMARY: response.primaries}
     return {
         node.grpc_address: DiscoveredBackend(
             role, node_id=node.node_id, zone=node.availability_zone
         )
-        for role, nodes in roles.items()
+        for role, nodes in by_role.items()
         for node in nodes
     }
 
 
 def _is_replica(node: pb.ClusterMember) -> bool:
-    services = {Role.METASTORE.value, Role.READ_REPLICA.value}.intersection(node.services)
-    return services == {Role.READ_REPLICA.value} and node.role != Role.ROUTER.value
+    return (
+        Role.READ_REPLICA.value in node.services
+        and Role.METASTORE.value not in node.services
+        and node.role != Role.ROUTER.value
+    )

@@ -1,4 +1,7 @@
-"""What the end of a failed gRPC call says, in the metastore's terms."""
+"""Classifies gRPC errors.
+
+grpcio exposes some distinctions only in its error text. Only this module matches on that text.
+"""
 
 from __future__ import annotations
 
@@ -9,70 +12,85 @@ from typing import Final
 import grpc
 
 from proxy import errors
-from proxy.client.call import Call
+from proxy.client.call import ClientCall
 from proxy.errors import Code, MetastoreError
 from proxy.routing.retries import Failure
 
-# The library gives a call this text when its channel has no connection: then it was certainly not
-# sent. With any other text it may have been.
-_NO_CONNECTION: Final = "failed to connect to all addresses"
-# What the library writes in front of the reason.
-_PREFIX: Final = re.compile(rf"^{_NO_CONNECTION}; last error: \w+: \S+ ")
-# What parts of the library's reasons mean.
-_MEANINGS: Final = {
-    "http1.x server": "this is its HTTP port; name the gRPC port, by default one higher",
-    "Connection refused": "connection refused; see that a node runs there, and that this is its "
-    "gRPC port",
-    "lookup failed": "its name does not resolve; check the host",
-    "DNS resolution failed": "its name does not resolve; check the host",
-    "WRONG_VERSION_NUMBER": "it speaks no TLS, and this side does; set `grpc.tls` on both or none",
-    "Socket closed": "it closed the connection; if it speaks TLS, set `grpc.tls` here as well",
-    "CERTIFICATE_VERIFY_FAILED": "no authority of `ca_path` has signed its certificate",
-    "Hostname Verification": "its certificate is for another name; see `expected_name`",
+# Only this text guarantees that the request was never sent.
+_NOT_CONNECTED: Final = "failed to connect to all addresses"
+_NOT_CONNECTED_PREFIX: Final = re.compile(rf"^{_NOT_CONNECTED}; last error: \w+: \S+ ")
+_MAX_CONNECTION_AGE: Final = "max connection age"
+
+# Fragments of grpcio's error text, and what to show instead.
+_EXPLANATIONS: Final = {
+    "http1.x server": "this is an HTTP port; use the gRPC port, which is one higher by default",
+    "Connection refused": "connection refused; check that the node is running and that this is "
+    "its gRPC port",
+    "lookup failed": "cannot resolve the host name",
+    "DNS resolution failed": "cannot resolve the host name",
+    "WRONG_VERSION_NUMBER": "the node does not use TLS; set `grpc.tls` on both sides or neither",
+    "Socket closed": "the node closed the connection; if it requires TLS, set `grpc.tls`",
+    "CERTIFICATE_VERIFY_FAILED": "the node's certificate is not signed by a CA in `ca_path`",
+    "Hostname Verification": "the node's certificate is for another name; check `expected_name`",
 }
-# Codes that come from the connection or the library: another backend may answer. Any other code
-# (for a message that is too large, say) would come back from every backend.
-_BACKEND_CODES: Final = frozenset(
+# Transport-level codes for which another backend might succeed. Others, such as the code for an
+# oversized message, would recur on every backend.
+_TRANSPORT_CODES: Final = frozenset(
     {Code.ABORTED, Code.DATA_LOSS, Code.INTERNAL, Code.UNIMPLEMENTED, Code.UNKNOWN}
 )
 
 
 @dataclass(eq=False)
 class AttemptError(Exception):
-    """An attempt failed. `error` is what the caller gets when the call is not repeated."""
+    """An attempt failed.
+
+    Attributes:
+        failure: The kind of failure, which determines whether the call is retried.
+        error: The error that the caller receives if it is not.
+    """
 
     failure: Failure
     error: MetastoreError
 
 
-def explain(error: grpc.aio.AioRpcError) -> str:
-    """Return in a few words why a node cannot be reached, and what to do where that is known."""
-    text = error.details() or error.code().name
-    known = (meaning for part, meaning in _MEANINGS.items() if part in text)
-    return next(known, _PREFIX.sub("", text))
+def describe_connection_error(error: grpc.aio.AioRpcError) -> str:
+    """Explain briefly why a node is unreachable, with a remedy if one is known."""
+    details = error.details() or error.code().name
+    for fragment, explanation in _EXPLANATIONS.items():
+        if fragment in details:
+            return explanation
+    return _NOT_CONNECTED_PREFIX.sub("", details)
 
 
-def read_failure(call: Call, code: Code, text: str, sent: str | bytes | None) -> AttemptError:
-    """Return what the gRPC status of a failed attempt means. `sent` is its `qw-error-bin`.
+def is_connection_recycled(error: grpc.aio.AioRpcError) -> bool:
+    """Return whether a healthy node closed the connection at its `grpc.max_connection_age`."""
+    return error.details() == _MAX_CONNECTION_AGE
 
-    Facts: the JSON in `qw-error-bin` counts whatever the status code says. Without it Quickwit's
-    clients take CANCELLED and DEADLINE_EXCEEDED for `Timeout`, UNAVAILABLE for `Unavailable`, and
-    every other code for `Internal`.
+
+def classify_failure(
+    call: ClientCall, code: Code, details: str, encoded_error: str | bytes | None
+) -> AttemptError:
+    """Convert the gRPC status of a failed attempt into a metastore error.
+
+    As in Quickwit's client, the `qw-error-bin` trailer (`encoded_error`) overrides the status code.
+    Without it, CANCELLED and DEADLINE_EXCEEDED map to `Timeout`, UNAVAILABLE to `Unavailable`, and
+    everything else to `Internal`.
     """
-    if sent is not None:
-        error = errors.decode(sent)
+    if encoded_error is not None:
+        error = errors.decode(encoded_error)
         if isinstance(error, errors.TooManyRequests):
             return AttemptError(Failure.BUSY, error)
         if isinstance(error, errors.Unavailable) and call.requirements.min_lsn is not None:
             return AttemptError(Failure.BEHIND, error)
         return AttemptError(Failure.BACKEND if error.is_retryable else Failure.REQUEST, error)
-    text = text or code.name.lower().replace("_", " ")
+
+    message = details or code.name.lower().replace("_", " ")
     if code is Code.DEADLINE_EXCEEDED:
-        return AttemptError(Failure.LATE, call.timed_out())
+        return AttemptError(Failure.DEADLINE, call.timeout_error())
     if code is Code.CANCELLED:
-        return AttemptError(Failure.LOST, errors.Timeout(text))
+        return AttemptError(Failure.CONNECTION, errors.Timeout(message))
     if code is Code.UNAVAILABLE:
-        failure = Failure.UNSENT if text.startswith(_NO_CONNECTION) else Failure.LOST
-        return AttemptError(failure, errors.Unavailable(text))
-    failure = Failure.LOST if code in _BACKEND_CODES else Failure.REQUEST
-    return AttemptError(failure, errors.Internal(text))
+        failure = Failure.UNSENT if message.startswith(_NOT_CONNECTED) else Failure.CONNECTION
+        return AttemptError(failure, errors.Unavailable(message))
+    failure = Failure.CONNECTION if code in _TRANSPORT_CODES else Failure.REQUEST
+    return AttemptError(failure, errors.Internal(message))

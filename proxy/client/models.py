@@ -1,4 +1,4 @@
-"""What the typed reads return: documents of the metastore with their common fields."""
+"""Typed views of the metastore's JSON documents. All timestamps are Unix seconds."""
 
 from __future__ import annotations
 
@@ -12,48 +12,46 @@ from proxy.client.responses import ResponseInfo
 from proxy.errors import JsonDeserializeError
 
 T = TypeVar("T")
-D = TypeVar("D", bound="Document")
+DocumentT = TypeVar("DocumentT", bound="Document")
 
 SplitState = Literal["Staged", "Published", "MarkedForDeletion"]
 
 
 class Listing(list[T]):
-    """A list, with what is known of the node that `served` it."""
+    """A list of results.
 
-    def __init__(self, items: list[T], served: ResponseInfo) -> None:
+    Attributes:
+        info: Which node served the list, and how fresh its data was.
+    """
+
+    def __init__(self, items: list[T], info: ResponseInfo) -> None:
         super().__init__(items)
-        self.info = served
+        self.info = info
 
 
 class Document(msgspec.Struct, frozen=True, dict=True):
-    """A document of the metastore: its common fields, and all of them in `json`.
-
-    text     the document as the metastore sent it, in JSON
-    served   the node that served it, and how old its data may be
-
-    All times are Unix seconds.
-    """
+    """A metastore document. Common fields are attributes, and the rest are available in `json`."""
 
     @property
     def text(self) -> bytes:
-        """The whole document as JSON text."""
+        """The JSON text as the metastore sent it."""
         return bytes(vars(self)["_text"])
 
     @property
     def info(self) -> ResponseInfo:
-        """Who served the document."""
-        served: ResponseInfo = vars(self)["_served"]
-        return served
+        """Which node served the document, and how fresh its data was."""
+        info: ResponseInfo = vars(self)["_info"]
+        return info
 
     @cached_property
     def json(self) -> dict[str, Any]:
-        """The whole document."""
+        """The complete document."""
         document: dict[str, Any] = msgspec.json.decode(self.text)
         return document
 
 
-class Range(msgspec.Struct, frozen=True):
-    """Two numbers, `start` and `end`."""
+class Interval(msgspec.Struct, frozen=True):
+    """A range of timestamps or byte offsets."""
 
     start: int
     end: int
@@ -62,22 +60,24 @@ class Range(msgspec.Struct, frozen=True):
 class Split(Document, frozen=True):
     """A split of an index.
 
-    state               `Staged`, `Published` or `MarkedForDeletion`
-    time_range          the first and the last second of its documents; None without timestamps
-    tags                `field:value` of the index's tag fields
-    node_id, source_id  the indexer that made it, and the source that its documents came from
-    delete_opstamp      the last delete task that was applied to it
+    Attributes:
+        state: `Staged`, `Published` or `MarkedForDeletion`.
+        time_range: The inclusive range of its documents' timestamps, if the index has any.
+        tags: The values of the index's tag fields, as `field:value`.
+        node_id: The indexer that created the split.
+        source_id: The source of its documents.
+        delete_opstamp: The opstamp of the last delete task applied to it.
     """
 
     split_id: str
     index_uid: str
     state: SplitState = msgspec.field(name="split_state")
     num_docs: int
-    footer_offsets: Range
+    footer_offsets: Interval
     create_timestamp: int
     update_timestamp: int
     publish_timestamp: int | None = None
-    time_range: Range | None = None
+    time_range: Interval | None = None
     tags: tuple[str, ...] = ()
     node_id: str | None = None
     source_id: str | None = None
@@ -85,12 +85,12 @@ class Split(Document, frozen=True):
 
     @property
     def size_bytes(self) -> int:
-        """The size of the split's file in bytes."""
+        """The size of the split file."""
         return self.footer_offsets.end
 
 
-class Source(Document, frozen=True):
-    """A source of an index; `source_type` is `kafka`, `file`, `ingest` and so on."""
+class IndexSource(Document, frozen=True):
+    """A source that feeds an index. Its `source_type` is, for example, `kafka` or `file`."""
 
     source_id: str
     source_type: str
@@ -99,7 +99,7 @@ class Source(Document, frozen=True):
 
 
 class Index(Document, frozen=True):
-    """An index. Its `uid`, unlike its `id`, is never used again for another index."""
+    """An index. Unlike its `id`, its `uid` is never reused."""
 
     uid: str = msgspec.field(name="index_uid")
     create_timestamp: int
@@ -111,17 +111,17 @@ class Index(Document, frozen=True):
 
     @property
     def uri(self) -> str:
-        """Where the index stores its splits."""
+        """The storage location of the index's splits."""
         return str(self.json["index_config"]["index_uri"])
 
     @property
-    def sources(self) -> Listing[Source]:
-        """The sources of the index."""
-        return read_list(Source, msgspec.json.encode(self.json["sources"]), self.info)
+    def sources(self) -> Listing[IndexSource]:
+        """The index's sources."""
+        return parse_documents(IndexSource, msgspec.json.encode(self.json["sources"]), self.info)
 
 
 class IndexTemplate(Document, frozen=True):
-    """A template for indexes whose ID matches a pattern; the highest `priority` counts."""
+    """A template for new indexes. If several match an index ID, the highest `priority` wins."""
 
     template_id: str
     index_id_patterns: tuple[str, ...]
@@ -130,10 +130,13 @@ class IndexTemplate(Document, frozen=True):
 
 
 class DeleteTask(Document, frozen=True):
-    """A task to delete the documents that match `query_ast`, Quickwit's syntax tree of a query.
+    """A request to delete the documents that match a query.
 
-    opstamp                         the number of the task; a split has the last one applied to it
-    start_timestamp, end_timestamp  bounds of the documents' time, the end excluded
+    Attributes:
+        opstamp: The task's sequence number. See `Split.delete_opstamp`.
+        query_ast: The query, as Quickwit's syntax tree.
+        start_timestamp: Inclusive lower bound on the documents' timestamps.
+        end_timestamp: Exclusive upper bound on the documents' timestamps.
     """
 
     opstamp: int
@@ -144,25 +147,34 @@ class DeleteTask(Document, frozen=True):
     end_timestamp: int | None = None
 
 
-def read(cls: type[D], text: bytes | msgspec.Raw, served: ResponseInfo) -> D:
-    """Return the JSON `text` as a `cls`. `JsonDeserializeError` if it has another form."""
+def parse_document(
+    model: type[DocumentT], text: bytes | msgspec.Raw, info: ResponseInfo
+) -> DocumentT:
+    """Parse a JSON object.
+
+    Raises:
+        JsonDeserializeError: The text does not match `model`.
+    """
     try:
-        document = msgspec.json.decode(text, type=cls)
+        document = msgspec.json.decode(text, type=model)
     except msgspec.MsgspecError as error:
-        raise JsonDeserializeError(cls.__name__, str(error)) from error
-    vars(document).update(_text=bytes(text), _served=served)
+        raise JsonDeserializeError(model.__name__, str(error)) from error
+    # These are not struct fields, so they take no part in decoding or equality.
+    vars(document).update(_text=bytes(text), _info=info)
     return document
 
 
-def read_list(cls: type[D], text: bytes | str, served: ResponseInfo) -> Listing[D]:
-    """Return the documents of a JSON array; `b""` is an empty one. Errors are as above."""
+def parse_documents(
+    model: type[DocumentT], text: bytes | str, info: ResponseInfo
+) -> Listing[DocumentT]:
+    """Parse a JSON array with `parse_document`. Empty text counts as an empty array."""
     try:
         items = msgspec.json.decode(text or b"[]", type=list[msgspec.Raw])
     except msgspec.MsgspecError as error:
-        raise JsonDeserializeError(f"list of {cls.__name__}", str(error)) from error
-    return Listing([read(cls, item, served) for item in items], served)
+        raise JsonDeserializeError(f"list of {model.__name__}", str(error)) from error
+    return Listing([parse_document(model, item, info) for item in items], info)
 
 
-def decompress(blob: bytes) -> bytes:
-    """Return the text of a field whose name ends with `_json_zstd`."""
-    return zstandard.ZstdDecompressor().decompressobj().decompress(blob) if blob else b""
+def decompress(data: bytes) -> bytes:
+    """Decompress a `*_json_zstd` protobuf field, which may be empty."""
+    return zstandard.ZstdDecompressor().decompressobj().decompress(data) if data else b""

@@ -1,45 +1,41 @@
-"""The client's settings, and what they mean to a gRPC channel.
-
-Facts: the reconnect back-off of gRPC's core grows to two minutes unless it is bounded; a stopped
-peer is noticed by `grpc.http2.ping_timeout_ms` (`grpc.keepalive_timeout_ms` has no effect); a
-channel accepts gzip by default, and Quickwit's nodes then compress every answer.
-"""
+"""Client-wide and per-call options."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
-from typing import Any, Final, Self
-
-import grpc
+from typing import Final, Self, TypedDict
 
 from proxy.config import NodeConfig
-from proxy.tls import TlsFiles
+from proxy.routing.consistency import Consistency
+from proxy.telemetry.calls import Metadata
 
 _MIB: Final = 1024 * 1024
-_MAX_INT: Final = 0x7FFFFFFF  # the library's limits are 32-bit numbers
-_FRAMING: Final = 64 * 1024  # room around a message that is exactly as large as the limit
-_MAX_METADATA: Final = 64 * 1024  # Quickwit does not cut an error that names many splits
+# Replica nodes rarely forward calls, and each of them monitors all the others. To keep that
+# traffic low, they poll and ping less often than routers do.
+_PEER_POLL_INTERVAL_SECONDS: Final = 1.0
+_PEER_PING_INTERVAL_SECONDS: Final = 5.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class ClientOptions:
-    """Settings with defaults that suit one data centre. Times are seconds, sizes are bytes.
+    """Client settings. Durations are in seconds, and the defaults suit a single data center.
 
-    max_lag               bound on the age of every answer of a replica; None for no bound
-    serve_stale           whether a replica over its bound answers (route `stale`) when no primary
-                          can. A position that a call asks for is never overridden
-    fallback_concurrency  how many reads primaries take at once in place of replicas
-    freshness_interval    between two questions for a backend's WAL position, while calls are made
-    availability_zone     replicas of this zone are preferred; None for no preference
-
-    max_message_size      of a request or a response message
-    hold_bytes            how much of a stream is held back, so that it can be repeated elsewhere
-    connect_timeout       how long a call waits while no backend can take it
-    busy_timeout          how long a read is tried again while every backend is too busy for it
-    settle_timeout        how long `open` waits for the first answers of the backends
-    ping_interval         of silence until a backend is pinged; at least `freshness_interval`
-    resolve_interval      between two resolutions of a `dns:///` name
-    drain_timeout         how long calls may go on with a backend that left
+    Attributes:
+        max_lag: Maximum replica lag for all reads. If None, only the nodes' own limit applies.
+        serve_stale: Whether a replica over the lag limit may serve a read that no primary can. This
+            never overrides a required WAL position.
+        fallback_concurrency: Maximum concurrent reads that primaries serve in place of replicas.
+        freshness_interval: How often each backend's WAL position is polled.
+        availability_zone: Prefer replicas in this zone.
+        max_message_size: Maximum size of a request or response message, in bytes.
+        stream_buffer_size: How many bytes of a stream to buffer before returning the first message.
+            Up to that point, a failed stream can be retried transparently.
+        connect_timeout: How long a call waits for a backend to become available.
+        busy_timeout: How long a read is retried while all backends are overloaded.
+        settle_timeout: How long `open` waits for the backends' first responses.
+        ping_interval: Idle time before a keepalive ping. At least `freshness_interval` is used.
+        resolve_interval: How often `dns:///` names are resolved.
+        drain_timeout: How long calls may continue on a backend after it has been removed.
     """
 
     max_lag: float | None = None
@@ -48,7 +44,7 @@ class ClientOptions:
     freshness_interval: float = 0.25
     availability_zone: str | None = None
     max_message_size: int = 20 * _MIB
-    hold_bytes: int = _MIB
+    stream_buffer_size: int = _MIB
     connect_timeout: float = 5.0
     busy_timeout: float = 2.0
     settle_timeout: float = 0.5
@@ -57,61 +53,56 @@ class ClientOptions:
     drain_timeout: float = 30.0
 
     def __post_init__(self) -> None:
-        for item in fields(self):
-            value = getattr(self, item.name)
+        for field in fields(self):
+            value = getattr(self, field.name)
+            # The negated comparison also rejects NaN.
             if isinstance(value, int | float) and not value >= 0:
-                raise ValueError(f"option `{item.name}` must not be negative, got {value!r}")
+                raise ValueError(f"option `{field.name}` must not be negative, got {value!r}")
 
     @classmethod
     def from_config(cls, config: NodeConfig) -> Self:
-        """Return the options that a node's configuration sets."""
+        """Return the options that a node uses to call other nodes."""
         proxy = config.proxy
+        poll_interval = proxy.freshness_interval
+        ping_interval = cls.ping_interval
+        if config.role.has_database:
+            peer_interval = _PEER_POLL_INTERVAL_SECONDS
+            if proxy.max_lag is not None:
+                # A peer must not appear stale merely because its last poll is old.
+                peer_interval = min(peer_interval, proxy.max_lag / 4)
+            poll_interval = max(poll_interval, peer_interval)
+            ping_interval = _PEER_PING_INTERVAL_SECONDS
         return cls(
             max_lag=proxy.max_lag,
             serve_stale=proxy.serve_stale,
             fallback_concurrency=proxy.fallback_concurrency,
-            freshness_interval=proxy.freshness_interval,
-            # A replica's node seldom forwards, and pings would be a sixth of its idle work.
-            ping_interval=5.0 if config.role.has_database else cls.ping_interval,
+            freshness_interval=poll_interval,
+            ping_interval=ping_interval,
             availability_zone=config.availability_zone,
             max_message_size=config.grpc.max_message_size,
         )
 
-    def create_channel(
-        self, address: str, authority: str | None, tls: TlsFiles | None = None
-    ) -> grpc.aio.Channel:
-        """Return a channel to `address`; `authority` is the name that it was resolved from."""
-        message_size = min(self.max_message_size + _FRAMING, _MAX_INT)
-        ping_interval = max(self.ping_interval, self.freshness_interval)
-        arguments: list[tuple[str, Any]] = [
-            ("grpc.max_receive_message_length", message_size),
-            ("grpc.max_send_message_length", message_size),
-            ("grpc.max_metadata_size", _MAX_METADATA),
-            ("grpc.absolute_max_metadata_size", 2 * _MAX_METADATA),
-            ("grpc.compression_enabled_algorithms_bitset", 1),
-            ("grpc.initial_reconnect_backoff_ms", 100),
-            # Despite its name this bounds one attempt to connect.
-            ("grpc.min_reconnect_backoff_ms", 1500),
-            ("grpc.max_reconnect_backoff_ms", 1000),
-            (
-                "grpc.keepalive_time_ms",
-                round(1000 * ping_interval),
-            ),
-            ("grpc.http2.ping_timeout_ms", 1000),
-            ("grpc.keepalive_permit_without_calls", 1),
-            ("grpc.http2.max_pings_without_data", 0),
-            # Clients of one process must not share a connection and its back-off.
-            ("grpc.use_local_subchannel_pool", 1),
-            # Nodes are reached directly, whatever the environment says of web traffic.
-            ("grpc.enable_http_proxy", 0),
-        ]
-        if authority is not None:
-            arguments.append(("grpc.default_authority", authority))
-        if tls is None:
-            return grpc.aio.insecure_channel(address, options=arguments)
-        # Later arguments replace earlier ones.
-        arguments += tls.channel_options()
-        return grpc.aio.secure_channel(address, tls.channel_credentials(), options=arguments)
-
 
 DEFAULT_OPTIONS: Final = ClientOptions()
+
+
+class CallOptions(TypedDict, total=False):
+    """Keyword arguments accepted by every call.
+
+    Attributes:
+        timeout: Time limit for all attempts together, in seconds. The default depends on the RPC.
+        metadata: gRPC metadata as (key, value) pairs. A consistency level set here overrides
+            `consistency`.
+        consistency: Overrides the client's consistency level.
+        max_lag: Skip replicas that lag by more than this many seconds.
+        min_lsn: A WAL position that the read must include, usually the `lsn` of an earlier write.
+        allow_replica: Let a replica serve a read that normally requires the primary: index
+            statistics, delete tasks, stale splits, shards and index templates.
+    """
+
+    timeout: float | None
+    metadata: Metadata
+    consistency: Consistency | None
+    max_lag: float | None
+    min_lsn: str | None
+    allow_replica: bool

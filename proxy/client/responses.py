@@ -1,9 +1,9 @@
-"""What a call gives back: the response, and who served it."""
+"""Responses, and information about where they came from."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Generic, Self, TypeVar
 
 from proxy.telemetry.calls import Metadata
@@ -13,15 +13,18 @@ T_co = TypeVar("T_co", covariant=True)
 
 @dataclass
 class ResponseInfo:
-    """Who served a call, and how fresh the data was.
+    """Which node served a call, and how fresh its data was.
 
-    served_by   the node's ID, or its address when it does not say (Quickwit's own nodes)
-    role        the node's own word, else `primary` or `replica`
-    route       why that backend was chosen: `replica`, `primary`, `fallback` or `stale`
-    lag         upper bound of the age of the data in seconds; None when unknown
-    backend     the address that answered
-    lsn         a WAL position (`X/Y`) at or after everything that the call wrote or saw; of
-                writes, and of reads whose consistency level needs it
+    Attributes:
+        served_by: The node's ID. Quickwit's nodes do not report one, so their address is used.
+        role: The role that the node reported, or else `primary` or `replica`.
+        route: Why the node was selected: `replica`, `primary`, `fallback` or `stale`.
+        lag: An upper bound on the staleness of the data in seconds, or None if unknown.
+        backend: The address that the client called.
+        lsn: A WAL position that covers everything the call read or wrote. Set for writes and
+            session-consistent reads.
+        initial_metadata: The gRPC response headers.
+        trailing_metadata: The gRPC trailers.
     """
 
     served_by: str
@@ -36,43 +39,43 @@ class ResponseInfo:
 
 @dataclass
 class Response(ResponseInfo, Generic[T_co]):
-    """A response and who served it."""
+    """The result of a unary RPC: the response `message` plus the fields of `ResponseInfo`."""
 
     message: T_co
 
     @property
     def info(self) -> ResponseInfo:
-        """Who served it, without the response."""
-        return ResponseInfo(
-            **{name: value for name, value in vars(self).items() if name != "message"}
-        )
+        """The `ResponseInfo` alone, which does not keep the message in memory."""
+        values = {field.name: getattr(self, field.name) for field in fields(ResponseInfo)}
+        return ResponseInfo(**values)
 
 
 class ResponseStream(Generic[T_co]):
-    """An async iterator over the messages of a streamed answer.
+    """An async iterator over a streamed response.
 
-    The call begins when the first message is requested. All messages come from one node and
-    one snapshot of its database: a stream that breaks after the first messages were handed over
-    raises `Unavailable`, and the caller retries the whole call. `aclose`, leaving `async with` and
-    dropping the stream all cancel the call. Not for use by two tasks at once.
+    The call starts when the first item is requested. All items come from one snapshot on one node,
+    so a stream that fails midway raises `Unavailable` and must be restarted by the caller. Closing
+    or discarding the stream cancels the call. Only one task may read from it at a time.
 
-    `served` is None before the first message; `lsn` and the trailing metadata are complete after
-    the last one.
+    Attributes:
+        info: The origin of the response, or None before the first read. Its `lsn` and trailers are
+            final only after the last item.
     """
 
-    def __init__(self, messages: AsyncGenerator[tuple[T_co | None, ResponseInfo], None]) -> None:
+    def __init__(self, items: AsyncGenerator[tuple[T_co | None, ResponseInfo], None]) -> None:
+        """Wrap a generator of (item, info) pairs that ends with (None, final info)."""
         self.info: ResponseInfo | None = None
-        self._messages = messages
+        self._items = items
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> T_co:
-        message, self.info = await anext(self._messages)
-        if message is None:
-            await self._messages.aclose()
+        item, self.info = await anext(self._items)
+        if item is None:
+            await self._items.aclose()
             raise StopAsyncIteration
-        return message
+        return item
 
     async def __aenter__(self) -> Self:
         return self
@@ -81,5 +84,5 @@ class ResponseStream(Generic[T_co]):
         await self.aclose()
 
     async def aclose(self) -> None:
-        """Cancel the call if it is under way. Idempotent."""
-        await self._messages.aclose()
+        """Cancel the call if it is still running. Idempotent."""
+        await self._items.aclose()

@@ -210,7 +210,7 @@ class ProxySettings(Struct, frozen=True):
 
     Attributes:
         discovery: `static` uses only `proxy.primary` and `proxy.replicas` as backends. `gossip`
-            adds the members of the cluster.
+            adds the cluster's replica nodes and, unless `proxy.primary` is set, its primary nodes.
         primary: Primary nodes to route to, as `host:port` or `dns:///name:port`.
         replicas: Replica nodes to route to, in the same format.
         gossip: Join the Quickwit cluster through gossip.

@@ -43,7 +43,7 @@ class MembershipDiscovery:
         self._on_members: BackendsListener | None = None
 
     @property
-    def problem(self) -> str:
+    def no_primary_reason(self) -> str:
         """Why there may be no primary."""
         return self._membership.why_alone or (
             "no ready member of the cluster has the service `metastore`"

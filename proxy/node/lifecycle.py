@@ -10,7 +10,6 @@ import time
 from collections.abc import Coroutine
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from operator import attrgetter
 from typing import Any, Final
 
 from proxy import errors
@@ -144,7 +143,9 @@ class Node:
             self.metrics,
             on_change=self.refresh,
             on_heartbeat=self.membership.note_heartbeat,
-            judge=attrgetter("freshness") if self.client is None else self.client.judge,
+            judge=lambda report: (
+                self.client.primary_history.freshness(report) if self.client else report.freshness
+            ),
         )
 
     def _create_copy(self) -> Cache | None:

@@ -1,4 +1,4 @@
-"""What is known of the nodes that calls are routed to. Pure data; times are monotonic seconds."""
+"""Descriptions of backends, the nodes that a client routes calls to."""
 
 from __future__ import annotations
 
@@ -8,15 +8,12 @@ from enum import Enum, StrEnum, auto
 from typing import Protocol
 
 from proxy.routing.circuit_breaker import CircuitBreaker
-from proxy.routing.freshness import Freshness
+from proxy.routing.freshness import Freshness, lag_seconds
 from proxy.routing.replication import ReplicationReport
 
 
 class BackendRole(Enum):
-    """What a backend's database is. A router has none, and takes all calls.
-
-    A backend that was named without a role is `UNKNOWN` until its node has answered.
-    """
+    """The role of a backend. One configured without a role is `UNKNOWN` until its first poll."""
 
     PRIMARY = "primary"
     REPLICA = "replica"
@@ -25,7 +22,14 @@ class BackendRole(Enum):
 
 
 class BackendState(Enum):
-    """The state of the connection to a backend, and of its health as the backend reports it."""
+    """The connectivity and health of a backend.
+
+    Attributes:
+        CONNECTING: The first connection attempt is in progress.
+        SERVING: The backend is healthy and responsive.
+        NOT_SERVING: The backend is connected, but unhealthy or unresponsive.
+        DOWN: There is no connection. The client keeps trying to reconnect.
+    """
 
     CONNECTING = "connecting"
     SERVING = "serving"
@@ -63,7 +67,14 @@ class Eligibility(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class DiscoveredBackend:
-    """A backend as discovery knows it. `authority` is the name that led to its address."""
+    """What is known about a backend before connecting to it.
+
+    Attributes:
+        role: The configured or advertised role.
+        authority: The DNS name and port that resolved to this backend, for TLS verification.
+        node_id: The node ID, or empty if unknown.
+        zone: The availability zone, or empty if unknown.
+    """
 
     role: BackendRole
     authority: str | None = None
@@ -75,30 +86,40 @@ BackendsListener = Callable[[Mapping[str, DiscoveredBackend]], None]
 
 
 class BackendSource(Protocol):
-    """Discovers backends, such as the members of a cluster.
-
-    `problem` is the reason to give when no primary is known.
-    """
+    """A source of dynamically discovered backends, such as gossip."""
 
     @property
-    def problem(self) -> str: ...
+    def no_primary_reason(self) -> str:
+        """The explanation to include in errors when the source provides no primary."""
 
-    async def open(self, on_members: BackendsListener, /) -> None:
-        """Call `on_members` with all backends by address, soon and after each change."""
+    async def open(self, listener: BackendsListener, /) -> None:
+        """Start passing all backends, keyed by address, to `listener` whenever they change."""
 
     async def close(self) -> None:
-        """Stop. Idempotent."""
+        """Stop notifying the listener. Idempotent."""
 
 
-@dataclass(eq=False)
+@dataclass(frozen=True, slots=True)
 class Backend:
-    """What is known of one backend. Updated in place by the client, read by `select`.
+    """An immutable description of one backend.
 
-    report        the last one; None when the backend makes none, as Quickwit's own nodes
-    is_foreign    its database belongs to another cluster
-    replayed      a replica's position, where it compares with the primary's
-    freshness     of a replica's data; None is unknown
-    fallbacks     calls in flight at a primary that a replica could have served
+    The last three attributes depend on the primary's reports, so the topology fills them in.
+
+    Attributes:
+        address: The gRPC address, which also identifies the backend.
+        role: The configured, advertised or reported role.
+        node_id: The node ID, or empty if unknown.
+        zone: The availability zone, or empty if unknown.
+        state: Connectivity and health.
+        problem: Why the backend is unreachable or unresponsive, for display.
+        has_proxy_service: Whether it implements `ProxyService`. Quickwit's nodes do not.
+        has_database: Whether it could reach its database when last polled. Assumed for
+            Quickwit's nodes, which cannot be polled.
+        tables_locked: Whether a table lock blocks its database, so that only its cache can serve.
+        report: Its latest replication report, if any.
+        is_foreign: Whether its database belongs to a different cluster than the primary's.
+        replayed_lsn: A replica's WAL position, if it is comparable with the primary's.
+        freshness: The freshness of a replica's data, if known.
     """
 
     address: str
@@ -106,30 +127,61 @@ class Backend:
     node_id: str = ""
     zone: str = ""
     state: BackendState = BackendState.CONNECTING
-    problem: str = ""
+    problem: str | None = None
+    has_proxy_service: bool = False
+    has_database: bool = False
+    tables_locked: bool = False
     report: ReplicationReport | None = None
     is_foreign: bool = False
-    replayed: int | None = None
+    replayed_lsn: int | None = None
     freshness: Freshness | None = None
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether a connection is established, regardless of health."""
+        return self.state in (BackendState.SERVING, BackendState.NOT_SERVING)
+
+    @property
+    def timeline(self) -> int:
+        """The database's timeline, which increases with every promotion, or 0 if unknown."""
+        return 0 if self.report is None else self.report.timeline
+
+    def lag(self, now: float) -> float | None:
+        """Return an upper bound on a replica's lag in seconds, or None if it is unknown."""
+        return lag_seconds(self.freshness, now)
+
+
+@dataclass(slots=True)
+class BackendTraffic:
+    """One client's traffic to a backend. Unlike `Backend`, this changes with every call.
+
+    Attributes:
+        in_flight: Calls in progress.
+        fallbacks: Reads sent to a primary in place of a replica that are awaiting a response.
+        breaker: Tracks recent failures.
+    """
+
     in_flight: int = 0
     fallbacks: int = 0
     breaker: CircuitBreaker = field(default_factory=CircuitBreaker)
 
-    def lag(self, now: float) -> float | None:
-        """Return the upper bound of the age of a replica's data in seconds; None when unknown."""
-        return None if self.freshness is None else self.freshness.lag(now)
-
 
 @dataclass(frozen=True, slots=True)
 class BackendStatus:
-    """A backend at one moment, for the status page, metrics and readiness.
+    """A snapshot of a backend, for applications, health checks, metrics and the status page.
 
-    reason     `eligible` when the backend takes reads, else why not: `connecting`, `not_serving`,
-               `down`, `foreign` (another cluster's database), `ejected`, `unknown_lag`, `too_old`,
-               `standby` (a primary's node whose database is in recovery)
-    lag        upper bound of the age of a replica's data in seconds; None when unknown
-    lsn        the WAL position that the backend last reported; None when unknown
-    problem    why the backend cannot be reached, for people; may be empty
+    Attributes:
+        address: The gRPC address.
+        role: The backend's role.
+        state: Connectivity and health.
+        reason: Whether it is eligible for reads under the client's `max_lag` and, if not, why.
+        node_id: The node ID, or empty if unknown.
+        zone: The availability zone, or empty if unknown.
+        lag: An upper bound on a replica's lag in seconds, if known.
+        lsn: The last reported WAL position, if any.
+        in_flight: This client's calls in progress.
+        problem: Why the backend is unreachable or unresponsive, for display.
+        has_database: Whether it could reach its database when last polled.
     """
 
     address: str
@@ -141,10 +193,10 @@ class BackendStatus:
     lag: float | None = None
     lsn: int | None = None
     in_flight: int = 0
-    has_database: bool = True
     problem: str | None = None
+    has_database: bool = True
 
     @property
     def is_serving(self) -> bool:
-        """Whether the backend reports that it serves."""
+        """Whether the backend is healthy and responsive."""
         return self.state is BackendState.SERVING

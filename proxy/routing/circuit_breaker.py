@@ -1,12 +1,12 @@
-"""Keeps calls away from a backend that keeps failing.
+"""A circuit breaker that temporarily ejects a failing backend.
 
-::
-
-    CLOSED  --FAILURES in a row--------> OPEN, for PAUSE seconds
-    OPEN    --the pause is over--------> TRIAL: one call is let through
-    TRIAL   --the call succeeds--------> CLOSED
-    TRIAL   --the call fails-----------> OPEN, for twice as long, up to MAX_PAUSE
-    TRIAL   --no outcome in TRIAL_TIME-> TRIAL: one more call
+| State     | Event                          | Next state                     |
+|-----------|--------------------------------|--------------------------------|
+| closed    | consecutive failures           | open                           |
+| open      | the backoff expires            | half-open: one call is allowed |
+| half-open | the call succeeds              | closed                         |
+| half-open | the call fails                 | open, with twice the backoff   |
+| half-open | the call has no result in time | half-open: one more is allowed |
 """
 
 from __future__ import annotations
@@ -14,48 +14,52 @@ from __future__ import annotations
 import random
 from typing import Final
 
-FAILURES: Final = 3
-# Seconds.
-PAUSE: Final = 0.5
-MAX_PAUSE: Final = 10.0
-TRIAL_TIME: Final = 1.0
+FAILURE_THRESHOLD: Final = 3
+INITIAL_BACKOFF_SECONDS: Final = 0.5
+MAX_BACKOFF_SECONDS: Final = 10.0
+HALF_OPEN_TIMEOUT_SECONDS: Final = 1.0
 
 
 class CircuitBreaker:
-    """The circuit breaker of one backend. Times are monotonic seconds.
+    """The circuit breaker of one backend. All times are monotonic seconds.
 
-    A backend gets calls while `open_until` is not in the future; it is 0 while the breaker is
-    closed. `failures` are those since the last success.
+    Attributes:
+        open_until: When the next call is allowed, or None while the breaker is closed.
     """
 
     def __init__(self) -> None:
-        self.open_until = 0.0
-        self.failures = 0
-        self._pause = PAUSE
-        self._is_trial = False
+        self.open_until: float | None = None
+        self._consecutive_failures = 0
+        self._backoff = INITIAL_BACKOFF_SECONDS
+        self._is_half_open = False
 
-    def call_started(self, now: float) -> None:
-        """Hold back further calls while the outcome of a trial is not known."""
-        if 0.0 < self.open_until <= now:
-            self._is_trial = True
-            self.open_until = now + TRIAL_TIME
+    def allows_call(self, now: float) -> bool:
+        """Return whether the backend may receive a call."""
+        return self.open_until is None or self.open_until <= now
 
-    def succeeded(self) -> None:
-        """Count a success. Ignores a call that began before the breaker opened."""
-        if self.open_until == 0.0 or self._is_trial:
-            self.open_until = self.failures = 0
-            self._pause = PAUSE
-            self._is_trial = False
+    def record_start(self, now: float) -> None:
+        """Record the start of a call. If it is the half-open probe, block further calls."""
+        if self.open_until is not None and self.open_until <= now:
+            self._is_half_open = True
+            self.open_until = now + HALF_OPEN_TIMEOUT_SECONDS
 
-    def failed(self, now: float) -> bool:
-        """Count a failure; return whether it opened the breaker."""
-        if self.open_until > 0.0 and not self._is_trial:
+    def record_success(self) -> None:
+        """Close the breaker, unless the call started before the breaker opened."""
+        if self.open_until is None or self._is_half_open:
+            self.open_until = None
+            self._consecutive_failures = 0
+            self._backoff = INITIAL_BACKOFF_SECONDS
+            self._is_half_open = False
+
+    def record_failure(self, now: float) -> bool:
+        """Record a failure and return whether it opened the breaker."""
+        if self.open_until is not None and not self._is_half_open:
             return False
-        self.failures += 1
-        if self.failures < FAILURES:
+        self._consecutive_failures += 1
+        if self._consecutive_failures < FAILURE_THRESHOLD:
             return False
-        # Drawn at random, so that clients do not all try the backend at the same moment.
-        self.open_until = now + self._pause * random.uniform(0.5, 1.0)  # noqa: S311
-        self._pause = min(2 * self._pause, MAX_PAUSE)
-        self._is_trial = False
+        # Jitter keeps clients from probing the backend simultaneously.
+        self.open_until = now + self._backoff * random.uniform(0.5, 1.0)  # noqa: S311
+        self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
+        self._is_half_open = False
         return True

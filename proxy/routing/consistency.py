@@ -1,12 +1,8 @@
-"""How old an answer may be: consistency levels, WAL positions, and the metadata that carries them.
+"""Consistency levels and the `x-metastore-*` gRPC metadata that carries them.
 
-The `x-metastore-*` metadata is this project's own; Quickwit neither sends nor reads it. Times are
-decimal seconds; a WAL position (LSN) has PostgreSQL's text form `X/Y`, two hexadecimal numbers of
-32 bits; a flag is `true` or `false`, and an absent one is `false`.
-
-Six reads go to replicas anyway. `x-metastore-allow-replica: true` opens the others to them:
-`ListIndexStats`, `LastDeleteOpstamp`, `ListDeleteTasks`, `ListStaleSplits`, `ListShards`,
-`GetIndexTemplate`, `FindIndexTemplateMatches` and `ListIndexTemplates`.
+This metadata is our extension; Quickwit neither sends nor reads it. Durations are decimal seconds.
+WAL positions (LSNs) use PostgreSQL's `X/Y` notation, two 32-bit hexadecimal numbers. Flags are
+`true` or `false` and default to `false`.
 """
 
 from __future__ import annotations
@@ -16,38 +12,41 @@ import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from proxy.errors import InvalidArgument
 from proxy.rpcs import Rpc
 
-# Metadata of answers.
-SERVED_BY: Final = "x-metastore-served-by"  # the ID of the node that served the call
-ROLE: Final = "x-metastore-role"
-LAG: Final = "x-metastore-lag"  # upper bound of the age of the data, in seconds
+# Response metadata
+SERVED_BY: Final = "x-metastore-served-by"  # ID of the node that served the call
+ROLE: Final = "x-metastore-role"  # role of that node
+LAG: Final = "x-metastore-lag"  # upper bound on the staleness of the data
 ROUTE: Final = "x-metastore-route"  # `replica`, `primary`, `fallback` or `stale`
-CACHE: Final = "x-metastore-cache"  # `true`: from the node's local copy, whose age is the lag
-LSN: Final = "x-metastore-lsn"  # a position at or after everything that the call wrote or saw
-PRIMARY: Final = "x-metastore-primary"  # in errors: the gRPC address of a primary
+CACHE: Final = "x-metastore-cache"  # `true` if served from the cache; LAG is then the cache's
+LSN: Final = "x-metastore-lsn"  # a position that covers everything the call read or wrote
+PRIMARY: Final = "x-metastore-primary"  # in errors: the gRPC address of a primary node
 
-# Metadata of requests.
-ALLOW_REPLICA: Final = "x-metastore-allow-replica"  # `true`: a replica may serve this read, too
-MAX_LAG: Final = "x-metastore-max-lag"  # bound of the age of the answer, in seconds
-MIN_LSN: Final = "x-metastore-min-lsn"  # a position that the database must have reached
-CONSISTENCY: Final = "x-metastore-consistency"  # `eventual` or `primary`
-WANT_LSN: Final = "x-metastore-want-lsn"  # `true`: the answer shall have `x-metastore-lsn`
-FORWARDED: Final = "x-metastore-forwarded"  # the nodes that forwarded the call; prevents loops
+# Request metadata; see `RequestHeaders`
+ALLOW_REPLICA: Final = "x-metastore-allow-replica"
+MAX_LAG: Final = "x-metastore-max-lag"
+MIN_LSN: Final = "x-metastore-min-lsn"
+CONSISTENCY: Final = "x-metastore-consistency"
+WANT_LSN: Final = "x-metastore-want-lsn"
+FORWARDED: Final = "x-metastore-forwarded"  # the nodes that forwarded the call, to detect loops
 
-_SECONDS: Final = re.compile(r"[0-9]{1,12}(\.[0-9]{0,12})?|\.[0-9]{1,12}")
-_LSN: Final = re.compile(r"([0-9A-Fa-f]{1,8})/([0-9A-Fa-f]{1,8})")
+_SECONDS_PATTERN: Final = re.compile(r"[0-9]{1,12}(\.[0-9]{0,12})?|\.[0-9]{1,12}")
+_LSN_PATTERN: Final = re.compile(r"([0-9A-Fa-f]{1,8})/([0-9A-Fa-f]{1,8})")
+# About 30 years. Sent in place of larger limits, including infinity.
+_MAX_SECONDS: Final = 1e9
 
 
 class Consistency(StrEnum):
-    """What a caller expects of its reads, beside a bound on the age of the data.
+    """The consistency level of a read. It applies in addition to any lag limit.
 
-    EVENTUAL  any replica that serves
-    SESSION   nothing older than what this client has written or seen
-    PRIMARY   only the primary
+    Attributes:
+        EVENTUAL: Any healthy replica may serve the read.
+        SESSION: The read reflects everything this client has written or read before.
+        PRIMARY: Only the primary may serve the read.
     """
 
     EVENTUAL = "eventual"
@@ -57,7 +56,15 @@ class Consistency(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RequestHeaders:
-    """What the `x-metastore-*` metadata of a request asks for. `min_lsn` is a number."""
+    """The parsed `x-metastore-*` metadata of a request.
+
+    Attributes:
+        max_lag: Maximum staleness of the response, in seconds.
+        min_lsn: A WAL position that the database must have reached.
+        consistency: `EVENTUAL` or `PRIMARY`.
+        allow_replica: Whether a replica may serve a read that normally requires the primary.
+        want_lsn: Whether the response should include `x-metastore-lsn`.
+    """
 
     max_lag: float | None = None
     min_lsn: int | None = None
@@ -70,68 +77,73 @@ NO_HEADERS: Final = RequestHeaders()
 
 
 def read_headers(rpc: Rpc, metadata: Iterable[tuple[str, str | bytes]]) -> RequestHeaders:
-    """Return what the metadata of a request asks for.
+    """Parse request metadata, ignoring headers that do not apply to `rpc`.
 
-    `InvalidArgument` names the header of a value that does not parse or is given twice. Headers
-    that do not concern the RPC are ignored, whatever they say.
+    Raises:
+        InvalidArgument: A header is malformed or has conflicting values.
     """
-    found: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     for key, raw in metadata:
-        if key in _REQUEST_HEADERS and _concerns(key, rpc):
-            field, parse, expected = _REQUEST_HEADERS[key]
-            text = raw.decode("utf-8", "replace") if isinstance(raw, bytes) else raw
-            value = parse(text.strip().lower())
-            if value is None:
-                raise InvalidArgument(f"metadata `{key}` must be {expected}, got {text[:64]!r}")
-            if found.setdefault(field, value) != value:
-                raise InvalidArgument(f"metadata `{key}` must be given once, got two values")
-    return RequestHeaders(**found) if found else NO_HEADERS
+        header = _REQUEST_HEADERS.get(key)
+        if header is None or not _applies_to(key, rpc):
+            continue
+        text = raw.decode("utf-8", "replace") if isinstance(raw, bytes) else raw
+        value = header.parse(text.strip().lower())
+        if value is None:
+            raise InvalidArgument(f"metadata `{key}` must be {header.expected}, got {text[:64]!r}")
+        if fields.setdefault(header.field, value) != value:
+            raise InvalidArgument(f"metadata `{key}` has conflicting values")
+    return RequestHeaders(**fields) if fields else NO_HEADERS
 
 
-def _concerns(header: str, rpc: Rpc) -> bool:
+def _applies_to(header: str, rpc: Rpc) -> bool:
     if header == ALLOW_REPLICA:
         return rpc.is_read and not rpc.is_stale_tolerant
     return rpc.is_read or header == WANT_LSN
 
 
 def parse_lag(text: str | None) -> float | None:
-    """Return a lag, or a bound on it, in seconds; None if `text` is no such number."""
-    return float(text) if text and _SECONDS.fullmatch(text) else None
+    """Parse a lag or lag limit in seconds. Return None if it is missing or malformed."""
+    return float(text) if text and _SECONDS_PATTERN.fullmatch(text) else None
 
 
 def format_lag(lag: float) -> str:
-    """Return a lag as metadata carries it, rounded up so that it stays an upper bound."""
+    """Format a lag, rounding up so that it remains an upper bound."""
     return f"{math.ceil(lag * 1000) / 1000:.3f}"
 
 
+def format_max_lag(max_lag: float) -> str:
+    """Format a lag limit, rounding down so that it is never relaxed."""
+    microseconds = math.floor(min(max_lag, _MAX_SECONDS) * 1e6)
+    return f"{microseconds / 1e6:.6f}".rstrip("0").rstrip(".")
+
+
 def parse_lsn(text: str) -> int | None:
-    """Return a WAL position as a number; None if `text` is no position."""
-    match = _LSN.fullmatch(text.strip())
-    return None if match is None else (int(match[1], 16) << 32) | int(match[2], 16)
+    """Parse a WAL position. Return None if it is malformed."""
+    match = _LSN_PATTERN.fullmatch(text.strip())
+    if match is None:
+        return None
+    return (int(match[1], 16) << 32) | int(match[2], 16)
 
 
 def format_lsn(lsn: int) -> str:
-    """Return a WAL position as PostgreSQL writes it."""
+    """Format a WAL position in PostgreSQL's notation."""
     return f"{lsn >> 32:X}/{lsn & 0xFFFFFFFF:X}"
 
 
-def format_seconds(seconds: float) -> str:
-    """Return seconds as metadata carries them, rounded down so that a bound is kept.
-
-    Infinity becomes 30 years.
-    """
-    return f"{math.floor(min(seconds, 1e9) * 1e6) / 1e6:.6f}".rstrip("0").rstrip(".")
+class _HeaderFormat(NamedTuple):
+    field: str  # the attribute of `RequestHeaders`
+    parse: Callable[[str], object]  # returns None for an invalid value
+    expected: str  # describes valid values in error messages
 
 
 _FLAGS: Final = {"true": True, "false": False}
-# `session` is left out: only the client knows what it has seen.
+# `session` is not valid in metadata, because only the client knows what it has seen.
 _LEVELS: Final = {"eventual": Consistency.EVENTUAL, "primary": Consistency.PRIMARY}
-# For each header: its field of `RequestHeaders`, a parser that returns None for a bad value, and
-# what the error asks for.
-_REQUEST_HEADERS: Final[dict[str, tuple[str, Callable[[str], object], str]]] = {
-    MAX_LAG: ("max_lag", parse_lag, "seconds like `0.5`"),
-    MIN_LSN: ("min_lsn", parse_lsn, "a WAL position like `16/B374D848`"),
-    CONSISTENCY: ("consistency", _LEVELS.get, "`eventual` or `primary`"),
-    ALLOW_REPLICA: ("allow_replica", _FLAGS.get, "`true` or `false`"),
-    WANT_LSN: ("want_lsn", _FLAGS.get, "`true` or `false`"),
+_REQUEST_HEADERS: Final = {
+    MAX_LAG: _HeaderFormat("max_lag", parse_lag, "a number of seconds such as `0.5`"),
+    MIN_LSN: _HeaderFormat("min_lsn", parse_lsn, "a WAL position such as `16/B374D848`"),
+    CONSISTENCY: _HeaderFormat("consistency", _LEVELS.get, "`eventual` or `primary`"),
+    ALLOW_REPLICA: _HeaderFormat("allow_replica", _FLAGS.get, "`true` or `false`"),
+    WANT_LSN: _HeaderFormat("want_lsn", _FLAGS.get, "`true` or `false`"),
 }

@@ -1,4 +1,4 @@
-"""What a call requires of the backend that serves it."""
+"""Derives the requirements that a backend must meet to serve a call."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ from proxy.rpcs import Rpc
 
 @dataclass(frozen=True, slots=True)
 class Requirements:
-    """What a call requires of the backend that serves it.
+    """The conditions that a backend must meet to serve a call.
 
-    allows_replica   a replica may serve the call
-    max_lag          bound of the age of a replica's data, in seconds
-    min_lsn          a WAL position that the database must have replayed
-    needs_lsn        the answer must carry a position, so the replica must report one
+    Attributes:
+        allows_replica: Whether a replica may serve the call.
+        max_lag: Maximum replica lag, in seconds.
+        min_lsn: A WAL position that the database must have replayed.
+        needs_lsn: Whether the response must include a WAL position.
     """
 
     allows_replica: bool = True
@@ -24,70 +25,77 @@ class Requirements:
     min_lsn: int | None = None
     needs_lsn: bool = False
 
+    @property
+    def depends_on_lsn(self) -> bool:
+        """Whether only a replica with a known WAL position qualifies."""
+        return self.min_lsn is not None or self.needs_lsn
+
 
 ANY_REPLICA: Final = Requirements()
-PRIMARY: Final = Requirements(allows_replica=False)
+PRIMARY_ONLY: Final = Requirements(allows_replica=False)
 
 
 @dataclass
-class Session:
-    """The WAL position of what a client has written and seen: its next reads must include it.
+class ClientSession:
+    """Tracks the WAL position that a client's session-consistent reads must include.
 
-    An answer without a position sets `is_unknown`. Reads then go to a primary, until a primary
-    answers with a position. `recorded_at` is in monotonic seconds.
+    Attributes:
+        lsn: A position that covers everything the client has read or written.
+        needs_primary: Set after a response without a position. Reads then go to the primary until
+            it returns one.
+        recorded_at: When `lsn` was recorded, in monotonic seconds.
     """
 
     lsn: int | None = None
-    is_unknown: bool = False
+    needs_primary: bool = False
     recorded_at: float = 0.0
 
-    def record(self, lsn: int | None, *, by_primary: bool, called_at: float, now: float) -> None:
-        """Record the position of the answer to a call; None when it has none."""
+    def record(self, lsn: int | None, *, from_primary: bool, started_at: float, now: float) -> None:
+        """Record the position, if any, returned by a call that began at `started_at`."""
         if lsn is None:
-            self.is_unknown = True
+            self.needs_primary = True
             return
-        # A lower position in a later call means that an older copy has replaced the database.
-        if self.lsn is None or lsn > self.lsn or called_at > self.recorded_at:
-            self.lsn, self.recorded_at = lsn, now
-        if by_primary:
-            self.is_unknown = False
+        # If a later call returns a lower position, the database was replaced by an older copy.
+        if self.lsn is None or lsn > self.lsn or started_at > self.recorded_at:
+            self.lsn = lsn
+            self.recorded_at = now
+        if from_primary:
+            self.needs_primary = False
 
-    def forget(self) -> None:
-        """Forget the position: the database that has replaced the primary may never reach it."""
-        self.is_unknown = self.is_unknown or self.lsn is not None
-        self.lsn = None
+    def invalidate(self) -> None:
+        """Discard the position after a failover, because the new primary may never reach it."""
+        if self.lsn is not None:
+            self.needs_primary = True
+            self.lsn = None
 
 
 def may_use_replica(rpc: Rpc, headers: RequestHeaders) -> bool:
-    """Return whether a replica may serve a call, unless its consistency level forbids it."""
+    """Return whether a replica may serve a call, disregarding its consistency level."""
     return rpc.is_stale_tolerant or (rpc.is_read and headers.allow_replica)
 
 
-def resolve(
+def resolve_requirements(
     rpc: Rpc,
     headers: RequestHeaders,
     consistency: Consistency,
     *,
     max_lag: float | None = None,
     min_lsn: int | None = None,
-    session: Session | None = None,
+    session: ClientSession | None = None,
 ) -> Requirements:
-    """Return what a call requires, from its metadata, consistency level, options and session.
-
-    Of several bounds and of several positions the strictest counts.
-    """
+    """Combine a call's metadata, options and session. The strictest limit and position apply."""
     if not rpc.is_read:
-        return PRIMARY
-    is_for_primary = consistency is Consistency.PRIMARY
+        return PRIMARY_ONLY
+    needs_primary = consistency is Consistency.PRIMARY
     positions = [headers.min_lsn, min_lsn]
     if consistency is Consistency.SESSION and session is not None:
-        is_for_primary = session.is_unknown
+        needs_primary = session.needs_primary
         positions.append(session.lsn)
-    allows_replica = may_use_replica(rpc, headers) and not is_for_primary
-    bounds = [bound for bound in (headers.max_lag, max_lag) if bound is not None]
+    allows_replica = may_use_replica(rpc, headers) and not needs_primary
+    lag_limits = [limit for limit in (headers.max_lag, max_lag) if limit is not None]
     return Requirements(
         allows_replica=allows_replica,
-        max_lag=min(bounds, default=None) if allows_replica else None,
-        min_lsn=max((one for one in positions if one is not None), default=None),
+        max_lag=min(lag_limits, default=None) if allows_replica else None,
+        min_lsn=max((lsn for lsn in positions if lsn is not None), default=None),
         needs_lsn=consistency is Consistency.SESSION,
     )

@@ -1,86 +1,115 @@
-"""What follows a failed attempt of a call. Pure.
+"""The retry policy.
 
-A read is repeated on other backends, a write is sent once. A slow call is not repeated.
-
-While every backend fails reads, retries would only triple the load, so most reads are tried once.
-The circuit breaker does not cover this case: it counts a failure only if another backend could
-answer the same call, so that a bad request ejects no backend.
+Failed reads are retried on other backends. Writes are sent at most once, and slow calls are not
+retried.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
-from enum import Enum
-from typing import Final, NamedTuple
+from enum import Enum, auto
+from typing import Final
 
-# So many nodes may fail a read: two replicas, and then the primary.
-MAX_FAILURES: Final = 3
-# While every backend fails reads, one in so many seconds is repeated.
-PROBE_INTERVAL: Final = 1.0
-# Less time than this (seconds) is not worth another attempt.
-MIN_TIME: Final = 0.005
+# Enough for two replicas and then the primary.
+MAX_BACKEND_FAILURES: Final = 3
+# While retries are throttled, one read per interval may still be retried.
+THROTTLED_RETRY_INTERVAL_SECONDS: Final = 1.0
+# A call that is this close to its deadline is not retried.
+MIN_ATTEMPT_SECONDS: Final = 0.005
 
 
 class Failure(Enum):
     """Why an attempt failed.
 
-    UNSENT   the call never left this process: there was no connection
-    LOST     the connection ended, or the node fell silent
-    BUSY     the node refused the call as one too many, before any work on it
-    BEHIND   the replica has not reached the position that the call asks for
-    BACKEND  the node failed: another one may answer
-    REQUEST  the node answered: the request would fail everywhere
-    LATE     the call's deadline passed
+    Attributes:
+        UNSENT: There was no connection, so the request never left this process.
+        CONNECTION: The connection broke or the node became unresponsive.
+        BUSY: The node was overloaded and rejected the request without processing it.
+        BEHIND: The replica has not reached the required WAL position.
+        BACKEND: The node returned an error that another node might not.
+        REQUEST: The node returned an error that every node would, such as `NotFound`.
+        DEADLINE: The call's deadline expired.
     """
 
-    UNSENT = "unsent"
-    LOST = "lost"
-    BUSY = "busy"
-    BEHIND = "behind"
-    BACKEND = "backend"
-    REQUEST = "request"
-    LATE = "late"
+    UNSENT = auto()
+    CONNECTION = auto()
+    BUSY = auto()
+    BEHIND = auto()
+    BACKEND = auto()
+    REQUEST = auto()
+    DEADLINE = auto()
 
 
-class Next(Enum):
-    """What follows.
+class RetryDecision(Enum):
+    """What to do after a failed attempt.
 
-    WAIT       the call goes to any backend, the same one too, once that is connected
-    ELSEWHERE  the call goes to another backend
-    RAISE      the caller gets the error
+    Attributes:
+        ANY_BACKEND: Send the request to any backend, including the same one once it reconnects.
+        OTHER_BACKEND: Retry on a different backend.
+        FAIL: Return the error to the caller.
     """
 
-    WAIT = "wait"
-    ELSEWHERE = "elsewhere"
-    RAISE = "raise"
+    ANY_BACKEND = auto()
+    OTHER_BACKEND = auto()
+    FAIL = auto()
 
 
-class Progress(NamedTuple):
-    """How far a call is.
+def decide_retry(
+    failure: Failure,
+    all_failures: Collection[Failure],
+    *,
+    is_read: bool,
+    time_left: float,
+    is_throttled: bool = False,
+) -> RetryDecision:
+    """Decide whether and where to retry a call.
 
-    failures   why its attempts failed, the last one included
-    time_left  seconds until its deadline
-    is_single  the call is tried once, because every backend has been failing reads
+    Args:
+        failure: Why the latest attempt failed.
+        all_failures: The failures of all attempts, including the latest.
+        is_read: Whether the call is a read.
+        time_left: Seconds until the deadline.
+        is_throttled: Whether the `RetryThrottle` denied this call its retries.
     """
-
-    is_read: bool
-    failures: Collection[Failure]
-    time_left: float = 1.0
-    is_single: bool = False
-
-
-def after(failure: Failure, progress: Progress) -> Next:
-    """Return what follows `failure`."""
     if failure is Failure.UNSENT:
-        return Next.WAIT
-    if failure in (Failure.REQUEST, Failure.LATE) or not progress.is_read:
-        return Next.RAISE
-    limit = 1 if progress.is_single else MAX_FAILURES
-    if count_failed(progress.failures) >= limit or progress.time_left < MIN_TIME:
-        return Next.RAISE
-    return Next.ELSEWHERE
+        return RetryDecision.ANY_BACKEND
+    if failure in (Failure.REQUEST, Failure.DEADLINE) or not is_read:
+        return RetryDecision.FAIL
+    limit = 1 if is_throttled else MAX_BACKEND_FAILURES
+    if count_backend_failures(all_failures) >= limit or time_left < MIN_ATTEMPT_SECONDS:
+        return RetryDecision.FAIL
+    return RetryDecision.OTHER_BACKEND
 
 
-def count_failed(failures: Collection[Failure]) -> int:
-    """Return how many nodes have failed a call themselves."""
+def count_backend_failures(failures: Collection[Failure]) -> int:
+    """Return the number of failures that count toward `MAX_BACKEND_FAILURES`."""
     return sum(1 for failure in failures if failure is Failure.BACKEND)
+
+
+class RetryThrottle:
+    """Suppresses most retries while all backends are failing, when they would triple the load.
+
+    Circuit breakers do not cover this case. They count a failure only if another backend served the
+    same call, so that a bad request cannot eject healthy backends.
+    """
+
+    def __init__(self) -> None:
+        self._next_retry_at: float | None = None
+
+    def try_acquire(self, now: float) -> bool:
+        """Return whether a call that starts at `now` may be retried."""
+        if self._next_retry_at is None:
+            return True
+        if now < self._next_retry_at:
+            return False
+        self._next_retry_at = now + THROTTLED_RETRY_INTERVAL_SECONDS
+        return True
+
+    def record_failure(self, failures: Collection[Failure], now: float) -> None:
+        """Record a failed call, and start throttling if it failed on several backends."""
+        if count_backend_failures(failures) > 1:
+            self._next_retry_at = now + THROTTLED_RETRY_INTERVAL_SECONDS
+
+    def record_success(self) -> None:
+        """Stop throttling."""
+        self._next_retry_at = None

@@ -1,47 +1,54 @@
-"""Which backend takes a call.
+"""Backend selection.
 
-A router, if the client has one, takes every call. Otherwise a read that a replica may serve
-goes to the first of these:
+If the client has a router, the router receives every call. Otherwise, a read that replicas may
+serve goes to the first of these that exists:
 
-1. an eligible replica, in the client's own availability zone if there is one; a read that two nodes
-   have failed goes to the primary instead
-2. a primary that serves, while it has room for another such read (a *fallback*)
-3. a replica whose data is too old, if stale answers are allowed
-4. without a serving primary, a replica whose circuit breaker is open
-5. a primary that is connected but does not serve: it may yet answer, or say why it cannot
+1. An eligible replica, preferably in the client's availability zone. After two backends have
+   failed, the last attempt is reserved for the primary.
+2. A serving primary that is below its limit for such *fallback* reads. This step is skipped if a
+   replica from step 3 reports a table lock, which would block the read on the primary too.
+3. The newest of the replicas that exceed the lag limit, if stale responses are allowed.
+4. An ejected replica, if no primary is serving.
+5. A primary that is connected but not serving. It may recover in time, or return a useful error.
 
-Every other call goes to a primary that serves, or else as in 5. A write never goes to a replica,
-and no call to a backend of another cluster. Of several backends the one with fewer calls in flight
-is chosen, out of two that are drawn at random.
+All other calls go to a serving primary or, failing that, follow step 5. Backends of another cluster
+are never selected, nor is a primary node without a database while a healthy one exists. Load is
+balanced among equal candidates by the "power of two choices".
 """
 
 from __future__ import annotations
 
 import random
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
-from proxy.routing.backends import Backend, BackendRole, BackendState, BackendStatus, Eligibility
+from proxy.routing.backends import (
+    Backend,
+    BackendRole,
+    BackendState,
+    BackendStatus,
+    BackendTraffic,
+    Eligibility,
+)
+from proxy.routing.freshness import is_stale
 from proxy.routing.requirements import ANY_REPLICA, Requirements
-from proxy.routing.retries import MAX_FAILURES, Failure, count_failed
-
-B = TypeVar("B", bound=Backend)
-
-
-# A replica with a lag below this (seconds) is asked for a position that it has not reported yet.
-# It has probably replayed the position by now, and otherwise waits a moment for it.
-_KEEPS_UP: Final = 0.75
+from proxy.routing.retries import MAX_BACKEND_FAILURES, Failure, count_backend_failures
 
 # Lags that differ by less than this count as equal. Nodes are polled at different times, so the
 # lags of two nodes with the same data are never identical.
 LAG_TOLERANCE_SECONDS: Final = 1.0
+# A replica with less lag than this may receive a read for a WAL position that it has not reported
+# yet. It has probably replayed the position since the last poll, and otherwise waits briefly.
+_CAUGHT_UP_LAG_SECONDS: Final = 0.75
+
+_ByEligibility = defaultdict[Eligibility, list[Backend]]
 
 
 class Route(StrEnum):
-    """Why a backend was chosen; the value of `x-metastore-route`."""
+    """Why a backend was selected. Reported to callers as `x-metastore-route`."""
 
     REPLICA = "replica"
     PRIMARY = "primary"
@@ -49,76 +56,178 @@ class Route(StrEnum):
     STALE = "stale"
 
 
-class Selection(NamedTuple, Generic[B]):
-    """The backend for a call, and the route that led there."""
+class Selection(NamedTuple):
+    """The backend selected for an attempt, and why."""
 
-    backend: B
+    backend: Backend
     route: Route
 
 
 @dataclass(frozen=True, slots=True)
 class RoutingPolicy:
-    """The settings of `select`.
+    """Client-wide selection settings.
 
-    zone            the availability zone of this client; "" for none
-    serve_stale     whether a replica whose data is too old may answer when no primary can
-    max_fallbacks   how many reads primaries take at once in place of replicas; None for no limit
+    Attributes:
+        zone: The client's availability zone, if any.
+        serve_stale: Whether a replica over the lag limit may serve reads that no primary can.
+        max_fallbacks: Maximum concurrent fallback reads across all primaries, or None for no limit.
     """
 
-    zone: str = ""
+    zone: str | None = None
     serve_stale: bool = True
     max_fallbacks: int | None = None
 
-    def has_room(self, backends: Collection[Backend]) -> bool:
-        """Return whether the primaries may take another read in place of a replica."""
-        in_flight = sum(backend.fallbacks for backend in backends)
-        return self.max_fallbacks is None or in_flight < self.max_fallbacks
+    def allows_fallback(self, traffic: Mapping[str, BackendTraffic]) -> bool:
+        """Return whether the primaries have capacity for another fallback read."""
+        if self.max_fallbacks is None:
+            return True
+        return sum(counts.fallbacks for counts in traffic.values()) < self.max_fallbacks
 
 
 def select(
-    backends: Collection[B],
+    backends: Collection[Backend],
     requirements: Requirements,
-    failures: Mapping[Backend, Failure],
+    *,
+    traffic: Mapping[str, BackendTraffic],
+    failures: Mapping[str, Failure],
     policy: RoutingPolicy,
     now: float,
-) -> Selection[B] | None:
-    """Return the backend for a call at `now`, by the rules above; None when none is left.
+) -> Selection | None:
+    """Select the backend for a call's next attempt.
 
-    A backend that has failed this call is not chosen again.
+    Args:
+        backends: All known backends.
+        requirements: The call's requirements.
+        traffic: The client's traffic to each backend, by address.
+        failures: The call's earlier failures, by address. These backends are skipped.
+        policy: Client-wide settings.
+        now: The current time in monotonic seconds.
+
+    Returns:
+        The backend and route, or None if no backend qualifies.
     """
-    # For each role, the backends by what `eligibility` says of them.
-    groups = {role: defaultdict[str, list[B]](list) for role in BackendRole}
-    # Waiting at each replica in turn would add up.
+    # Let only one replica wait for a WAL position, or the waits would add up.
     may_wait = Failure.BEHIND not in failures.values()
+    groups: dict[BackendRole, _ByEligibility] = {role: defaultdict(list) for role in BackendRole}
     for backend in backends:
-        if backend not in failures:
-            reason = eligibility(backend, requirements, now, may_wait=may_wait)
-            groups[backend.role][reason].append(backend)
-    primaries, replicas = groups[BackendRole.PRIMARY], groups[BackendRole.REPLICA]
-    routers, serving = _serving(groups[BackendRole.ROUTER]), _serving(primaries)
-    if routers or not requirements.allows_replica:
-        return _least_loaded(
-            routers or serving or primaries[Eligibility.NOT_SERVING], Route.PRIMARY
+        if backend.address in failures or _yields_to_healthy_primary(backend, backends):
+            continue
+        eligibility = check_eligibility(
+            backend, traffic[backend.address], requirements, now, may_wait=may_wait
         )
+        groups[backend.role][eligibility].append(backend)
 
-    has_room = policy.has_room(backends)
-    is_last_try = bool(failures) and count_failed(failures.values()) == MAX_FAILURES - 1
-    if replicas[Eligibility.ELIGIBLE] and not (is_last_try and serving and has_room):
-        near = [
-            one for one in replicas[Eligibility.ELIGIBLE] if policy.zone and one.zone == policy.zone
-        ]
-        return _least_loaded(near or replicas[Eligibility.ELIGIBLE], Route.REPLICA)
-    if not serving and requirements == ANY_REPLICA:
-        # The database behind a primary's node may have been demoted: it is as good as a replica.
-        serving = primaries[Eligibility.STANDBY]
-    if serving and has_room:
-        return _least_loaded(serving, Route.FALLBACK)
-    old = replicas[Eligibility.TOO_OLD] + replicas[Eligibility.UNKNOWN_LAG]
-    if old and policy.serve_stale and requirements.min_lsn is None and not requirements.needs_lsn:
-        return _least_loaded(old, Route.STALE)
-    if replicas[Eligibility.EJECTED] and not serving:
-        return _least_loaded(replicas[Eligibility.EJECTED], Route.REPLICA)
-    return _least_loaded(primaries[Eligibility.NOT_SERVING], Route.FALLBACK) if has_room else None
+    primaries = groups[BackendRole.PRIMARY]
+    route = Route.PRIMARY
+    if routers := _serving(groups[BackendRole.ROUTER]):
+        candidates = routers
+    elif not requirements.allows_replica:
+        candidates = _serving(primaries) or primaries[Eligibility.NOT_SERVING]
+    else:
+        candidates, route = _read_candidates(
+            groups[BackendRole.REPLICA],
+            primaries,
+            requirements,
+            policy,
+            may_fall_back=policy.allows_fallback(traffic),
+            is_last_attempt=count_backend_failures(failures.values()) == MAX_BACKEND_FAILURES - 1,
+            now=now,
+        )
+    if not candidates:
+        return None
+    sample = random.sample(candidates, min(2, len(candidates)))
+    return Selection(min(sample, key=lambda backend: traffic[backend.address].in_flight), route)
+
+
+def _read_candidates(
+    replicas: _ByEligibility,
+    primaries: _ByEligibility,
+    requirements: Requirements,
+    policy: RoutingPolicy,
+    *,
+    may_fall_back: bool,
+    is_last_attempt: bool,
+    now: float,
+) -> tuple[list[Backend], Route]:
+    """Apply steps 1 to 5 of the module docstring."""
+    serving_primaries = _serving(primaries)
+    eligible = replicas[Eligibility.ELIGIBLE]
+    if eligible and not (is_last_attempt and serving_primaries and may_fall_back):
+        same_zone = [replica for replica in eligible if policy.zone and replica.zone == policy.zone]
+        return same_zone or eligible, Route.REPLICA
+
+    stale = []
+    if policy.serve_stale and not requirements.depends_on_lsn:
+        stale = replicas[Eligibility.TOO_OLD] + replicas[Eligibility.UNKNOWN_LAG]
+    if locked := [replica for replica in stale if replica.tables_locked]:
+        return _newest(locked, now), Route.STALE
+
+    if not serving_primaries and requirements == ANY_REPLICA:
+        # A primary node whose database was demoted is as good as a replica.
+        serving_primaries = primaries[Eligibility.STANDBY]
+    if serving_primaries and may_fall_back:
+        return serving_primaries, Route.FALLBACK
+
+    if stale:
+        return _newest(stale, now), Route.STALE
+
+    if replicas[Eligibility.EJECTED] and not serving_primaries:
+        return replicas[Eligibility.EJECTED], Route.REPLICA
+
+    return (primaries[Eligibility.NOT_SERVING] if may_fall_back else []), Route.FALLBACK
+
+
+def _serving(group: _ByEligibility) -> list[Backend]:
+    """Return the serving backends, including ejected ones only if there are no others.
+
+    A primary on an older timeline is excluded, because its standby has been promoted.
+    """
+    eligible = group[Eligibility.ELIGIBLE]
+    serving = eligible + group[Eligibility.EJECTED]
+    latest_timeline = max((backend.timeline for backend in serving), default=0)
+    current = [backend for backend in serving if backend.timeline in (0, latest_timeline)]
+    return [backend for backend in current if backend in eligible] or current
+
+
+def _yields_to_healthy_primary(backend: Backend, backends: Collection[Backend]) -> bool:
+    """Return whether `backend` is a primary node without a database that another can replace.
+
+    Polling reveals the loss of a database several seconds before the node's health check does.
+    """
+    if backend.role is not BackendRole.PRIMARY or backend.has_database:
+        return False
+    return any(
+        other.role is BackendRole.PRIMARY
+        and other.has_database
+        and _check_health(other) is Eligibility.ELIGIBLE
+        and (other.timeline == 0 or other.timeline >= backend.timeline)
+        for other in backends
+    )
+
+
+def _newest(replicas: list[Backend], now: float) -> list[Backend]:
+    """Return the replicas with the newest data.
+
+    WAL positions are exact, so they are compared first. Lag decides among the rest, which includes
+    nodes that serve from their cache without a database.
+    """
+    leaders = [
+        replica
+        for replica in replicas
+        if not any(_has_replayed_more(other, replica) for other in replicas)
+    ]
+    lags = [replica.lag(now) for replica in leaders]
+    lowest_lag = min((lag for lag in lags if lag is not None), default=None)
+    return [replica for replica in leaders if not is_newer(lowest_lag, replica.lag(now))]
+
+
+def _has_replayed_more(replica: Backend, other: Backend) -> bool:
+    ours = replica.report
+    theirs = other.report
+    if ours is None or theirs is None or ours.lsn is None or theirs.lsn is None:
+        return False
+    is_comparable = ours.identity == theirs.identity and ours.timeline == theirs.timeline
+    return is_comparable and ours.lsn > theirs.lsn
 
 
 def is_newer(lag: float | None, other_lag: float | None) -> bool:
@@ -128,64 +237,61 @@ def is_newer(lag: float | None, other_lag: float | None) -> bool:
     return other_lag is None or lag + LAG_TOLERANCE_SECONDS < other_lag
 
 
-def _serving(group: Mapping[str, list[B]]) -> list[B]:
-    """Return the backends that serve, the ejected ones only if there are no others.
-
-    Leaves out a primary whose standby was promoted.
-    """
-    serving = group[Eligibility.ELIGIBLE] + group[Eligibility.EJECTED]
-    newest = max(map(_timeline, serving), default=0)
-    current = [backend for backend in serving if _timeline(backend) in (0, newest)]
-    return [backend for backend in current if backend in group[Eligibility.ELIGIBLE]] or current
-
-
-def _timeline(primary: Backend) -> int:
-    """Return the timeline of a primary, which grows with each promotion; 0 is unknown."""
-    return 0 if primary.report is None else primary.report.timeline
-
-
-def eligibility(
-    backend: Backend, requirements: Requirements, now: float, *, may_wait: bool = True
+def check_eligibility(
+    backend: Backend,
+    traffic: BackendTraffic,
+    requirements: Requirements,
+    now: float,
+    *,
+    may_wait: bool = True,
 ) -> Eligibility:
-    """Return `eligible` when a backend can take a call at `now`, else why it cannot.
+    """Return whether a backend can serve a call and, if not, why.
 
-    With `may_wait` a replica that keeps up is eligible for a position that it may not have yet.
+    With `may_wait`, a caught-up replica qualifies for a WAL position that it has not reported yet.
     """
+    health = _check_health(backend)
+    if health is not Eligibility.ELIGIBLE:
+        return health
+    if backend.role is BackendRole.REPLICA:
+        if requirements.max_lag is not None and is_stale(
+            backend.freshness, requirements.max_lag, now
+        ):
+            return Eligibility.UNKNOWN_LAG if backend.freshness is None else Eligibility.TOO_OLD
+        if requirements.depends_on_lsn:
+            if backend.replayed_lsn is None:
+                return Eligibility.UNKNOWN_LAG
+            is_behind = backend.replayed_lsn < (requirements.min_lsn or 0)
+            is_caught_up = not is_stale(backend.freshness, _CAUGHT_UP_LAG_SECONDS, now)
+            if is_behind and not (may_wait and is_caught_up):
+                return Eligibility.BEHIND
+    return Eligibility.ELIGIBLE if traffic.breaker.allows_call(now) else Eligibility.EJECTED
+
+
+def _check_health(backend: Backend) -> Eligibility:
+    """Apply the checks that do not depend on the call."""
     if backend.is_foreign:
         return Eligibility.FOREIGN
     if backend.state is not BackendState.SERVING:
         return Eligibility(backend.state.value)
     if backend.role is BackendRole.PRIMARY and backend.report and backend.report.in_recovery:
         return Eligibility.STANDBY
-    if backend.role is BackendRole.REPLICA and requirements != ANY_REPLICA:
-        lag, bound, lsn = backend.lag(now), requirements.max_lag, requirements.min_lsn
-        if bound is not None and (lag is None or lag > bound):
-            return Eligibility.UNKNOWN_LAG if lag is None else Eligibility.TOO_OLD
-        if backend.replayed is None and (lsn is not None or requirements.needs_lsn):
-            return Eligibility.UNKNOWN_LAG
-        keeps_up = lag is not None and lag <= _KEEPS_UP
-        if (backend.replayed or 0) < (lsn or 0) and not (may_wait and keeps_up):
-            return Eligibility.BEHIND
-    return Eligibility.EJECTED if backend.breaker.open_until > now else Eligibility.ELIGIBLE
+    return Eligibility.ELIGIBLE
 
 
-def describe(backend: Backend, max_lag: float | None, now: float) -> BackendStatus:
-    """Return a backend as it is at `now`, for reads with this bound."""
+def backend_status(
+    backend: Backend, traffic: BackendTraffic, max_lag: float | None, now: float
+) -> BackendStatus:
+    """Return a snapshot of a backend, with its eligibility for reads limited to `max_lag`."""
     return BackendStatus(
         address=backend.address,
         role=backend.role,
         state=backend.state,
-        reason=eligibility(backend, Requirements(max_lag=max_lag), now),
+        reason=check_eligibility(backend, traffic, Requirements(max_lag=max_lag), now),
         node_id=backend.node_id,
         zone=backend.zone,
         lag=backend.lag(now),
         lsn=None if backend.report is None else backend.report.lsn,
-        in_flight=backend.in_flight,
-        problem=backend.problem or None,
+        in_flight=traffic.in_flight,
+        problem=backend.problem,
+        has_database=backend.has_database,
     )
-
-
-def _least_loaded(backends: Sequence[B], route: Route) -> Selection[B] | None:
-    """Draw two backends at random, and select the one with fewer calls in flight."""
-    drawn = random.sample(backends, min(2, len(backends)))
-    return Selection(min(drawn, key=lambda one: one.in_flight), route) if drawn else None

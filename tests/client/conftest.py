@@ -1,4 +1,4 @@
-"""A primary and two replicas without databases, and clients for them."""
+"""Fixtures for client tests that need no database."""
 
 from __future__ import annotations
 
@@ -10,32 +10,36 @@ from unittest.mock import create_autospec
 import pytest
 
 from proxy.client import ClientObserver, ClientOptions, MetastoreClient
-from tests.client.fake_node import FakeNode, at
+from tests.client.fake_node import FakeNode, UnaryHandler, reporting
 
 
 @dataclass
 class Nodes:
-    """The primary stands at 0/500 and so does the replica `one`; `two` is behind, at 0/100."""
+    """A primary and a fresh replica at WAL position 0/500, and a lagging replica at 0/100."""
 
     primary: FakeNode
-    one: FakeNode
-    two: FakeNode
+    fresh: FakeNode
+    lagging: FakeNode
     observer: Any
 
     @property
     def replicas(self) -> list[FakeNode]:
-        return [self.one, self.two]
+        return [self.fresh, self.lagging]
 
     @property
     def all(self) -> list[FakeNode]:
-        return [self.primary, self.one, self.two]
+        return [self.primary, self.fresh, self.lagging]
+
+    def set_replica_handler(self, handler: UnaryHandler) -> None:
+        for node in self.replicas:
+            node.unary = handler
 
     def client(self, **arguments: Any) -> MetastoreClient:
-        """Return a client; arguments that it does not take are its options.
+        """Create a client. Keywords that are not constructor arguments become `ClientOptions`.
 
-        On a busy machine too it knows all nodes once it is open.
+        The long settle timeout ensures that `open` connects to all nodes even on a busy machine.
         """
-        own = {
+        client_arguments = {
             name: arguments.pop(name)
             for name in ("consistency", "allow_writes", "on_change")
             if name in arguments
@@ -47,15 +51,17 @@ class Nodes:
             options=ClientOptions(
                 **{"freshness_interval": 0.05, "settle_timeout": 10.0, **arguments}
             ),
-            **{"allow_writes": True, **own},
+            **{"allow_writes": True, **client_arguments},
         )
 
 
 @pytest.fixture
 async def nodes() -> AsyncIterator[Nodes]:
     async with (
-        FakeNode("p", role="metastore", lag=None, position=at("0/500", in_recovery=False)) as p,
-        FakeNode("one", position=at("0/500")) as one,
-        FakeNode("two", position=at("0/100")) as two,
+        FakeNode(
+            "primary", role="metastore", lag=None, replication=reporting("0/500", in_recovery=False)
+        ) as primary,
+        FakeNode("fresh", replication=reporting("0/500")) as fresh,
+        FakeNode("lagging", replication=reporting("0/100")) as lagging,
     ):
-        yield Nodes(p, one, two, create_autospec(ClientObserver, instance=True))
+        yield Nodes(primary, fresh, lagging, create_autospec(ClientObserver, instance=True))

@@ -1,4 +1,4 @@
-"""A node without a database: a real gRPC server with scripted answers."""
+"""A real gRPC server with scripted responses and no database."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from proxy import errors
 from proxy.proto.metastore_proxy.v1 import proxy_pb2
 from proxy.routing import consistency
+from proxy.routing.freshness import LagSource
 from proxy.rpcs import RPCS, SERVICE
 from proxy.tls import TlsFiles
 
 Context = Any
-Unary = Callable[[str, bytes, Context], Awaitable[bytes]]
-Stream = Callable[[bytes, Context], AsyncIterator[bytes]]
-Position = Callable[[], Awaitable[proxy_pb2.GetReplicationResponse]]
+UnaryHandler = Callable[[str, bytes, Context], Awaitable[bytes]]
+StreamHandler = Callable[[bytes, Context], AsyncIterator[bytes]]
+ReplicationHandler = Callable[[], Awaitable[proxy_pb2.GetReplicationResponse]]
 
 SERVER_OPTIONS = [
     ("grpc.so_reuseport", 0),
@@ -30,87 +31,94 @@ SERVER_OPTIONS = [
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 
-async def empty(_name: str, _request: bytes, _context: Context) -> bytes:
-    """Answer with a message that has no field set."""
+async def empty_response(_name: str, _request: bytes, _context: Context) -> bytes:
+    """Respond with an empty message."""
     return b""
 
 
-async def no_messages(_request: bytes, _context: Context) -> AsyncIterator[bytes]:
-    """Answer with an empty stream."""
+async def empty_stream(_request: bytes, _context: Context) -> AsyncIterator[bytes]:
+    """Respond with no messages."""
     messages: tuple[bytes, ...] = ()
     for message in messages:
         yield message
 
 
 async def hang(*_: object) -> Any:
-    """Never answer."""
+    """Never respond."""
     await asyncio.Event().wait()
 
 
-def aborting(code: grpc.StatusCode) -> Unary:
-    """Answer with a status that is not the metastore's own."""
+def aborting(code: grpc.StatusCode) -> UnaryHandler:
+    """Return a handler that fails with a plain gRPC status, without `qw-error-bin`."""
 
-    async def answer(_name: str, _request: bytes, context: Context) -> bytes:
-        await context.abort(code, "from the test")
+    async def handler(_name: str, _request: bytes, context: Context) -> bytes:
+        await context.abort(code, "injected failure")
         return b""
 
-    return answer
+    return handler
 
 
 class Gate:
-    """Holds calls until it is opened; `inside` counts them."""
+    """A handler that blocks calls until `is_open` is set. `waiting` counts the arrivals."""
 
     def __init__(self) -> None:
-        self.inside = 0
+        self.waiting = 0
         self.is_open = asyncio.Event()
 
     async def __call__(self, *_: object) -> bytes:
-        self.inside += 1
+        self.waiting += 1
         await self.is_open.wait()
         return b""
 
 
-def failing(error: errors.MetastoreError, times: int = 1_000_000) -> Unary:
-    """Answer with an error, and with an empty message after that happened so many times."""
-    left = times
+def failing(error: errors.MetastoreError, times: int = 1_000_000) -> UnaryHandler:
+    """Return a handler that fails the first `times` calls and then succeeds."""
+    remaining = times
 
-    async def answer(_name: str, _request: bytes, context: Context) -> bytes:
-        nonlocal left
-        left -= 1
-        if left >= 0:
-            await fail(context, error)
+    async def handler(_name: str, _request: bytes, context: Context) -> bytes:
+        nonlocal remaining
+        remaining -= 1
+        if remaining >= 0:
+            await abort_with(context, error)
         return b""
 
-    return answer
+    return handler
 
 
-async def fail(context: Context, error: errors.MetastoreError) -> None:
-    """End a call as a node does: with status, message and `qw-error-bin`."""
+async def abort_with(context: Context, error: errors.MetastoreError) -> None:
+    """Fail a call the way a real node does, with a status and `qw-error-bin`."""
     metadata = ((errors.ERROR_METADATA_KEY, error.to_json()),)
     await context.abort(_CODES[int(error.code)], str(error), metadata)
 
 
-def at(lsn: str, **facts: Any) -> Position:
-    """Report this position, by default of a standby of the cluster `ours` on timeline 1."""
+def reporting(lsn: str, **overrides: Any) -> ReplicationHandler:
+    """Return a `GetReplication` handler. By default it describes a standby on timeline 1."""
     defaults = {
         "timeline": 1,
         "cluster_identity": "ours",
         "database_reachable": True,
         "in_recovery": True,
+        "lag_proof": LagSource.HEARTBEAT,
     }
 
-    async def position() -> proxy_pb2.GetReplicationResponse:
-        return proxy_pb2.GetReplicationResponse(lsn=lsn, **{**defaults, **facts})
+    async def replication() -> proxy_pb2.GetReplicationResponse:
+        return proxy_pb2.GetReplicationResponse(lsn=lsn, **{**defaults, **overrides})
 
-    return position
+    return replication
 
 
 class FakeNode:
-    """Answers all RPCs with `unary` and `stream`, which a test may replace at any time.
+    """A node whose handlers a test can replace at any time.
 
-    calls       how many calls arrived, by RPC; `cancelled` counts those that the client took back
-    position    what `GetReplication` answers; None for a node without it, as Quickwit's own
-    lsn         the position that calls are told which ask for one
+    Attributes:
+        unary: Handles all unary metastore RPCs.
+        stream: Handles `ListSplits`.
+        replication: Handles `GetReplication`. If None, the RPC is unimplemented, as in Quickwit.
+        lsn: The WAL position returned to calls that request one.
+        calls: The number of calls received, by RPC name.
+        canceled: The number of calls that the client canceled.
+        metadata: The request metadata of each call.
+        polls: The number of `GetReplication` calls received.
     """
 
     def __init__(
@@ -121,24 +129,24 @@ class FakeNode:
         lag: str | None = "0.250",
         has_health: bool = True,
         is_quickwit: bool = False,
-        position: Position | None = None,
+        replication: ReplicationHandler | None = None,
         tls: TlsFiles | None = None,
     ) -> None:
         self.name = name
         self.port = 0
-        self.unary: Unary = empty
-        self.stream: Stream = no_messages
-        self.position = position
+        self.unary: UnaryHandler = empty_response
+        self.stream: StreamHandler = empty_stream
+        self.replication = replication
         self.lsn: str | None = None
         self._tls = tls
         self.is_serving = True
         self.calls: Counter[str] = Counter()
-        self.cancelled = 0
+        self.canceled = 0
         self.metadata: list[dict[str, Any]] = []
-        self.questions = 0
+        self.polls = 0
         lag_header = ((consistency.LAG, lag),) if lag is not None else ()
-        facts = ((consistency.SERVED_BY, name), (consistency.ROLE, role), *lag_header)
-        self.facts: tuple[tuple[str, str], ...] = () if is_quickwit else facts
+        trailers = ((consistency.SERVED_BY, name), (consistency.ROLE, role), *lag_header)
+        self.trailers: tuple[tuple[str, str], ...] = () if is_quickwit else trailers
         self._health = health.aio.HealthServicer() if has_health else None
         self._server: grpc.aio.Server | None = None
 
@@ -147,8 +155,9 @@ class FakeNode:
         return f"127.0.0.1:{self.port}"
 
     async def start(self) -> Self:
-        """Start on the port that it had before, if any."""
-        self._server = server = grpc.aio.server(options=SERVER_OPTIONS)
+        """Start the server, reusing its port after a restart."""
+        server = grpc.aio.server(options=SERVER_OPTIONS)
+        self._server = server
         handlers = {name: self._handler(name) for name in RPCS}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, handlers),))
         replication: Any = grpc.unary_unary_rpc_method_handler(
@@ -164,7 +173,7 @@ class FakeNode:
         )
         if self._health is not None:
             health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
-            await self.show(self.is_serving)
+            await self.set_serving(self.is_serving)
         if self._tls is None:
             self.port = server.add_insecure_port(self.address)
         else:
@@ -172,16 +181,17 @@ class FakeNode:
         await server.start()
         return self
 
-    async def show(self, is_serving: bool) -> None:
-        """Change what the health service says."""
+    async def set_serving(self, is_serving: bool) -> None:
+        """Set the status that the health service reports."""
         self.is_serving = is_serving
         status = health_pb2.HealthCheckResponse
         assert self._health is not None
         await self._health.set("", status.SERVING if is_serving else status.NOT_SERVING)
 
     async def stop(self) -> None:
-        """Stop at once; calls in flight break."""
-        server, self._server = self._server, None
+        """Stop immediately, aborting calls in flight."""
+        server = self._server
+        self._server = None
         if server is not None:
             await server.stop(None)
 
@@ -194,11 +204,11 @@ class FakeNode:
     async def _get_replication(
         self, _request: bytes, context: Context
     ) -> proxy_pb2.GetReplicationResponse:
-        self.questions += 1
-        if self.position is None:
+        self.polls += 1
+        if self.replication is None:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "no such service")
-        assert self.position is not None
-        return await self.position()
+        assert self.replication is not None
+        return await self.replication()
 
     def _handler(self, name: str) -> Any:
         async def unary(request: bytes, context: Context) -> bytes:
@@ -206,7 +216,7 @@ class FakeNode:
             try:
                 return await self.unary(name, request, context)
             except asyncio.CancelledError:
-                self.cancelled += 1
+                self.canceled += 1
                 raise
 
         async def stream(request: bytes, context: Context) -> AsyncIterator[bytes]:
@@ -215,7 +225,7 @@ class FakeNode:
                 async for message in self.stream(request, context):
                     yield message
             except (asyncio.CancelledError, GeneratorExit):
-                self.cancelled += 1
+                self.canceled += 1
                 raise
 
         if RPCS[name].is_streaming:
@@ -228,4 +238,4 @@ class FakeNode:
         self.metadata.append(metadata)
         wants_lsn = self.lsn is not None and consistency.WANT_LSN in metadata
         lsn = ((consistency.LSN, self.lsn),) if wants_lsn else ()
-        context.set_trailing_metadata((*self.facts, *lsn))
+        context.set_trailing_metadata((*self.trailers, *lsn))

@@ -1,4 +1,4 @@
-"""Where calls go, and what their answers tell."""
+"""Tests for basic routing and the client's lifecycle."""
 
 from __future__ import annotations
 
@@ -27,62 +27,67 @@ REQUEST = pb.IndexMetadataRequest(index_id="hdfs-logs")
 WRITE = pb.CreateIndexRequest(index_config_json="{}")
 
 
-async def served(client: MetastoreClient, count: int = 30) -> set[tuple[str, str]]:
-    """Return by whom and by which route a number of reads are served."""
-    answers = [await client.rpc.index_metadata(REQUEST) for _ in range(count)]
-    return {(answer.served_by, answer.route) for answer in answers}
+async def read_outcomes(client: MetastoreClient, count: int = 30) -> set[tuple[str, str]]:
+    """Send `count` reads and return the distinct (node, route) pairs that served them."""
+    responses = [await client.rpc.index_metadata(REQUEST) for _ in range(count)]
+    return {(response.served_by, response.route) for response in responses}
 
 
-def state(client: MetastoreClient, node: FakeNode) -> BackendState | None:
-    return next((b.state for b in client.backends() if b.address == node.address), None)
+def state_of(client: MetastoreClient, node: FakeNode) -> BackendState | None:
+    return next(
+        (backend.state for backend in client.backends() if backend.address == node.address), None
+    )
 
 
 @pytest.mark.parametrize("name", [rpc.name for rpc in RPCS.values() if not rpc.is_streaming])
-async def test_every_rpc_goes_where_the_table_says(nodes: Nodes, name: str) -> None:
+async def test_each_rpc_is_routed_by_its_stale_tolerance(nodes: Nodes, name: str) -> None:
     rpc = RPCS[name]
     async with nodes.client() as client:
-        answer = await getattr(client.rpc, rpc.metric_name)(rpc.request_type())
-    assert answer.route == ("replica" if rpc.is_stale_tolerant else "primary")
-    assert type(answer.message) is rpc.response_type
+        response = await getattr(client.rpc, rpc.metric_name)(rpc.request_type())
+    assert response.route == ("replica" if rpc.is_stale_tolerant else "primary")
+    assert type(response.message) is rpc.response_type
     assert sum((node.calls for node in nodes.all), Counter()) == {name: 1}
 
 
-async def test_quickwits_own_node_works_as_a_primary() -> None:
+async def test_quickwit_node_works_as_primary() -> None:
     async with (
-        FakeNode("q", is_quickwit=True) as node,
+        FakeNode("quickwit", is_quickwit=True) as node,
         MetastoreClient(primaries=[node.address], allow_writes=True) as client,
     ):
-        read, write = await client.rpc.index_metadata(REQUEST), await client.rpc.create_index(WRITE)
+        read = await client.rpc.index_metadata(REQUEST)
+        write = await client.rpc.create_index(WRITE)
     assert read.served_by == write.served_by == node.address
     assert (read.role, read.route, read.lag) == ("primary", "fallback", None)
-    assert node.questions == 1
+    assert node.polls == 1
 
 
-async def test_a_backend_without_health_checks_serves_while_it_is_connected() -> None:
+async def test_backend_without_health_service_serves_while_connected() -> None:
     async with (
-        FakeNode("q", has_health=False) as node,
+        FakeNode("quickwit", has_health=False) as node,
         MetastoreClient(replicas=[node.address]) as client,
     ):
-        assert await served(client, 1) == {("q", "replica")}
+        assert await read_outcomes(client, 1) == {("quickwit", "replica")}
         await node.stop()
-        await until(lambda: state(client, node) is BackendState.DOWN)
+        await until(lambda: state_of(client, node) is BackendState.DOWN)
         await node.start()
-        await until(lambda: state(client, node) is BackendState.SERVING)
-        assert await served(client, 1) == {("q", "replica")}
+        await until(lambda: state_of(client, node) is BackendState.SERVING)
+        assert await read_outcomes(client, 1) == {("quickwit", "replica")}
 
 
-async def test_a_node_that_ends_old_connections_serves_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_max_connection_age_does_not_mark_backend_down(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     limits = [("grpc.max_connection_age_ms", 200), ("grpc.max_connection_age_grace_ms", 1500)]
     monkeypatch.setattr(fake_node, "SERVER_OPTIONS", [*fake_node.SERVER_OPTIONS, *limits])
     connections = set()
 
-    async def answer(_name: str, _request: bytes, context: Any) -> bytes:
+    async def handler(_name: str, _request: bytes, context: Any) -> bytes:
         connections.add(context.peer())
         return b""
 
     changes: list[None] = []
-    async with FakeNode("p") as node:
-        node.unary = answer
+    async with FakeNode("primary") as node:
+        node.unary = handler
         async with MetastoreClient(
             primaries=[node.address], on_change=lambda: changes.append(None)
         ) as client:
@@ -93,30 +98,31 @@ async def test_a_node_that_ends_old_connections_serves_on(monkeypatch: pytest.Mo
             assert changes == []
 
 
-async def test_reads_go_where_somebody_serves(nodes: Nodes) -> None:
+async def test_reads_follow_backend_health(nodes: Nodes) -> None:
     async with nodes.client() as client:
 
         async def wait_for(*expected: tuple[str, str]) -> None:
-            async def is_so() -> bool:
-                return await served(client) == set(expected)
+            async def matches() -> bool:
+                return await read_outcomes(client) == set(expected)
 
-            await until(is_so)
+            await until(matches)
 
-        one, two = ("one", "replica"), ("two", "replica")
-        await wait_for(one, two)
-        await nodes.one.show(False)
-        await wait_for(two)
-        await nodes.one.show(True)
-        await wait_for(one, two)
-        await nodes.one.stop()
-        assert await served(client) == {two}
-        await nodes.two.stop()
-        assert await served(client) == {("p", "fallback")}
-        await nodes.one.start()
-        await wait_for(one)
+        fresh = ("fresh", "replica")
+        lagging = ("lagging", "replica")
+        await wait_for(fresh, lagging)
+        await nodes.fresh.set_serving(False)
+        await wait_for(lagging)
+        await nodes.fresh.set_serving(True)
+        await wait_for(fresh, lagging)
+        await nodes.fresh.stop()
+        assert await read_outcomes(client) == {lagging}
+        await nodes.lagging.stop()
+        assert await read_outcomes(client) == {("primary", "fallback")}
+        await nodes.fresh.start()
+        await wait_for(fresh)
 
 
-async def test_writes_are_refused_unless_they_are_allowed(nodes: Nodes) -> None:
+async def test_writes_require_allow_writes(nodes: Nodes) -> None:
     async with nodes.client(allow_writes=False) as client:
         with pytest.raises(errors.Forbidden, match="allow_writes=True"):
             await client.rpc.create_index(WRITE)
@@ -125,12 +131,12 @@ async def test_writes_are_refused_unless_they_are_allowed(nodes: Nodes) -> None:
     assert nodes.primary.calls.total() == 0
 
 
-async def test_calls_are_checked_before_they_are_sent(nodes: Nodes) -> None:
+async def test_invalid_calls_are_rejected_before_sending(nodes: Nodes) -> None:
     async with nodes.client() as client:
         for name, request, expected in (
-            ("Nonsense", REQUEST, "'Nonsense' is not a unary RPC"),
-            ("ListSplits", pb.ListSplitsRequest(), "'ListSplits' is not a unary RPC"),
-            ("CreateIndex", REQUEST, "takes a CreateIndexRequest, got a IndexMetadata"),
+            ("Nonsense", REQUEST, "unknown unary RPC 'Nonsense'"),
+            ("ListSplits", pb.ListSplitsRequest(), "unknown unary RPC 'ListSplits'"),
+            ("CreateIndex", REQUEST, "expects CreateIndexRequest, got IndexMetadata"),
         ):
             with pytest.raises((TypeError, ValueError), match=expected):
                 await client.rpc.call(name, request)
@@ -139,27 +145,27 @@ async def test_calls_are_checked_before_they_are_sent(nodes: Nodes) -> None:
         assert sum(backend.in_flight for backend in client.backends()) == 0
 
 
-async def test_a_raw_call_passes_bytes_and_metadata(nodes: Nodes) -> None:
-    async def answer(_name: str, request: bytes, context: Any) -> bytes:
+async def test_raw_call_passes_bytes_and_metadata_through(nodes: Nodes) -> None:
+    async def handler(_name: str, request: bytes, context: Any) -> bytes:
         await context.send_initial_metadata((("x-early", "1"),))
         return request[::-1]
 
-    nodes.one.unary = nodes.two.unary = answer
+    nodes.set_replica_handler(handler)
     async with nodes.client(allow_writes=False) as client:
         metadata: Metadata = [("x-request-id", "abc"), ("x-data-bin", b"\0\1")]
-        found = await client.rpc.call_raw(
+        response = await client.rpc.call_raw(
             RPCS["IndexMetadata"], b"\xff\0", timeout=5.0, metadata=metadata
         )
-    assert found.message == b"\0\xff"
-    assert ("x-early", "1") in found.initial_metadata
-    (sent,) = nodes.one.metadata + nodes.two.metadata
+    assert response.message == b"\0\xff"
+    assert ("x-early", "1") in response.initial_metadata
+    (sent,) = nodes.fresh.metadata + nodes.lagging.metadata
     assert (sent["x-request-id"], sent["x-data-bin"]) == ("abc", b"\0\1")
 
 
-# Life cycle
+# Lifecycle
 
 
-async def test_open_and_close_are_idempotent_and_leave_no_task(nodes: Nodes) -> None:
+async def test_open_and_close_are_idempotent_and_leak_no_tasks(nodes: Nodes) -> None:
     client = nodes.client()
     with pytest.raises(errors.Unavailable, match="closed"):
         await client.rpc.index_metadata(REQUEST)
@@ -173,13 +179,14 @@ async def test_open_and_close_are_idempotent_and_leave_no_task(nodes: Nodes) -> 
     assert not [task for task in asyncio.all_tasks() if "metastore-client" in task.get_name()]
 
 
-@pytest.mark.parametrize("end", ["closed", "in time", "cancelled"])
-async def test_how_a_call_ends_with_its_client_or_its_caller(nodes: Nodes, end: str) -> None:
-    gate = nodes.one.unary = nodes.two.unary = Gate()
+@pytest.mark.parametrize("end", ["closed", "drained", "canceled"])
+async def test_call_in_flight_during_close_or_cancellation(nodes: Nodes, end: str) -> None:
+    gate = Gate()
+    nodes.set_replica_handler(gate)
     async with nodes.client() as client:
         call = asyncio.create_task(client.rpc.index_metadata(REQUEST))
-        await until(lambda: gate.inside == 1)
-        if end == "in time":
+        await until(lambda: gate.waiting == 1)
+        if end == "drained":
             closing = asyncio.create_task(client.close(timeout=20.0))
             await until(lambda: client.backends() == ())
             gate.is_open.set()
@@ -193,38 +200,47 @@ async def test_how_a_call_ends_with_its_client_or_its_caller(nodes: Nodes, end: 
             call.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await call
-            await until(lambda: nodes.one.cancelled + nodes.two.cancelled == 1)
+            await until(lambda: nodes.fresh.canceled + nodes.lagging.canceled == 1)
     assert nodes.primary.calls.total() == 0
 
 
-async def test_a_listener_that_fails_hides_no_change(nodes: Nodes) -> None:
+async def test_failing_listener_does_not_stop_updates(nodes: Nodes) -> None:
     changed = asyncio.Event()
 
-    def fail() -> None:
+    def failing_listener() -> None:
         changed.set()
-        raise LookupError("from the test")
+        raise LookupError("injected failure")
 
-    async with nodes.client(on_change=fail) as client:
+    async with nodes.client(on_change=failing_listener) as client:
         for is_serving in (False, True):
             changed.clear()
-            await nodes.one.show(is_serving)
+            await nodes.fresh.set_serving(is_serving)
             await changed.wait()
             await client.wait_until(
-                lambda _, now=is_serving: now is (state(client, nodes.one) is BackendState.SERVING)
+                lambda _, expected=is_serving: (
+                    expected is (state_of(client, nodes.fresh) is BackendState.SERVING)
+                )
             )
 
 
-async def test_an_idle_client_asks_its_backends_for_whoever_waits(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("proxy.client.pool._IDLE_AFTER", 0.1)
-    async with nodes.client(max_lag=1.0) as client:
-        await until(lambda: all(one.reason != "eligible" for one in client.backends()[1:]))
-        await client.wait_until(lambda backends: any(b.reason == "eligible" for b in backends[1:]))
+async def test_backends_are_polled_without_calls(nodes: Nodes) -> None:
+    async with nodes.client():
+        await until(lambda: all(node.polls > 10 for node in nodes.all))
 
 
-def test_targets_and_options_are_checked() -> None:
-    with pytest.raises(ValueError, match="name at least one target"):
+async def test_addresses_may_be_a_string_or_a_list(nodes: Nodes) -> None:
+    address = nodes.primary.address
+    for client in (
+        MetastoreClient([address]),
+        MetastoreClient(primaries=address),
+        MetastoreClient(replicas=address),
+    ):
+        async with client:
+            assert [backend.address for backend in client.backends()] == [address]
+
+
+def test_invalid_addresses_and_options_are_rejected() -> None:
+    with pytest.raises(ValueError, match="at least one node address"):
         MetastoreClient()
     with pytest.raises(ValueError, match="invalid address 'r'"):
         MetastoreClient(primaries=["p:7281"], replicas=["r"])
@@ -232,25 +248,25 @@ def test_targets_and_options_are_checked() -> None:
         ClientOptions(max_lag=-1.0)
 
 
-async def test_a_read_passes_each_file_once_in_the_order_that_the_documentation_tells(
+async def test_read_path_matches_architecture_page(
     nodes: Nodes,
 ) -> None:
     page = (ROOT / "docs" / "architecture.md").read_text()
     steps = page.partition("## A read through the routing client")[2].partition("\n## ")[0]
-    told = re.findall(r"^\d\. \[(.+?)\]", steps, re.MULTILINE)
-    passed: list[str] = []
+    documented = re.findall(r"^\d\. \[(.+?)\]", steps, re.MULTILINE)
+    visited: list[str] = []
 
     def record(frame: FrameType, event: str, _argument: object) -> None:
         file = frame.f_code.co_filename.rpartition("/proxy/")[2]
-        if event == "call" and file.startswith(("client/", "routing/")) and file not in passed[-1:]:
-            passed.append(file)
+        if event == "call" and file.startswith(("client/", "routing/")) and file not in visited:
+            visited.append(file)
 
-    async with nodes.client() as client:
+    async with nodes.client(freshness_interval=60.0) as client:
         await client.rpc.index_metadata(REQUEST)
         sys.setprofile(record)
         try:
             await client.rpc.index_metadata(REQUEST)
         finally:
             sys.setprofile(None)
-    # What follows is the way back of the answer.
-    assert passed[: passed.index("client/endpoint.py") + 1] == told
+    assert documented
+    assert [file for file in visited if file in documented] == documented

@@ -1,4 +1,4 @@
-"""How old answers may be: bounds, positions, consistency levels, and other clusters."""
+"""Tests for lag limits, consistency levels and foreign clusters."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.backends import BackendStatus
 from proxy.rpcs import RPCS
 from tests.client.conftest import Nodes
-from tests.client.fake_node import FakeNode, at, empty, failing
+from tests.client.fake_node import FakeNode, empty_response, failing, reporting
 from tests.support.waiting import until
 
 REQUEST = pb.IndexMetadataRequest(index_id="hdfs-logs")
@@ -24,21 +24,21 @@ def status(client: MetastoreClient, node: FakeNode) -> BackendStatus:
     return next(backend for backend in client.backends() if backend.address == node.address)
 
 
-async def known(client: MetastoreClient, node: FakeNode) -> None:
-    """Wait until the lag of a replica is known."""
+async def wait_for_lag(client: MetastoreClient, node: FakeNode) -> None:
+    """Wait until the client has measured a replica's lag."""
     await client.wait_until(lambda _: status(client, node).lag is not None)
 
 
 async def served_by(client: MetastoreClient, count: int = 20, **options: Any) -> set[str]:
-    answers = [await client.rpc.index_metadata(REQUEST, **options) for _ in range(count)]
-    return {answer.served_by for answer in answers}
+    responses = [await client.rpc.index_metadata(REQUEST, **options) for _ in range(count)]
+    return {response.served_by for response in responses}
 
 
-# Bounds
+# Lag limits
 
 
 @pytest.mark.parametrize(
-    ("client", "call"),
+    ("client_options", "call_options"),
     [
         ({"max_lag": 5.0}, {}),
         ({}, {"max_lag": 5.0}),
@@ -46,125 +46,148 @@ async def served_by(client: MetastoreClient, count: int = 20, **options: Any) ->
     ],
     ids=["client", "call", "metadata"],
 )
-async def test_with_a_bound_only_fresh_replicas_serve(nodes: Nodes, client: Any, call: Any) -> None:
-    async with nodes.client(**client) as made:
-        await known(made, nodes.one)
-        assert await served_by(made, **call) == {"one"}
-        # The client has measured it, and does not take what the node says.
-        assert (await made.rpc.index_metadata(REQUEST, **call)).lag != 0.25
+async def test_lag_limit_excludes_lagging_replica(
+    nodes: Nodes, client_options: Any, call_options: Any
+) -> None:
+    async with nodes.client(**client_options) as client:
+        await wait_for_lag(client, nodes.fresh)
+        assert await served_by(client, **call_options) == {"fresh"}
+        # The client reports its own measurement, not the node's.
+        assert (await client.rpc.index_metadata(REQUEST, **call_options)).lag != 0.25
 
 
-async def test_without_a_primary_old_data_is_labelled_so(nodes: Nodes) -> None:
-    await nodes.two.stop()
+async def test_response_is_marked_stale_without_a_primary(nodes: Nodes) -> None:
+    await nodes.lagging.stop()
     async with nodes.client(max_lag=0.3) as client:
-        await known(client, nodes.one)
+        await wait_for_lag(client, nodes.fresh)
         await nodes.primary.stop()
-        await until(lambda: status(client, nodes.one).reason == "too_old")
-        answer = await client.rpc.index_metadata(REQUEST)
-        assert answer.route == "stale"
-        assert (answer.lag or 0.0) > 0.3
+        await until(lambda: status(client, nodes.fresh).reason == "too_old")
+        response = await client.rpc.index_metadata(REQUEST)
+        assert response.route == "stale"
+        assert (response.lag or 0.0) > 0.3
 
 
-async def test_a_replica_that_passes_the_bound_during_a_call_answers_stale(nodes: Nodes) -> None:
-    async def refuse(*call: Any) -> bytes:
-        nodes.one.unary = empty
+async def test_newest_stale_replica_serves_during_an_outage(nodes: Nodes) -> None:
+    await nodes.primary.stop()
+    nodes.fresh.replication = reporting("0/500", lag=30.0)
+    nodes.lagging.replication = reporting("0/100", lag=60.0)
+    async with nodes.client(max_lag=10.0) as client:
+        assert await served_by(client) == {"fresh"}
+        await nodes.fresh.stop()
+        assert await served_by(client) == {"lagging"}
+
+
+async def test_replica_that_becomes_stale_during_a_call_is_retried(nodes: Nodes) -> None:
+    async def reject_once_stale(*call: Any) -> bytes:
+        nodes.fresh.unary = empty_response
         await nodes.primary.stop()
-        await until(lambda: status(client, nodes.one).reason == "too_old")
+        await until(lambda: status(client, nodes.fresh).reason == "too_old")
         return await failing(errors.Unavailable("too old"))(*call)
 
-    await nodes.two.stop()
+    await nodes.lagging.stop()
     async with nodes.client(max_lag=2.0) as client:
-        await known(client, nodes.one)
-        nodes.one.unary = refuse
+        await wait_for_lag(client, nodes.fresh)
+        nodes.fresh.unary = reject_once_stale
         assert (await client.rpc.index_metadata(REQUEST)).route == "stale"
 
 
-async def test_beside_quickwits_own_primary_replicas_serve_by_their_own_lag(nodes: Nodes) -> None:
-    nodes.primary.position = None
-    nodes.one.position = at("0/500", lag=0.2, lag_proof="standby")
-    nodes.two.position = at("0/500", lag=60.0, lag_proof="standby")
+async def test_self_reported_lag_is_used_with_a_quickwit_primary(nodes: Nodes) -> None:
+    nodes.primary.replication = None
+    nodes.fresh.replication = reporting("0/500", lag=0.2, lag_proof="standby")
+    nodes.lagging.replication = reporting("0/500", lag=60.0, lag_proof="standby")
     async with nodes.client(max_lag=5.0) as client:
-        assert await served_by(client) == {"one"}
+        assert await served_by(client) == {"fresh"}
         reasons = {backend.address: backend.reason for backend in client.backends()}
-    assert reasons[nodes.one.address] == "eligible"
-    assert reasons[nodes.two.address] == "too_old"
+    assert reasons[nodes.fresh.address] == "eligible"
+    assert reasons[nodes.lagging.address] == "too_old"
 
 
-async def test_replicas_of_another_cluster_get_no_calls(
+async def test_foreign_replicas_receive_no_calls(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    nodes.one.position = nodes.two.position = at("0/900", cluster_identity="theirs")
+    nodes.fresh.replication = reporting("0/900", cluster_identity="theirs")
+    nodes.lagging.replication = reporting("0/900", cluster_identity="theirs")
     async with nodes.client() as client:
-        assert await served_by(client) == {"p"}
-        assert status(client, nodes.one).reason == "foreign"
-    assert nodes.one.calls.total() == nodes.two.calls.total() == 0
+        assert await served_by(client) == {"primary"}
+        assert status(client, nodes.fresh).reason == "foreign"
+    assert nodes.fresh.calls.total() == nodes.lagging.calls.total() == 0
     assert caplog.text.count("another cluster's database") == 2
 
 
-# What nodes are told
+# Request metadata
 
 
-async def test_nodes_are_told_what_a_call_requires(nodes: Nodes) -> None:
-    await nodes.two.stop()
+async def test_requirements_are_sent_as_metadata(nodes: Nodes) -> None:
+    await nodes.lagging.stop()
     async with nodes.client(max_lag=5.0) as client:
-        await known(client, nodes.one)
+        await wait_for_lag(client, nodes.fresh)
 
-        async def sent(node: FakeNode, **options: Any) -> dict[str, Any]:
+        async def sent_headers(node: FakeNode, **options: Any) -> dict[str, Any]:
             await client.rpc.index_metadata(REQUEST, **options)
-            found = node.metadata[-1]
+            metadata = node.metadata[-1]
             prefix = "x-metastore-"
-            return {key.removeprefix(prefix): found[key] for key in found if prefix in key}
+            return {key.removeprefix(prefix): metadata[key] for key in metadata if prefix in key}
 
-        # The client has judged the lag of the replica's database: its node must not forward the
-        # call to another. The bound is for the node's local copy.
-        judged = {"forwarded": "client", "max-lag": "5"}
-        assert await sent(nodes.one) == judged
-        assert await sent(nodes.one, min_lsn="0/FF") == {**judged, "min-lsn": "0/FF"}
+        # The replica must not forward the call, and needs the limit to check its cache.
+        replica_headers = {"forwarded": "client", "max-lag": "5"}
+        assert await sent_headers(nodes.fresh) == replica_headers
+        assert await sent_headers(nodes.fresh, min_lsn="0/FF") == {
+            **replica_headers,
+            "min-lsn": "0/FF",
+        }
         forwarded = [("x-metastore-forwarded", "router-1"), ("x-metastore-max-lag", "3")]
         expected = {"forwarded": "router-1", "max-lag": "3"}
-        assert await sent(nodes.one, metadata=forwarded) == expected
-        # What the client takes for a primary may be a router.
-        assert await sent(nodes.primary, max_lag=0.0) == {"max-lag": "0"}
-        primary = Consistency.PRIMARY
-        assert await sent(nodes.primary, consistency=primary) == {"consistency": "primary"}
+        assert await sent_headers(nodes.fresh, metadata=forwarded) == expected
+        # A configured primary may really be a router.
+        assert await sent_headers(nodes.primary, max_lag=0.0) == {"max-lag": "0"}
+        for level in (Consistency.PRIMARY, "primary"):
+            assert await sent_headers(nodes.primary, consistency=level) == {
+                "consistency": "primary"
+            }
         await client.rpc.create_index(WRITE)
         assert nodes.primary.metadata[-1]["x-metastore-want-lsn"] == "true"
-        # Another client's write asks for itself.
+        # A forwarded write requests an LSN only if the original caller did.
         await client.rpc.call_raw(RPCS["CreateIndex"], b"")
         assert "x-metastore-want-lsn" not in nodes.primary.metadata[-1]
 
 
-async def test_metadata_and_options_that_do_not_parse_are_refused(nodes: Nodes) -> None:
+async def test_malformed_metadata_and_options_are_rejected(nodes: Nodes) -> None:
     async with nodes.client() as client:
         with pytest.raises(errors.InvalidArgument, match="x-metastore-max-lag"):
             await client.rpc.index_metadata(REQUEST, metadata=[("x-metastore-max-lag", "soon")])
         with pytest.raises(errors.InvalidArgument, match="min_lsn"):
             await client.rpc.index_metadata(REQUEST, min_lsn="12")
+        with pytest.raises(errors.InvalidArgument, match="consistency"):
+            await client.rpc.index_metadata(REQUEST, consistency="strong")
+        with pytest.raises(errors.InvalidArgument, match="pairs"):
+            await client.rpc.index_metadata(REQUEST, metadata=("id", "42"))
     assert sum(node.calls.total() for node in nodes.all) == 0
 
 
-# Positions
+# Sessions and WAL positions
 
 
 @pytest.fixture
 async def session(nodes: Nodes) -> AsyncIterator[MetastoreClient]:
-    """A client that reads nothing older than it has written or seen; all nodes tell positions."""
-    nodes.primary.lsn, nodes.one.lsn, nodes.two.lsn = "0/300", "0/500", "0/100"
+    """A session-consistent client whose nodes all return WAL positions."""
+    nodes.primary.lsn = "0/300"
+    nodes.fresh.lsn = "0/500"
+    nodes.lagging.lsn = "0/100"
     async with nodes.client(consistency=Consistency.SESSION) as client:
-        await known(client, nodes.one)
+        await wait_for_lag(client, nodes.fresh)
         yield client
 
 
-async def test_a_session_reads_its_writes(session: MetastoreClient, nodes: Nodes) -> None:
+async def test_session_reads_its_own_writes(session: MetastoreClient, nodes: Nodes) -> None:
     assert (await session.rpc.create_index(WRITE)).lsn == "0/300"
-    assert await served_by(session) == {"one"}
+    assert await served_by(session) == {"fresh"}
     async with nodes.client() as other:
-        await known(other, nodes.one)
-        assert await served_by(other, min_lsn="0/300") == {"one"}
-        assert await served_by(other, 40) == {"one", "two"}
+        await wait_for_lag(other, nodes.fresh)
+        assert await served_by(other, min_lsn="0/300") == {"fresh"}
+        assert await served_by(other, 40) == {"fresh", "lagging"}
 
 
-async def test_a_session_never_goes_back(session: MetastoreClient) -> None:
+async def test_session_reads_are_monotonic(session: MetastoreClient) -> None:
     seen = [(await session.rpc.index_metadata(REQUEST)).lsn or "" for _ in range(30)]
     assert seen == sorted(seen)
     assert seen[-1] == "0/500"
@@ -174,38 +197,42 @@ async def test_a_session_never_goes_back(session: MetastoreClient) -> None:
     assert stream.info.lsn == "0/500"
 
 
-async def test_after_a_write_without_a_position_the_primary_serves(
+async def test_session_uses_primary_after_write_without_lsn(
     session: MetastoreClient, nodes: Nodes
 ) -> None:
     nodes.primary.lsn = None
     await session.rpc.create_index(WRITE)
-    assert await served_by(session) == {"p"}
-    # Until it tells a position, which is past the write.
+    assert await served_by(session) == {"primary"}
+    # Replicas are used again once the primary returns a position that covers the write.
     nodes.primary.lsn = "0/300"
-    assert await served_by(session) == {"p", "one"}
+    assert await served_by(session) == {"primary", "fresh"}
 
 
-@pytest.mark.parametrize("facts", [{"timeline": 2}, {"cluster_identity": "new"}, {}])
-async def test_no_read_waits_for_a_write_that_was_lost_with_its_database(
-    session: MetastoreClient, nodes: Nodes, facts: dict[str, Any]
+@pytest.mark.parametrize("overrides", [{"timeline": 2}, {"cluster_identity": "new"}, {}])
+async def test_session_does_not_wait_for_lost_write(
+    session: MetastoreClient, nodes: Nodes, overrides: dict[str, Any]
 ) -> None:
-    """By a promotion, by dump and restore, and by a move to a copy that is not as far."""
+    """The write is lost through a promotion, a dump and restore, or a switch to an older copy."""
     nodes.primary.lsn = "0/900"
     await session.rpc.create_index(WRITE)
-    nodes.primary.lsn = nodes.one.lsn = "0/80"
-    nodes.primary.position = at("0/80", in_recovery=False, **facts)
-    nodes.one.position, nodes.two.position = at("0/80", **facts), at("0/70", **facts)
-    asked = nodes.primary.questions
-    await session.wait_until(lambda _: nodes.primary.questions > asked + 2)
-    assert (await session.rpc.index_metadata(REQUEST)).served_by == "p"
+    nodes.primary.lsn = "0/80"
+    nodes.fresh.lsn = "0/80"
+    nodes.primary.replication = reporting("0/80", in_recovery=False, **overrides)
+    nodes.fresh.replication = reporting("0/80", **overrides)
+    nodes.lagging.replication = reporting("0/70", **overrides)
+    polls_before = nodes.primary.polls
+    await session.wait_until(lambda _: nodes.primary.polls > polls_before + 2)
+    assert (await session.rpc.index_metadata(REQUEST)).served_by == "primary"
     assert "x-metastore-min-lsn" not in nodes.primary.metadata[-1]
-    await known(session, nodes.one)
-    assert await served_by(session) == {"one"}
+    await wait_for_lag(session, nodes.fresh)
+    assert await served_by(session) == {"fresh"}
 
 
-async def test_behind_a_router_a_session_goes_on_after_its_next_write() -> None:
-    """A router tells no position of its own."""
-    router = FakeNode("router", role="metastore_router", position=at("", database_reachable=False))
+async def test_session_behind_router_recovers_on_next_write() -> None:
+    """A router has no WAL position to poll, so only a write reveals a replaced database."""
+    router = FakeNode(
+        "router", role="metastore_router", replication=reporting("", database_reachable=False)
+    )
     async with router, MetastoreClient(primaries=[router.address], allow_writes=True) as client:
         required = []
         for lsn in ("0/900", "0/80", "0/90"):
@@ -216,16 +243,16 @@ async def test_behind_a_router_a_session_goes_on_after_its_next_write() -> None:
     assert required == ["0/900", "0/80", "0/90"]
 
 
-async def test_a_replica_that_was_behind_is_not_at_fault(nodes: Nodes) -> None:
+async def test_replica_is_not_ejected_for_being_behind(nodes: Nodes) -> None:
     behind = failing(errors.Unavailable("behind"))
-    nodes.one.unary = nodes.two.unary = behind
-    nodes.two.position = at("0/500")
+    nodes.set_replica_handler(behind)
+    nodes.lagging.replication = reporting("0/500")
     async with nodes.client(freshness_interval=0.25) as client:
-        await known(client, nodes.one)
-        await known(client, nodes.two)
+        await wait_for_lag(client, nodes.fresh)
+        await wait_for_lag(client, nodes.lagging)
         for _ in range(20):
-            answer = await client.rpc.index_metadata(REQUEST, min_lsn="0/700")
-            assert (answer.served_by, answer.route) == ("p", "fallback")
-        # Only one replica waits for the position.
-        assert nodes.one.calls.total() + nodes.two.calls.total() <= 20
+            response = await client.rpc.index_metadata(REQUEST, min_lsn="0/700")
+            assert (response.served_by, response.route) == ("primary", "fallback")
+        # At most one replica per call waits for the position.
+        assert nodes.fresh.calls.total() + nodes.lagging.calls.total() <= 20
     assert nodes.observer.ejected.call_count == 0

@@ -1,4 +1,4 @@
-"""The typed client against nodes on a real database: one address, documents, and who answered."""
+"""Tests for the typed client against real nodes and PostgreSQL."""
 
 from __future__ import annotations
 
@@ -33,28 +33,29 @@ from tests.support.postgres import Scratch, scratch_database
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
-IMPATIENT = ClientOptions(connect_timeout=0.1, settle_timeout=5.0)
+FAIL_FAST = ClientOptions(connect_timeout=0.1, settle_timeout=5.0)
 CREATE = pb.CreateIndexRequest(index_config_json=compact(index_config("web-logs")))
 
 
-class Cluster(NamedTuple):
-    """A node on the primary and one on the standby, with the data of `fill`."""
+class LocalCluster(NamedTuple):
+    """A primary node and a replica node, populated by `fill`."""
 
     database: Scratch
     primary: Node
     replica: Node
 
 
-def are_both_known(found: Collection[BackendStatus]) -> bool:
-    """Return whether a client can use both nodes, and knows how old the replica's data is."""
-    return len(found) == 2 and all(
-        one.reason == "eligible" and (one.lag is not None or one.role is BackendRole.PRIMARY)
-        for one in found
+def both_nodes_usable(backends: Collection[BackendStatus]) -> bool:
+    """Return whether both nodes are eligible and the replica's lag is known."""
+    return len(backends) == 2 and all(
+        backend.reason == "eligible"
+        and (backend.lag is not None or backend.role is BackendRole.PRIMARY)
+        for backend in backends
     )
 
 
 @pytest.fixture(scope="module")
-async def cluster(pg: PostgresPair, migrated_template: str) -> AsyncIterator[Cluster]:
+async def cluster(pg: PostgresPair, migrated_template: str) -> AsyncIterator[LocalCluster]:
     async with (
         scratch_database(pg, template=migrated_template) as database,
         running(local_config("metastore-1", Role.METASTORE, database)) as primary,
@@ -63,22 +64,22 @@ async def cluster(pg: PostgresPair, migrated_template: str) -> AsyncIterator[Clu
         await pg.wait_caught_up()
         config = local_config("replica-1", Role.READ_REPLICA, database, primary)
         async with running(config) as replica:
-            yield Cluster(database, primary, replica)
+            yield LocalCluster(database, primary, replica)
 
 
 @pytest.fixture
-async def metastore(cluster: Cluster) -> AsyncIterator[MetastoreClient]:
-    """A client that was given the replica's address alone."""
+async def metastore(cluster: LocalCluster) -> AsyncIterator[MetastoreClient]:
+    """A client configured with only the replica's address."""
     async with MetastoreClient(address(cluster.replica)) as client:
         assert (await client.primary()).node_id == "metastore-1"
-        await client.wait_until(are_both_known)
+        await client.wait_until(both_nodes_usable)
         yield client
 
 
 # Documents
 
 
-async def test_documents_have_their_common_fields_and_all_others(
+async def test_documents_expose_typed_fields_and_full_json(
     metastore: MetastoreClient,
 ) -> None:
     (index,) = await metastore.list_indexes("hdfs-*", "-web-*")
@@ -93,13 +94,14 @@ async def test_documents_have_their_common_fields_and_all_others(
     assert await metastore.list_delete_tasks(index.uid, after_opstamp=task.opstamp) == []
     (template,) = await metastore.list_index_templates()
     assert (template.template_id, template.index_id_patterns) == ("hdfs", ("hdfs-*",))
+    assert await metastore.list_indexes(["hdfs-*", "-web-*"]) == [index]
     assert await metastore.list_indexes("web-*") == []
     with pytest.raises(AttributeError, match="immutable"):
         index.uid = ""  # type: ignore[misc]
 
 
 @pytest.mark.parametrize(
-    ("conditions", "expected"),
+    ("filters", "expected"),
     [
         ({}, "012"),
         ({"states": ["Published"]}, "01"),
@@ -107,57 +109,57 @@ async def test_documents_have_their_common_fields_and_all_others(
         ({"time_range": (None, datetime.fromtimestamp(CREATED + 60, UTC))}, "0"),
         ({"time_range": (None, datetime.fromtimestamp(CREATED + 60.5, UTC))}, "01"),
         ({"tags": ["tenant:0"]}, "02"),
+        ({"tags": "tenant:0"}, "02"),
+        ({"states": "Published"}, "01"),
         ({"tags": ["tenant:0", "tenant:1"]}, ""),
         ({"node_id": "indexer-1"}, "1"),
         ({"sort_by": "IndexUid", "limit": 2}, "01"),
     ],
 )
-async def test_splits_meet_all_conditions(
-    metastore: MetastoreClient, conditions: Any, expected: str
-) -> None:
-    found = [split async for split in metastore.list_splits("hdfs-logs", **conditions)]
-    assert sorted(split.split_id for split in found) == [f"split-{number}" for number in expected]
-    assert all(split.num_docs == 100 * int(split.split_id[-1]) for split in found)
+async def test_list_splits_filters(metastore: MetastoreClient, filters: Any, expected: str) -> None:
+    splits = [split async for split in metastore.list_splits("hdfs-logs", **filters)]
+    assert sorted(split.split_id for split in splits) == [f"split-{number}" for number in expected]
+    assert all(split.num_docs == 100 * int(split.split_id[-1]) for split in splits)
 
 
-# Who answered
+# Response info
 
 
-async def test_answers_and_errors_say_who_spoke(metastore: MetastoreClient) -> None:
+async def test_responses_and_errors_identify_the_serving_node(metastore: MetastoreClient) -> None:
     splits = metastore.list_splits("hdfs-logs")
     (split, *_) = [split async for split in splits]
-    nothing = await metastore.list_indexes("no-such-*")
-    for served in (split.info, splits.info, nothing.info):
-        assert served is not None
-        assert (served.served_by, served.route) == ("replica-1", "replica")
+    empty_list = await metastore.list_indexes("no-such-*")
+    for info in (split.info, splits.info, empty_list.info):
+        assert info is not None
+        assert (info.served_by, info.route) == ("replica-1", "replica")
     tasks = await metastore.list_delete_tasks("hdfs-logs")
     assert (tasks.info.served_by, tasks.info.route) == ("metastore-1", "primary")
     tasks = await metastore.list_delete_tasks("hdfs-logs", allow_replica=True)
     assert tasks.info.served_by == "replica-1"
 
-    with pytest.raises(NotFound) as caught:
+    with pytest.raises(NotFound) as raised:
         await metastore.get_index("no-such-index", max_lag=60.0)
-    error = caught.value
+    error = raised.value
     assert (error.served_by, error.route) == ("replica-1", "replica")
     assert error.lag is not None
-    with pytest.raises(InvalidArgument, match="`max_lag` must be seconds") as refused:
+    with pytest.raises(InvalidArgument, match="`max_lag` must not be negative") as rejected:
         await metastore.get_index("hdfs-logs", max_lag=-1.0)
-    assert (refused.value.served_by, refused.value.lag) == ("", None)
+    assert (rejected.value.served_by, rejected.value.lag) == ("", None)
 
 
-async def test_a_router_takes_all_calls_says_who_spoke_and_names_a_primary_that_it_reaches(
-    cluster: Cluster,
+async def test_client_behind_router(
+    cluster: LocalCluster,
 ) -> None:
     config = local_config("router-1", Role.ROUTER, None, cluster.primary, discovery="gossip")
     async with running(config) as router, PlainClient(address(router)) as client:
         assert router.client is not None
-        await router.client.wait_until(are_both_known)
-        with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await router.client.wait_until(both_nodes_usable)
+        with pytest.raises(grpc.aio.AioRpcError) as raised:
             await client.call("IndexMetadata", pb.IndexMetadataRequest(index_id="no-such-index"))
-        facts = dict(caught.value.trailing_metadata() or ())
-        assert facts["x-metastore-served-by"] == "replica-1"
-        assert facts["x-metastore-route"] == "replica"
-        assert float(facts["x-metastore-lag"]) < 60.0
+        trailers = dict(raised.value.trailing_metadata() or ())
+        assert trailers["x-metastore-served-by"] == "replica-1"
+        assert trailers["x-metastore-route"] == "replica"
+        assert float(trailers["x-metastore-lag"]) < 60.0
 
         async with MetastoreClient(address(router)) as metastore:
             assert (await metastore.primary()).node_id == "metastore-1"
@@ -166,31 +168,31 @@ async def test_a_router_takes_all_calls_says_who_spoke_and_names_a_primary_that_
             assert (index.info.served_by, tasks.info.served_by) == ("replica-1", "metastore-1")
             assert [backend.address for backend in metastore.backends()] == [address(router)]
 
-        assert [one.node_id for one in (await client.cluster_info()).primaries] == ["metastore-1"]
-        # Gossip still has it for ready.
+        assert [node.node_id for node in (await client.cluster_info()).primaries] == ["metastore-1"]
+        # Disconnect the router from the primary, which remains ready in gossip.
         await router.client.close()
-        with pytest.raises(grpc.aio.AioRpcError) as caught:
+        with pytest.raises(grpc.aio.AioRpcError) as raised:
             await client.cluster_info()
         reason = "no primary is known: `metastore-1`: this node cannot reach it"
-        assert reason in str(caught.value.details())
+        assert reason in str(raised.value.details())
 
 
-# The way to the primary
+# Finding the primary
 
 
-async def test_a_node_without_gossip_asks_those_that_it_was_told_of_and_no_web_proxy(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+async def test_static_primary_is_found_without_gossip_or_http_proxy(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:9")
-    told = (address(cluster.primary),)
+    primaries = (address(cluster.primary),)
     config = local_config(
-        "replica-2", Role.READ_REPLICA, cluster.database, gossip=False, primary=told
+        "replica-2", Role.READ_REPLICA, cluster.database, gossip=False, primary=primaries
     )
     async with running(config) as node, MetastoreClient(address(node)) as client:
         assert (await client.primary()).node_id == "metastore-1"
 
 
-async def test_one_address_is_enough_while_the_primary_moves(cluster: Cluster) -> None:
+async def test_client_follows_primary_node_replacement(cluster: LocalCluster) -> None:
     database = cluster.database
     first = local_config("metastore-a", Role.METASTORE, database)
     async with AsyncExitStack() as nodes:
@@ -202,7 +204,7 @@ async def test_one_address_is_enough_while_the_primary_moves(cluster: Cluster) -
         assert (await metastore.primary()).address == address(old)
 
         async def read() -> int:
-            """Read as the example of the documentation does, until the task is cancelled."""
+            """Run the documentation's example until the primary has moved."""
             rounds = 0
             while not moved.is_set():
                 for index in await metastore.list_indexes("hdfs-*"):
@@ -228,25 +230,27 @@ async def test_one_address_is_enough_while_the_primary_moves(cluster: Cluster) -
         assert address(new) in {backend.address for backend in metastore.backends()}
 
 
-async def test_the_other_replicas_are_found_while_the_primarys_node_is_down(
-    cluster: Cluster,
+async def test_replicas_are_discovered_without_a_primary(
+    cluster: LocalCluster,
 ) -> None:
     database = cluster.database
     config = local_config("replica-b", Role.READ_REPLICA, database)
     async with running(config) as other, AsyncExitStack() as nodes:
         config = local_config("replica-c", Role.READ_REPLICA, database, other)
-        named = await nodes.enter_async_context(running(config))
-        async with MetastoreClient(address(named)) as metastore:
-            await metastore.wait_until(lambda found: sum(one.is_serving for one in found) == 2)
+        seed = await nodes.enter_async_context(running(config))
+        async with MetastoreClient(address(seed)) as metastore:
+            await metastore.wait_until(
+                lambda backends: sum(backend.is_serving for backend in backends) == 2
+            )
             await nodes.aclose()
             assert (await metastore.get_index("hdfs-logs")).info.served_by == "replica-b"
 
 
-async def test_without_a_primary_an_error_says_why(cluster: Cluster) -> None:
+async def test_error_explains_missing_primary(cluster: LocalCluster) -> None:
     config = local_config("replica-alone", Role.READ_REPLICA, cluster.database)
     async with running(config) as replica:
         async with MetastoreClient(
-            address(replica), allow_writes=True, options=IMPATIENT
+            address(replica), allow_writes=True, options=FAIL_FAST
         ) as metastore:
             assert [index.id for index in await metastore.list_indexes()] != []
             with pytest.raises(Unavailable, match="no primary is known: no other member of"):
@@ -256,31 +260,40 @@ async def test_without_a_primary_an_error_says_why(cluster: Cluster) -> None:
                 await client.call("CreateIndex", CREATE)
 
 
-async def test_a_wrong_port_is_told_in_words_that_help(cluster: Cluster) -> None:
-    for port, words in (
-        (cluster.replica.http.port, "this is its HTTP port; name the gRPC port"),
-        (1, "connection refused; see that a node runs there, and that"),
+async def test_error_explains_wrong_port(cluster: LocalCluster) -> None:
+    for port, hint in (
+        (cluster.replica.http.port, "this is an HTTP port; use the gRPC port"),
+        (1, "connection refused; check that the node is running"),
     ):
-        async with MetastoreClient(f"127.0.0.1:{port}", options=IMPATIENT) as metastore:
-            with pytest.raises(Unavailable, match=words):
+        async with MetastoreClient(f"127.0.0.1:{port}", options=FAIL_FAST) as metastore:
+            with pytest.raises(Unavailable, match=hint):
                 await metastore.list_indexes()
-    with pytest.raises(ValueError, match="name at least one"):
+    with pytest.raises(ValueError, match="at least one node address"):
         MetastoreClient()
 
 
 # Types
 
 
-def test_types_are_right_in_all_examples(tmp_path: Path) -> None:
-    texts = [b.text for page in PAGES for b in blocks(page) if b.language == "python"]
+def test_string_time_range_is_rejected() -> None:
+    with pytest.raises(TypeError, match="`time_range` must be a"):
+        MetastoreClient("metastore:7281").list_splits(time_range="1h")
+
+
+@pytest.mark.slow
+def test_examples_pass_type_checking(tmp_path: Path) -> None:
+    texts = [block.text for page in PAGES for block in blocks(page) if block.language == "python"]
     assert texts
     docstrings = {inspect.getdoc(method) or "" for method in vars(MetastoreClient).values()}
-    examples = [text.partition("::\n\n")[2] for text in docstrings if "::\n" in text]
+    examples = [text.partition("Example:\n")[2] for text in docstrings if "Example:\n" in text]
     assert len(examples) == 7
-    head = "from proxy.client import MetastoreClient\n"
-    texts += [f"{head}async def f(metastore: MetastoreClient) -> None:\n{e}" for e in examples]
+    imports = "from proxy.client import MetastoreClient\n"
+    texts += [
+        f"{imports}async def f(metastore: MetastoreClient) -> None:\n{example}"
+        for example in examples
+    ]
     programs = [tmp_path / f"example_{number}.py" for number, _ in enumerate(texts)]
     for file, text in zip(programs, texts, strict=True):
         file.write_text(text)
-    said, _, status = mypy.run(["--strict", *map(str, programs)])
-    assert status == 0, said
+    report, _, status = mypy.run(["--strict", *map(str, programs)])
+    assert status == 0, report

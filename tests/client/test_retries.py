@@ -1,4 +1,4 @@
-"""What failures lead to: reads are repeated elsewhere, writes are sent once, deadlines hold."""
+"""Tests for retries, deadlines, the fallback limit and failure detection."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ import grpc
 import pytest
 
 from proxy import errors
-from proxy.client import ClientOptions, MetastoreClient, endpoint
+from proxy.client import ClientOptions, MetastoreClient, watcher
 from proxy.errors import MetastoreError
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.client.conftest import Nodes
 from tests.client.fake_node import (
     FakeNode,
     Gate,
-    Unary,
+    UnaryHandler,
+    abort_with,
     aborting,
-    at,
-    empty,
-    fail,
+    empty_response,
     failing,
     hang,
+    reporting,
 )
 from tests.support.waiting import until
 
@@ -34,58 +34,76 @@ WRITE = pb.CreateIndexRequest(index_config_json="{}")
 BUSY = errors.TooManyRequests()
 
 
-def dying(node: FakeNode) -> Unary:
-    """End the node when a call arrives."""
+def crashing(node: FakeNode) -> UnaryHandler:
+    """Return a handler that stops the node as soon as a call arrives."""
 
-    async def answer(*_: object) -> bytes:
+    async def handler(*_: object) -> bytes:
         await node.stop()
         return b""
 
-    return answer
+    return handler
 
 
 @pytest.mark.parametrize(
     ("replicas", "primary", "outcome", "calls"),
     [
-        (failing(errors.Db("x")), empty, "p", [1, 1, 1]),
-        (aborting(grpc.StatusCode.UNAVAILABLE), empty, "p", [1, 1, 1]),
-        (aborting(grpc.StatusCode.UNIMPLEMENTED), empty, "p", [1, 1, 1]),
+        (failing(errors.Db("x")), empty_response, "primary", [1, 1, 1]),
+        (aborting(grpc.StatusCode.UNAVAILABLE), empty_response, "primary", [1, 1, 1]),
+        (aborting(grpc.StatusCode.UNIMPLEMENTED), empty_response, "primary", [1, 1, 1]),
         (failing(errors.Db("x")), failing(errors.Timeout("last")), "Timeout: last", [1, 1, 1]),
-        (failing(errors.NotFound(errors.index("a"))), empty, "NotFound: index `a`", [0, 0, 1]),
-        # An answer that is too large, for instance.
-        (aborting(grpc.StatusCode.RESOURCE_EXHAUSTED), empty, "Internal: from", [0, 0, 1]),
-        (failing(BUSY), failing(BUSY, times=3), "p", [4, 4, 4]),
+        (
+            failing(errors.NotFound(errors.index("a"))),
+            empty_response,
+            "NotFound: index `a`",
+            [0, 0, 1],
+        ),
+        # For example, an oversized response.
+        (
+            aborting(grpc.StatusCode.RESOURCE_EXHAUSTED),
+            empty_response,
+            "Internal: injected",
+            [0, 0, 1],
+        ),
+        (failing(BUSY), failing(BUSY, times=3), "primary", [4, 4, 4]),
         (failing(BUSY), failing(BUSY), "TooManyRequests", None),
     ],
 )
-async def test_what_becomes_of_a_read(
-    nodes: Nodes, replicas: Unary, primary: Unary, outcome: str, calls: list[int] | None
+async def test_read_retries(
+    nodes: Nodes,
+    replicas: UnaryHandler,
+    primary: UnaryHandler,
+    outcome: str,
+    calls: list[int] | None,
 ) -> None:
-    nodes.one.unary, nodes.two.unary, nodes.primary.unary = replicas, replicas, primary
+    nodes.fresh.unary = replicas
+    nodes.lagging.unary = replicas
+    nodes.primary.unary = primary
     async with nodes.client(busy_timeout=1.0 if calls is None else 20.0) as client:
         try:
-            found = (await client.rpc.index_metadata(REQUEST)).served_by
+            result = (await client.rpc.index_metadata(REQUEST)).served_by
         except MetastoreError as error:
-            found = f"{error.variant}: {error}, by {type(error.__cause__).__name__}"
-    assert all(word in found for word in outcome.split(": "))
-    assert found == "p" or "AioRpcError" in found
+            result = f"{error.variant}: {error}, by {type(error.__cause__).__name__}"
+    assert all(word in result for word in outcome.split(": "))
+    assert result == "primary" or "AioRpcError" in result
     assert calls in (None, sorted(node.calls.total() for node in nodes.all))
 
 
-@pytest.mark.parametrize("answer", [failing(errors.Db("x")), failing(BUSY, times=1), None])
-async def test_a_write_is_sent_once_whatever_comes_back(answer: Unary | None) -> None:
-    async with FakeNode("p") as one, FakeNode("q") as two:
-        one.unary, two.unary = answer or dying(one), answer or dying(two)
+@pytest.mark.parametrize("handler", [failing(errors.Db("x")), failing(BUSY, times=1), None])
+async def test_failed_write_is_never_retried(handler: UnaryHandler | None) -> None:
+    async with FakeNode("primary") as first, FakeNode("second") as second:
+        first.unary = handler or crashing(first)
+        second.unary = handler or crashing(second)
         async with MetastoreClient(
-            primaries=[one.address, two.address], allow_writes=True
+            primaries=[first.address, second.address], allow_writes=True
         ) as client:
             with pytest.raises(MetastoreError):
                 await client.rpc.create_index(WRITE)
-        assert one.calls.total() + two.calls.total() == 1
+        assert first.calls.total() + second.calls.total() == 1
 
 
-async def test_a_slow_call_stays_where_it_is_until_its_deadline(nodes: Nodes) -> None:
-    nodes.one.unary = nodes.two.unary = nodes.primary.unary = hang
+async def test_slow_call_is_not_retried(nodes: Nodes) -> None:
+    for node in nodes.all:
+        node.unary = hang
     async with nodes.client() as client:
         started = time.monotonic()
         with pytest.raises(errors.Timeout, match=r"IndexMetadata did not finish within 1\.8 s"):
@@ -95,136 +113,165 @@ async def test_a_slow_call_stays_where_it_is_until_its_deadline(nodes: Nodes) ->
     assert nodes.observer.ejected.call_count == 0
 
 
-# Nobody to send to
+# No backend available
 
 
-async def test_a_write_waits_for_a_primary_that_returns(nodes: Nodes) -> None:
+async def test_write_waits_for_primary_to_restart(nodes: Nodes) -> None:
     async with nodes.client() as client:
         for _ in range(5):
             await nodes.primary.stop()
-            # Whether the client has noticed yet or not.
+            # The client may or may not have noticed the disconnect by now.
             write = asyncio.create_task(client.rpc.create_index(WRITE))
             await asyncio.sleep(0)
             await nodes.primary.start()
-            assert (await write).served_by == "p"
+            assert (await write).served_by == "primary"
     assert nodes.primary.calls.total() == 5
 
 
-async def test_calls_to_nodes_that_are_down_or_a_black_hole_fail_soon(nodes: Nodes) -> None:
-    await nodes.one.stop()
+async def test_calls_fail_quickly_when_nodes_are_down_or_black_holed(nodes: Nodes) -> None:
+    await nodes.fresh.stop()
     options = ClientOptions(connect_timeout=0.5)
-    # It takes connections, and says nothing.
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        black_hole = f"127.0.0.1:{silent.getsockname()[1]}"
+    # This socket accepts connections but never responds.
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        black_hole = f"127.0.0.1:{listener.getsockname()[1]}"
         async with MetastoreClient(
-            primaries=[black_hole], replicas=[nodes.one.address], allow_writes=True, options=options
+            primaries=[black_hole],
+            replicas=[nodes.fresh.address],
+            allow_writes=True,
+            options=options,
         ) as client:
             started = time.monotonic()
             for call in (client.rpc.index_metadata(REQUEST), client.rpc.create_index(WRITE)):
-                with pytest.raises(errors.Unavailable, match="no backend can take"):
+                with pytest.raises(errors.Unavailable, match="no backend is available"):
                     await call
             assert time.monotonic() - started < 3.0
 
 
-# Reads at the primary
+# Fallback reads
 
 
-async def test_primaries_take_no_more_fallbacks_than_the_limit(nodes: Nodes) -> None:
-    gate = nodes.primary.unary = Gate()
-    await nodes.one.stop()
-    await nodes.two.stop()
+async def test_fallback_reads_are_limited(nodes: Nodes) -> None:
+    gate = Gate()
+    nodes.primary.unary = gate
+    await nodes.fresh.stop()
+    await nodes.lagging.stop()
     async with nodes.client(fallback_concurrency=4, busy_timeout=0.3) as client:
         calls = [asyncio.create_task(client.rpc.index_metadata(REQUEST)) for _ in range(20)]
         await until(lambda: nodes.observer.fallback_rejected.call_count == 16)
-        assert gate.inside == client.fallbacks == client.fallback_limit == 4
-        # Neither writes nor reads outside the six are held back.
+        assert gate.waiting == client.fallbacks == client.fallback_limit == 4
+        # The limit applies to neither writes nor primary-only reads.
         write = asyncio.create_task(client.rpc.create_index(pb.CreateIndexRequest()))
         shards = asyncio.create_task(client.rpc.list_shards(pb.ListShardsRequest()))
-        await until(lambda: gate.inside == 6)
+        await until(lambda: gate.waiting == 6)
         gate.is_open.set()
         await asyncio.gather(write, shards)
-        found = await asyncio.gather(*calls, return_exceptions=True)
+        results = await asyncio.gather(*calls, return_exceptions=True)
         assert (await client.rpc.index_metadata(REQUEST)).route == "fallback"
-    kinds = Counter(getattr(one, "route", "") or type(one).__name__ for one in found)
-    assert kinds == {"fallback": 4, "TooManyRequests": 16}
+    outcomes = Counter(getattr(result, "route", "") or type(result).__name__ for result in results)
+    assert outcomes == {"fallback": 4, "TooManyRequests": 16}
 
 
-# Silent nodes
+# Unresponsive nodes
 
 
-async def test_a_node_whose_database_hangs_gets_no_reads(nodes: Nodes) -> None:
-    nodes.one.unary = hang
+async def test_reads_move_off_a_replica_whose_database_hangs(nodes: Nodes) -> None:
+    nodes.fresh.unary = hang
     async with nodes.client() as client:
         reads = [asyncio.create_task(client.rpc.index_metadata(REQUEST)) for _ in range(20)]
-        await until(lambda: nodes.one.calls.total() > 0)
-        nodes.one.position = at("0/500", database_reachable=False, role="metastore_read_replica")
-        assert {(await read).served_by for read in reads} <= {"two", "p"}
+        await until(lambda: nodes.fresh.calls.total() > 0)
+        nodes.fresh.replication = reporting(
+            "0/500", database_reachable=False, role="metastore_read_replica"
+        )
+        assert {(await read).served_by for read in reads} <= {"lagging", "primary"}
         problems = {backend.address: backend.problem for backend in client.backends()}
-        assert problems[nodes.one.address] == "its database does not answer"
-        # It has a copy, and says how old that is.
-        nodes.one.unary = empty
-        nodes.one.position = at(
+        assert problems[nodes.fresh.address] == "its database is unreachable"
+        # Reporting a lag without a database means that the node serves from its cache.
+        nodes.fresh.unary = empty_response
+        nodes.fresh.replication = reporting(
             "", lag=1.0, database_reachable=False, role="metastore_read_replica"
         )
-        await client.wait_until(lambda backends: all(one.is_serving for one in backends))
+        await client.wait_until(lambda backends: all(backend.is_serving for backend in backends))
 
 
-async def test_what_no_other_backend_can_take_stays_on_a_slow_primary(
+async def test_primary_without_database_gets_no_calls_while_another_is_healthy(
+    nodes: Nodes,
+) -> None:
+    # Its health check still passes, as it does for the first seconds of a real outage.
+    async with FakeNode(
+        "isolated", replication=reporting("", database_reachable=False)
+    ) as isolated:
+        addresses = [isolated.address, nodes.primary.address]
+        async with MetastoreClient(primaries=addresses, allow_writes=True) as client:
+            await client.wait_until(
+                lambda backends: all(backend.is_serving for backend in backends)
+            )
+            assert (await client.primary()).address == nodes.primary.address
+            # Overload on the healthy node must not divert calls either.
+            nodes.primary.unary = failing(BUSY, times=1)
+            for _ in range(20):
+                await client.rpc.index_metadata(REQUEST)
+                await client.rpc.create_index(WRITE)
+        assert isolated.calls.total() == 0
+
+
+async def test_calls_stay_on_unresponsive_primary_without_an_alternative(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(endpoint, "TIMEOUT", 0.1)
-    gate = nodes.primary.unary = Gate()
+    monkeypatch.setattr(watcher, "POLL_TIMEOUT_SECONDS", 0.1)
+    gate = Gate()
+    nodes.primary.unary = gate
     async with nodes.client() as client:
         write = asyncio.create_task(client.rpc.create_index(WRITE))
         read = asyncio.create_task(client.rpc.list_shards(pb.ListShardsRequest()))
-        await until(lambda: gate.inside == 2)
-        nodes.primary.position = hang
+        await until(lambda: gate.waiting == 2)
+        nodes.primary.replication = hang
         await client.wait_until(lambda backends: not backends[0].is_serving)
         gate.is_open.set()
-        assert {(await write).served_by, (await read).served_by} == {"p"}
+        assert {(await write).served_by, (await read).served_by} == {"primary"}
 
 
-async def test_a_node_that_answers_calls_is_slow_and_not_frozen(
+async def test_poll_timeouts_are_ignored_while_calls_succeed(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(endpoint, "TIMEOUT", 0.6)
+    monkeypatch.setattr(watcher, "POLL_TIMEOUT_SECONDS", 0.6)
     async with nodes.client() as client:
-        asked, nodes.one.position = nodes.one.questions, hang
+        polls_before = nodes.fresh.polls
+        nodes.fresh.replication = hang
         async with asyncio.timeout(20):
-            while nodes.one.questions < asked + 4:
+            while nodes.fresh.polls < polls_before + 4:
                 await client.rpc.index_metadata(REQUEST)
                 assert all(backend.is_serving for backend in client.backends())
 
 
-# Nodes that keep failing
+# Circuit breaking
 
 
-async def test_a_replica_that_keeps_failing_is_ejected_and_comes_back(nodes: Nodes) -> None:
-    nodes.one.unary = failing(errors.Db("conflict with recovery"))
+async def test_failing_replica_is_ejected_and_recovers(nodes: Nodes) -> None:
+    nodes.fresh.unary = failing(errors.Db("conflict with recovery"))
     async with nodes.client() as client:
         for _ in range(60):
-            assert (await client.rpc.index_metadata(REQUEST)).served_by == "two"
+            assert (await client.rpc.index_metadata(REQUEST)).served_by == "lagging"
         assert nodes.observer.ejected.call_count >= 1
-        # Three, and perhaps a trial.
-        assert nodes.one.calls.total() < 10
-        nodes.one.unary = empty
+        # Three failures open the breaker, and a few probes may follow.
+        assert nodes.fresh.calls.total() < 10
+        nodes.fresh.unary = empty_response
 
-        async def is_back() -> bool:
-            return (await client.rpc.index_metadata(REQUEST)).served_by == "one"
+        async def has_recovered() -> bool:
+            return (await client.rpc.index_metadata(REQUEST)).served_by == "fresh"
 
-        await until(is_back)
+        await until(has_recovered)
 
 
-async def test_a_request_that_every_backend_fails_ejects_none(nodes: Nodes) -> None:
+async def test_request_that_fails_everywhere_ejects_no_backend(nodes: Nodes) -> None:
     poison = pb.IndexMetadataRequest(index_id="poison")
 
-    async def answer(_name: str, request: bytes, context: Any) -> bytes:
+    async def handler(_name: str, request: bytes, context: Any) -> bytes:
         if request == poison.SerializeToString():
-            await fail(context, errors.Internal("from the test"))
+            await abort_with(context, errors.Internal("injected failure"))
         return b""
 
     for node in nodes.all:
-        node.unary = answer
+        node.unary = handler
     async with nodes.client() as client:
         for _ in range(10):
             with pytest.raises(errors.Internal):
@@ -233,12 +280,12 @@ async def test_a_request_that_every_backend_fails_ejects_none(nodes: Nodes) -> N
     assert nodes.observer.ejected.call_count == 0
 
 
-async def test_three_failing_replicas_do_not_hide_the_primary(nodes: Nodes) -> None:
-    async with FakeNode("three") as three:
-        replicas = (*nodes.replicas, three)
+async def test_primary_is_tried_when_three_replicas_fail(nodes: Nodes) -> None:
+    async with FakeNode("third") as third:
+        replicas = (*nodes.replicas, third)
         for node in replicas:
-            node.unary = failing(errors.Db("from the test"))
+            node.unary = failing(errors.Db("injected failure"))
         addresses = [node.address for node in replicas]
         async with MetastoreClient(primaries=[nodes.primary.address], replicas=addresses) as client:
             for _ in range(20):
-                assert (await client.rpc.index_metadata(REQUEST)).served_by == "p"
+                assert (await client.rpc.index_metadata(REQUEST)).served_by == "primary"

@@ -18,8 +18,8 @@ from proxy.gossip import Membership
 from proxy.gossip.discovery import MembershipDiscovery
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
-from proxy.routing.circuit_breaker import MAX_PAUSE
-from proxy.routing.retries import MAX_FAILURES
+from proxy.routing.circuit_breaker import MAX_BACKOFF_SECONDS
+from proxy.routing.retries import MAX_BACKEND_FAILURES
 from tests.support.cluster import DATABASE, Cluster, create_request, scaled
 from tests.support.load import Load
 from tests.support.processes import NodeProcess, PostgresServer
@@ -185,8 +185,8 @@ async def test_failing_databases_cause_neither_a_storm_nor_flapping(cluster: Clu
                 # The first ones are in flight together.
                 assert attempts < 1.02 * load.calls + 30
                 # Each ejection is twice as long as the last one, up to the longest.
-                assert 0 < ejections < 8 + (time.monotonic() - started) / (MAX_PAUSE / 2)
+                assert 0 < ejections < 8 + (time.monotonic() - started) / (MAX_BACKOFF_SECONDS / 2)
             else:
-                assert attempts < 1.2 * load.calls + 3 * MAX_FAILURES
+                assert attempts < 1.2 * load.calls + 3 * MAX_BACKEND_FAILURES
                 assert ejections == 0
                 assert load.failures

@@ -1,364 +1,443 @@
-# Which backend takes a call. See test_selection.py for the fields.
+# Backend selection scenarios. The fields are described in test_selection.py.
 
-# Reads that accept data of any age
-- name: an eventual read takes any serving replica, however old
+# Reads without a lag limit
+- name: eventual read uses any serving replica regardless of lag
   backends: p1+ r1+ r2+
   lag: {r1: 3600}
   expect: [r1 replica, r2 replica]
-- name: a replica without a connection is left out
+- name: disconnected replica is skipped
   backends: p1+ r1- r2+
   expect: [r2 replica]
-- name: a replica that does not serve is left out
+- name: unhealthy replica is skipped
   backends: p1+ r1! r2+
   expect: [r2 replica]
-- name: a replica that has not answered yet is left out
+- name: connecting replica is skipped
   backends: p1+ r1? r2+
   expect: [r2 replica]
-- name: without a serving replica the primary takes the read
+- name: read falls back to the primary when no replica is serving
   backends: p1+ r1- r2!
   expect: [p1 fallback]
-- name: a backend that failed the call is not tried again
+- name: failed backend is not retried
   backends: p1+ r1+ r2+
-  tried: [r1]
+  failed: [r1]
   expect: [r2 replica]
-- name: the last attempt is the primary's
+- name: last attempt goes to the primary
   backends: p1+ r1+ r2+ r3+
-  tried: [r1, r2]
+  failed: [r1, r2]
   expect: [p1 fallback]
-- name: the last attempt is another replica's where there is no primary
+- name: last attempt goes to a replica when the primary is down
   backends: p1- r1+ r2+ r3+
-  tried: [r1, r2]
+  failed: [r1, r2]
   expect: [r3 replica]
-- name: when all replicas failed the call the primary is tried
+- name: primary is tried after all replicas have failed
   backends: p1+ r1+ r2+
-  tried: [r1, r2]
+  failed: [r1, r2]
   expect: [p1 fallback]
-- name: when all backends failed the call none is left
+- name: nothing is selected after all backends have failed
   backends: p1+ r1+
-  tried: [r1, p1]
+  failed: [r1, p1]
   expect: []
-- name: reads go on without a primary
+- name: reads continue without a primary
   backends: p1- r1+
   lag: {r1: 60}
   expect: [r1 replica]
 
-# Bounds on the age
-- name: a replica within the bound is eligible
+# Lag limits
+- name: replica below the lag limit is eligible
   backends: p1+ r1+
   require: {max_lag: 1}
   lag: {r1: 0.9}
   expect: [r1 replica]
-- name: a replica exactly at the bound is eligible
+- name: replica exactly at the lag limit is eligible
   backends: p1+ r1+
   require: {max_lag: 1}
   lag: {r1: 1}
   expect: [r1 replica]
-- name: a replica over the bound is not eligible
+- name: replica above the lag limit is ineligible
   backends: p1+ r1+
   require: {max_lag: 1}
   lag: {r1: 1.01}
   expect: [p1 fallback]
-- name: unknown lag counts as too old
+- name: unknown lag counts as stale
   backends: p1+ r1+
   require: {max_lag: 3600}
   expect: [p1 fallback]
-- name: only the fresh one of two replicas is eligible
+- name: only the fresh replica is eligible
   backends: p1+ r1+ r2+
   require: {max_lag: 1}
   lag: {r1: 0.1, r2: 30}
   expect: [r1 replica]
-- name: a busy fresh replica goes before an idle old one
+- name: busy fresh replica is preferred to an idle stale one
   backends: p1+ r1+ r2+
   require: {max_lag: 1}
   lag: {r1: 0.1, r2: 30}
   in_flight: {r1: 50}
   expect: [r1 replica]
-- name: a bound of 0 is for the primary
+- name: lag limit of zero selects the primary
   backends: p1+ r1+
   require: {max_lag: 0}
   lag: {r1: 0.001}
   expect: [p1 fallback]
 
-# Stale answers
-- name: without a primary a replica over its bound answers
+# Stale reads
+- name: stale replica serves when the primary is down
   backends: p1- r1+
   require: {max_lag: 1}
   lag: {r1: 30}
   expect: [r1 stale]
-- name: without a primary a replica of unknown lag answers
+- name: replica with unknown lag serves when the primary is down
   backends: p1- r1+
   require: {max_lag: 1}
   expect: [r1 stale]
-- name: without stale answers an unready primary is asked
+- name: unhealthy primary is tried when stale reads are disabled
   backends: p1! r1+
   require: {max_lag: 1}
   lag: {r1: 30}
   policy: {serve_stale: false}
   expect: [p1 fallback]
-- name: without stale answers and without a primary none is left
+- name: nothing is selected when stale reads are disabled and the primary is down
   backends: p1- r1+
   require: {max_lag: 1}
   lag: {r1: 30}
   policy: {serve_stale: false}
   expect: []
-- name: a fresh replica goes before a stale one
+- name: fresh replica is preferred to a stale one
   backends: p1- r1+ r2+
   require: {max_lag: 1}
   lag: {r1: 30, r2: 0.5}
   expect: [r2 replica]
-- name: after the primary failed the call a stale replica answers
+- name: stale replica serves after the primary has failed
   backends: p1+ r1+
   require: {max_lag: 1}
   lag: {r1: 30}
-  tried: [p1]
+  failed: [p1]
   expect: [r1 stale]
-- name: a required position is never overridden
+- name: stale reads never override a required LSN
   backends: p1- r1+
   require: {max_lag: 60, min_lsn: 0/50}
   lag: {r1: 30}
   replayed: {r1: 0/40}
   expect: []
+- name: newest stale replica wins regardless of load and zone
+  backends: p1- r1+ r2+ r3+
+  require: {max_lag: 1}
+  lag: {r1: 60, r2: 30}
+  in_flight: {r2: 50}
+  zones: {r1: a}
+  policy: {zone: a}
+  expect: [r2 stale]
+- name: equally stale replicas share the calls
+  backends: p1- r1+ r2+
+  require: {max_lag: 1}
+  lag: {r1: 30, r2: 30.3}
+  expect: [r1 stale, r2 stale]
+- name: WAL position decides between similar lags
+  backends: p1- r1+ r2+
+  require: {max_lag: 1}
+  lag: {r1: 30, r2: 30.3}
+  replayed: {r1: 0/40, r2: 0/50}
+  expect: [r2 stale]
+- name: WAL positions on different timelines are not compared
+  backends: p1- r1+ r2+
+  require: {max_lag: 1}
+  lag: {r1: 30, r2: 60}
+  replayed: {r1: 0/40, r2: 0/50}
+  timeline: {r1: 2, r2: 1}
+  expect: [r1 stale]
+- name: newer cache is preferred to an older standby
+  backends: p1- r1+ r2+
+  require: {max_lag: 1}
+  lag: {r1: 30, r2: 60}
+  no_database: [r1]
+  replayed: {r2: 0/50}
+  expect: [r1 stale]
+- name: older replica serves after the newest has failed
+  backends: p1- r1+ r2+
+  require: {max_lag: 1}
+  lag: {r1: 60, r2: 30}
+  failed: [r2]
+  expect: [r1 stale]
+- name: stale cache is preferred to the primary during a table lock
+  backends: p1+ r1+
+  require: {max_lag: 1}
+  lag: {r1: 30}
+  locked: [r1]
+  expect: [r1 stale]
+- name: table lock does not enable stale reads
+  backends: p1+ r1+
+  require: {max_lag: 1}
+  lag: {r1: 30}
+  locked: [r1]
+  policy: {serve_stale: false}
+  expect: [p1 fallback]
 
-# Required positions
-- name: a replica that has replayed the position is eligible
+# Required WAL positions
+- name: replica that has replayed the LSN is eligible
   backends: p1+ r1+
   require: {min_lsn: 0/50}
   lag: {r1: 30}
   replayed: {r1: 0/50}
   expect: [r1 replica]
-- name: a replica that keeps up is asked for a position it is not known to have
+- name: caught-up replica is eligible for an LSN it has not reported yet
   backends: p1+ r1+
   require: {min_lsn: 0/50}
   lag: {r1: 0.2}
   replayed: {r1: 0/40}
   expect: [r1 replica]
-- name: after one replica was behind the others that keep up are not asked
+- name: only one replica gets to wait for an LSN
   backends: p1+ r1+ r2+
   behind: [r1]
   require: {min_lsn: 0/50}
   lag: {r1: 0.2, r2: 0.2}
   replayed: {r1: 0/40, r2: 0/40}
   expect: [p1 fallback]
-- name: after one replica was behind another that has the position is asked
+- name: retry goes to a replica that is known to have the LSN
   backends: p1+ r1+ r2+
   behind: [r1]
   require: {min_lsn: 0/50}
   lag: {r1: 0.2, r2: 0.2}
   replayed: {r1: 0/40, r2: 0/50}
   expect: [r2 replica]
-- name: a replica that lags behind the position is not eligible
+- name: lagging replica without the LSN is ineligible
   backends: p1+ r1+
   require: {min_lsn: 0/50}
   lag: {r1: 2}
   replayed: {r1: 0/40}
   expect: [p1 fallback]
-- name: a replica that reports no position is not asked for one
+- name: replica with an unknown position is ineligible for an LSN
   backends: p1+ r1+
   require: {min_lsn: 0/50}
   expect: [p1 fallback]
-- name: positions compare as numbers
+- name: LSNs are compared numerically
   backends: p1+ r1+
   require: {min_lsn: 1/0}
   lag: {r1: 5}
   replayed: {r1: 0/FFFFFFFF}
   expect: [p1 fallback]
-- name: an answer with a position comes from a replica that reports one
+- name: session read requires a replica that reports its position
   backends: p1+ r1+ r2+
   require: {needs_lsn: true}
   replayed: {r2: 0/1}
   expect: [r2 replica]
 
-# Other clusters, and primaries whose database was demoted
-- name: a replica of another cluster takes nothing
+# Foreign clusters and demoted primaries
+- name: foreign replica is skipped
   backends: p1+ r1+
   foreign: [r1]
   expect: [p1 fallback]
-- name: a replica of another cluster gives no stale answer
+- name: foreign replica does not serve stale reads
   backends: p1- r1+
   foreign: [r1]
   require: {max_lag: 1}
   expect: []
-- name: a primary of another cluster takes nothing
+- name: foreign primary is skipped
   backends: p1+ p2+
   foreign: [p1]
   rpc: CreateIndex
   expect: [p2 primary]
-- name: no write goes to a primary in recovery
+- name: write never goes to a primary in recovery
   backends: p1+
   in_recovery: [p1]
   rpc: CreateIndex
   expect: []
-- name: a write goes to the primary that is not in recovery
+- name: write goes to the primary that is not in recovery
   backends: p1+ p2+
   in_recovery: [p2]
   rpc: CreateIndex
   expect: [p1 primary]
-- name: no write goes to a primary that another was promoted in place of
+- name: write never goes to a primary on an older timeline
   backends: p1+ p2+ p3+
   timeline: {p1: 1, p2: 2}
   rpc: CreateIndex
   expect: [p2 primary, p3 primary]
-- name: an ejected primary is better than one that it was promoted in place of
+- name: ejected primary is preferred to one on an older timeline
   backends: p1+ p2+
   timeline: {p1: 1, p2: 2}
   ejected: [p2]
   rpc: CreateIndex
   expect: [p2 primary]
-- name: a read for the primary avoids one in recovery
+- name: primary-only read never goes to a primary in recovery
   backends: p1+
   in_recovery: [p1]
   rpc: ListShards
   expect: []
-- name: a primary in recovery takes an eventual read
+- name: primary in recovery serves eventual reads
   backends: p1+ r1-
   in_recovery: [p1]
   expect: [p1 fallback]
-- name: a primary in recovery takes no read with a bound
+- name: primary in recovery does not serve reads with a lag limit
   backends: p1+ r1-
   in_recovery: [p1]
   require: {max_lag: 60}
   expect: []
 
+# Primary nodes without a database
+- name: write avoids a primary without a database
+  backends: p1+ p2+
+  no_database: [p1]
+  rpc: CreateIndex
+  expect: [p2 primary]
+- name: fallback read avoids a primary without a database
+  backends: p1+ p2+ r1-
+  no_database: [p1]
+  expect: [p2 fallback]
+- name: retry avoids a primary without a database
+  backends: p1! p2+
+  no_database: [p1]
+  failed: [p2]
+  expect: []
+- name: primary without a database is used as a last resort
+  backends: p1+ p2-
+  no_database: [p1]
+  rpc: CreateIndex
+  expect: [p1 primary]
+- name: primary without a database does not yield to an older timeline
+  backends: p1+ p2+
+  no_database: [p1]
+  timeline: {p1: 2, p2: 1}
+  rpc: CreateIndex
+  expect: [p1 primary]
+
 # Load balancing and zones
-- name: the replica with fewer calls in flight is chosen
+- name: replica with fewer calls in flight is selected
   backends: p1+ r1+ r2+
   in_flight: {r1: 5, r2: 4}
   expect: [r2 replica]
-- name: the busiest of three replicas is not chosen
+- name: busiest of three replicas is never selected
   backends: p1+ r1+ r2+ r3+
   in_flight: {r1: 9, r2: 1, r3: 1}
   expect: [r2 replica, r3 replica]
-- name: replicas with equally many calls in flight get equally many
+- name: equally loaded replicas share the calls
   backends: p1+ r1+ r2+
   in_flight: {r1: 3, r2: 3}
   expect: [r1 replica, r2 replica]
-- name: replicas of the client's own zone go first
+- name: replica in the same zone is preferred
   backends: p1+ r1+ r2+
   zones: {r1: a, r2: b}
   policy: {zone: a}
   expect: [r1 replica]
-- name: a client without a zone uses all replicas
+- name: client without a zone uses all replicas
   backends: p1+ r1+ r2+
   zones: {r1: a}
   expect: [r1 replica, r2 replica]
-- name: a fresh replica of another zone goes before an old one
+- name: fresh replica in another zone is preferred to a stale local one
   backends: p1+ r1+ r2+
   zones: {r1: a, r2: b}
   policy: {zone: a}
   require: {max_lag: 1}
   lag: {r1: 5, r2: 0.2}
   expect: [r2 replica]
-- name: without a replica in its zone the client uses all
+- name: client uses all zones when its own has no replica
   backends: p1+ r1+ r2+ r3-
   zones: {r1: a, r2: b, r3: c}
   policy: {zone: c}
   expect: [r1 replica, r2 replica]
 
 # Circuit breakers
-- name: an ejected replica is left out
+- name: ejected replica is skipped
   backends: p1+ r1+ r2+
   ejected: [r1]
   expect: [r2 replica]
-- name: when all replicas are ejected the primary takes the read
+- name: read falls back to the primary when all replicas are ejected
   backends: p1+ r1+ r2+
   ejected: [r1, r2]
   expect: [p1 fallback]
-- name: without a primary an ejected replica is tried
+- name: ejected replica is used when the primary is down
   backends: p1- r1+
   ejected: [r1]
   expect: [r1 replica]
-- name: an ejected primary is avoided
+- name: ejected primary is avoided
   backends: p1+ p2+
   ejected: [p1]
   rpc: CreateIndex
   expect: [p2 primary]
-- name: an ejected primary is better than none
+- name: ejected primary is used as a last resort
   backends: p1+
   ejected: [p1]
   rpc: CreateIndex
   expect: [p1 primary]
 
-# The limit of fallbacks
-- name: at the limit a read finds no backend
+# Fallback limit
+- name: nothing is selected at the fallback limit
   backends: p1+ r1-
   fallbacks: 2
   expect: []
-- name: below the limit the primary takes one more read
+- name: primary serves reads below the fallback limit
   backends: p1+ r1-
   fallbacks: 1
   expect: [p1 fallback]
-- name: at the limit a replica over its bound answers
+- name: stale replica serves at the fallback limit
   backends: p1+ r1+
   require: {max_lag: 1}
   lag: {r1: 9}
   fallbacks: 2
   expect: [r1 stale]
-- name: at the limit a required position is not given up
+- name: required LSN still applies at the fallback limit
   backends: p1+ r1+
   require: {min_lsn: 0/50}
   replayed: {r1: 0/40}
   lag: {r1: 9}
   fallbacks: 2
   expect: []
-- name: at the limit an ejected replica stays ejected
+- name: ejected replica stays ejected at the fallback limit
   backends: p1+ r1+
   ejected: [r1]
   fallbacks: 2
   expect: []
-- name: writes have no limit
+- name: fallback limit does not apply to writes
   backends: p1+ r1+
   rpc: CreateIndex
   fallbacks: 2
   expect: [p1 primary]
-- name: reads for the primary have no limit
+- name: fallback limit does not apply to primary-only reads
   backends: p1+ r1+
   consistency: primary
   fallbacks: 2
   expect: [p1 primary]
 
 # Routers
-- name: a router takes reads
+- name: router receives reads
   backends: x1+ p1+ r1+
   expect: [x1 primary]
-- name: a router takes writes
+- name: router receives writes
   backends: x1+ p1+ r1+
   rpc: CreateIndex
   expect: [x1 primary]
-- name: without the router that was named the other nodes take calls
+- name: other nodes are used when the router is down
   backends: x1- p1+ r1+
   expect: [r1 replica]
-- name: an ejected router gets no calls while another one serves
+- name: ejected router is avoided
   backends: x1+ x2+
   ejected: [x1]
   expect: [x2 primary]
-- name: an ejected router is better than no backend
+- name: ejected router is used as a last resort
   backends: x1+ x2-
   ejected: [x1]
   expect: [x1 primary]
-- name: a node that has not told its role gets no calls
+- name: backend with an unknown role is skipped
   backends: u1+
   expect: []
 
-# Calls for the primary
-- name: a write goes to the primary
+# Calls that require the primary
+- name: write goes to the primary
   backends: p1+ r1+
   rpc: PublishSplits
   expect: [p1 primary]
-- name: a read outside the six goes to the primary
+- name: read that is not stale-tolerant goes to the primary
   backends: p1+ r1+
   rpc: ListShards
   expect: [p1 primary]
-- name: a read outside the six goes to a replica if its caller allows that
+- name: allow_replica sends any read to a replica
   backends: p1+ r1+
   rpc: ListShards
   allow_replica: true
   expect: [r1 replica]
-- name: a write never goes to a replica
+- name: write never goes to a replica
   backends: p1- r1+
   rpc: DeleteIndex
   allow_replica: true
   expect: []
-- name: without a serving primary an unready one is asked
+- name: unhealthy primary is tried when none is serving
   backends: p1- p2! p3? r1+
   rpc: DeleteIndex
   expect: [p2 primary]

@@ -1,60 +1,67 @@
-"""When a backend that fails is left alone, and how it comes back."""
+"""Tests for the circuit breaker's state transitions."""
 
 from __future__ import annotations
 
-from proxy.routing.circuit_breaker import FAILURES, MAX_PAUSE, PAUSE, TRIAL_TIME, CircuitBreaker
+from proxy.routing.circuit_breaker import (
+    FAILURE_THRESHOLD,
+    HALF_OPEN_TIMEOUT_SECONDS,
+    INITIAL_BACKOFF_SECONDS,
+    MAX_BACKOFF_SECONDS,
+    CircuitBreaker,
+)
 
 
-def opened(now: float = 0.0) -> CircuitBreaker:
+def open_breaker(now: float = 0.0) -> CircuitBreaker:
     breaker = CircuitBreaker()
-    results = [breaker.failed(now) for _ in range(FAILURES)]
+    results = [breaker.record_failure(now) for _ in range(FAILURE_THRESHOLD)]
     assert results == [False, False, True]
     return breaker
 
 
-def test_it_opens_after_failures_in_a_row_only() -> None:
+def test_only_consecutive_failures_open_the_breaker() -> None:
     breaker = CircuitBreaker()
     for _ in range(10):
-        breaker.failed(0.0)
-        breaker.failed(0.0)
-        breaker.succeeded()
-    assert breaker.open_until == 0.0
-    assert PAUSE / 2 <= opened().open_until <= PAUSE
+        breaker.record_failure(0.0)
+        breaker.record_failure(0.0)
+        breaker.record_success()
+    assert breaker.open_until is None
+    assert INITIAL_BACKOFF_SECONDS / 2 <= open_breaker().open_until <= INITIAL_BACKOFF_SECONDS
 
 
-def test_calls_from_before_it_opened_change_nothing() -> None:
-    breaker = opened()
-    until = breaker.open_until
-    breaker.succeeded()
-    assert not breaker.failed(0.1)
-    breaker.call_started(0.1)
-    assert breaker.open_until == until
+def test_open_breaker_ignores_calls_that_started_earlier() -> None:
+    breaker = open_breaker()
+    open_until = breaker.open_until
+    breaker.record_success()
+    assert not breaker.record_failure(0.1)
+    breaker.record_start(0.1)
+    assert breaker.open_until == open_until
 
 
-def test_a_trial_that_succeeds_closes_it() -> None:
-    breaker = opened()
-    breaker.call_started(10.0)
-    # Others wait for the outcome.
-    assert breaker.open_until == 10.0 + TRIAL_TIME
-    breaker.succeeded()
-    assert breaker.open_until == 0.0
-    assert not breaker.failed(11.0)
+def test_successful_probe_closes_the_breaker() -> None:
+    breaker = open_breaker()
+    breaker.record_start(10.0)
+    # Other calls are blocked until the probe finishes.
+    assert breaker.open_until == 10.0 + HALF_OPEN_TIMEOUT_SECONDS
+    breaker.record_success()
+    assert breaker.open_until is None
+    assert not breaker.record_failure(11.0)
 
 
-def test_each_trial_that_fails_doubles_the_pause() -> None:
-    breaker, now, pause = opened(), 0.0, PAUSE
+def test_failed_probe_doubles_the_backoff() -> None:
+    breaker = open_breaker()
+    backoff = INITIAL_BACKOFF_SECONDS
     for _ in range(12):
         now = breaker.open_until
-        breaker.call_started(now)
-        assert breaker.failed(now)
-        pause = min(MAX_PAUSE, 2 * pause)
-        assert pause / 2 <= breaker.open_until - now <= pause
+        breaker.record_start(now)
+        assert breaker.record_failure(now)
+        backoff = min(MAX_BACKOFF_SECONDS, 2 * backoff)
+        assert backoff / 2 <= breaker.open_until - now <= backoff
 
 
-def test_after_a_trial_without_outcome_another_one_may_follow() -> None:
-    breaker = opened()
-    breaker.call_started(10.0)
-    breaker.call_started(10.0 + TRIAL_TIME)
-    assert breaker.open_until == 10.0 + 2 * TRIAL_TIME
-    breaker.succeeded()
-    assert breaker.open_until == 0.0
+def test_another_probe_is_allowed_after_a_timeout() -> None:
+    breaker = open_breaker()
+    breaker.record_start(10.0)
+    breaker.record_start(10.0 + HALF_OPEN_TIMEOUT_SECONDS)
+    assert breaker.open_until == 10.0 + 2 * HALF_OPEN_TIMEOUT_SECONDS
+    breaker.record_success()
+    assert breaker.open_until is None

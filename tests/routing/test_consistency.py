@@ -1,4 +1,4 @@
-"""The `x-metastore-*` metadata, as others write it and as we do."""
+"""Tests for parsing and formatting `x-metastore-*` metadata."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from proxy.routing.consistency import (
     RequestHeaders,
     format_lag,
     format_lsn,
-    format_seconds,
+    format_max_lag,
     parse_lag,
     parse_lsn,
     read_headers,
 )
 from proxy.rpcs import RPCS
 
-# A read that only the primary serves unless its caller allows a replica.
+# This read normally requires the primary, so every header applies to it.
 READ = RPCS["ListShards"]
 
 
-def test_metadata_is_read_from_text_and_bytes() -> None:
+def test_headers_accept_text_and_bytes() -> None:
     assert read_headers(READ, [("traceparent", "x")]) is NO_HEADERS
-    found = read_headers(
+    headers = read_headers(
         READ,
         [
             ("x-metastore-max-lag", " .5 "),
@@ -34,7 +34,7 @@ def test_metadata_is_read_from_text_and_bytes() -> None:
             ("x-metastore-consistency", "Primary"),
         ],
     )
-    assert found == RequestHeaders(0.5, 16, Consistency.PRIMARY, True, True)
+    assert headers == RequestHeaders(0.5, 16, Consistency.PRIMARY, True, True)
 
 
 @pytest.mark.parametrize(
@@ -47,13 +47,13 @@ def test_metadata_is_read_from_text_and_bytes() -> None:
         ("want-lsn", ["0"]),
     ],
 )
-def test_a_value_that_does_not_parse_is_refused(header: str, values: list[str]) -> None:
+def test_malformed_value_is_rejected(header: str, values: list[str]) -> None:
     for value in values:
         with pytest.raises(InvalidArgument, match=f"x-metastore-{header}"):
             read_headers(READ, [(f"x-metastore-{header}", value)])
 
 
-def test_a_flag_that_is_false_is_like_none() -> None:
+def test_false_flag_equals_absent_flag() -> None:
     flags = [("x-metastore-allow-replica", "false"), ("x-metastore-want-lsn", "False")]
     assert read_headers(READ, flags) == NO_HEADERS
 
@@ -65,41 +65,41 @@ def test_a_flag_that_is_false_is_like_none() -> None:
         ("CreateIndex", {"allow-replica", "max-lag", "min-lsn", "consistency"}),
     ],
 )
-def test_a_header_that_does_not_concern_the_rpc_is_ignored(rpc: str, headers: set[str]) -> None:
+def test_inapplicable_header_is_ignored(rpc: str, headers: set[str]) -> None:
     for header in ("allow-replica", "want-lsn", "max-lag", "min-lsn", "consistency"):
-        wrong = [(f"x-metastore-{header}", "nonsense")]
+        metadata = [(f"x-metastore-{header}", "nonsense")]
         if header in headers:
-            assert read_headers(RPCS[rpc], wrong) is NO_HEADERS
+            assert read_headers(RPCS[rpc], metadata) is NO_HEADERS
         else:
             with pytest.raises(InvalidArgument, match=header):
-                read_headers(RPCS[rpc], wrong)
+                read_headers(RPCS[rpc], metadata)
 
 
-def test_a_header_with_two_values_is_refused() -> None:
-    twice = [("x-metastore-max-lag", "1"), ("x-metastore-max-lag", "2")]
-    with pytest.raises(InvalidArgument, match="must be given once"):
-        read_headers(READ, twice)
-    assert read_headers(READ, [twice[0], twice[0]]).max_lag == 1.0
+def test_conflicting_values_are_rejected() -> None:
+    conflicting = [("x-metastore-max-lag", "1"), ("x-metastore-max-lag", "2")]
+    with pytest.raises(InvalidArgument, match="conflicting values"):
+        read_headers(READ, conflicting)
+    assert read_headers(READ, [conflicting[0], conflicting[0]]).max_lag == 1.0
 
 
 @pytest.mark.parametrize("text", ["0/0", "0/FF", "16/B374D848", "FFFFFFFF/FFFFFFFF"])
-def test_positions_are_written_as_postgresql_does(text: str) -> None:
+def test_lsn_round_trip(text: str) -> None:
     assert format_lsn(parse_lsn(text) or 0) == text
 
 
-def test_lags_are_rounded_up_and_bounds_down() -> None:
+def test_lag_rounds_up_and_limit_rounds_down() -> None:
     assert (format_lag(0.2501), format_lag(0.0)) == ("0.251", "0.000")
-    assert (format_seconds(1 / 3), format_seconds(10.0)) == ("0.333333", "10")
+    assert (format_max_lag(1 / 3), format_max_lag(10.0)) == ("0.333333", "10")
 
 
 @pytest.mark.parametrize(
     ("text", "lag"),
     [("0.250", 0.25), ("12", 12.0), (None, None), ("", None), ("-1", None), ("nan", None)],
 )
-def test_the_lag_of_an_answer(text: str | None, lag: float | None) -> None:
+def test_parse_lag(text: str | None, lag: float | None) -> None:
     assert parse_lag(text) == lag
 
 
-@pytest.mark.parametrize("bound", [1e15, float("inf")])
-def test_a_bound_without_end_is_sent_as_a_number_that_nodes_accept(bound: float) -> None:
-    assert read_headers(READ, [("x-metastore-max-lag", format_seconds(bound))]).max_lag == 1e9
+@pytest.mark.parametrize("max_lag", [1e15, float("inf")])
+def test_huge_lag_limit_is_capped_to_a_valid_value(max_lag: float) -> None:
+    assert read_headers(READ, [("x-metastore-max-lag", format_max_lag(max_lag))]).max_lag == 1e9

@@ -1,37 +1,61 @@
-"""What follows each failure, in a table."""
+"""Tests for the retry policy."""
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
-from proxy.routing.retries import MAX_FAILURES, Failure, Next, Progress, after
+from proxy.routing.retries import (
+    MAX_BACKEND_FAILURES,
+    THROTTLED_RETRY_INTERVAL_SECONDS,
+    Failure,
+    RetryDecision,
+    RetryThrottle,
+    decide_retry,
+)
 
-F, N = Failure, Next
+decide_read = partial(decide_retry, is_read=True, time_left=1.0)
+decide_write = partial(decide_retry, is_read=False, time_left=1.0)
 
 
 @pytest.mark.parametrize(
     ("failure", "read", "write"),
     [
-        (F.UNSENT, N.WAIT, N.WAIT),
-        (F.LOST, N.ELSEWHERE, N.RAISE),
-        (F.BUSY, N.ELSEWHERE, N.RAISE),
-        (F.BEHIND, N.ELSEWHERE, N.RAISE),
-        (F.BACKEND, N.ELSEWHERE, N.RAISE),
-        (F.REQUEST, N.RAISE, N.RAISE),
-        (F.LATE, N.RAISE, N.RAISE),
+        (Failure.UNSENT, RetryDecision.ANY_BACKEND, RetryDecision.ANY_BACKEND),
+        (Failure.CONNECTION, RetryDecision.OTHER_BACKEND, RetryDecision.FAIL),
+        (Failure.BUSY, RetryDecision.OTHER_BACKEND, RetryDecision.FAIL),
+        (Failure.BEHIND, RetryDecision.OTHER_BACKEND, RetryDecision.FAIL),
+        (Failure.BACKEND, RetryDecision.OTHER_BACKEND, RetryDecision.FAIL),
+        (Failure.REQUEST, RetryDecision.FAIL, RetryDecision.FAIL),
+        (Failure.DEADLINE, RetryDecision.FAIL, RetryDecision.FAIL),
     ],
 )
-def test_what_follows_a_failure(failure: Failure, read: Next, write: Next) -> None:
-    assert after(failure, Progress(is_read=True, failures=[failure])) is read
-    assert after(failure, Progress(is_read=False, failures=[failure])) is write
+def test_first_failure(failure: Failure, read: RetryDecision, write: RetryDecision) -> None:
+    assert decide_read(failure, [failure]) is read
+    assert decide_write(failure, [failure]) is write
 
 
-def test_a_read_ends_with_its_time_and_after_some_backends_failed() -> None:
-    failed = [F.BACKEND] * MAX_FAILURES
-    assert after(F.BACKEND, Progress(is_read=True, failures=failed)) is N.RAISE
-    assert after(F.BACKEND, Progress(is_read=True, failures=failed[1:])) is N.ELSEWHERE
-    single = Progress(is_read=True, failures=[F.BACKEND], is_single=True)
-    assert after(F.BACKEND, single) is N.RAISE
-    # Backends that only had no room do not count.
-    assert after(F.BUSY, Progress(is_read=True, failures=[F.BUSY] * 9)) is N.ELSEWHERE
-    assert after(F.BACKEND, Progress(is_read=True, failures=failed[1:], time_left=0)) is N.RAISE
+def test_only_backend_failures_count_toward_the_limit() -> None:
+    failures = [Failure.BACKEND] * MAX_BACKEND_FAILURES
+    assert decide_read(Failure.BACKEND, failures) is RetryDecision.FAIL
+    assert decide_read(Failure.BACKEND, failures[1:]) is RetryDecision.OTHER_BACKEND
+    assert decide_read(Failure.BUSY, [Failure.BUSY] * 9) is RetryDecision.OTHER_BACKEND
+
+
+def test_read_is_not_retried_when_throttled_or_out_of_time() -> None:
+    assert decide_read(Failure.BACKEND, [Failure.BACKEND], is_throttled=True) is RetryDecision.FAIL
+    assert decide_read(Failure.BACKEND, [Failure.BACKEND], time_left=0.0) is RetryDecision.FAIL
+
+
+def test_throttle_allows_one_retry_per_interval_until_a_call_succeeds() -> None:
+    throttle = RetryThrottle()
+    throttle.record_failure([Failure.BACKEND], now=0.0)
+    assert throttle.try_acquire(0.0)
+
+    throttle.record_failure([Failure.BACKEND, Failure.BACKEND], now=0.0)
+    later = THROTTLED_RETRY_INTERVAL_SECONDS
+    assert [throttle.try_acquire(now) for now in (0.0, later, later)] == [False, True, False]
+
+    throttle.record_success()
+    assert throttle.try_acquire(later)

@@ -1,0 +1,149 @@
+"""The gRPC channel to one backend."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from functools import cache
+from typing import Any, Final
+
+import grpc
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+
+from proxy.client.options import ClientOptions
+from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
+from proxy.rpcs import Rpc
+from proxy.telemetry.calls import Metadata
+from proxy.tls import TlsFiles
+
+_PROXY_SERVICE: Final = "/metastore.proxy.v1.ProxyService"
+# Our nodes report `read.stale`. Quickwit's nodes only report their overall health ("").
+_HEALTH_SERVICES: Final = ("read.stale", "")
+
+_MAX_INT32: Final = 0x7FFFFFFF
+# Headroom for a message that is exactly at the size limit.
+_FRAMING_BYTES: Final = 64 * 1024
+# Quickwit does not truncate errors that list many splits.
+_MAX_METADATA_BYTES: Final = 64 * 1024
+
+
+class BackendChannel:
+    """A channel to one backend, shared by calls and monitoring.
+
+    Attributes:
+        tls_generation: The version of the TLS files in use. A channel never reloads them.
+        last_response_at: When a call last received a message or a request error, in monotonic
+            seconds. This distinguishes a busy node from a frozen one.
+        is_closed: Whether `close` has been called.
+    """
+
+    def __init__(
+        self, address: str, authority: str | None, options: ClientOptions, tls: TlsFiles | None
+    ) -> None:
+        self.tls_generation = 0 if tls is None else tls.generation
+        self.last_response_at = 0.0
+        self.is_closed = False
+        self._channel = create_channel(address, options, authority=authority, tls=tls)
+        self._unary_method: Any = cache(self._channel.unary_unary)
+        self._stream_method: Any = cache(self._channel.unary_stream)
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether a call can be sent immediately."""
+        return self._channel.get_state() is grpc.ChannelConnectivity.READY
+
+    async def close(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds for calls in flight, then cancel them."""
+        self.is_closed = True
+        await self._channel.close(timeout)
+
+    def send(self, rpc: Rpc, request: bytes, timeout: float, metadata: Metadata) -> Any:
+        """Start a metastore call and return grpcio's unary or streaming call object."""
+        get_method = self._stream_method if rpc.is_streaming else self._unary_method
+        return get_method(rpc.path)(request, timeout=timeout, metadata=metadata)
+
+    async def get_replication(self, timeout: float) -> pb.GetReplicationResponse:
+        """Fetch the node's role, WAL position and lag."""
+        method = self._unary_method(f"{_PROXY_SERVICE}/GetReplication")
+        return pb.GetReplicationResponse.FromString(await method(b"", timeout=timeout))
+
+    async def get_cluster_info(self, timeout: float) -> pb.GetClusterInfoResponse:
+        """Fetch the members of the node's cluster, even if it has no primary."""
+        method = self._unary_method(f"{_PROXY_SERVICE}/GetClusterInfo")
+        request = pb.GetClusterInfoRequest(without_primary=True).SerializeToString()
+        return pb.GetClusterInfoResponse.FromString(await method(request, timeout=timeout))
+
+    async def watch_health(self, *, wait_for_ready: bool) -> AsyncGenerator[bool, None]:
+        """Yield whether the node is healthy, initially and after every change.
+
+        A node without a health service counts as healthy for as long as it is connected.
+
+        Raises:
+            grpc.aio.AioRpcError: The connection failed or was lost.
+        """
+        method = self._stream_method(
+            "/grpc.health.v1.Health/Watch",
+            HealthCheckRequest.SerializeToString,
+            HealthCheckResponse.FromString,
+        )
+        for service in _HEALTH_SERVICES:
+            watch = method(HealthCheckRequest(service=service), wait_for_ready=wait_for_ready)
+            try:
+                async for response in watch:
+                    # grpcio yields None for a message that it cannot parse.
+                    status = None if response is None else response.status
+                    if service and status == HealthCheckResponse.SERVICE_UNKNOWN:
+                        break
+                    yield status == HealthCheckResponse.SERVING
+                else:
+                    return
+            except grpc.aio.AioRpcError as error:
+                if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                    await self._channel.channel_ready()
+                    yield True
+                    await self._channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
+                    return
+                if not service or error.code() is not grpc.StatusCode.NOT_FOUND:
+                    raise
+            finally:
+                watch.cancel()
+
+
+def create_channel(
+    address: str,
+    options: ClientOptions,
+    *,
+    authority: str | None = None,
+    tls: TlsFiles | None = None,
+) -> grpc.aio.Channel:
+    """Create a grpcio channel to `address`, which `authority`, if given, was resolved to."""
+    max_message_bytes = min(options.max_message_size + _FRAMING_BYTES, _MAX_INT32)
+    ping_interval = max(options.ping_interval, options.freshness_interval)
+    arguments: list[tuple[str, int | str]] = [
+        ("grpc.max_receive_message_length", max_message_bytes),
+        ("grpc.max_send_message_length", max_message_bytes),
+        ("grpc.max_metadata_size", _MAX_METADATA_BYTES),
+        ("grpc.absolute_max_metadata_size", 2 * _MAX_METADATA_BYTES),
+        # Do not advertise gzip, or Quickwit's nodes compress every response.
+        ("grpc.compression_enabled_algorithms_bitset", 1),
+        # By default, the reconnect backoff grows to two minutes.
+        ("grpc.initial_reconnect_backoff_ms", 100),
+        ("grpc.max_reconnect_backoff_ms", 1000),
+        # Despite its name, this is the timeout of a single connection attempt.
+        ("grpc.min_reconnect_backoff_ms", 1500),
+        ("grpc.keepalive_time_ms", round(min(1000 * ping_interval, _MAX_INT32))),
+        # This detects a stopped peer. `grpc.keepalive_timeout_ms` has no effect.
+        ("grpc.http2.ping_timeout_ms", 1000),
+        ("grpc.keepalive_permit_without_calls", 1),
+        ("grpc.http2.max_pings_without_data", 0),
+        # Clients in one process must not share a connection and its backoff state.
+        ("grpc.use_local_subchannel_pool", 1),
+        # Connect directly, even if the environment configures an HTTP proxy.
+        ("grpc.enable_http_proxy", 0),
+    ]
+    if authority is not None:
+        arguments.append(("grpc.default_authority", authority))
+    if tls is None:
+        return grpc.aio.insecure_channel(address, options=arguments)
+    # Later arguments override earlier ones.
+    arguments += tls.channel_options()
+    return grpc.aio.secure_channel(address, tls.channel_credentials(), options=arguments)

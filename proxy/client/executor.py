@@ -1,0 +1,326 @@
+"""Executes calls: selects a backend, sends the request and retries on failure.
+
+The decisions themselves are made by `proxy.routing`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import time
+from collections.abc import Mapping
+from typing import Final
+
+from proxy import errors
+from proxy.client.attempt import Attempt
+from proxy.client.call import ClientCall
+from proxy.client.failures import AttemptError
+from proxy.client.monitor import TopologyMonitor, log_fields
+from proxy.client.options import ClientOptions
+from proxy.client.topology import Topology
+from proxy.routing.backends import (
+    BackendRole,
+    BackendState,
+    BackendStatus,
+    BackendTraffic,
+    Eligibility,
+)
+from proxy.routing.circuit_breaker import CircuitBreaker
+from proxy.routing.consistency import parse_lsn
+from proxy.routing.requirements import ClientSession
+from proxy.routing.retries import Failure, RetryDecision, RetryThrottle, decide_retry
+from proxy.routing.selection import (
+    Route,
+    RoutingPolicy,
+    Selection,
+    backend_status,
+    check_eligibility,
+    select,
+)
+from proxy.telemetry.calls import ClientObserver, current_call
+
+log = logging.getLogger(__name__)
+
+# The backoff is random, so that calls that were rejected together do not return together.
+_BUSY_BACKOFF_RANGE_SECONDS: Final = (0.05, 0.2)
+
+
+class CallExecutor:
+    """Runs the attempts of each call against the monitor's current topology.
+
+    Attributes:
+        session: The WAL position that session-consistent reads must include.
+    """
+
+    def __init__(
+        self, monitor: TopologyMonitor, options: ClientOptions, observer: ClientObserver
+    ) -> None:
+        self.session = ClientSession()
+        self._monitor = monitor
+        self._options = options
+        self._observer = observer
+        self._throttle = RetryThrottle()
+        self._traffic: dict[str, BackendTraffic] = {}
+        # Each attempt keeps its counters, because its backend may be removed while it runs.
+        self._in_flight: dict[Attempt, BackendTraffic] = {}
+        monitor.subscribe(self._on_topology_update)
+
+    async def execute(self, call: ClientCall) -> Attempt:
+        """Try backends until one responds.
+
+        Returns:
+            The committed attempt. If it is a stream, the caller must `release` it when done.
+
+        Raises:
+            MetastoreError: No backend is available, or the last permitted attempt failed.
+        """
+        call.is_throttled = not self._throttle.try_acquire(call.started_at)
+        try:
+            while True:
+                attempt = self._start_attempt(call, await self._wait_for_backend(call))
+                try:
+                    await attempt.wait_for_response(self._options.stream_buffer_size)
+                except AttemptError as error:
+                    self._handle_failure(attempt, error.failure, error.error)
+                else:
+                    self._record_response(attempt)
+                    return attempt
+                finally:
+                    # Free the slot now, so that a stream whose caller stalls cannot hold it.
+                    if attempt.route is Route.FALLBACK:
+                        self._in_flight[attempt].fallbacks -= 1
+                    if attempt.is_complete or not attempt.is_committed:
+                        self.release(attempt)
+        except errors.MetastoreError:
+            self._throttle.record_failure(call.failures.values(), time.monotonic())
+            raise
+        finally:
+            if record := current_call.get():
+                record.attempts += len(call.attempted)
+
+    def release(self, attempt: Attempt) -> None:
+        """Finish an attempt, canceling it if it is still running. Idempotent."""
+        traffic = self._in_flight.pop(attempt, None)
+        if traffic is None:
+            return
+        traffic.in_flight -= 1
+        attempt.close()
+        if attempt.is_committed and attempt.call.updates_session:
+            # The position is a trailer, so it is unknown for a partially read stream.
+            lsn = attempt.info.lsn if attempt.is_complete else None
+            self.session.record(
+                None if lsn is None else parse_lsn(lsn),
+                from_primary=attempt.info.route in (Route.PRIMARY, Route.FALLBACK),
+                started_at=attempt.call.started_at,
+                now=time.monotonic(),
+            )
+
+    def abandon_all(self) -> None:
+        """Fail all attempts in flight."""
+        for attempt in list(self._in_flight):
+            attempt.abandon()
+
+    def check_open(self) -> None:
+        """Raise `Unavailable` if the client is closed."""
+        if not self._monitor.is_open:
+            raise errors.Unavailable("the client is closed; call `open()` or use `async with`")
+
+    # Status
+
+    @property
+    def policy(self) -> RoutingPolicy:
+        """The selection settings for the current topology."""
+        options = self._options
+        limit = options.fallback_concurrency if self._monitor.topology.expects_replicas else None
+        return RoutingPolicy(options.availability_zone, options.serve_stale, limit)
+
+    @property
+    def fallbacks(self) -> int:
+        """The number of fallback reads in flight."""
+        return sum(traffic.fallbacks for traffic in self._traffic.values())
+
+    def statuses(self) -> tuple[BackendStatus, ...]:
+        """Return a snapshot of all backends, primaries first."""
+        now = time.monotonic()
+        statuses = [
+            backend_status(backend, self._traffic[address], self._options.max_lag, now)
+            for address, backend in self._monitor.topology.backends.items()
+        ]
+        return tuple(sorted(statuses, key=lambda status: (status.role.value, status.address)))
+
+    def describe_backends(self) -> str:
+        """Summarize the state of discovery and of every backend, for an error message."""
+        discovery = self._monitor.discovery
+        statuses = self.statuses()
+        parts = []
+        primaries = [status for status in statuses if status.role is BackendRole.PRIMARY]
+        if all(primary.reason is Eligibility.STANDBY for primary in primaries):
+            parts.append(f"no primary is known: {discovery.no_primary_reason}")
+        parts.extend(f"{name}: {error}" for name, error in discovery.dns_errors.items())
+        for status in statuses:
+            role = "" if status.role is BackendRole.UNKNOWN else f"{status.role.value} "
+            state = "serving" if status.reason is Eligibility.ELIGIBLE else status.reason
+            parts.append(f"{role}{status.address}: {status.problem or state}")
+        return "; ".join(parts)
+
+    # Selection
+
+    def _select(self, call: ClientCall, failures: Mapping[str, Failure]) -> Selection | None:
+        return select(
+            self._monitor.topology.backends.values(),
+            call.requirements,
+            traffic=self._traffic,
+            failures=failures,
+            policy=self.policy,
+            now=time.monotonic(),
+        )
+
+    async def _wait_for_backend(self, call: ClientCall) -> Selection:
+        """Select a backend, waiting up to `connect_timeout` for one to start serving.
+
+        After that, a connected but unhealthy primary is accepted, since it can report the cause.
+        """
+        connect_deadline = min(call.started_at + self._options.connect_timeout, call.deadline)
+        while True:
+            self.check_open()
+            now = time.monotonic()
+            if now >= call.deadline:
+                raise call.timeout_error()
+            can_wait = now < connect_deadline
+            selection = self._select(call, call.failures)
+            if selection is not None:
+                if selection.backend.state is BackendState.SERVING or not can_wait:
+                    return selection
+            elif self._lacks_capacity(call):
+                await self._back_off(call)
+                continue
+            elif call.failures and call.last_error is not None:
+                raise call.last_error
+            elif not can_wait:
+                raise errors.Unavailable(
+                    f"no backend is available for {call.rpc.name}: {self.describe_backends()}"
+                )
+            await self._monitor.wait_for_update(connect_deadline - now)
+
+    def _lacks_capacity(self, call: ClientCall) -> bool:
+        """Return whether the call is blocked by overload, which may soon pass."""
+        if Failure.BUSY in call.failures.values():
+            return True
+        return call.requirements.allows_replica and not self.policy.allows_fallback(self._traffic)
+
+    async def _back_off(self, call: ClientCall) -> None:
+        """Wait briefly, then let the call return to the backends that were overloaded.
+
+        Raises:
+            TooManyRequests: The wait would exceed `busy_timeout` or the deadline.
+        """
+        now = time.monotonic()
+        if call.busy_since is None:
+            call.busy_since = now
+        backoff = random.uniform(*_BUSY_BACKOFF_RANGE_SECONDS)  # noqa: S311
+        if now + backoff > min(call.busy_since + self._options.busy_timeout, call.deadline):
+            if Failure.BUSY not in call.failures.values():
+                self._observer.fallback_rejected(call.rpc)
+            cause = None if call.last_error is None else call.last_error.__cause__
+            raise errors.TooManyRequests from cause
+        await asyncio.sleep(backoff)
+        call.failures = {
+            address: failure
+            for address, failure in call.failures.items()
+            if failure is not Failure.BUSY
+        }
+
+    # Attempts
+
+    def _start_attempt(self, call: ClientCall, selection: Selection) -> Attempt:
+        address = selection.backend.address
+        call.attempted.append(address)
+        attempt = Attempt(call, selection, self._monitor.channel(address), self._observer)
+        traffic = self._traffic[address]
+        traffic.in_flight += 1
+        if selection.route is Route.FALLBACK:
+            traffic.fallbacks += 1
+        traffic.breaker.record_start(time.monotonic())
+        self._in_flight[attempt] = traffic
+        return attempt
+
+    def _record_response(self, attempt: Attempt) -> None:
+        """Credit the backend that responded, and charge those that failed the same call."""
+        self._throttle.record_success()
+        self._in_flight[attempt].breaker.record_success()
+        for address, failure in attempt.call.failures.items():
+            backend = self._monitor.topology.backends.get(address)
+            if backend is None or failure is not Failure.BACKEND:
+                continue
+            if self._traffic[address].breaker.record_failure(time.monotonic()):
+                log.warning("backend ejected after repeated failures", extra=log_fields(backend))
+                self._observer.ejected(address, backend.role)
+
+    def _handle_failure(
+        self, attempt: Attempt, failure: Failure, error: errors.MetastoreError
+    ) -> None:
+        """Record a failed attempt, and raise `error` unless the call may be retried."""
+        call = attempt.call
+        address = attempt.backend.address
+        call.last_error = error
+        if failure is Failure.UNSENT:
+            self._monitor.check_connection(address)
+        else:
+            call.failures[address] = failure
+        if failure is Failure.REQUEST:
+            # An error such as NotFound is a valid response from a working backend.
+            self._record_response(attempt)
+
+        decision = decide_retry(
+            failure,
+            call.failures.values(),
+            is_read=call.rpc.is_read,
+            time_left=call.deadline - time.monotonic(),
+            is_throttled=call.is_throttled,
+        )
+        if decision is RetryDecision.FAIL:
+            raise error
+        if decision is RetryDecision.OTHER_BACKEND:
+            self._observer.retried(call.rpc)
+        if self._became_stale(attempt):
+            # The replica remains a candidate for a stale response.
+            call.failures.pop(address, None)
+
+    def _became_stale(self, attempt: Attempt) -> bool:
+        """Return whether the replica crossed the lag limit during the attempt."""
+        backend = self._monitor.topology.backends.get(attempt.backend.address)
+        if backend is None or attempt.route is not Route.REPLICA:
+            return False
+        eligibility = check_eligibility(
+            backend, self._in_flight[attempt], attempt.call.requirements, time.monotonic()
+        )
+        return eligibility is Eligibility.TOO_OLD
+
+    # Topology updates
+
+    def _on_topology_update(self, previous: Topology, current: Topology) -> None:
+        self._traffic = {
+            address: self._traffic.get(address) or BackendTraffic() for address in current.backends
+        }
+        if current.primary_history.replacements != previous.primary_history.replacements:
+            self.session.invalidate()
+        for address, backend in current.backends.items():
+            old = previous.backends.get(address)
+            if backend.state is BackendState.SERVING and old and old.state is not backend.state:
+                self._traffic[address].breaker = CircuitBreaker()
+            # A draining replica finishes its calls, but they hang on an unresponsive node, and a
+            # primary node holds them while it waits for its database.
+            may_hang = backend.problem is not None or backend.role is BackendRole.PRIMARY
+            if backend.state is BackendState.NOT_SERVING and may_hang:
+                self._reroute_reads(address)
+
+    def _reroute_reads(self, address: str) -> None:
+        """Abandon the uncommitted reads on a backend if another one can serve them."""
+        for attempt in list(self._in_flight):
+            call = attempt.call
+            if attempt.backend.address != address or attempt.is_committed or not call.rpc.is_read:
+                continue
+            alternative = self._select(call, {**call.failures, address: Failure.CONNECTION})
+            if alternative is not None and alternative.backend.state is BackendState.SERVING:
+                attempt.abandon()

@@ -1,0 +1,271 @@
+"""Keeps the client's topology up to date."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from proxy.client.channel import BackendChannel
+from proxy.client.discovery import Discovery
+from proxy.client.options import ClientOptions
+from proxy.client.topology import Topology, update_topology
+from proxy.client.watcher import BackendWatcher, with_jitter
+from proxy.routing.backends import Backend, BackendRole, BackendState, DiscoveredBackend
+from proxy.tls import TlsFiles
+
+log = logging.getLogger(__name__)
+
+_CLUSTER_QUERY_INTERVAL_SECONDS: Final = 1.0
+_RETRY_INTERVAL_SECONDS: Final = 0.5
+_TLS_CHECK_INTERVAL_SECONDS: Final = 1.0
+_TLS_CONNECT_TIMEOUT_SECONDS: Final = 5.0
+
+# Receives the previous and the new topology.
+TopologyListener = Callable[[Topology, Topology], None]
+
+
+class TopologyMonitor:
+    """Runs discovery and one watcher per backend, and publishes the resulting topology.
+
+    Attributes:
+        topology: The current topology. It is replaced, never modified.
+        discovery: Determines which backends to watch.
+        is_open: Whether the monitor is running.
+    """
+
+    def __init__(self, discovery: Discovery, options: ClientOptions, tls: TlsFiles | None) -> None:
+        self.topology = Topology(expects_replicas=discovery.has_replicas)
+        self.discovery = discovery
+        self.is_open = False
+        self._options = options
+        self._tls = tls
+        self._owns_tls = False
+        self._watchers: dict[str, BackendWatcher] = {}
+        self._listeners: list[TopologyListener] = [_log_changes]
+        self._updated = asyncio.Event()
+        self._loops: list[asyncio.Task[None]] = []
+        self._draining: set[asyncio.Task[None]] = set()
+
+    async def open(self) -> None:
+        """Start monitoring, and wait up to `settle_timeout` for the first results. Idempotent."""
+        if self.is_open:
+            return
+        self.is_open = True
+        if self._tls is not None:
+            # Files that are already loaded belong to a node, which reloads them itself.
+            self._owns_tls = self._owns_tls or self._tls.generation == 0
+            if self._owns_tls:
+                await asyncio.to_thread(self._tls.load)
+                self._start_loop(self._tls.watch)
+            self._start_loop(partial(self._rotate_certificates, self._tls))
+        await self.discovery.open(self._sync_watchers)
+        self._sync_watchers()
+        if self.discovery.has_names:
+            self._start_loop(self._resolve_names)
+        if self.discovery.has_seeds:
+            self._start_loop(self._query_cluster)
+        await self.wait_until(
+            lambda: self.discovery.is_complete and not self.topology.is_connecting(),
+            self._options.settle_timeout,
+        )
+
+    async def close(self, timeout: float) -> None:
+        """Stop monitoring, and wait up to `timeout` seconds for channels to drain. Idempotent."""
+        self.is_open = False
+        for task in self._loops:
+            task.cancel()
+        await asyncio.gather(*self._loops, return_exceptions=True)
+        self._loops.clear()
+        await self.discovery.close()
+        for watcher in self._watchers.values():
+            self._drain(watcher, timeout)
+        self._watchers.clear()
+        self._publish()
+        if self._draining:
+            await asyncio.wait(self._draining, timeout=timeout)
+
+    async def wait_closed(self) -> None:
+        """Wait until all channels are closed, including those of previously removed backends."""
+        await asyncio.gather(*self._draining)
+
+    def subscribe(self, listener: TopologyListener) -> None:
+        """Call `listener` after every update. Listeners run in the order they subscribed."""
+        self._listeners.append(listener)
+
+    def channel(self, address: str) -> BackendChannel:
+        """Return the channel to a backend in the current topology."""
+        return self._watchers[address].channel
+
+    def check_connection(self, address: str) -> None:
+        """Mark a backend as down if it is disconnected. A call may notice before the watcher."""
+        watcher = self._watchers.get(address)
+        if watcher is not None and not watcher.channel.is_connected:
+            watcher.mark_down("connection lost")
+
+    async def wait_until(self, condition: Callable[[], bool], timeout: float | None) -> None:
+        """Wait until `condition` holds or `timeout` expires, checking after every update."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                while not condition():
+                    await self._updated.wait()
+
+    async def wait_for_update(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds for the next update."""
+        current = self.topology
+        await self.wait_until(lambda: self.topology is not current, timeout)
+
+    def _publish(self) -> None:
+        previous = self.topology
+        backends = [watcher.backend for watcher in self._watchers.values()]
+        self.topology = update_topology(previous, backends)
+        # Wake up the current waiters only.
+        self._updated.set()
+        self._updated.clear()
+        for listener in self._listeners:
+            try:
+                listener(previous, self.topology)
+            except Exception:
+                log.exception("topology listener failed")
+
+    # Watchers
+
+    def _sync_watchers(self) -> None:
+        """Start watching new backends, and drain those that were removed or redefined."""
+        if not self.is_open:
+            return
+        discovered = self.discovery.backends(self._watchers.values())
+        for address, watcher in list(self._watchers.items()):
+            old = watcher.discovered
+            new = discovered.get(address)
+            if not new or new.role is not old.role or new.authority not in (None, old.authority):
+                del self._watchers[address]
+                self._drain(watcher, self._options.drain_timeout)
+        for address, backend in discovered.items():
+            if address not in self._watchers:
+                self._watchers[address] = self._start_watcher(address, backend)
+        self._publish()
+
+    def _start_watcher(self, address: str, discovered: DiscoveredBackend) -> BackendWatcher:
+        return BackendWatcher(
+            address,
+            discovered,
+            BackendChannel(address, discovered.authority, self._options, self._tls),
+            poll_interval=self._options.freshness_interval,
+            on_update=self._publish,
+            wait_for_primaries=self._wait_for_primaries,
+        )
+
+    async def _wait_for_primaries(self) -> None:
+        await self.wait_until(
+            lambda: not self.topology.is_connecting(BackendRole.PRIMARY),
+            self._options.settle_timeout,
+        )
+
+    def _drain(self, watcher: BackendWatcher, timeout: float) -> None:
+        """Close a watcher in the background, once the calls on its channel have finished."""
+        task = asyncio.create_task(watcher.close(timeout), name="metastore-client drain")
+        self._draining.add(task)
+        task.add_done_callback(self._draining.discard)
+
+    # Background loops
+
+    def _start_loop(self, iteration: Callable[[], Awaitable[None]]) -> None:
+        """Run `iteration`, which must pace itself, repeatedly until the monitor is closed."""
+
+        async def run() -> None:
+            while True:
+                try:
+                    await iteration()
+                except Exception:
+                    log.exception("client background task failed; retrying")
+                    await asyncio.sleep(_RETRY_INTERVAL_SECONDS)
+
+        self._loops.append(asyncio.create_task(run(), name="metastore-client monitor"))
+
+    async def _resolve_names(self) -> None:
+        await self.discovery.resolve_names()
+        self._sync_watchers()
+        if self.discovery.dns_errors:
+            await self._wait_for_rediscovery(_RETRY_INTERVAL_SECONDS)
+        else:
+            await self._wait_for_rediscovery(self._options.resolve_interval)
+
+    async def _query_cluster(self) -> None:
+        def can_query() -> bool:
+            has_node = any(backend.has_proxy_service for backend in self.topology.backends.values())
+            return has_node or not self.topology.is_connecting()
+
+        await self.wait_until(can_query, timeout=None)
+        await self.discovery.query_cluster(self._watchers.values())
+        self._sync_watchers()
+        await self._wait_for_rediscovery(_CLUSTER_QUERY_INTERVAL_SECONDS)
+
+    async def _wait_for_rediscovery(self, interval: float) -> None:
+        """Wait for `interval`, or until a backend goes down and may have been replaced."""
+
+        def down_addresses() -> set[str]:
+            backends = self.topology.backends.values()
+            return {backend.address for backend in backends if backend.state is BackendState.DOWN}
+
+        already_down = down_addresses()
+        await self.wait_until(lambda: bool(down_addresses() - already_down), with_jitter(interval))
+
+    async def _rotate_certificates(self, tls: TlsFiles) -> None:
+        for watcher in list(self._watchers.values()):
+            if watcher.channel.tls_generation != tls.generation:
+                await self._reconnect(watcher)
+        await asyncio.sleep(with_jitter(_TLS_CHECK_INTERVAL_SECONDS))
+
+    async def _reconnect(self, old: BackendWatcher) -> None:
+        """Replace a backend's channel. Calls use the old one until the new one is connected."""
+        address = old.backend.address
+        new = self._start_watcher(address, old.discovered)
+        unused = new
+        try:
+            await self.wait_until(
+                lambda: new.backend.state is not BackendState.CONNECTING,
+                _TLS_CONNECT_TIMEOUT_SECONDS,
+            )
+            if self._watchers.get(address) is not old:
+                return
+            if old.backend.is_connected and not new.backend.is_connected:
+                log.warning(
+                    "cannot connect with the new TLS files; keeping the existing connection",
+                    extra=log_fields(new.backend),
+                )
+                return
+            self._watchers[address] = new
+            unused = old
+            self._publish()
+        finally:
+            self._drain(unused, self._options.drain_timeout)
+
+
+def log_fields(backend: Backend) -> dict[str, str]:
+    """Return the structured log fields that describe a backend."""
+    fields = {"backend": backend.address, "backend_role": backend.role.value}
+    if backend.problem is not None:
+        fields["reason"] = backend.problem
+    return fields
+
+
+def _log_changes(previous: Topology, current: Topology) -> None:
+    for address in previous.backends.keys() - current.backends.keys():
+        log.info("backend removed", extra=log_fields(previous.backends[address]))
+    for address, backend in current.backends.items():
+        old = previous.backends.get(address)
+        if old is None:
+            log.info("backend added", extra=log_fields(backend))
+            continue
+        if backend.state is not old.state:
+            fields = {**log_fields(backend), "state": backend.state.value}
+            log.info("backend state changed", extra=fields)
+        if backend.is_foreign and not old.is_foreign:
+            log.error(
+                "ignoring a backend that serves another cluster's database",
+                extra=log_fields(backend),
+            )

@@ -1,0 +1,261 @@
+"""The raw metastore RPCs, available as `MetastoreClient.rpc`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from functools import partial
+from typing import Generic, Protocol, TypeVar, Unpack, cast
+
+from google.protobuf.message import DecodeError, Message
+
+from proxy import errors
+from proxy.client.call import ClientCall
+from proxy.client.executor import CallExecutor
+from proxy.client.failures import AttemptError
+from proxy.client.options import CallOptions
+from proxy.client.responses import Response, ResponseInfo, ResponseStream
+from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.routing.consistency import Consistency
+from proxy.routing.requirements import ClientSession
+from proxy.routing.retries import Failure
+from proxy.rpcs import RPCS, Rpc
+
+T = TypeVar("T")
+Request_contra = TypeVar("Request_contra", bound=Message, contravariant=True)
+Response_co = TypeVar("Response_co", bound=Message, covariant=True)
+
+
+class UnaryMethod(Protocol[Request_contra, Response_co]):
+    """The signature of a unary RPC method."""
+
+    async def __call__(
+        self, request: Request_contra, **options: Unpack[CallOptions]
+    ) -> Response[Response_co]:
+        """Send `request` and return the response."""
+
+
+class _Unary(Generic[Request_contra, Response_co]):
+    """A descriptor that exposes `RpcClient.call` as a typed method for one RPC."""
+
+    def __init__(self, rpc_name: str) -> None:
+        self._rpc_name = rpc_name
+
+    def __get__(self, client: RpcClient, owner: type) -> UnaryMethod[Request_contra, Response_co]:
+        method = partial(RpcClient.call, client, self._rpc_name)
+        return cast("UnaryMethod[Request_contra, Response_co]", method)
+
+
+class RpcClient:
+    """One method per metastore RPC, using Quickwit's protobuf messages.
+
+    Every method accepts `CallOptions` and raises `MetastoreError` if the call fails.
+
+    Example:
+        response = await metastore.rpc.index_metadata(IndexMetadataRequest(index_id="hdfs-logs"))
+        print(response.served_by, response.message.index_metadata_serialized_json)
+    """
+
+    # Reads
+    index_metadata = _Unary[pb.IndexMetadataRequest, pb.IndexMetadataResponse]("IndexMetadata")
+    indexes_metadata = _Unary[pb.IndexesMetadataRequest, pb.IndexesMetadataResponse](
+        "IndexesMetadata"
+    )
+    list_indexes_metadata = _Unary[pb.ListIndexesMetadataRequest, pb.ListIndexesMetadataResponse](
+        "ListIndexesMetadata"
+    )
+    list_index_stats = _Unary[pb.ListIndexStatsRequest, pb.ListIndexStatsResponse]("ListIndexStats")
+    list_stale_splits = _Unary[pb.ListStaleSplitsRequest, pb.ListSplitsResponse]("ListStaleSplits")
+    last_delete_opstamp = _Unary[pb.LastDeleteOpstampRequest, pb.LastDeleteOpstampResponse](
+        "LastDeleteOpstamp"
+    )
+    list_delete_tasks = _Unary[pb.ListDeleteTasksRequest, pb.ListDeleteTasksResponse](
+        "ListDeleteTasks"
+    )
+    list_shards = _Unary[pb.ListShardsRequest, pb.ListShardsResponse]("ListShards")
+    get_index_template = _Unary[pb.GetIndexTemplateRequest, pb.GetIndexTemplateResponse](
+        "GetIndexTemplate"
+    )
+    find_index_template_matches = _Unary[
+        pb.FindIndexTemplateMatchesRequest, pb.FindIndexTemplateMatchesResponse
+    ]("FindIndexTemplateMatches")
+    list_index_templates = _Unary[pb.ListIndexTemplatesRequest, pb.ListIndexTemplatesResponse](
+        "ListIndexTemplates"
+    )
+    list_metrics_splits = _Unary[pb.ListMetricsSplitsRequest, pb.ListMetricsSplitsResponse](
+        "ListMetricsSplits"
+    )
+    list_sketch_splits = _Unary[pb.ListSketchSplitsRequest, pb.ListSketchSplitsResponse](
+        "ListSketchSplits"
+    )
+
+    # Writes
+    create_index = _Unary[pb.CreateIndexRequest, pb.CreateIndexResponse]("CreateIndex")
+    update_index = _Unary[pb.UpdateIndexRequest, pb.IndexMetadataResponse]("UpdateIndex")
+    delete_index = _Unary[pb.DeleteIndexRequest, pb.EmptyResponse]("DeleteIndex")
+    stage_splits = _Unary[pb.StageSplitsRequest, pb.EmptyResponse]("StageSplits")
+    publish_splits = _Unary[pb.PublishSplitsRequest, pb.EmptyResponse]("PublishSplits")
+    mark_splits_for_deletion = _Unary[pb.MarkSplitsForDeletionRequest, pb.EmptyResponse](
+        "MarkSplitsForDeletion"
+    )
+    delete_splits = _Unary[pb.DeleteSplitsRequest, pb.EmptyResponse]("DeleteSplits")
+    update_splits_delete_opstamp = _Unary[
+        pb.UpdateSplitsDeleteOpstampRequest, pb.UpdateSplitsDeleteOpstampResponse
+    ]("UpdateSplitsDeleteOpstamp")
+    add_source = _Unary[pb.AddSourceRequest, pb.EmptyResponse]("AddSource")
+    update_source = _Unary[pb.UpdateSourceRequest, pb.EmptyResponse]("UpdateSource")
+    toggle_source = _Unary[pb.ToggleSourceRequest, pb.EmptyResponse]("ToggleSource")
+    delete_source = _Unary[pb.DeleteSourceRequest, pb.EmptyResponse]("DeleteSource")
+    reset_source_checkpoint = _Unary[pb.ResetSourceCheckpointRequest, pb.EmptyResponse](
+        "ResetSourceCheckpoint"
+    )
+    create_delete_task = _Unary[pb.DeleteQuery, pb.DeleteTask]("CreateDeleteTask")
+    open_shards = _Unary[pb.OpenShardsRequest, pb.OpenShardsResponse]("OpenShards")
+    acquire_shards = _Unary[pb.AcquireShardsRequest, pb.AcquireShardsResponse]("AcquireShards")
+    delete_shards = _Unary[pb.DeleteShardsRequest, pb.DeleteShardsResponse]("DeleteShards")
+    prune_shards = _Unary[pb.PruneShardsRequest, pb.EmptyResponse]("PruneShards")
+    create_index_template = _Unary[pb.CreateIndexTemplateRequest, pb.EmptyResponse](
+        "CreateIndexTemplate"
+    )
+    delete_index_templates = _Unary[pb.DeleteIndexTemplatesRequest, pb.EmptyResponse](
+        "DeleteIndexTemplates"
+    )
+    get_cluster_identity = _Unary[pb.GetClusterIdentityRequest, pb.GetClusterIdentityResponse](
+        "GetClusterIdentity"
+    )
+    stage_metrics_splits = _Unary[pb.StageMetricsSplitsRequest, pb.EmptyResponse](
+        "StageMetricsSplits"
+    )
+    publish_metrics_splits = _Unary[pb.PublishMetricsSplitsRequest, pb.EmptyResponse](
+        "PublishMetricsSplits"
+    )
+    mark_metrics_splits_for_deletion = _Unary[
+        pb.MarkMetricsSplitsForDeletionRequest, pb.EmptyResponse
+    ]("MarkMetricsSplitsForDeletion")
+    delete_metrics_splits = _Unary[pb.DeleteMetricsSplitsRequest, pb.EmptyResponse](
+        "DeleteMetricsSplits"
+    )
+    stage_sketch_splits = _Unary[pb.StageSketchSplitsRequest, pb.EmptyResponse]("StageSketchSplits")
+    publish_sketch_splits = _Unary[pb.PublishSketchSplitsRequest, pb.EmptyResponse](
+        "PublishSketchSplits"
+    )
+    mark_sketch_splits_for_deletion = _Unary[
+        pb.MarkSketchSplitsForDeletionRequest, pb.EmptyResponse
+    ]("MarkSketchSplitsForDeletion")
+    delete_sketch_splits = _Unary[pb.DeleteSketchSplitsRequest, pb.EmptyResponse](
+        "DeleteSketchSplits"
+    )
+
+    def __init__(
+        self,
+        executor: CallExecutor,
+        *,
+        allow_writes: bool,
+        consistency: Consistency,
+        max_lag: float | None,
+    ) -> None:
+        self._executor = executor
+        self._allow_writes = allow_writes
+        self._consistency = consistency
+        self._max_lag = max_lag
+
+    def list_splits(
+        self, request: pb.ListSplitsRequest, **options: Unpack[CallOptions]
+    ) -> ResponseStream[pb.ListSplitsResponse]:
+        """Stream the splits that match a query, in batches."""
+        stream = self.stream("ListSplits", request, **options)
+        return cast("ResponseStream[pb.ListSplitsResponse]", stream)
+
+    async def call(
+        self, rpc_name: str, request: Message, **options: Unpack[CallOptions]
+    ) -> Response[Message]:
+        """Call a unary RPC by name, such as `IndexMetadata`.
+
+        Raises:
+            ValueError: There is no such unary RPC.
+            TypeError: `request` has the wrong type for the RPC.
+        """
+        rpc = _find_rpc(rpc_name, request, is_streaming=False)
+        call = self._new_call(rpc, request.SerializeToString(), self._executor.session, options)
+        return await self._execute_unary(call, rpc.response_type.FromString)
+
+    def stream(
+        self, rpc_name: str, request: Message, **options: Unpack[CallOptions]
+    ) -> ResponseStream[Message]:
+        """Call a streaming RPC by name. Arguments are validated as in `call`."""
+        rpc = _find_rpc(rpc_name, request, is_streaming=True)
+        serialized = request.SerializeToString()
+        new_call = partial(self._new_call, rpc, serialized, self._executor.session, options)
+        return ResponseStream(self._execute_stream(new_call, rpc.response_type.FromString))
+
+    async def call_raw(
+        self, rpc: Rpc, request: bytes, **options: Unpack[CallOptions]
+    ) -> Response[bytes]:
+        """Forward a serialized unary request. It does not affect this client's session."""
+        return await self._execute_unary(self._new_call(rpc, request, None, options), bytes)
+
+    def stream_raw(
+        self, rpc: Rpc, request: bytes, **options: Unpack[CallOptions]
+    ) -> ResponseStream[bytes]:
+        """Forward a serialized streaming request. It does not affect this client's session."""
+        new_call = partial(self._new_call, rpc, request, None, options)
+        return ResponseStream(self._execute_stream(new_call, bytes))
+
+    def _new_call(
+        self, rpc: Rpc, request: bytes, session: ClientSession | None, options: CallOptions
+    ) -> ClientCall:
+        if not rpc.is_read and not self._allow_writes:
+            raise errors.Forbidden(
+                f"{rpc.name} is a write; create the client with `allow_writes=True`"
+            )
+        return ClientCall(
+            rpc,
+            request,
+            session,
+            client_consistency=self._consistency,
+            client_max_lag=self._max_lag,
+            **options,
+        )
+
+    async def _execute_unary(self, call: ClientCall, parse: Callable[[bytes], T]) -> Response[T]:
+        attempt = await self._executor.execute(call)
+        message = _parse_message(await attempt.read() or b"", parse, attempt.info)
+        return Response(**vars(attempt.info), message=message)
+
+    async def _execute_stream(
+        self, new_call: Callable[[], ClientCall], parse: Callable[[bytes], T]
+    ) -> AsyncGenerator[tuple[T | None, ResponseInfo], None]:
+        # The call is created here so that its timeout starts with the first read.
+        call = new_call()
+        attempt = await self._executor.execute(call)
+        message_count = 0
+        try:
+            while (message := await attempt.read()) is not None:
+                yield _parse_message(message, parse, attempt.info), attempt.info
+                message_count += 1
+        except AttemptError as failed:
+            if failed.failure in (Failure.REQUEST, Failure.DEADLINE):
+                raise failed.error from failed.error.__cause__
+            raise errors.Unavailable(
+                f"{call.rpc.name} was interrupted after {message_count} messages from "
+                f"{attempt.backend.address} and must be retried: {failed.error}"
+            ) from failed.error.__cause__
+        finally:
+            self._executor.release(attempt)
+        yield None, attempt.info
+
+
+def _find_rpc(name: str, request: Message, *, is_streaming: bool) -> Rpc:
+    rpc = RPCS.get(name)
+    if rpc is None or rpc.is_streaming != is_streaming:
+        kind = "streaming" if is_streaming else "unary"
+        raise ValueError(f"unknown {kind} RPC {name!r}")
+    if not isinstance(request, rpc.request_type):
+        raise TypeError(f"{name} expects {rpc.request_type.__name__}, got {type(request).__name__}")
+    return rpc
+
+
+def _parse_message(data: bytes, parse: Callable[[bytes], T], info: ResponseInfo) -> T:
+    try:
+        return parse(data)
+    except DecodeError as error:
+        raise errors.Internal(f"malformed response from {info.served_by}") from error

@@ -1,0 +1,225 @@
+"""Tracks the health and replication state of one backend."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
+from dataclasses import replace
+from typing import Final
+
+import grpc
+
+from proxy.client.channel import BackendChannel
+from proxy.client.failures import describe_connection_error, is_connection_recycled
+from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
+from proxy.roles import Role
+from proxy.routing.backends import Backend, BackendRole, BackendState, DiscoveredBackend
+from proxy.routing.consistency import parse_lsn
+from proxy.routing.freshness import Freshness, LagSource
+from proxy.routing.replication import ReplicationReport, merge_reports
+
+log = logging.getLogger(__name__)
+
+# A node that responds to neither a poll nor any call for this long is considered unresponsive.
+POLL_TIMEOUT_SECONDS: Final = 1.0
+# Back off before reconnecting if the previous connection was shorter than this.
+_STABLE_CONNECTION_SECONDS: Final = 1.0
+_RECONNECT_BACKOFF_SECONDS: Final = 0.1
+
+_BACKEND_ROLES: Final = {
+    Role.READ_REPLICA.value: BackendRole.REPLICA,
+    Role.ROUTER.value: BackendRole.ROUTER,
+}
+
+
+class BackendWatcher:
+    """Watches a backend's health service and polls its WAL position until closed.
+
+    Attributes:
+        discovered: How discovery described the backend.
+        channel: The channel to the backend, which the watcher owns.
+        backend: The latest description of the backend.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        discovered: DiscoveredBackend,
+        channel: BackendChannel,
+        *,
+        poll_interval: float,
+        on_update: Callable[[], None],
+        wait_for_primaries: Callable[[], Awaitable[object]],
+    ) -> None:
+        """Start watching.
+
+        Args:
+            address: The backend's gRPC address.
+            discovered: How discovery described the backend.
+            channel: A channel to `address`.
+            poll_interval: Seconds between polls.
+            on_update: Called after every poll and state change.
+            wait_for_primaries: Awaited before a replica enters service. A replica of another
+                cluster can be recognized only after a primary has been polled.
+        """
+        self.discovered = discovered
+        self.channel = channel
+        self.backend = Backend(address, discovered.role, discovered.node_id, discovered.zone)
+        self._poll_interval = poll_interval
+        self._on_update = on_update
+        self._wait_for_primaries = wait_for_primaries
+        # The state of the current connection.
+        self._is_healthy = False
+        self._has_polled = False
+        self._poll_problem: str | None = None
+        self._task = asyncio.create_task(self._run(), name=f"metastore-client {address}")
+
+    async def close(self, timeout: float) -> None:
+        """Stop watching, and close the channel after giving its calls `timeout` seconds."""
+        self._task.cancel()
+        await asyncio.wait({self._task})
+        await self.channel.close(timeout)
+
+    def mark_down(self, problem: str) -> None:
+        """Record that the connection was lost."""
+        self.backend = replace(self.backend, state=BackendState.DOWN, problem=problem)
+        if self.backend.role is BackendRole.REPLICA:
+            # After reconnecting, the address may lead to a different database.
+            self.backend = replace(self.backend, report=None)
+        self._on_update()
+
+    async def _run(self) -> None:
+        is_failing = False
+        while True:
+            started_at = time.monotonic()
+            try:
+                # Report the first failure immediately, then let the channel retry on its own.
+                await self._watch_connection(wait_for_ready=is_failing)
+            except Exception:
+                # A bug must not freeze the backend in its last state.
+                log.exception("backend monitoring failed", extra={"backend": self.backend.address})
+                self.mark_down("monitoring failed; see the client's log")
+            is_failing = time.monotonic() - started_at < _STABLE_CONNECTION_SECONDS
+            if is_failing:
+                await asyncio.sleep(with_jitter(_RECONNECT_BACKOFF_SECONDS))
+
+    async def _watch_connection(self, *, wait_for_ready: bool) -> None:
+        """Track health and replication for the lifetime of one connection."""
+        self._has_polled = False
+        self._poll_problem = None
+        polling: asyncio.Task[None] | None = None
+        health_updates = self.channel.watch_health(wait_for_ready=wait_for_ready)
+        async with asyncio.TaskGroup() as tasks, aclosing(health_updates):
+            try:
+                async for is_healthy in health_updates:
+                    self._is_healthy = is_healthy
+                    if polling is None:
+                        polling = tasks.create_task(self._poll_periodically())
+                    if self._has_polled:
+                        self._publish_state()
+                self.mark_down("the node closed the health stream")
+            except grpc.aio.AioRpcError as error:
+                if not is_connection_recycled(error):
+                    self.mark_down(describe_connection_error(error))
+            finally:
+                if polling is not None:
+                    polling.cancel()
+
+    def _publish_state(self) -> None:
+        is_serving = self._is_healthy and self._poll_problem is None
+        state = BackendState.SERVING if is_serving else BackendState.NOT_SERVING
+        self.backend = replace(self.backend, state=state, problem=self._poll_problem)
+        self._on_update()
+
+    async def _poll_periodically(self) -> None:
+        while True:
+            supports_polling = await self._poll()
+            if not self._has_polled and self.backend.role is BackendRole.REPLICA:
+                await self._wait_for_primaries()
+            self._has_polled = True
+            self._publish_state()
+            if not supports_polling:
+                return
+            await asyncio.sleep(with_jitter(self._poll_interval))
+
+    async def _poll(self) -> bool:
+        """Call `GetReplication` once. Return False if the node does not implement it."""
+        requested_at = time.monotonic()
+        try:
+            response = await self.channel.get_replication(POLL_TIMEOUT_SECONDS)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                self._record_quickwit_node()
+                return False
+            # A timeout that fires late suggests that this process was stalled, not the node.
+            was_stalled = time.monotonic() - requested_at > 1.5 * POLL_TIMEOUT_SECONDS
+            if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and not was_stalled:
+                self._suspect(f"no response for {POLL_TIMEOUT_SECONDS:g} s", since=requested_at)
+        else:
+            self._record_response(response, requested_at)
+        return True
+
+    def _record_quickwit_node(self) -> None:
+        """Record a node that reports nothing about itself. It is assumed to be a primary."""
+        self._poll_problem = None
+        self.backend = replace(
+            self.backend,
+            role=self._role_or(BackendRole.PRIMARY),
+            has_proxy_service=False,
+            has_database=True,
+        )
+
+    def _record_response(self, response: pb.GetReplicationResponse, requested_at: float) -> None:
+        reported_role = _BACKEND_ROLES.get(response.role, BackendRole.PRIMARY)
+        is_replica = reported_role is BackendRole.REPLICA
+        # A replica node that reports a lag without a database is serving from its cache.
+        has_data = response.database_reachable or (is_replica and response.HasField("lag"))
+        report = self.backend.report
+        if has_data:
+            report = merge_reports(report, _parse_report(response, requested_at))
+        self.backend = replace(
+            self.backend,
+            role=self._role_or(reported_role),
+            node_id=response.node_id,
+            zone=response.availability_zone,
+            has_proxy_service=True,
+            has_database=response.database_reachable,
+            report=report,
+        )
+        if is_replica and not has_data:
+            # The node's own health check takes several more seconds to fail.
+            self._suspect("its database is unreachable", since=requested_at)
+        else:
+            self._poll_problem = None
+
+    def _role_or(self, default: BackendRole) -> BackendRole:
+        return default if self.discovered.role is BackendRole.UNKNOWN else self.discovered.role
+
+    def _suspect(self, problem: str, *, since: float) -> None:
+        """Take the backend out of service, unless a recent response shows that it is only slow."""
+        if self.channel.last_response_at <= since:
+            self._poll_problem = problem
+
+
+def with_jitter(interval: float) -> float:
+    """Randomize an interval so that clients do not act in lockstep."""
+    return interval * random.uniform(0.8, 1.2)  # noqa: S311
+
+
+def _parse_report(response: pb.GetReplicationResponse, requested_at: float) -> ReplicationReport:
+    freshness = None
+    if response.HasField("lag") and response.lag_proof in list(LagSource):
+        freshness = Freshness(requested_at - response.lag, LagSource(response.lag_proof))
+    return ReplicationReport(
+        requested_at=requested_at,
+        received_at=time.monotonic(),
+        in_recovery=response.in_recovery,
+        lsn=parse_lsn(response.lsn),
+        timeline=response.timeline,
+        identity=response.cluster_identity,
+        freshness=freshness,
+    )
