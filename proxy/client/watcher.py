@@ -188,6 +188,7 @@ class BackendWatcher:
             zone=response.availability_zone,
             has_proxy_service=True,
             has_database=response.database_reachable,
+            tables_locked=response.tables_locked,
             report=report,
         )
         if is_replica and not has_data:

@@ -15,7 +15,7 @@ from proxy.config import NodeConfig
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.routing.consistency import format_lsn
-from proxy.routing.freshness import Freshness
+from proxy.routing.freshness import Freshness, is_stale
 from proxy.server.cluster_info import ClusterInfo
 from proxy.server.responses import Context, abort
 
@@ -87,6 +87,13 @@ class ProxyService:
             response.lag_proof = freshness.source.value
         if self._monitor.report.problem:
             return response
+        if self._cache is not None:
+            cache = self._cache.status
+            # A stale standby may be holding a lock that the primary has long since released.
+            is_current = not is_stale(
+                self._monitor.freshness, self._config.proxy.max_lag, time.monotonic()
+            )
+            response.tables_locked = cache.is_available and cache.is_blocked and is_current
 
         timeout: float | None = context.time_remaining()
         if timeout is not None:

@@ -77,6 +77,13 @@ async def test_newest_stale_replica_serves_during_an_outage(nodes: Nodes) -> Non
         assert await served_by(client) == {"lagging"}
 
 
+async def test_stale_cache_serves_during_a_table_lock(nodes: Nodes) -> None:
+    nodes.fresh.replication = reporting("0/500", lag=30.0, tables_locked=True)
+    async with nodes.client(max_lag=10.0) as client:
+        response = await client.rpc.index_metadata(REQUEST)
+    assert (response.served_by, response.route) == ("fresh", "stale")
+
+
 async def test_replica_that_becomes_stale_during_a_call_is_retried(nodes: Nodes) -> None:
     async def reject_once_stale(*call: Any) -> bytes:
         nodes.fresh.unary = empty_response

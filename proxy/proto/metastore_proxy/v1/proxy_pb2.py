@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n*proxy/proto/metastore_proxy/v1/proxy.proto\x12\x12metastore.proxy.v1\"\x17\n\x15GetReplicationRequest\"\xf5\x01\n\x16GetReplicationResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x13\n\x0bin_recovery\x18\x03 \x01(\x08\x12\x0b\n\x03lsn\x18\x04 \x01(\t\x12\x10\n\x08timeline\x18\x05 \x01(\r\x12\x18\n\x10\x63luster_identity\x18\x06 \x01(\t\x12\x10\n\x03lag\x18\x07 \x01(\x01H\x00\x88\x01\x01\x12\x19\n\x11\x61vailability_zone\x18\x08 \x01(\t\x12\x1a\n\x12\x64\x61tabase_reachable\x18\t \x01(\x08\x12\x11\n\tlag_proof\x18\x0c \x01(\tB\x06\n\x04_lagJ\x04\x08\n\x10\x0bJ\x04\x08\x0b\x10\x0c\"6\n\x15GetClusterInfoRequest\x12\x17\n\x0fwithout_primary\x18\x02 \x01(\x08J\x04\x08\x01\x10\x02\"\xcc\x01\n\x16GetClusterInfoResponse\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x13\n\x0b\x61nswered_by\x18\x02 \x01(\t\x12\x0e\n\x06source\x18\x03 \x01(\t\x12\x34\n\tprimaries\x18\x04 \x03(\x0b\x32!.metastore.proxy.v1.ClusterMember\x12\x32\n\x07members\x18\x05 \x03(\x0b\x32!.metastore.proxy.v1.ClusterMember\x12\x0f\n\x07problem\x18\x06 \x01(\t\"\xdc\x03\n\rClusterMember\x12\x14\n\x07node_id\x18\x01 \x01(\tH\x00\x88\x01\x01\x12\x11\n\x04role\x18\x02 \x01(\tH\x01\x88\x01\x01\x12\x10\n\x08services\x18\x03 \x03(\t\x12\x11\n\x04live\x18\x04 \x01(\x08H\x02\x88\x01\x01\x12\x12\n\x05ready\x18\x05 \x01(\x08H\x03\x88\x01\x01\x12\x17\n\ngeneration\x18\x06 \x01(\x04H\x04\x88\x01\x01\x12\x19\n\x0cgrpc_address\x18\x07 \x01(\tH\x05\x88\x01\x01\x12\x19\n\x0crest_address\x18\x08 \x01(\tH\x06\x88\x01\x01\x12\x1b\n\x0egossip_address\x18\t \x01(\tH\x07\x88\x01\x01\x12\x1e\n\x11\x61vailability_zone\x18\n \x01(\tH\x08\x88\x01\x01\x12\x14\n\x07version\x18\x0b \x01(\tH\t\x88\x01\x01\x12\x18\n\x0blag_at_most\x18\x0c \x01(\x01H\n\x88\x01\x01\x12\x0f\n\x07problem\x18\r \x01(\tB\n\n\x08_node_idB\x07\n\x05_roleB\x07\n\x05_liveB\x08\n\x06_readyB\r\n\x0b_generationB\x0f\n\r_grpc_addressB\x0f\n\r_rest_addressB\x11\n\x0f_gossip_addressB\x14\n\x12_availability_zoneB\n\n\x08_versionB\x0e\n\x0c_lag_at_most2\xe0\x01\n\x0cProxyService\x12g\n\x0eGetReplication\x12).metastore.proxy.v1.GetReplicationRequest\x1a*.metastore.proxy.v1.GetReplicationResponse\x12g\n\x0eGetClusterInfo\x12).metastore.proxy.v1.GetClusterInfoRequest\x1a*.metastore.proxy.v1.GetClusterInfoResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n*proxy/proto/metastore_proxy/v1/proxy.proto\x12\x12metastore.proxy.v1\"\x17\n\x15GetReplicationRequest\"\x8c\x02\n\x16GetReplicationResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x13\n\x0bin_recovery\x18\x03 \x01(\x08\x12\x0b\n\x03lsn\x18\x04 \x01(\t\x12\x10\n\x08timeline\x18\x05 \x01(\r\x12\x18\n\x10\x63luster_identity\x18\x06 \x01(\t\x12\x10\n\x03lag\x18\x07 \x01(\x01H\x00\x88\x01\x01\x12\x19\n\x11\x61vailability_zone\x18\x08 \x01(\t\x12\x1a\n\x12\x64\x61tabase_reachable\x18\t \x01(\x08\x12\x11\n\tlag_proof\x18\x0c \x01(\t\x12\x15\n\rtables_locked\x18\r \x01(\x08\x42\x06\n\x04_lagJ\x04\x08\n\x10\x0bJ\x04\x08\x0b\x10\x0c\"6\n\x15GetClusterInfoRequest\x12\x17\n\x0fwithout_primary\x18\x02 \x01(\x08J\x04\x08\x01\x10\x02\"\xcc\x01\n\x16GetClusterInfoResponse\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x13\n\x0b\x61nswered_by\x18\x02 \x01(\t\x12\x0e\n\x06source\x18\x03 \x01(\t\x12\x34\n\tprimaries\x18\x04 \x03(\x0b\x32!.metastore.proxy.v1.ClusterMember\x12\x32\n\x07members\x18\x05 \x03(\x0b\x32!.metastore.proxy.v1.ClusterMember\x12\x0f\n\x07problem\x18\x06 \x01(\t\"\xdc\x03\n\rClusterMember\x12\x14\n\x07node_id\x18\x01 \x01(\tH\x00\x88\x01\x01\x12\x11\n\x04role\x18\x02 \x01(\tH\x01\x88\x01\x01\x12\x10\n\x08services\x18\x03 \x03(\t\x12\x11\n\x04live\x18\x04 \x01(\x08H\x02\x88\x01\x01\x12\x12\n\x05ready\x18\x05 \x01(\x08H\x03\x88\x01\x01\x12\x17\n\ngeneration\x18\x06 \x01(\x04H\x04\x88\x01\x01\x12\x19\n\x0cgrpc_address\x18\x07 \x01(\tH\x05\x88\x01\x01\x12\x19\n\x0crest_address\x18\x08 \x01(\tH\x06\x88\x01\x01\x12\x1b\n\x0egossip_address\x18\t \x01(\tH\x07\x88\x01\x01\x12\x1e\n\x11\x61vailability_zone\x18\n \x01(\tH\x08\x88\x01\x01\x12\x14\n\x07version\x18\x0b \x01(\tH\t\x88\x01\x01\x12\x18\n\x0blag_at_most\x18\x0c \x01(\x01H\n\x88\x01\x01\x12\x0f\n\x07problem\x18\r \x01(\tB\n\n\x08_node_idB\x07\n\x05_roleB\x07\n\x05_liveB\x08\n\x06_readyB\r\n\x0b_generationB\x0f\n\r_grpc_addressB\x0f\n\r_rest_addressB\x11\n\x0f_gossip_addressB\x14\n\x12_availability_zoneB\n\n\x08_versionB\x0e\n\x0c_lag_at_most2\xe0\x01\n\x0cProxyService\x12g\n\x0eGetReplication\x12).metastore.proxy.v1.GetReplicationRequest\x1a*.metastore.proxy.v1.GetReplicationResponse\x12g\n\x0eGetClusterInfo\x12).metastore.proxy.v1.GetClusterInfoRequest\x1a*.metastore.proxy.v1.GetClusterInfoResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,13 +34,13 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETREPLICATIONREQUEST']._serialized_start=66
   _globals['_GETREPLICATIONREQUEST']._serialized_end=89
   _globals['_GETREPLICATIONRESPONSE']._serialized_start=92
-  _globals['_GETREPLICATIONRESPONSE']._serialized_end=337
-  _globals['_GETCLUSTERINFOREQUEST']._serialized_start=339
-  _globals['_GETCLUSTERINFOREQUEST']._serialized_end=393
-  _globals['_GETCLUSTERINFORESPONSE']._serialized_start=396
-  _globals['_GETCLUSTERINFORESPONSE']._serialized_end=600
-  _globals['_CLUSTERMEMBER']._serialized_start=603
-  _globals['_CLUSTERMEMBER']._serialized_end=1079
-  _globals['_PROXYSERVICE']._serialized_start=1082
-  _globals['_PROXYSERVICE']._serialized_end=1306
+  _globals['_GETREPLICATIONRESPONSE']._serialized_end=360
+  _globals['_GETCLUSTERINFOREQUEST']._serialized_start=362
+  _globals['_GETCLUSTERINFOREQUEST']._serialized_end=416
+  _globals['_GETCLUSTERINFORESPONSE']._serialized_start=419
+  _globals['_GETCLUSTERINFORESPONSE']._serialized_end=623
+  _globals['_CLUSTERMEMBER']._serialized_start=626
+  _globals['_CLUSTERMEMBER']._serialized_end=1102
+  _globals['_PROXYSERVICE']._serialized_start=1105
+  _globals['_PROXYSERVICE']._serialized_end=1329
 # @@protoc_insertion_point(module_scope)

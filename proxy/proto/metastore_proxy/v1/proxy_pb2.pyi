@@ -49,6 +49,7 @@ class GetReplicationResponse(_message.Message):
     AVAILABILITY_ZONE_FIELD_NUMBER: _builtins.int
     DATABASE_REACHABLE_FIELD_NUMBER: _builtins.int
     LAG_PROOF_FIELD_NUMBER: _builtins.int
+    TABLES_LOCKED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node and its role: `metastore`, `metastore_read_replica`, `metastore_router`."""
     role: _builtins.str
@@ -75,6 +76,10 @@ class GetReplicationResponse(_message.Message):
     """How `lag` is known: `wal`, `heartbeat`, or `standby` where nobody writes one. The standby's own view
     does not know of what never arrived.
     """
+    tables_locked: _builtins.bool
+    """Whether a table lock on the primary database is blocking reads, so that this node can serve
+    only from its cache. `lag` is then the lag of the cache.
+    """
     def __init__(
         self,
         *,
@@ -88,10 +93,11 @@ class GetReplicationResponse(_message.Message):
         availability_zone: _builtins.str = ...,
         database_reachable: _builtins.bool = ...,
         lag_proof: _builtins.str = ...,
+        tables_locked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "lag", b"lag"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "availability_zone", b"availability_zone", "cluster_identity", b"cluster_identity", "database_reachable", b"database_reachable", "in_recovery", b"in_recovery", "lag", b"lag", "lag_proof", b"lag_proof", "lsn", b"lsn", "node_id", b"node_id", "role", b"role", "timeline", b"timeline"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "availability_zone", b"availability_zone", "cluster_identity", b"cluster_identity", "database_reachable", b"database_reachable", "in_recovery", b"in_recovery", "lag", b"lag", "lag_proof", b"lag_proof", "lsn", b"lsn", "node_id", b"node_id", "role", b"role", "tables_locked", b"tables_locked", "timeline", b"timeline"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lag: _TypeAlias = _typing.Literal["lag"]  # noqa: Y015
     _WhichOneofArgType__lag: _TypeAlias = _typing.Literal["_lag", b"_lag"]  # noqa: Y015
