@@ -117,7 +117,7 @@ class Deployment:
         return total
 
     async def _create_user(self) -> tuple[str, str]:
-        name = f"node_{next(_node_numbers)}"
+        name = f"node{next(_node_numbers)}"
         password = self.cluster.pair.password
         await self.postgres.execute(f"CREATE USER {name} SUPERUSER PASSWORD '{password}'")
         return name, self.postgres.uri(self.database, user=name)
