@@ -153,8 +153,15 @@ def audit_lines(caplog: pytest.LogCaptureFixture) -> list[Any]:
     return [record for record in caplog.records if record.name == "proxy.audit"]
 
 
-async def dump_tables(database: Scratch) -> object:
-    return await database.value("SELECT schema_to_xml('public', true, false, '')::text")
+async def dump_tables(database: Scratch) -> dict[str, object]:
+    tables = await database.value(
+        "SELECT array_agg(tablename) FROM pg_tables WHERE schemaname = 'public'"
+    )
+    assert isinstance(tables, list)
+    return {
+        table: await database.value(f"SELECT array_agg(t::text ORDER BY t::text) FROM {table} t")
+        for table in tables
+    }
 
 
 async def test_reader_is_denied_every_write_at_every_node(
@@ -178,7 +185,7 @@ async def test_reader_is_denied_every_write_at_every_node(
                     ]
                     assert logged == [(name, "denied", READER) for name in WRITE_RPCS]
                 await reader.call("ListIndexTemplates")
-            assert 'denied_requests_total{rpc="delete_index"} 3.0' in node.metrics.render().decode()
+            assert b'denied_requests_total{rpc="delete_index"} 3.0' in await node.metrics.render()
 
     assert await dump_tables(cluster.database) == tables_before
 
