@@ -14,9 +14,8 @@ from proxy.cache.follower import Follower, LostTrackError
 from proxy.cache.reader import CacheReader
 from proxy.cache.store import Store, in_thread
 from proxy.metastore.list_splits import DEFAULT_MAX_MESSAGE_SIZE
-from proxy.postgres.connector import Connection
+from proxy.postgres import Connection, Database
 from proxy.postgres.errors import DRIVER_ERRORS
-from proxy.postgres.pool import Database
 from proxy.problems import Problem, ProblemCode
 from proxy.routing.cache_status import CacheState, CacheStatus
 from proxy.routing.freshness import Freshness

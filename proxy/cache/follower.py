@@ -15,7 +15,7 @@ from time import monotonic
 from typing import Any, Final, NamedTuple
 
 from proxy.cache.store import Store, in_thread
-from proxy.postgres.connector import Connection
+from proxy.postgres import Connection
 from proxy.postgres.queries import read_query
 
 # Rows that are read at once.

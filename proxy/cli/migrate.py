@@ -6,9 +6,9 @@ import sys
 from argparse import Namespace
 
 from proxy.config import config_path, load_config
-from proxy.postgres import migrations
-from proxy.postgres.migrations import DeferredOutcome, State
-from proxy.postgres.pool import Database
+from proxy.postgres import Database, migrations
+from proxy.postgres.migrations import DeferredOutcome
+from proxy.postgres.schema import MigrationState, inspect_schema
 from proxy.telemetry.logs import configure_logs
 
 
@@ -31,15 +31,11 @@ async def run(options: Namespace) -> int:
 
 
 async def _report(database: Database) -> int:
-    connection = await database.connect()
-    try:
-        states = await migrations.status(connection)
-    finally:
-        await connection.close()
+    states = (await inspect_schema(database)).migrations
     lacks_required = False
     for one in states:
-        is_deferred = one.migration is None or one.migration.is_deferred
-        lacks_required |= not is_deferred and one.state is not State.APPLIED
+        is_deferred = not one.is_required
+        lacks_required |= not is_deferred and one.state is not MigrationState.APPLIED
         track = "deferred" if is_deferred else "required"
         sys.stdout.write(f"{one.version:>4}  {one.state.value:<8}  {track}  {one.description}\n")
     if lacks_required:

@@ -1,67 +1,100 @@
-"""The URI of a PostgreSQL database: what Quickwit and psql take, translated for asyncpg.
+"""Parsing PostgreSQL URIs.
 
-Facts: schemes `postgres`, `postgresql` and `pg`, and the query parameters with their aliases are
-Quickwit's; a parameter in the query beats the same fact before it. What a URI leaves out, asyncpg
-takes from `PG*` variables and the password file. Ours in addition: several hosts,
-`target_session_attrs`, and `pgbouncer=true` for a pooler in transaction mode.
+The schemes (`postgres`, `postgresql` and `pg`), query parameters and aliases are those that
+Quickwit accepts. A query parameter overrides the corresponding part of the URI. We also support
+multiple hosts, `target_session_attrs`, and `pgbouncer=true` for a pooler in transaction mode.
+
+Error messages never quote the URI, because any part of a malformed one may belong to the password.
 """
 
 from __future__ import annotations
 
 import re
-import ssl
 from dataclasses import dataclass, field
-from typing import Any, Final
-from urllib.parse import parse_qsl, unquote, urlencode
+from typing import Final
+from urllib.parse import parse_qsl, quote, unquote
 
 from proxy.config.values import ConfigError
-from proxy.redaction import redact
+from proxy.redaction import REDACTED, redact_query
 
-_ALIASES: Final = {
-    "ssl-mode": "sslmode",
-    "ssl-root-cert": "sslrootcert",
-    "ssl-ca": "sslrootcert",
-    "ssl-cert": "sslcert",
-    "ssl-key": "sslkey",
-    "hostaddr": "host",
-}
-_FRONT: Final = re.compile(
+DEFAULT_STATEMENT_CACHE_SIZE: Final = 100
+_MAX_PORT: Final = 65535
+
+# The URI without its query string.
+_BASE: Final = re.compile(
     r"(postgres|postgresql|pg)://((?P<user>[^:/]*)(:(?P<password>[^/]*))?@)?"
     r"(?P<hosts>[^@/]*)(/(?P<dbname>[^@]*))?",
     re.DOTALL | re.IGNORECASE,
 )
-_NAMES: Final = ("user", "password", "dbname")
-_CACHE: Final = "statement-cache-capacity"
-# What a value may be, as a pattern.
-_VALUES: Final = {
-    _CACHE: "[0-9]{1,9}",
-    "sslmode": "disable|allow|prefer|require|verify-ca|verify-full",
-    "target_session_attrs": "any|primary|standby|read-write|read-only|prefer-standby",
-    "pgbouncer": "true|false",
+# A host is a name, a bracketed IPv6 address or a percent-encoded socket directory.
+_HOST_AND_PORT: Final = re.compile(r"(?:^|,)(\[[^]]*\]|[^:,]*):?([^,]*)")
+# Either libpq's `options` or Quickwit's `options[<setting>]`.
+_OPTIONS_PARAMETER: Final = re.compile(r"options(?:\[([A-Za-z_][\w.]*)\])?")
+# In `options`, whitespace separates arguments unless it is escaped with a backslash.
+_OPTIONS_ARGUMENT: Final = re.compile(r"(?:\\.|\S)+")
+
+_ALIASES: Final = {
+    "hostaddr": "host",
+    "ssl-ca": "sslrootcert",
+    "ssl-cert": "sslcert",
+    "ssl-key": "sslkey",
+    "ssl-mode": "sslmode",
+    "ssl-root-cert": "sslrootcert",
 }
-# What asyncpg reads from a DSN, where most of it must be.
-_DRIVERS: Final = {"sslmode", "sslrootcert", "sslcert", "sslkey", "sslcrl", "passfile"}
-_UNPOOLED: Final = {"options", "target_session_attrs"}
-_OPTION: Final = re.compile(r"options(?:\[([A-Za-z_][\w.]*)\])?")
-_KNOWN: Final = {"host", "port", *_NAMES, *_VALUES, *_DRIVERS}
-_ENCODE: Final = (
-    "percent-encode special characters in user and password "
-    "(`@` is %40, `/` is %2F, `:` is %3A, `?` is %3F, `#` is %23, `%` is %25)"
+_CHOICES: Final = {
+    "pgbouncer": ("true", "false"),
+    "sslmode": ("disable", "allow", "prefer", "require", "verify-ca", "verify-full"),
+    "target_session_attrs": (
+        "any",
+        "primary",
+        "standby",
+        "read-write",
+        "read-only",
+        "prefer-standby",
+    ),
+}
+_PUBLIC_PARAMETERS: Final = {
+    *_CHOICES,
+    "dbname",
+    "host",
+    "passfile",
+    "port",
+    "sslcert",
+    "sslcrl",
+    "sslkey",
+    "sslrootcert",
+    "statement-cache-capacity",
+    "user",
+}
+_PASSWORD_PARAMETERS: Final = ("password", "sslpassword")
+
+_ENCODING_HINT: Final = (
+    "percent-encode special characters in the user and password "
+    "(`@` is %40, `/` is %2F, `:` is %3A, `?` is %3F, `#` is %23, `&` is %26, `%` is %25)"
 )
 
 
 @dataclass(frozen=True, repr=False)
 class PostgresUri:
-    """A database to connect to. Its text forms have `***redacted***` in place of the password.
+    """A parsed database URI. Its `str` and `repr` contain no secrets.
 
-    `hosts` and `ports` have the same length; a port of None is `PGPORT` or 5432. `session_attrs`
-    tells which of several servers is meant (`target_session_attrs`). `parameters` are all others,
-    by libpq's names, `warnings` what of the URI is ignored. `redacted` is its text.
+    Omitted parts fall back to the `PG*` environment variables and the password file.
+
+    Attributes:
+        redacted: The URI with its secrets replaced.
+        hosts: Host names or socket directories. A single empty string if the URI has no host.
+        ports: The port of each host, or None for the default.
+        user: The role to log in as.
+        password: The role's password.
+        database: The database name.
+        session_attrs: The value of `target_session_attrs`.
+        parameters: The remaining parameters, under their libpq names.
+        warnings: A message for each parameter that is ignored.
     """
 
     redacted: str = ""
-    hosts: tuple[str, ...] = ()
-    ports: tuple[int | None, ...] = ()
+    hosts: tuple[str, ...] = ("",)
+    ports: tuple[int | None, ...] = (None,)
     user: str | None = None
     password: str | None = None
     database: str | None = None
@@ -69,85 +102,84 @@ class PostgresUri:
     parameters: tuple[tuple[str, str], ...] = ()
     warnings: tuple[str, ...] = field(default=(), compare=False)
 
-    @property
-    def is_pooled(self) -> bool:
-        """Whether the hosts are poolers in transaction mode, such as PgBouncer."""
-        return ("pgbouncer", "true") in self.parameters
-
-    @property
-    def is_verified(self) -> bool:
-        """Whether the servers' certificates are verified, where the URI insists on TLS."""
-        return ("sslmode", "require") not in self.parameters
-
-    @property
-    def server_settings(self) -> dict[str, str]:
-        """The settings that the URI asks for, for asyncpg's argument of this name."""
-        found = ((_OPTION.fullmatch(name), value) for name, value in self.parameters)
-        return {match[1] or "options": value for match, value in found if match}
-
     def __str__(self) -> str:
         return self.redacted
 
     def __repr__(self) -> str:
         return f"PostgresUri({self.redacted!r})"
 
-    def connect_arguments(self) -> dict[str, Any]:
-        """Return keyword arguments for `asyncpg.connect`, all but `server_settings`.
+    @property
+    def is_pooled(self) -> bool:
+        """Whether the hosts are poolers in transaction mode, such as PgBouncer."""
+        return ("pgbouncer", "true") in self.parameters
 
-        What the URI leaves out is absent, so that asyncpg looks for it in `PG*` variables.
-        """
-        given = dict(self.parameters)
-        tls = {name: value for name, value in given.items() if name in _DRIVERS}
-        arguments: dict[str, Any] = {
-            "host": list(self.hosts) if any(self.hosts) else None,
-            "user": self.user,
-            "password": self.password,
-            "database": self.database,
-            "target_session_attrs": self.session_attrs,
-            "statement_cache_size": 0 if self.is_pooled else int(given.get(_CACHE, 100)),
-        }
-        if any(self.ports):
-            ports = [port or 5432 for port in self.ports]
-            arguments["port"] = ports if any(self.hosts) else ports[0]
-        if tls.get("sslrootcert") == "system":
-            # psql's word for the CAs of the system; asyncpg would look for a file of this name.
-            del tls["sslrootcert"]
-            arguments["ssl"] = ssl.create_default_context()
-        if tls:
-            arguments["dsn"] = f"postgresql://?{urlencode(tls)}"
-        return {name: value for name, value in arguments.items() if value is not None}
+    @property
+    def skips_certificate_verification(self) -> bool:
+        """Whether the URI requires TLS without asking to verify the server's certificate."""
+        return ("sslmode", "require") in self.parameters
+
+    @property
+    def statement_cache_size(self) -> int:
+        """The number of prepared statements to keep per connection."""
+        if self.is_pooled:
+            return 0
+        parameters = dict(self.parameters)
+        return int(parameters.get("statement-cache-capacity", DEFAULT_STATEMENT_CACHE_SIZE))
+
+    @property
+    def server_settings(self) -> dict[str, str]:
+        """The startup parameters to send, including `options` verbatim."""
+        settings = {}
+        for name, value in self.parameters:
+            if match := _OPTIONS_PARAMETER.fullmatch(name):
+                settings[match[1] or "options"] = value
+        return settings
+
+    @property
+    def requested_settings(self) -> dict[str, str]:
+        """Every setting in `options` or `options[<setting>]`, by lowercase name."""
+        settings = {}
+        for argument in self._split_options():
+            if match := re.fullmatch(r"(?:-c|--)?([\w.-]+)=(.*)", argument):
+                settings[match[1].lower().replace("-", "_")] = match[2]
+        for name, value in self.server_settings.items():
+            if name != "options":
+                settings[name.lower()] = value
+        return settings
+
+    @property
+    def option_values(self) -> set[str]:
+        """The parts of the options that may be secret, for redacting the server's errors."""
+        return {*self.requested_settings.values(), *self._split_options()} - {"", "-c"}
+
+    def _split_options(self) -> list[str]:
+        arguments = _OPTIONS_ARGUMENT.findall(self.server_settings.get("options", ""))
+        return [re.sub(r"\\(.)", r"\1", argument) for argument in arguments]
 
 
 def parse_postgres_uri(text: str) -> PostgresUri:
-    """Parse a PostgreSQL URI. `ConfigError` says what is wrong, without a part of the URI."""
-    front, mark, query = text.strip().partition("?")
-    if (match := _FRONT.fullmatch(front)) is None:
+    """Parse a PostgreSQL URI.
+
+    Raises:
+        ConfigError: The URI is malformed.
+    """
+    base, _, query = text.strip().partition("?")
+    match = _BASE.fullmatch(base)
+    if match is None:
         example = "`postgresql://user@host:5432/database`"
-        raise ConfigError(f"must be a PostgreSQL URI, such as {example}; {_ENCODE}")
-    # A host is a name, an address in brackets, or the encoded path of a socket's directory.
-    addresses = re.findall(r"(?:^|,)(\[[^]]*\]|[^:,]*):?([^,]*)", match["hosts"])
+        raise ConfigError(f"must be a PostgreSQL URI, such as {example}; {_ENCODING_HINT}")
     try:
-        parameters = {
-            "host": ",".join(unquote(host.strip("[]"), errors="strict") for host, _ in addresses),
-            "port": ",".join(port for _, port in addresses),
-            **{name: unquote(match[name] or "", errors="strict") for name in _NAMES},
-        }
-        pairs = parse_qsl(query, errors="strict")
-    except UnicodeDecodeError:
-        raise ConfigError(f"a `%` escape in it is not UTF-8 text: {_ENCODE}") from None
-    warnings = []
-    for written, value in pairs:
-        name = _ALIASES.get(written, written)
-        if name in _KNOWN or _OPTION.fullmatch(name):
-            parameters[name] = value.lower() if name in _VALUES else value
-        elif "@" in value and "@" not in front:
-            raise ConfigError(f"it holds an `@` after a `?`: {_ENCODE}")
-        elif name != "application_name":
-            warnings.append(f"query parameter `{name}` is ignored")
-    _check(parameters)
-    hosts, ports = _hosts_and_ports(parameters.pop("host"), parameters.pop("port"))
+        # Environment variables can contain bytes that are not UTF-8.
+        text.encode()
+        overrides, warnings = _parse_query(query)
+        parameters = _parse_base(match) | overrides
+    except UnicodeError:
+        raise ConfigError(f"the URI is not valid UTF-8: {_ENCODING_HINT}") from None
+    _reject_misplaced_password(parameters)
+    _validate(parameters)
+    hosts, ports = _parse_hosts(parameters.pop("host"), parameters.pop("port"))
     return PostgresUri(
-        redacted="".join(redact(re.sub(r"\s", "%20", part)) for part in (front, mark + query)),
+        redacted=_redact_uri(match, query),
         hosts=hosts,
         ports=ports,
         user=parameters.pop("user") or None,
@@ -159,23 +191,100 @@ def parse_postgres_uri(text: str) -> PostgresUri:
     )
 
 
-def _check(parameters: dict[str, str]) -> None:
-    if parameters.get("pgbouncer") == "true" and parameters.keys() & _UNPOOLED:
-        raise ConfigError(
-            "`pgbouncer` rules out `options` and `target_session_attrs`: the pooler chooses the "
-            "server, and takes settings as `options[<name>]`"
-        )
-    for name, allowed in _VALUES.items():
-        if name in parameters and not re.fullmatch(allowed, parameters[name]):
-            raise ConfigError(f"its `{name}` must be one of {allowed.replace('|', ', ')}")
+def _parse_base(match: re.Match[str]) -> dict[str, str]:
+    addresses = _HOST_AND_PORT.findall(match["hosts"])
+    encoded = {
+        "host": ",".join(host.strip("[]") for host, _ in addresses),
+        "port": ",".join(port for _, port in addresses),
+        "user": match["user"] or "",
+        "password": match["password"] or "",
+        "dbname": match["dbname"] or "",
+    }
+    return {name: unquote(value, errors="strict") for name, value in encoded.items()}
 
 
-def _hosts_and_ports(host: str, port: str) -> tuple[tuple[str, ...], tuple[int | None, ...]]:
-    """Return the hosts, and a port for each, of libpq's comma lists."""
-    hosts, ports = host.split(","), port.split(",") if port.strip(",") else [""]
-    ports *= len(hosts) if len(ports) == 1 else 1
-    if len(ports) != len(hosts) or ("" in hosts and len(hosts) > 1):
-        raise ConfigError("each of its hosts needs a name, and a port or none")
-    if not all(re.fullmatch("[0-9]{0,5}", one) for one in ports):
-        raise ConfigError(f"its port is not a number: {_ENCODE}")
-    return tuple(hosts), tuple(int(one) if one else None for one in ports)
+def _parse_query(query: str) -> tuple[dict[str, str], list[str]]:
+    """Return the supported parameters, and warnings about the others."""
+    parameters: dict[str, str] = {}
+    warnings = []
+    follows_secret = False
+    pairs = parse_qsl(query, keep_blank_values=True, errors="strict")
+    for number, (alias, value) in enumerate(pairs, start=1):
+        name = _ALIASES.get(alias, alias)
+        if name == "options" and name in parameters:
+            parameters[name] += f" {value}"
+        elif name in _PASSWORD_PARAMETERS or _OPTIONS_PARAMETER.fullmatch(name):
+            parameters[name] = value
+            follows_secret = True
+        elif name in _PUBLIC_PARAMETERS:
+            parameters[name] = value.lower() if name in _CHOICES else value
+        elif name == "application_name":
+            continue
+        elif "@" in name or "@" in value:
+            raise ConfigError(f"the URI contains `@` after `?`: {_ENCODING_HINT}")
+        elif follows_secret or not value or not re.fullmatch(r"[\w-]+", name):
+            # The name may be the rest of a secret with an unescaped &.
+            warnings.append(f"query parameter number {number} is ignored")
+        else:
+            warnings.append(f"query parameter `{name}` is ignored")
+    return {name: value for name, value in parameters.items() if value}, warnings
+
+
+def _reject_misplaced_password(parameters: dict[str, str]) -> None:
+    """Reject typos that put the password into a value that we or the server would display."""
+    for name in _PUBLIC_PARAMETERS & parameters.keys():
+        if re.search(r"(password|options)\S*\s*=", parameters[name], re.IGNORECASE):
+            raise ConfigError(
+                f"`{name}` contains another parameter: start the parameters with `?`, and "
+                "separate them with `&`"
+            )
+    if ":" in parameters["user"] and not parameters["password"]:
+        raise ConfigError("the `:` between the user and the password must not be percent-encoded")
+    if "@" in parameters["host"] and not parameters["host"].startswith("/"):
+        raise ConfigError("the `@` before the host must not be percent-encoded")
+
+
+def _validate(parameters: dict[str, str]) -> None:
+    if any("\0" in value for value in parameters.values()):
+        raise ConfigError(f"the URI contains a NUL character: {_ENCODING_HINT}")
+    for name, choices in _CHOICES.items():
+        if name in parameters and parameters[name] not in choices:
+            raise ConfigError(f"`{name}` must be one of {', '.join(choices)}")
+    if not re.fullmatch("[0-9]{1,9}", parameters.get("statement-cache-capacity", "0")):
+        raise ConfigError("`statement-cache-capacity` must be a non-negative integer")
+    if parameters.get("pgbouncer") == "true":
+        if "target_session_attrs" in parameters:
+            raise ConfigError("remove `target_session_attrs`: the pooler chooses the server")
+        if "options" in parameters:
+            raise ConfigError(
+                "`pgbouncer=true` does not support `options`: pass settings as `options[<name>]`, "
+                "or use `ALTER ROLE ... SET`"
+            )
+    is_fully_verified = parameters.get("sslmode", "verify-full") == "verify-full"
+    if parameters.get("sslrootcert") == "system" and not is_fully_verified:
+        raise ConfigError("`sslrootcert=system` requires `sslmode=verify-full`")
+
+
+def _parse_hosts(host_list: str, port_list: str) -> tuple[tuple[str, ...], tuple[int | None, ...]]:
+    """Pair up libpq's comma-separated lists. A single port applies to all hosts."""
+    hosts = host_list.split(",")
+    ports = port_list.split(",") if port_list.strip(",") else [""]
+    if len(ports) == 1:
+        ports *= len(hosts)
+    if len(ports) != len(hosts):
+        raise ConfigError("specify either one port, or one port per host")
+    if len(hosts) > 1 and "" in hosts:
+        raise ConfigError("the host list contains an empty name")
+    for port in filter(None, ports):
+        if not re.fullmatch("[0-9]{1,5}", port) or int(port) > _MAX_PORT:
+            raise ConfigError(f"the port is not a number up to {_MAX_PORT}: {_ENCODING_HINT}")
+    return tuple(hosts), tuple(int(port) if port else None for port in ports)
+
+
+def _redact_uri(base: re.Match[str], query: str) -> str:
+    text = base.string
+    if base["password"] is not None:
+        text = text[: base.start("password")] + REDACTED + text[base.end("password") :]
+    if query:
+        text += f"?{redact_query(query)}"
+    return re.sub(r"\s", lambda whitespace: quote(whitespace[0]), text)

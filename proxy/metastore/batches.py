@@ -18,7 +18,7 @@ import asyncpg
 
 from proxy import errors
 from proxy.metastore.statements import statement
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 
 # A batch holds at most 4 MB of documents, plus the one that crosses that limit.
 BATCH_ROWS: Final = 2000

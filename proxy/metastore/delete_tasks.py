@@ -16,7 +16,7 @@ from proxy.metastore import documents
 from proxy.metastore.batches import DocumentQuery, fetch_all
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.statements import BIGINT_MAX, statement
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 _STRUCT_NAME: Final = "DeleteQuery"

@@ -23,7 +23,7 @@ from proxy.metastore import (
 )
 from proxy.metastore.index_reads import DatabaseIndexReader, IndexReader
 from proxy.metastore.splits import SplitTable
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 
 # Each handler takes its RPC's request type, and returns None if the response has no fields.
 UnaryHandler = Callable[[Database, Any], Awaitable[Message | None]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import uuid
 
 from proxy.metastore.statements import statement
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 

@@ -19,7 +19,7 @@ from proxy.metastore import documents
 from proxy.metastore.documents import Fields
 from proxy.metastore.requests import index_id_of
 from proxy.metastore.statements import statement
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 
 STRUCT_NAME: Final = "IndexMetadata"
 CURRENT_VERSION: Final = "0.9"

@@ -17,7 +17,7 @@ from proxy.metastore.index_patterns import IndexPatterns
 from proxy.metastore.requests import index_id_of, required_index_uid
 from proxy.metastore.source_secrets import redact_source_secrets
 from proxy.metastore.statements import statement
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 _ZSTD_LEVEL: Final = 3

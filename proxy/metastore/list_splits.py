@@ -18,7 +18,7 @@ from proxy.metastore.split_query import UNBOUNDED, ListSplitsQuery, decode_query
 from proxy.metastore.split_rows import SPLIT_SCALAR_COLUMNS, SplitRow, render_split
 from proxy.metastore.statements import BIGINT_MAX, statement
 from proxy.metastore.tag_filter import TagGroup, TagMatcher, normalize
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 DEFAULT_MAX_MESSAGE_SIZE: Final = 20 * 1024 * 1024

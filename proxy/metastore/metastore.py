@@ -12,8 +12,8 @@ from google.protobuf.message import Message
 from proxy import errors
 from proxy.metastore.handlers import build_handlers
 from proxy.metastore.list_splits import DEFAULT_MAX_MESSAGE_SIZE, list_splits
+from proxy.postgres import Database
 from proxy.postgres.errors import CONNECTION_LOST, DRIVER_ERRORS, translate
-from proxy.postgres.pool import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import Rpc
 

@@ -24,7 +24,7 @@ from proxy.metastore.requests import required_index_uid
 from proxy.metastore.split_query import SplitState
 from proxy.metastore.splits import SplitTable, delete_marked, modify_in_batches
 from proxy.metastore.statements import statement
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 _StageRequest = pb.StageMetricsSplitsRequest | pb.StageSketchSplitsRequest

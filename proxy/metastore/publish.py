@@ -20,7 +20,7 @@ from proxy.metastore.index_metadata import LockedIndex, lock
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.sources import is_shard_tracked
 from proxy.metastore.statements import statement
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 PublishRequest = (

@@ -15,7 +15,7 @@ import asyncpg
 from proxy import errors, ids
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.statements import statement
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.proto.quickwit import ingest_pb2
 from proxy.proto.quickwit import metastore_pb2 as pb
 

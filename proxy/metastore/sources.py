@@ -16,7 +16,7 @@ from proxy.metastore.documents import Fields
 from proxy.metastore.index_metadata import FormatVersion, lock
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.statements import statement
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 STRUCT_NAME: Final = "quickwit_config::source_config::SourceConfig"

@@ -21,7 +21,7 @@ from proxy.metastore.documents import U64, Count, Integer
 from proxy.metastore.index_metadata import FormatVersion
 from proxy.metastore.requests import index_id_of, required_index_uid
 from proxy.metastore.statements import BIGINT_MAX, statement
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 STAGED_STRUCT_NAME: Final = "alloc::vec::Vec<quickwit_metastore::split_metadata::SplitMetadata>"

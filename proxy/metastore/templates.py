@@ -15,7 +15,7 @@ from proxy.metastore.batches import DocumentQuery, fetch_all
 from proxy.metastore.documents import Fields, SmallCount
 from proxy.metastore.index_metadata import FormatVersion
 from proxy.metastore.statements import statement
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 STRUCT_NAME: Final = "quickwit_config::index_template::IndexTemplate"

@@ -19,12 +19,10 @@ from proxy.config import NodeConfig, TlsSettings
 from proxy.gossip import Membership
 from proxy.gossip.discovery import MembershipDiscovery
 from proxy.metastore import Metastore
-from proxy.postgres.pool import Database
-from proxy.problems import Problem, ProblemCode
+from proxy.postgres import Database
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.roles import Role
-from proxy.routing import node_state
-from proxy.routing.database_report import DatabaseReport
+from proxy.routing import node_state, readiness
 from proxy.routing.freshness import Freshness
 from proxy.routing.readiness import NodeReport, Readiness, judge
 from proxy.rpcs import SERVICE
@@ -143,9 +141,7 @@ class Node:
             self.metrics,
             on_change=self.refresh,
             on_heartbeat=self.membership.note_heartbeat,
-            judge=lambda report: (
-                self.client.primary_history.freshness(report) if self.client else report.freshness
-            ),
+            primary_history=lambda: self.client.primary_history if self.client else None,
         )
 
     def _create_copy(self) -> Cache | None:
@@ -355,7 +351,14 @@ class Node:
     def refresh(self) -> None:
         """Judge anew whether the node is ready, and have it published."""
         now, client, proxy = time.monotonic(), self.client, self.config.proxy
-        copy, database = self.cache, None if self.monitor is None else self.monitor.report
+        copy, typed = self.cache, None if self.monitor is None else self.monitor.report
+        database = None
+        if typed is not None:
+            database = readiness.DatabaseReport(
+                problem=typed.problem.detail if typed.problem else "",
+                freshness=typed.freshness,
+                warnings={warning.code: warning.detail for warning in typed.warnings},
+            )
         if copy is not None and copy.warning and database is not None:
             warnings = {**database.warnings, "local_copy": copy.warning}
             database = replace(database, warnings=warnings)
@@ -371,15 +374,6 @@ class Node:
             serve_stale=proxy.serve_stale,
         )
         self.readiness = judge(report, now)
-        typed = None
-        if database is not None:
-            detail = database.problem or database.schema_problem
-            problem = Problem(ProblemCode.DATABASE_UNREACHABLE, detail) if detail else None
-            typed = DatabaseReport(
-                problem=problem,
-                freshness=database.freshness,
-                is_schema_ready=not database.schema_problem,
-            )
         self.state = node_state.evaluate(
             node_state.NodeReport(
                 database=typed,

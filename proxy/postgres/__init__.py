@@ -1,7 +1,7 @@
 """PostgreSQL access: server selection, connection pooling, health checks and migrations."""
 
-from proxy.postgres.connector import Connection
-from proxy.postgres.pool import Database
+from proxy.postgres.connection import Connection
+from proxy.postgres.database import Database
 from proxy.postgres.queries import read_query
 
 __all__ = ["Connection", "Database", "read_query"]

@@ -1,203 +1,188 @@
-"""Connects to the right one of the servers that a URI names: the primary, or a standby.
-
-After a promotion two servers may take writes. The one on the higher timeline is the primary; what
-is written to the other one is lost.
-"""
+"""Opening connections, and tracking which server each one leads to."""
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from time import monotonic
-from typing import Any, Final, TypeAlias
+from typing import Final
 
 import asyncpg
 
-from proxy.addresses import join_address
+from proxy import errors
 from proxy.config import PostgresUri
-from proxy.postgres.errors import DRIVER_ERRORS, LOGIN_REFUSALS, describe
-from proxy.postgres.position import Position, read_position
+from proxy.postgres.connection import Connection, TrackedConnection
+from proxy.postgres.errors import (
+    DRIVER_ERRORS,
+    LOGIN_REJECTED,
+    POOLER_HINT,
+    TEMPORARILY_UNAVAILABLE,
+    explain,
+)
+from proxy.postgres.parameters import APPLICATION_NAME, connect_arguments, session_settings
+from proxy.postgres.queries import read_query
+from proxy.postgres.selection import DatabaseServer, ServerSelector
+from proxy.redaction import redact, redact_words
 
-# How long a connection may take to open.
-CONNECT_TIMEOUT: Final = 5.0
-# A server that takes longer than usual by so much is silent.
-SILENCE: Final = 1.0
+# Minimum interval between login attempts while the server rejects them.
+LOGIN_BACKOFF_SECONDS: Final = 1.0
+CLOSE_TIMEOUT_SECONDS: Final = 2.0
 
 _log = logging.getLogger(__name__)
 
-Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record]"
-_Attempt: TypeAlias = "asyncio.Task[tuple[Server, Connection]]"
 
+class Connector:
+    """Opens every connection to a database, whether or not it belongs to the pool.
 
-@dataclass(frozen=True, slots=True)
-class Server:
-    """One server of a URI: its number among the hosts, and its state when it was connected to."""
-
-    host: int
-    position: Position
-
-
-def _are_unrelated(*servers: Server | None) -> bool:
-    """Return whether servers are known to be other than one primary and its standbys."""
-    systems = {server.position.identity.partition("/")[0] for server in servers if server}
-    return len(systems - {""}) > 1
-
-
-def select_server(
-    servers: Sequence[Server], known: Server | None, *, needs_primary: bool, only_standby: bool
-) -> Server:
-    """Return the server to use, of those that answered.
-
-    `known` is the one used last: it is kept while no other is better, and a primary that it has
-    left behind is refused. Where no primary is needed a standby is preferred.
-    `ConnectionRefusedError`, saying why, when none will do.
-    """
-    ranked = sorted(servers, key=lambda each: (known is None or each.host != known.host, each.host))
-    standbys = [server for server in ranked if server.position.in_recovery]
-    if not needs_primary:
-        suitable = standbys if only_standby else standbys or ranked
-        if not suitable:
-            raise ConnectionRefusedError("no server of the URI is a standby")
-        return suitable[0]
-    primaries = [server for server in ranked if not server.position.in_recovery]
-    if not primaries:
-        raise ConnectionRefusedError(
-            "the server is a standby in recovery: point `metastore_uri` at the primary, or wait "
-            "for its promotion"
-        )
-    if _are_unrelated(*primaries, known):
-        raise ConnectionRefusedError(
-            "the hosts of the URI belong to different clusters: name one primary and its standbys"
-        )
-    # The first of as high a timeline.
-    best = max(primaries, key=lambda server: server.position.timeline)
-    if known is not None and best.position.timeline < known.position.timeline:
-        raise ConnectionRefusedError(
-            f"the server that takes writes is on timeline {best.position.timeline}, which was left "
-            f"behind for {known.position.timeline}: rewind it, or wait for the new primary"
-        )
-    return best
-
-
-class ServerSelector:
-    """Opens connections to the server to use, which is `current` afterwards.
-
-    `patience` is the time in seconds after which a server is silent. It follows from how long the
-    last connection took, which is ten round trips. Each attempt takes `timeout` seconds at most.
-    Where a primary is needed, none on a standby or on a lower timeline than before is returned.
+    Attributes:
+        selector: Chooses among the URI's hosts.
+        unavailable_at: Monotonic time at which an attempt last found the server down or full.
     """
 
-    def __init__(self, uri: PostgresUri, *, needs_primary: bool, timeout: float) -> None:
-        self.current: Server | None = None
+    def __init__(
+        self, uri: PostgresUri, *, read_only: bool, needs_primary: bool, timeout: float
+    ) -> None:
+        self.selector = ServerSelector(uri, needs_primary=needs_primary, timeout=timeout)
+        self.unavailable_at = 0.0
+        self._uri = uri
+        self._read_only = read_only
         self._needs_primary = needs_primary
-        self._only_standby = uri.session_attrs in ("standby", "read-only")
-        # One URI for each host. The choice is made here and not by the driver.
-        self._uris = [
-            replace(uri, hosts=(host,), ports=(port,), session_attrs="any")
-            for host, port in zip(uri.hosts, uri.ports, strict=True)
-        ] or [replace(uri, session_attrs="any")]
-        self._has_choice = len(self._uris) > 1
-        self._timeout = min(timeout, CONNECT_TIMEOUT)
-        self.patience = CONNECT_TIMEOUT
+        self._last_error: Exception | None = None
+        self._last_error_at = 0.0
+        self._connections: dict[TrackedConnection, DatabaseServer] = {}
 
-    async def connect(self, *, ask_all: bool = False, **options: Any) -> tuple[Server, Connection]:
-        """Connect to the server used last, or else to the best one of all.
+    @property
+    def open_connections(self) -> dict[TrackedConnection, DatabaseServer]:
+        """The open connections and their servers."""
+        return {
+            connection: server
+            for connection, server in self._connections.items()
+            if not connection.is_closed()
+        }
 
-        `ask_all` looks for a better one at once. `options` are those of `asyncpg.connect`. Raises
-        what the driver raises.
+    @property
+    def is_login_rejected(self) -> bool:
+        """Whether the server rejects new connections, which makes the open ones irreplaceable."""
+        if isinstance(self._last_error, asyncpg.TooManyConnectionsError):
+            # A full server usually has free slots again soon.
+            return monotonic() - self._last_error_at < 2 * LOGIN_BACKOFF_SECONDS
+        return isinstance(self._last_error, LOGIN_REJECTED)
+
+    async def connect(
+        self,
+        application_name: str = APPLICATION_NAME,
+        *,
+        command_timeout: float | None = None,
+        reselect: bool = False,
+    ) -> TrackedConnection:
+        """Open a connection. Driver errors propagate.
+
+        Args:
+            application_name: The session's name in `pg_stat_activity`.
+            command_timeout: Default client-side timeout for statements, in seconds.
+            reselect: Compare all hosts, and close existing connections if another host is better.
         """
-        if self._has_choice and self.current is not None and not ask_all:
-            with suppress(*DRIVER_ERRORS):
-                async with asyncio.timeout(self.patience):
-                    return await self._connect_to([self.current.host], options)
-        return await self._connect_to(range(len(self._uris)), options)
-
-    async def _connect_to(
-        self, hosts: Iterable[int], options: dict[str, Any]
-    ) -> tuple[Server, Connection]:
-        attempts = {host: asyncio.create_task(self._open(host, options)) for host in hosts}
-        chosen: Server | None = None
+        is_backing_off = monotonic() - self._last_error_at < LOGIN_BACKOFF_SECONDS
+        if is_backing_off and isinstance(self._last_error, LOGIN_REJECTED):
+            raise self._last_error.with_traceback(None)
+        dial = partial(self._dial, application_name, command_timeout)
         try:
-            await self._wait_for(attempts.values())
-            chosen = self.current = self._select(attempts)
-            return attempts[chosen.host].result()
-        finally:
-            for host, attempt in attempts.items():
-                if chosen is None or host != chosen.host:
-                    attempt.cancel()
-                    attempt.add_done_callback(_end_connection)
+            server, connection = await self.selector.connect(dial, reselect=reselect)
+            if server.position.backend_pid != connection.get_server_pid():
+                await self._verify_settings(connection)
+        except DRIVER_ERRORS as error:
+            self._last_error = error
+            self._last_error_at = monotonic()
+            if isinstance(error, TEMPORARILY_UNAVAILABLE):
+                self.unavailable_at = self._last_error_at
+            raise
+        self._last_error = None
+        self._close_superseded(server)
+        self._connections = self.open_connections | {connection: server}
+        return connection
 
-    async def _wait_for(self, attempts: Collection[_Attempt]) -> None:
-        """Wait for all attempts, or until one has succeeded and the others take much longer."""
-        started, waiting = monotonic(), set(attempts)
-        while waiting:
-            done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-            if any(not attempt.exception() for attempt in done):
-                self.patience = SILENCE + 2 * (monotonic() - started)
-                break
-        if waiting:
-            await asyncio.wait(waiting, timeout=self.patience)
+    async def check_login(self, *, reselect: bool = False) -> None:
+        """Open a connection and close it again.
 
-    async def _open(self, host: int, options: dict[str, Any]) -> tuple[Server, Connection]:
-        async with asyncio.timeout(self._timeout):
-            arguments = {**options, **self._uris[host].connect_arguments()}
-            try:
-                connection: Connection = await asyncpg.connect(**arguments)
-            except KeyError:
-                # The driver's word for a user of this machine without a name, as in containers.
-                problem = "the URI names no user, and PGUSER is not set"
-                raise ConnectionRefusedError(problem) from None
-            try:
-                return Server(host, await read_position(connection)), connection
-            except BaseException:
-                connection.terminate()
-                raise
+        Raises:
+            errors.Connection: The attempt failed.
+        """
+        with self.translate_errors():
+            connection = await self.connect(reselect=reselect)
+        await close_quietly(connection)
 
-    def _select(self, attempts: Mapping[int, _Attempt]) -> Server:
-        """Return the server to use of those that answered. `attempts` are by host."""
-        ends = {n: one.exception() if one.done() else TimeoutError() for n, one in attempts.items()}
-        problems = {host: error for host, error in ends.items() if error}
-        servers = [attempts[host].result()[0] for host in attempts if host not in problems]
-        if not self._has_choice and problems:
-            raise problems[0]
-        known = self.current
-        if not self._has_choice and _are_unrelated(*servers, known):
-            # Restored or upgraded in its place: there is no other server that it could be.
-            _log.warning("the database server belongs to another cluster than before")
-            known = None
-        silent = "; ".join(f"{self._name(host)}: {describe(problems[host])}" for host in problems)
-        if known and isinstance(refusal := problems.get(known.host), LOGIN_REFUSALS):
-            # The pool keeps its connections to a server that only refuses new ones.
-            failure: type[Exception] = type(refusal)
-        else:
-            failure = ConnectionRefusedError
-        if not servers:
-            raise failure(silent)
+    def describe_failure(self, error: BaseException) -> str:
+        """Describe a failed connection attempt without revealing secrets."""
+        reason = redact(explain(error, self._uri.user, read_only=self._read_only))
+        # The server quotes the startup options that it rejects.
+        return f"cannot connect to {self._uri}: {redact_words(reason, self._uri.option_values)}"
+
+    @contextmanager
+    def translate_errors(self) -> Iterator[None]:
+        """Convert a failed connection attempt into `errors.Connection`."""
         try:
-            return select_server(
-                servers, known, needs_primary=self._needs_primary, only_standby=self._only_standby
+            yield
+        except (*DRIVER_ERRORS, ValueError) as error:
+            raise errors.Connection(self.describe_failure(error)) from error
+
+    async def _dial(
+        self, application_name: str, command_timeout: float | None, uri: PostgresUri
+    ) -> TrackedConnection:
+        try:
+            connection: TrackedConnection = await asyncpg.connect(
+                **connect_arguments(uri),
+                server_settings=session_settings(uri, application_name, read_only=self._read_only),
+                command_timeout=command_timeout,
+                connection_class=TrackedConnection,
             )
-        except ConnectionRefusedError as error:
-            if not silent:
-                raise
-            # Without its advice: the right server is one that does not answer, most likely.
-            reason = str(error).partition(":")[0]
-            raise failure(f"{silent}; of those that answer: {reason}") from None
+        except KeyError:
+            # Raised by `getpass.getuser` for a UID without a name, which is common in containers.
+            raise ConnectionRefusedError("the URI has no user, and PGUSER is not set") from None
+        return connection
 
-    def blame(self, problem: str) -> str:
-        """Return a problem of the current server, with its name where the URI has several."""
-        if self.current is None or not self._has_choice:
-            return problem
-        return f"{self._name(self.current.host)}: {problem}"
+    async def _verify_settings(self, connection: Connection) -> None:
+        """Reject a proxied connection if its startup settings did not reach the server.
 
-    def _name(self, host: int) -> str:
-        uri = self._uris[host]
-        return join_address(uri.hosts[0], uri.ports[0] or 5432)
+        Losing `search_path`, for example, would make the node serve a different schema.
+        """
+        settings = self._uri.requested_settings
+        if self._read_only and not self._uri.is_pooled:
+            settings["default_transaction_read_only"] = "on"
+        if not settings:
+            return
+        try:
+            dropped = await connection.fetchval(
+                read_query("proxy.postgres", "health/dropped_settings"),
+                list(settings.keys()),
+                list(settings.values()),
+                timeout=self.selector.response_timeout,
+            )
+        except BaseException:
+            connection.terminate()
+            raise
+        if dropped is not None:
+            connection.terminate()
+            raise ConnectionRefusedError(f"a proxy dropped the settings {dropped}: {POOLER_HINT}")
+
+    def _close_superseded(self, selected: DatabaseServer) -> None:
+        """Close the connections that a new connection to `selected` has shown to be obsolete."""
+        is_writable = self._needs_primary and not selected.position.is_read_only
+        for connection, server in self.open_connections.items():
+            is_old_primary = (
+                self._needs_primary and server.position.timeline < selected.position.timeline
+            )
+            if server.host_index != selected.host_index or is_old_primary:
+                # Running statements fail, which is better than acknowledging writes that get lost.
+                _log.warning("closing a connection to a database server that has been replaced")
+                connection.terminate()
+            elif is_writable and server.position.is_read_only and connection.acquired_at is None:
+                # A session keeps the `ALTER DATABASE` settings that it started with.
+                connection.terminate()
 
 
-def _end_connection(attempt: _Attempt) -> None:
-    if not attempt.cancelled() and not attempt.exception():
-        attempt.result()[1].terminate()
+async def close_quietly(connection: Connection) -> None:
+    """Close a connection, gracefully if possible, and ignore any errors."""
+    with suppress(*DRIVER_ERRORS):
+        await connection.close(timeout=CLOSE_TIMEOUT_SECONDS)

@@ -1,7 +1,7 @@
-"""Errors of the database driver, and the metastore errors that they become.
+"""Classification of driver errors, and their translation into metastore errors.
 
-Source: Quickwit's RPCs answer `Db` with a prefix; those that insert rows of an index answer
-`NotFound` where that is missing.
+Like Quickwit, we report a failed statement as `Db` with a fixed prefix, and an insert for an index
+that does not exist as `NotFound`.
 """
 
 from __future__ import annotations
@@ -14,13 +14,16 @@ import asyncpg
 from proxy import errors
 
 READ_ONLY_MESSAGE: Final = (
-    "the primary's database is read-only now: its disk is nearly full, a switchover is under way, "
-    "or `default_transaction_read_only` is on"
+    "the primary database is currently read-only: its disk is nearly full, a switchover is in "
+    "progress, or `default_transaction_read_only` is on"
 )
 RAW_PREFIX: Final = "error returned from database: "
+POOLER_HINT: Final = (
+    "if the URI points to a connection pooler, add `pgbouncer=true` to it and move any `options` "
+    "to the database role with `ALTER ROLE ... SET`"
+)
 
-# The errors that say that the connection is lost. asyncpg raises `InternalClientError` for a
-# connection that the server ended while a transaction was open.
+# asyncpg raises `InternalClientError` if the server closes a connection with an open transaction.
 CONNECTION_LOST: Final = (
     asyncpg.PostgresConnectionError,
     asyncpg.AdminShutdownError,
@@ -31,41 +34,68 @@ CONNECTION_LOST: Final = (
     OSError,
     EOFError,
 )
-# What a statement or a connection attempt can raise.
+# Everything that a statement or a connection attempt can raise.
 DRIVER_ERRORS: Final = (asyncpg.PostgresError, *CONNECTION_LOST)
-
-# What the database, or the driver before it, says of a value that no column holds: a number out of
-# range, a text that is too long or has a NUL character.
-_BAD_VALUE: Final = (asyncpg.DataError, ValueError)
-# What helps, by a part of the text that says what is wrong.
-_ADVICE: Final = {
-    "rejected SSL upgrade": "the server speaks no TLS, which `sslmode` in the URI asks for",
-    "no encryption": "`pg_hba.conf` may allow it by TLS only: set `sslmode=require` in the URI",
-    "CERTIFICATE_VERIFY_FAILED": "name the server's authority by `sslrootcert` in the URI",
-    "password authentication": "put the right user and password into the URI, and restart",
-}
-_DENIED: Final = re.compile(
-    r"permission denied for (table|sequence|schema|function|database) (\S+)"
-)
-# The server is up but refuses the login: a wrong password, a missing right, or no free connection.
-LOGIN_REFUSALS: Final = (
+# The server is up but rejects the login: wrong password, missing privilege or no free slot.
+LOGIN_REJECTED: Final = (
     asyncpg.InvalidAuthorizationSpecificationError,
     asyncpg.InsufficientPrivilegeError,
     asyncpg.TooManyConnectionsError,
 )
+# The server is unreachable, starting, stopping or full, so a later attempt to connect may succeed.
+# asyncpg raises `InternalClientError` if the server closes a connection right after the login.
+TEMPORARILY_UNAVAILABLE: Final = (
+    OSError,
+    asyncpg.InternalClientError,
+    asyncpg.PostgresConnectionError,
+    asyncpg.OperatorInterventionError,
+    asyncpg.TooManyConnectionsError,
+)
+# A system function is disabled or restricted, as is common on managed services.
+FUNCTION_UNAVAILABLE: Final = (
+    asyncpg.FeatureNotSupportedError,
+    asyncpg.InsufficientPrivilegeError,
+    asyncpg.ObjectNotInPrerequisiteStateError,
+    asyncpg.UndefinedFunctionError,
+)
+
+# The server or the driver rejected a value: a number out of range, or text that is too long or
+# contains NUL.
+_INVALID_VALUE: Final = (asyncpg.DataError, ValueError)
+# Prepared statements vanish or collide when a pooler moves a client between server sessions.
+_BROKEN_BY_POOLING: Final = (
+    asyncpg.InvalidSQLStatementNameError,
+    asyncpg.DuplicatePreparedStatementError,
+)
+# Keyed by a fragment of the server's or driver's message, because these errors share SQLSTATEs.
+_HINTS: Final = {
+    "rejected SSL upgrade": "the server does not support TLS, but `sslmode` in the URI requires it",
+    "no encryption": "`pg_hba.conf` may require TLS; set `sslmode=require` in the URI",
+    "CERTIFICATE_VERIFY_FAILED": "set `sslrootcert` in the URI to the server's CA certificate",
+    "password authentication": "check the user and password in the URI or the password file",
+    "unsupported startup parameter": POOLER_HINT,
+}
+_PERMISSION_DENIED: Final = re.compile(
+    r"permission denied for (table|sequence|schema|function|database) (\S+)"
+)
 
 
 def translate(error: BaseException, index_id: str | None = None) -> errors.MetastoreError:
-    """Return the metastore error for a driver error.
+    """Convert a driver error into a metastore error.
 
-    `index_id` is the index that a request inserts into: if it is not there, the error says so.
+    Args:
+        error: One of `DRIVER_ERRORS`.
+        index_id: The index that the request inserts rows for, if any. A foreign key violation then
+            means that this index does not exist.
     """
     message = describe(error)
-    # A text that is too long for an index shares its code with limits of the whole server.
-    if isinstance(error, _BAD_VALUE) or message.startswith("index row "):
-        return errors.InvalidArgument(f"the database cannot hold a value of the request: {message}")
+    # An oversized index entry shares its SQLSTATE with server-wide limits.
+    if isinstance(error, _INVALID_VALUE) or message.startswith("index row "):
+        return errors.InvalidArgument(
+            f"the database cannot store a value in the request: {message}"
+        )
     if isinstance(error, asyncpg.ReadOnlySQLTransactionError):
-        # Nothing was written, and the same may succeed soon.
+        # Nothing was written, so the request is safe to retry.
         return errors.Unavailable(f"{READ_ONLY_MESSAGE} ({message})")
     if index_id is None and isinstance(error, asyncpg.PostgresError):
         return errors.Db(f"{RAW_PREFIX}{message}")
@@ -75,37 +105,45 @@ def translate(error: BaseException, index_id: str | None = None) -> errors.Metas
 
 
 def describe(error: BaseException) -> str:
-    """Return the text of a driver error on one line, without the detail that may quote rows."""
+    """Return a driver error's message on one line, omitting DETAIL because it may quote rows."""
     if isinstance(error, asyncpg.InternalClientError):
-        return "the database ended the connection"
-    text = error.args[0] if isinstance(error, asyncpg.PostgresError) and error.args else error
-    if isinstance(error, TimeoutError) and not str(text):
-        return "the database did not answer in time"
-    return " ".join(str(text).split()) or type(error).__name__
+        return "the database closed the connection"
+    message = str(error)
+    if isinstance(error, asyncpg.PostgresError) and error.args:
+        message = str(error.args[0])
+    if isinstance(error, TimeoutError) and not message:
+        return "the database did not respond in time"
+    if isinstance(error, _BROKEN_BY_POOLING):
+        return f"{message}: {POOLER_HINT}"
+    return " ".join(message.split()) or type(error).__name__
 
 
 def explain(error: BaseException, user: str | None = None, *, read_only: bool = True) -> str:
-    """Return the text of a driver error, and what helps: for want of a right a GRANT to `user`.
+    """Return a driver error's message, followed by the fix if one is known.
 
-    `read_only` is whether the user has to write.
+    Args:
+        error: The driver error.
+        user: The role to name in a suggested GRANT.
+        read_only: Whether that role needs only read access.
     """
-    text = describe(error)
-    for sign, advice in _ADVICE.items():
-        if sign in text:
-            return f"{text}: {advice}"
-    denied = _DENIED.match(text)
+    message = describe(error)
+    for fragment, hint in _HINTS.items():
+        if fragment in message:
+            return f"{message}: {hint}"
+    denied = _PERMISSION_DENIED.match(message)
     if denied is None or not isinstance(error, asyncpg.InsufficientPrivilegeError):
-        return text
-    kind, name = denied.groups()
-    rights = {
+        return message
+    return f"{message}: {suggest_grant(denied[1], denied[2], user, read_only=read_only)}"
+
+
+def suggest_grant(object_type: str, name: str, user: str | None, *, read_only: bool) -> str:
+    """Return advice with the GRANT statement that gives a node access to a database object."""
+    privileges = {
         "table": "SELECT" if read_only else "SELECT, INSERT, UPDATE, DELETE",
         "sequence": "USAGE",
         "schema": "USAGE" if read_only else "USAGE, CREATE",
         "function": "EXECUTE",
         "database": "CONNECT",
     }
-    target = f"{kind.upper()} {name}"
-    if kind in ("table", "sequence"):
-        target = f"ALL {kind.upper()}S IN SCHEMA public"
-    who = f'"{user}"' if user else "<the user of this node>"
-    return f"{text}: run `GRANT {rights[kind]} ON {target} TO {who}`"
+    grantee = f'"{user}"' if user else "<this node's role>"
+    return f"run `GRANT {privileges[object_type]} ON {object_type.upper()} {name} TO {grantee}`"

@@ -1,58 +1,49 @@
-"""What a server says of itself: whether it is a standby, its position in the WAL, its cluster.
+"""A server's position in its replication cluster: role, WAL position, timeline and identity.
 
-Managed services refuse some of the functions that tell. A server is then asked for less, so that a
-node can serve from it all the same: first without the control file, which tells the cluster, then
-without the WAL.
-
-Source: Amazon Aurora answers `pg_last_wal_replay_lsn()` with SQLSTATE 0A000 on readers, and
-`pg_current_wal_lsn()` with 55000 on writers whose `wal_level` is not `logical`.
+Managed services restrict some of the functions involved, so there are fallback queries that use
+fewer of them. For example, Amazon Aurora fails `pg_last_wal_replay_lsn()` with SQLSTATE 0A000 on
+readers, and `pg_current_wal_lsn()` with 55000 on writers whose `wal_level` is not `logical`.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final
+from enum import StrEnum
 
-import asyncpg
-
-from proxy.postgres.errors import explain
+from proxy.postgres.connection import Connection
+from proxy.postgres.errors import FUNCTION_UNAVAILABLE, explain
 from proxy.postgres.queries import read_query
 
-# The queries in `sql/replication`, by how much they ask, most first.
-_QUERIES: Final = (
-    "position",
-    "position_without_control",
-    "position_without_wal",
-    "position_unknown",
-)
-# The last query that asks for a position.
-_LAST_WITH_WAL: Final = 1
 
-REFUSALS: Final = (
-    asyncpg.FeatureNotSupportedError,
-    asyncpg.InsufficientPrivilegeError,
-    asyncpg.ObjectNotInPrerequisiteStateError,
-    asyncpg.UndefinedFunctionError,
-)
+class PositionQuery(StrEnum):
+    """The queries in `sql/position`, in the order in which they are tried."""
+
+    FULL = "full"
+    WITHOUT_CONTROL_FILE = "without_control_file"
+    WITHOUT_WAL = "without_wal"
+    MINIMAL = "minimal"
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
-    """A server's state at one moment.
+class ServerPosition:
+    """A snapshot of a server's replication state.
 
-    lsn            of a primary at or after all that is committed, of a standby what it has
-                   replayed; in bytes, None is unknown
-    timeline       rises with each promotion; 0 is unknown
-    identity       `<system identifier>/<database OID>`, the same on a primary and its standbys; ""
-                   is unknown
-    incarnation    tells one run of one server from every other
-    process        the one that serves the connection; a pooler tells its clients another number
-    is_read_only   whether the session refuses writes
-    clock          of the server, in seconds of the epoch
-    sender_ahead   how far the clock of a standby's WAL sender is ahead of its own, at least
-    lacks_standby  whether commits need a synchronous standby, and none is connected
-    refusal        why `lsn` is unknown
-    query          the number of the query that was answered
+    Attributes:
+        in_recovery: Whether the server is a standby.
+        lsn: The WAL position in bytes, or None if unknown. On a primary, it is at or past every
+            commit. On a standby, it is the replay position.
+        timeline: The WAL timeline, which increases with every promotion, or 0 if unknown.
+        identity: `<system identifier>/<database OID>`, which a primary shares with its standbys.
+            Empty if unknown.
+        incarnation: The postmaster's start time, which identifies one run of one server.
+        backend_pid: The server process. Poolers and proxies may report a different PID at login.
+        is_read_only: Whether the session rejects writes.
+        clock: The server's clock, in seconds since the epoch.
+        sender_clock_skew: A lower bound on how far the WAL sender's clock is ahead of this
+            standby's, in seconds, or None if unknown.
+        lacks_synchronous_standby: Whether commits need a synchronous standby and none is connected.
+        lsn_error: Why `lsn` is unknown.
+        query: The query that succeeded.
     """
 
     in_recovery: bool
@@ -60,35 +51,39 @@ class Position:
     timeline: int
     identity: str
     incarnation: str
-    process: int
+    backend_pid: int
     is_read_only: bool
     clock: float
-    sender_ahead: float | None
-    lacks_standby: bool = False
-    refusal: str = ""
-    query: int = 0
+    sender_clock_skew: float | None = None
+    lacks_synchronous_standby: bool = False
+    lsn_error: str | None = None
+    query: PositionQuery = PositionQuery.FULL
 
 
 async def read_position(
-    connection: asyncpg.Connection[asyncpg.Record], previous: Position | None = None
-) -> Position:
-    """Ask a server for its state. Raises what the driver raises.
+    connection: Connection, previous: ServerPosition | None = None
+) -> ServerPosition:
+    """Query a server's position. Driver errors propagate.
 
-    `previous` is an earlier answer of the same server: what it refused then is not asked again.
+    Args:
+        connection: A connection with no open transaction.
+        previous: An earlier result from the same server, used to skip the queries it rejected.
     """
-    number, refusal = (previous.query, previous.refusal) if previous else (0, "")
+    queries = list(PositionQuery)
+    lsn_error = None
+    if previous is not None:
+        queries = queries[queries.index(previous.query) :]
+        lsn_error = previous.lsn_error
     while True:
+        query = queries.pop(0)
         try:
-            row = await connection.fetchrow(
-                read_query("proxy.postgres", f"replication/{_QUERIES[number]}")
-            )
-        except REFUSALS as error:
-            if number + 1 == len(_QUERIES):
+            (row,) = await connection.fetch(read_query("proxy.postgres", f"position/{query}"))
+        except FUNCTION_UNAVAILABLE as error:
+            if not queries:
                 raise
-            if number == _LAST_WITH_WAL:
-                refusal = explain(error)
-            number += 1
-            continue
-        if row is None:
-            raise asyncpg.InterfaceError("the database did not tell its state")
-        return Position(**row, refusal=refusal if row["lsn"] is None else "", query=number)
+            if query is PositionQuery.WITHOUT_CONTROL_FILE:
+                lsn_error = explain(error)
+        else:
+            if row["lsn"] is not None:
+                lsn_error = None
+            return ServerPosition(**row, lsn_error=lsn_error, query=query)

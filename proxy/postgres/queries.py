@@ -1,4 +1,4 @@
-"""SQL statements in files beside the package that uses them."""
+"""Loading SQL statements from package data."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ from importlib import resources
 
 @cache
 def read_query(package: str, name: str) -> str:
-    """Return the statement in `<package>/sql/<name>.sql`; its first line says what it is for."""
+    """Return the contents of `<package>/sql/<name>.sql`."""
     return resources.files(package).joinpath("sql", f"{name}.sql").read_text(encoding="utf-8")

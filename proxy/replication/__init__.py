@@ -1,1 +1,1 @@
-"""WAL positions, the heartbeat and replication lag."""
+"""Database monitoring: WAL position, heartbeat and replication lag."""

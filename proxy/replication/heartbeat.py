@@ -1,7 +1,8 @@
-"""The heartbeat: a row of the table `kv` that one `metastore` node at a time stamps.
+"""The heartbeat: a timestamp in the `kv` table, updated by one primary node at a time.
 
-A replica that shows the stamp of time T has replayed everything that was committed before T, so its
-data is at most `now - T` old.
+A replica that has the heartbeat written at time T also has every transaction committed before T.
+Unlike `pg_last_xact_replay_timestamp()`, this distinguishes an idle primary from stalled
+replication.
 """
 
 from __future__ import annotations
@@ -13,18 +14,25 @@ from typing import Final
 import asyncpg
 import msgspec
 
-from proxy.postgres.connector import Connection
-from proxy.postgres.pool import Database, DedicatedConnection
-from proxy.postgres.position import REFUSALS
-from proxy.postgres.queries import read_query
+from proxy.postgres import Connection, Database, read_query
+from proxy.postgres.dedicated import DedicatedConnection
+from proxy.postgres.errors import FUNCTION_UNAVAILABLE
+from proxy.postgres.position import ServerPosition, read_position
 
 HEARTBEAT_KEY: Final = "metastore-proxy/heartbeat"
-_WITHOUT_WAL: Final = "stamp_without_wal"
+MIN_TAKEOVER_SECONDS: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatWriter:
-    """The node that stamps: `generation` is its start; without gossip its address is empty."""
+    """The identity of the node that writes the heartbeat.
+
+    Attributes:
+        node_id: The node's ID.
+        cluster_id: The node's Quickwit cluster.
+        generation: Distinguishes restarts of the node.
+        gossip_address: Its advertised gossip address. Empty if gossip is disabled.
+    """
 
     node_id: str
     cluster_id: str
@@ -34,89 +42,103 @@ class HeartbeatWriter:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """A stamp: `at` in seconds of the primary's clock, and its timeline (0 is unknown).
+    """The value of the heartbeat row.
 
-    `writer` is None in stamps of early versions.
+    Attributes:
+        at: The primary database's clock, in seconds since the epoch.
+        timeline: The primary's timeline, or 0 if unknown.
+        writer: The node that wrote it.
+        identity: The primary's `ServerPosition.identity`. A different value on the server that
+            holds the row reveals a restored dump or a logical subscriber.
     """
 
     at: float
-    timeline: int = 0
-    writer: HeartbeatWriter | None = None
+    timeline: int
+    writer: HeartbeatWriter
+    identity: str = ""
+
+    def is_foreign_to(self, position: ServerPosition) -> bool:
+        """Return whether the heartbeat is known to have been written to a different database."""
+        return bool(self.identity and position.identity) and self.identity != position.identity
 
 
-class _Row(msgspec.Struct):
-    """The value of the row, in JSON."""
-
-    at: float
-    timeline: int = 0
-    node: str = ""
-    cluster: str = ""
-    generation: int | None = None
-    gossip: str = ""
-
-
-def parse_heartbeat(text: str | None) -> Heartbeat | None:
-    """Return the stamp in a row's value; None without a row, or when the value is no stamp."""
+def parse_heartbeat(value: str | None) -> Heartbeat | None:
+    """Parse the heartbeat row's value. Return None if it is missing or malformed."""
+    if value is None:
+        return None
     try:
-        row = msgspec.json.decode(text or "", type=_Row)
+        return msgspec.json.decode(value, type=Heartbeat)
     except msgspec.DecodeError:
         return None
-    writer = None
-    if row.generation is not None:
-        writer = HeartbeatWriter(row.node, row.cluster, row.generation, row.gossip)
-    return Heartbeat(row.at, row.timeline, writer)
 
 
-class HeartbeatStamper:
-    """Stamps the heartbeat, unless another node does.
+async def read_heartbeat(connection: Connection) -> Heartbeat | None:
+    """Return the heartbeat visible on a server, if any."""
+    try:
+        return parse_heartbeat(await connection.fetchval(_query("read_heartbeat"), HEARTBEAT_KEY))
+    except (asyncpg.UndefinedTableError, asyncpg.InsufficientPrivilegeError):
+        # The schema check reports these.
+        return None
 
-    Another node takes over when the last stamp is older than two intervals, and than a second.
-    `interval` is in seconds.
-    """
+
+class HeartbeatPublisher:
+    """Writes the heartbeat, unless another node has done so within the last two intervals."""
 
     def __init__(self, database: Database, writer: HeartbeatWriter, *, interval: float) -> None:
         self._writer = writer
-        self._patience = max(1.0, 2 * interval)
-        self.connection = DedicatedConnection(database, "metastore-proxy-heartbeat")
-        self._stamp = "stamp"
-        self._value: str | None = None
+        self._takeover_seconds = max(MIN_TAKEOVER_SECONDS, 2 * interval)
+        self._connection = DedicatedConnection(database, "metastore-proxy-heartbeat")
+        self._position: ServerPosition | None = None
+        self._last_written: str | None = None
 
     async def beat(self) -> Heartbeat | None:
-        """Stamp and return None, or return the stamp of the node that does.
+        """Write one heartbeat if this node is responsible for it.
 
-        `MetastoreError` when the database does not answer, or refuses.
+        Returns:
+            The current heartbeat if another node is writing it, otherwise None.
+
+        Raises:
+            errors.MetastoreError: The database is unreachable or rejected the write.
         """
-        async with self.connection.use() as connection:
-            # Nobody else has stamped while the row has the own last value: one question will do.
-            if self._value is not None and await self._write(connection, self._value):
+        async with self._connection.acquire() as connection:
+            # Usually the row still holds our last value, so there is no need to read it first.
+            if self._last_written is not None and await self._write(connection, self._last_written):
                 return None
-            row = await connection.fetchrow(_query("read"), HEARTBEAT_KEY)
-            value, clock = (row["value"], row["clock"]) if row else (None, 0.0)
-            last = parse_heartbeat(value)
-            # Also a stamp from far in the future is old: the clock was set back.
-            is_young = last is not None and abs(clock - last.at) < self._patience
-            if last is not None and is_young and last.writer not in (None, self._writer):
-                return last
-            await self._write(connection, value)
+            (row,) = await connection.fetch(_query("read_heartbeat"), HEARTBEAT_KEY)
+            current = parse_heartbeat(row["value"])
+            if current is not None and current.writer != self._writer:
+                # A heartbeat far in the future has expired too: the clock was set back.
+                is_active = abs(row["clock"] - current.at) < self._takeover_seconds
+                if is_active:
+                    return current
+            await self._write(connection, row["value"])
         return None
 
-    async def _write(self, connection: Connection, last: str | None) -> bool:
-        """Stamp, unless the row has another value than `last`. Return whether it was stamped."""
-        who = self._writer
-        facts = (last, who.node_id, who.cluster_id, who.generation, who.gossip_address)
+    def close(self) -> None:
+        """Close the database connection."""
+        self._connection.close()
+
+    async def _write(self, connection: Connection, expected: str | None) -> bool:
+        """Replace the heartbeat if its value is still `expected`, and return whether it was."""
+        # Read this every time: behind a pooler, the server can change without a reconnect.
+        self._position = await read_position(connection, self._position)
+        fields = {
+            "timeline": self._position.timeline,
+            "identity": self._position.identity,
+            "writer": self._writer,
+        }
+        document = msgspec.json.encode(fields).decode()
         try:
-            self._value = await connection.fetchval(_query(self._stamp), HEARTBEAT_KEY, *facts)
+            self._last_written = await connection.fetchval(
+                _query("write_heartbeat"), HEARTBEAT_KEY, expected, document
+            )
         except asyncpg.ReadOnlySQLTransactionError:
-            # A refused write can leave WAL unsent, and replicas look old until they have it.
-            with suppress(*REFUSALS):
-                await connection.execute(_query("flush"))
+            # A rejected write can leave WAL unflushed, which makes replicas appear to lag.
+            with suppress(*FUNCTION_UNAVAILABLE):
+                await connection.execute(_query("flush_wal"))
             raise
-        except REFUSALS:
-            # It may be the position that was refused: a stamp is of use without it.
-            self._stamp = _WITHOUT_WAL
-            self._value = await connection.fetchval(_query(self._stamp), HEARTBEAT_KEY, *facts)
-        return self._value is not None
+        return self._last_written is not None
 
 
 def _query(name: str) -> str:
-    return read_query("proxy.postgres", f"heartbeat/{name}")
+    return read_query("proxy.replication", name)

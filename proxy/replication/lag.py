@@ -1,242 +1,264 @@
-"""How far a node's database is in the WAL, and how old its data may be.
+"""Estimating the lag of a replica node's database. This module does no I/O and reads no clock.
 
-The age comes from the heartbeat (see `proxy.replication.heartbeat`). Unlike the time since
-`pg_last_xact_replay_timestamp()` it does not grow on a standby of an idle primary, and it does grow
-when the WAL receiver has stopped. Where nobody writes a heartbeat, as beside Quickwit's own nodes,
-the standby's view of itself gives an estimate. Times are in seconds.
+The database's own state gives a first estimate:
+
+| Database                                      | Recent heartbeat | Expired heartbeat | None     |
+|-----------------------------------------------|------------------|-------------------|----------|
+| standby                                       | heartbeat        | receiver *        | receiver |
+| writable, and not known to be a copy          | no lag           | no lag *          | no lag   |
+| copy: restored, promoted or a live subscriber | heartbeat        | diverged          | no lag * |
+| stopped logical subscriber                    | diverged         | diverged          | diverged |
+
+An asterisk marks estimates that come with a warning. For example, a primary database whose primary
+nodes have stopped looks exactly like one that they have abandoned.
+
+Reports from primary nodes then confirm, refine or override the estimate. WAL positions always take
+precedence over timestamps.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
-from contextlib import suppress
-from dataclasses import replace
-from time import monotonic
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
 
-import asyncpg
-
-from proxy import errors
-from proxy.postgres.pool import Database, DedicatedConnection
-from proxy.postgres.position import REFUSALS, Position, read_position
-from proxy.postgres.queries import read_query
-from proxy.replication.heartbeat import HEARTBEAT_KEY, Heartbeat, parse_heartbeat
+from proxy.postgres.position import ServerPosition
+from proxy.problems import Problem, ProblemCode
+from proxy.replication.heartbeat import HEARTBEAT_KEY, Heartbeat
 from proxy.routing.freshness import Freshness, LagSource
+from proxy.routing.replication import PrimaryHistory, ReplicationReport, WalHistory
 
-# Questions for the position begin at least this far apart, however many callers there are.
-SPACING: Final = 0.005
-# How long a position that was reached is known to be: a server that came back may have less.
-MEMORY: Final = 1.0
-# How long a clock is taken to be ahead after it was last seen to be: clocks get set right.
-SKEW_MEMORY: Final = 600.0
-# Seconds until a server that refused part of the question is asked for all of it again.
-ASK_AGAIN: Final = 60.0
-# After so long nobody writes the heartbeat any more. Before, the standby may be cut off: it notices
-# that itself within a minute (`wal_receiver_timeout`).
-HEARTBEAT_MEMORY: Final = 120.0
-_SEVERAL_SERVERS: Final = (
-    "connections are on different servers: name one server in the URI of each node"
+# An older heartbeat means that no node is writing it. Until then, the standby may be disconnected
+# without knowing it, which takes up to a minute to detect (`wal_receiver_timeout`).
+HEARTBEAT_EXPIRY_SECONDS: Final = 120.0
+# On the database that it is written to, a heartbeat cannot be delayed, so it expires sooner.
+LOCAL_HEARTBEAT_EXPIRY_SECONDS: Final = 10.0
+# How long an observed clock skew is assumed to persist.
+CLOCK_SKEW_WINDOW_SECONDS: Final = 600.0
+CLOCK_SKEW_WARNING_SECONDS: Final = 5.0
+
+_URI_HINT: Final = "point this node at the primary database or one of its standbys"
+_HEARTBEAT_HINT: Final = (
+    "start a primary node, or check this node's database URI. If only Quickwit's own nodes write "
+    f"to the metastore now, delete the key `{HEARTBEAT_KEY}` in the `kv` table"
+)
+_OTHER_DATABASE: Final = Problem(
+    ProblemCode.DATABASE_DIVERGED, f"the primary nodes use a different database: {_URI_HINT}"
+)
+_OTHER_TIMELINE: Final = Problem(
+    ProblemCode.DATABASE_DIVERGED,
+    f"a promotion left this database on a different timeline than the primary: {_URI_HINT}",
+)
+_STOPPED_SUBSCRIPTION: Final = Problem(
+    ProblemCode.DATABASE_DIVERGED,
+    "the database is a logical subscriber whose subscription is not running: resume it, or drop it "
+    "if this is now the primary database",
+)
+_ABANDONED_COPY: Final = Problem(
+    ProblemCode.DATABASE_DIVERGED,
+    f"the database is a copy that no longer receives heartbeats: {_HEARTBEAT_HINT}",
+)
+_HEARTBEAT_STOPPED: Final = Problem(
+    ProblemCode.LAG_UNVERIFIED,
+    f"the heartbeat has stopped, so the metastore may have moved: {_HEARTBEAT_HINT}",
+)
+_UNMEASURED_SUBSCRIPTION: Final = Problem(
+    ProblemCode.LAG_UNVERIFIED,
+    "the lag of a logical subscriber cannot be measured without a heartbeat: run a primary node, "
+    "and include the `kv` table in the publication",
+)
+_CLOCK_SKEW: Final = Problem(
+    ProblemCode.LAG_UNVERIFIED,
+    "the primary database's clock is ahead of this database's: synchronize the clocks",
 )
 
 
-class PositionReader:
-    """Reads the position and the heartbeat that the server of a `Database` shows."""
+class SubscriptionState(Enum):
+    """Whether the `splits` table is fed by logical replication."""
 
-    def __init__(self, database: Database) -> None:
-        self.connection = DedicatedConnection(database, "metastore-proxy-monitor")
-        self.heartbeat: Heartbeat | None = None
-        self._database = database
-        self._lock = asyncio.Lock()
-        self._asked_at = 0.0
-        self._asked_in_full_at = 0.0
-        self._answer: Position | errors.MetastoreError | None = None
-
-    @property
-    def last(self) -> Position | None:
-        """The last answer; None when there was none."""
-        return self._answer if isinstance(self._answer, Position) else None
-
-    async def read(self) -> Position:
-        """Return a position that was asked for after this call. `MetastoreError` without an answer.
-
-        Concurrent callers share a question.
-        """
-        called_at = monotonic()
-        async with self._lock:
-            if self._asked_at < called_at:
-                await asyncio.sleep(self._asked_at + SPACING - monotonic())
-                asked_at = monotonic()
-                try:
-                    self._answer = await self._ask()
-                except errors.MetastoreError as error:
-                    self._answer = error
-                self._asked_at = asked_at
-            answer = self._answer
-        if not isinstance(answer, Position):
-            raise answer or errors.Unavailable("the database has not been asked yet")
-        return answer
-
-    async def _ask(self) -> Position:
-        previous = self.last
-        if monotonic() - self._asked_in_full_at > ASK_AGAIN:
-            previous, self._asked_in_full_at = None, monotonic()
-        async with self.connection.use() as connection:
-            position = await read_position(connection, previous)
-        if position.in_recovery and self.heartbeat is not None:
-            # Which was read before. Few users may ask a standby for the timeline that it follows.
-            timeline = max(position.timeline, self.heartbeat.timeline)
-            position = replace(position, timeline=timeline)
-        if self._database.is_connected_only_to(position.incarnation):
-            return position
-        return replace(position, lsn=None, refusal=_SEVERAL_SERVERS)
-
-    async def read_heartbeat(self) -> Heartbeat | None:
-        """Return the heartbeat that the server shows; None without one."""
-        async with self.connection.use() as connection:
-            self.heartbeat = None
-            # The check of the schema says it when the table is missing, or may not be read.
-            with suppress(asyncpg.UndefinedTableError, asyncpg.InsufficientPrivilegeError):
-                row = await connection.fetchrow(
-                    read_query("proxy.postgres", "heartbeat/read"), HEARTBEAT_KEY
-                )
-                self.heartbeat = parse_heartbeat(row["value"] if row else None)
-        return self.heartbeat
-
-    async def read_standby_view(self) -> StandbyView | None:
-        """Return what a standby knows of its lag; None when it refuses to tell."""
-        async with self.connection.use() as connection:
-            with suppress(*REFUSALS):
-                sql = read_query("proxy.postgres", "replication/standby_view")
-                if row := await connection.fetchrow(sql):
-                    return StandbyView(**row)
-        return None
-
-    async def read_waits(self, application_name: str) -> dict[int, Wait]:
-        """Return what the statements of this user and application wait for, by process."""
-        async with self.connection.use() as connection:
-            sql = read_query("proxy.postgres", "replication/waits")
-            return {
-                row["pid"]: Wait(**row) for row in await connection.fetch(sql, application_name)
-            }
-
-    async def wait_for(self, lsn: int, timeout: float) -> bool:
-        """Wait until the database has everything up to `lsn`; return False after `timeout`.
-
-        `MetastoreError` when the database does not answer, or does not tell its position.
-        """
-        deadline = monotonic() + timeout
-        last = self.last
-        if last is not None and last.lsn is not None and last.lsn >= lsn:
-            is_recent = monotonic() - self._asked_at < MEMORY
-            if (
-                is_recent
-                and self.connection.is_open
-                and self._database.is_connected_only_to(last.incarnation)
-            ):
-                return True
-        while True:
-            position = await self.read()
-            if position.lsn is None:
-                if self._database.needs_primary:
-                    # What a primary shows is the newest there is.
-                    return True
-                raise errors.Db(position.refusal or "the database does not tell its position")
-            if position.lsn >= lsn:
-                return True
-            if monotonic() >= deadline:
-                return False
-            await asyncio.sleep(min(SPACING, max(0.0, deadline - monotonic())))
+    NONE = auto()
+    RUNNING = auto()
+    STOPPED = auto()
 
 
-class Wait(NamedTuple):
-    """What a server process is doing.
+@dataclass(frozen=True, slots=True)
+class ReceiverStatus:
+    """A standby's own view of its replication progress.
 
-    is_idle        whether it has had no statement for a while
-    needs_standby  whether its commit waits for a synchronous standby
-    lock_holder    who has a lock that its statement waits for; None for nobody
+    Attributes:
+        received_lsn: The end of the WAL as far as the standby knows, or None if it never streamed.
+        replayed_lsn: The replay position.
+        is_streaming: Whether the standby believes that it is connected to its primary.
+        commit_age: Seconds since the last replayed commit, or None if there was none.
     """
 
-    pid: int
-    is_idle: bool
-    needs_standby: bool
-    lock_holder: str | None
-
-
-class StandbyView(NamedTuple):
-    """What a standby knows of its lag.
-
-    received          the position up to which it has the WAL, or knows that there is more
-    has_replayed_all  whether it shows everything up to there
-    is_receiving      whether it is connected to its primary, as far as it knows
-    commit_age        seconds since the last commit that it shows; None without one
-    """
-
-    received: int | None
-    has_replayed_all: bool
-    is_receiving: bool
+    received_lsn: int | None
+    replayed_lsn: int
+    is_streaming: bool
     commit_age: float | None
 
 
-class FreshnessEstimator:
-    """Tells as of when a server's data is fresh, from what it shows. Pure: `now` is given.
+@dataclass(frozen=True, slots=True)
+class ReplicationSample:
+    """What one probe read from the database between two monotonic times."""
 
-    By the heartbeat, while somebody writes one. Where the primary's clock is known to be ahead of
-    the server's, the difference is added: at least as far as a stamp lies in the future, and as the
-    WAL sender's clock is ahead. A primary's clock that is behind makes the data look older.
+    requested_at: float
+    received_at: float
+    position: ServerPosition
+    heartbeat: Heartbeat | None = None
+    receiver: ReceiverStatus | None = None
+    subscription: SubscriptionState = SubscriptionState.NONE
 
-    Else a standby tells by its own view, and what a primary shows is the newest there is.
+
+@dataclass(frozen=True, slots=True)
+class LagEstimate:
+    """The result of evaluating a sample.
+
+    Attributes:
+        freshness: How current the data is, or None if unknown.
+        problem: Why the database has diverged from the primary, or why the estimate is uncertain.
     """
 
+    freshness: Freshness | None
+    problem: Problem | None = None
+
+
+class LagEstimator:
+    """Turns a series of samples from one server into lag estimates."""
+
     def __init__(self) -> None:
-        # How far the primary's clock was seen to be ahead, and when; only falling values.
-        self._ahead: deque[tuple[float, float]] = deque()
-        self._was_stamped = False
-        self._last: tuple[int | None, float | None] = None, None
+        # A sliding-window maximum: (time, skew) pairs in order of decreasing skew.
+        self._clock_skews: deque[tuple[float, float]] = deque()
+        self._received_wal = WalHistory()
+        self._last_received_lsn: int | None = None
+        self._receiver_estimate: Freshness | None = None
 
-    def observe(
-        self, position: Position, heartbeat: Heartbeat | None, view: StandbyView | None, now: float
-    ) -> Freshness | None:
-        """Return how fresh the data is that the server showed at `now`; None is unknown."""
-        if heartbeat is not None:
-            is_young = is_written(heartbeat, position)
-            self._was_stamped |= is_young
-            # A server that was promoted and left behind still shows the last stamp.
-            if is_young or (self._was_stamped and not position.in_recovery):
-                ahead = max(heartbeat.at - position.clock, position.sender_ahead or 0.0)
-                age = position.clock - heartbeat.at + self._largest_ahead(ahead, now)
-                return Freshness(now - max(0.0, age), LagSource.HEARTBEAT)
-        if not position.in_recovery:
-            return Freshness(now, LagSource.WAL)
-        as_of = self._own_view(view, now)
-        return None if as_of is None else Freshness(as_of, LagSource.STANDBY)
+    def estimate(self, sample: ReplicationSample, primary: PrimaryHistory) -> LagEstimate:
+        """Evaluate the next sample.
 
-    def _own_view(self, view: StandbyView | None, now: float) -> float | None:
-        """Return as of when a standby seems to be fresh: it cannot see what never arrived.
-
-        It is up to date while nothing more arrives, and otherwise as old as its last commit.
+        Args:
+            sample: The state of this node's database.
+            primary: What primary nodes have reported. Empty if none of ours has been reached.
         """
-        received, as_of = self._last
-        if view is None:
-            as_of = None
-        elif view.is_receiving and view.has_replayed_all and view.received == received:
-            as_of = now
-        elif view.commit_age is not None:
-            committed_at = now - max(0.0, view.commit_age)
-            as_of = committed_at if as_of is None else max(as_of, committed_at)
-        self._last = view and view.received, as_of
-        return as_of
+        position = sample.position
+        if position.in_recovery:
+            local = self._estimate_standby(sample)
+        else:
+            local = self._estimate_writable(sample)
+        report = ReplicationReport(
+            requested_at=sample.requested_at,
+            received_at=sample.received_at,
+            in_recovery=position.in_recovery,
+            lsn=position.lsn,
+            timeline=position.timeline,
+            identity=position.identity,
+            freshness=local.freshness,
+        )
+        if primary.is_foreign(report):
+            # A logical subscriber has its own identity, but it carries the primary's heartbeat.
+            is_subscriber = sample.subscription is not SubscriptionState.NONE
+            if is_subscriber and sample.heartbeat and sample.heartbeat.identity == primary.identity:
+                return local
+            return LagEstimate(None, _OTHER_DATABASE)
+        if primary.is_on_other_timeline(report) and not position.in_recovery:
+            # A standby is given time to follow the new timeline. Until then, its lag is unknown.
+            return LagEstimate(None, _OTHER_TIMELINE)
+        if primary.is_current(sample.requested_at) and primary.replayed_lsn(report) is not None:
+            return LagEstimate(primary.freshness(report))
+        if local.problem is not None and local.problem.code is ProblemCode.DATABASE_DIVERGED:
+            return local
+        return LagEstimate(primary.freshness(report), local.problem)
 
-    def _largest_ahead(self, ahead: float, now: float) -> float:
-        seen = self._ahead
-        while seen and seen[0][0] < now - SKEW_MEMORY:
-            seen.popleft()
-        while seen and seen[-1][1] <= ahead:
-            seen.pop()
-        seen.append((now, ahead))
-        return max(0.0, seen[0][1])
+    def _estimate_writable(self, sample: ReplicationSample) -> LagEstimate:
+        position = sample.position
+        heartbeat = sample.heartbeat
+        no_lag = Freshness(sample.requested_at, LagSource.WAL)
+        if heartbeat is not None and _was_written_here(heartbeat, sample):
+            has_expired = position.clock - heartbeat.at > LOCAL_HEARTBEAT_EXPIRY_SECONDS
+            return LagEstimate(no_lag, _HEARTBEAT_STOPPED if has_expired else None)
+        if sample.subscription is SubscriptionState.STOPPED:
+            return LagEstimate(None, _STOPPED_SUBSCRIPTION)
+        if heartbeat is not None:
+            return self._from_heartbeat(sample) or LagEstimate(None, _ABANDONED_COPY)
+        if sample.subscription is SubscriptionState.RUNNING:
+            assumed = Freshness(sample.requested_at, LagSource.STANDBY)
+            return LagEstimate(assumed, _UNMEASURED_SUBSCRIPTION)
+        return LagEstimate(no_lag)
+
+    def _estimate_standby(self, sample: ReplicationSample) -> LagEstimate:
+        estimate = self._from_heartbeat(sample)
+        if estimate is None:
+            if sample.heartbeat is not None and sample.heartbeat.is_foreign_to(sample.position):
+                return LagEstimate(None, _ABANDONED_COPY)
+            problem = None if sample.heartbeat is None else _HEARTBEAT_STOPPED
+            estimate = LagEstimate(self._from_receiver(sample), problem)
+        return LagEstimate(self._limit_by_replay(estimate.freshness, sample), estimate.problem)
+
+    def _from_heartbeat(self, sample: ReplicationSample) -> LagEstimate | None:
+        """Estimate from the heartbeat's age. Return None if it is missing or has expired."""
+        if sample.heartbeat is None:
+            return None
+        age = sample.position.clock - sample.heartbeat.at
+        if age >= HEARTBEAT_EXPIRY_SECONDS:
+            return None
+        # A primary clock that is ahead hides lag, so add as much skew as there is evidence for.
+        # One that is behind only overstates the lag.
+        observed_skew = max(0.0, -age, sample.position.sender_clock_skew or 0.0)
+        skew = self._max_recent_skew(observed_skew, sample.requested_at)
+        freshness = Freshness(sample.requested_at - (age + skew), LagSource.HEARTBEAT)
+        return LagEstimate(freshness, _CLOCK_SKEW if skew > CLOCK_SKEW_WARNING_SECONDS else None)
+
+    def _from_receiver(self, sample: ReplicationSample) -> Freshness | None:
+        """Treat a standby as current while no WAL arrives, or else as old as its last commit."""
+        receiver = sample.receiver
+        if receiver is None:
+            return None
+        is_caught_up = (
+            receiver.is_streaming
+            and receiver.received_lsn is not None
+            and receiver.received_lsn == self._last_received_lsn
+            and receiver.replayed_lsn >= receiver.received_lsn
+        )
+        self._last_received_lsn = receiver.received_lsn
+        age = 0.0 if is_caught_up else receiver.commit_age
+        # A commit from the future means clock skew. That is no evidence of being up to date,
+        # unless the standby is still streaming.
+        if age is not None and (age >= 0 or receiver.is_streaming):
+            as_of = sample.requested_at - max(0.0, age)
+            if self._receiver_estimate is None or as_of > self._receiver_estimate.as_of:
+                self._receiver_estimate = Freshness(as_of, LagSource.STANDBY)
+        return self._receiver_estimate
+
+    def _limit_by_replay(
+        self, freshness: Freshness | None, sample: ReplicationSample
+    ) -> Freshness | None:
+        """Correct an estimate that is contradicted by WAL received but not yet replayed."""
+        receiver = sample.receiver
+        if receiver is None or receiver.received_lsn is None:
+            return freshness
+        now = sample.requested_at
+        self._received_wal = self._received_wal.add(receiver.received_lsn, now, now)
+        if freshness and self._received_wal.contradicts(freshness, receiver.replayed_lsn):
+            reached_at = self._received_wal.reached_at(receiver.replayed_lsn)
+            return None if reached_at is None else Freshness(reached_at, LagSource.STANDBY)
+        return freshness
+
+    def _max_recent_skew(self, skew: float, now: float) -> float:
+        skews = self._clock_skews
+        while skews and skews[0][0] < now - CLOCK_SKEW_WINDOW_SECONDS:
+            skews.popleft()
+        while skews and skews[-1][1] <= skew:
+            skews.pop()
+        skews.append((now, skew))
+        return skews[0][1]
 
 
-def is_written(heartbeat: Heartbeat | None, position: Position) -> bool:
-    """Whether somebody writes the heartbeat, as far as the server that shows it can tell."""
-    return heartbeat is not None and position.clock - heartbeat.at < HEARTBEAT_MEMORY
+def _was_written_here(heartbeat: Heartbeat, sample: ReplicationSample) -> bool:
+    """Return whether a heartbeat was written to this server, rather than copied to it."""
+    position = sample.position
+    if heartbeat.timeline and position.timeline and heartbeat.timeline != position.timeline:
+        return False
+    if heartbeat.identity and position.identity:
+        return heartbeat.identity == position.identity
+    return sample.subscription is SubscriptionState.NONE

@@ -1,7 +1,7 @@
-"""Connects a node's database, completes or checks its schema, then watches it.
+"""The database monitor, which schedules the checks and publishes their results as one report.
 
-A node whose database comes up late becomes ready by itself. So does one whose database went away,
-was made anew without a schema, or refused the node for a while.
+A node recovers without a restart if its database starts late, goes down, is recreated or rejects
+the node for a while.
 """
 
 from __future__ import annotations
@@ -11,80 +11,61 @@ import logging
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from dataclasses import replace
-from operator import attrgetter
+from contextlib import closing, suppress
 from time import monotonic
-from typing import Any, Final
-
-import asyncpg
+from typing import Final
 
 from proxy import errors
 from proxy.config import NodeConfig
-from proxy.postgres import migrations
-from proxy.postgres.errors import READ_ONLY_MESSAGE
-from proxy.postgres.migrations import DeferredOutcome, State
-from proxy.postgres.pool import APPLICATION_NAME, Database
-from proxy.postgres.position import Position
-from proxy.postgres.queries import read_query
-from proxy.replication.heartbeat import Heartbeat, HeartbeatStamper, HeartbeatWriter
-from proxy.replication.lag import FreshnessEstimator, PositionReader, Wait, is_written
+from proxy.postgres import Database
+from proxy.postgres.dedicated import DedicatedConnection
+from proxy.postgres.errors import LOGIN_REJECTED
+from proxy.postgres.health import SchemaHealth
+from proxy.postgres.migrator import Migrator
+from proxy.postgres.position import ServerPosition
+from proxy.postgres.schema import MigrationState
+from proxy.postgres.watchdog import check_slow_sessions
+from proxy.problems import Problem, ProblemCode
+from proxy.replication.heartbeat import Heartbeat, HeartbeatPublisher, HeartbeatWriter
+from proxy.replication.probe import ReplicationProbe
+from proxy.replication.reader import ReplicationReader
 from proxy.roles import Role
-from proxy.routing.freshness import Freshness, LagSource
-from proxy.routing.readiness import DatabaseReport
-from proxy.routing.replication import ReplicationReport
+from proxy.routing.database_report import DatabaseReport
+from proxy.routing.freshness import Freshness, LagSource, lag_seconds
+from proxy.routing.replication import PrimaryHistory
 from proxy.telemetry.metrics import Metrics
 
-# How many probes in a row fail before the database counts as away.
-DAMPING: Final = 3
-RETRY_PAUSE: Final = 1.0
-SCHEMA_INTERVAL: Final = 15.0
-# How often it is tried whether the server takes new connections.
-ACCESS_INTERVAL: Final = 30.0
-# A call that has a connection for longer has to say what it waits for.
-SLOW: Final = 4.0
-# How often the other servers of a URI are asked whether one of them is the primary now.
-FOLLOW_INTERVAL: Final = 2.0
+# Consecutive failed probes after which the database counts as unreachable.
+FAILURE_THRESHOLD: Final = 3
+STARTUP_RETRY_INTERVAL_SECONDS: Final = 0.75
+LOGIN_CHECK_INTERVAL_SECONDS: Final = 30.0
+# How often to look for a better server if the URI has several hosts.
+RESELECT_INTERVAL_SECONDS: Final = 1.8
 
-# What is lost although the node serves, and what helps.
-_NO_POSITION: Final = (
-    "reads that must see a write, or have a bound on their age, go to the primary, as the database "
-    "does not tell its position in the WAL: "
+_CERTIFICATE_UNVERIFIED: Final = (
+    "the database's certificate is not verified: set `sslmode=verify-full` and `sslrootcert` in "
+    "the URI"
 )
-_NO_IDENTITY: Final = (
-    "routers do not know the age of this node's data, as the database does not tell whose copy it "
-    "is: grant EXECUTE on the functions pg_control_system, pg_control_checkpoint and "
-    "pg_control_recovery"
-)
-_UNVERIFIED: Final = (
-    "the certificate of the database is not verified: set `sslmode=verify-full` and `sslrootcert` "
-    "in the URI"
-)
-_NO_STANDBY: Final = (
-    "writes wait for a synchronous standby: start it, or take it out of "
+_STANDBY_MISSING: Final = (
+    "commits are waiting for a synchronous standby: start it, or remove it from "
     "`synchronous_standby_names` on the primary"
 )
-_NO_ACCESS: Final = "the database refuses new connections, and calls go on by those that are open: "
-_PROMOTED: Final = "reads of this replica load a primary, as its database was promoted"
-_NO_HEARTBEAT: Final = "replicas do not know the age of their data, for want of a heartbeat: "
-
-_METRIC_STATES: Final = {
-    State.APPLIED: "applied",
-    State.MISSING: "pending",
-    State.DIRTY: "failed",
-    State.MISMATCH: "failed",
-    State.UNKNOWN: "unknown",
+_MIGRATION_METRIC_LABELS: Final = {
+    MigrationState.APPLIED: "applied",
+    MigrationState.MISSING: "pending",
+    MigrationState.DIRTY: "failed",
+    MigrationState.MISMATCH: "failed",
+    MigrationState.UNKNOWN: "unknown",
 }
 
 _log = logging.getLogger(__name__)
 
 
 class DatabaseMonitor:
-    """Brings a node's database up and watches it, while `run` runs.
+    """Opens a node's database and monitors it.
 
-    `report` is replaced whole. `on_change` is called after each probe and each change of it,
-    `on_heartbeat` with each stamp of another node, and its age in seconds. `judge` says how fresh
-    the data is, where others know more of the primary.
+    Attributes:
+        report: The latest state of the database.
     """
 
     def __init__(
@@ -95,286 +76,238 @@ class DatabaseMonitor:
         *,
         on_change: Callable[[], None],
         on_heartbeat: Callable[[Heartbeat, float], None],
-        judge: Callable[[ReplicationReport], Freshness | None] = attrgetter("freshness"),
+        primary_history: Callable[[], PrimaryHistory | None] | None = None,
     ) -> None:
-        self.report = DatabaseReport(
-            problem="waiting for the database",
-            schema_problem="the schema has not been checked yet",
-            warnings={} if database.uri.is_verified else {"certificate": _UNVERIFIED},
-        )
-        self._on_change = on_change
-        self._on_heartbeat = on_heartbeat
-        self._judge = judge
+        """Create a monitor. It does nothing until `run` is called.
+
+        Args:
+            database: The database to monitor.
+            config: The node's configuration.
+            metrics: Receives the migration metrics.
+            on_change: Called whenever `report` is replaced.
+            on_heartbeat: Called with each heartbeat of another node, and its age in seconds.
+            primary_history: Returns what the primary nodes report, if this node polls them.
+        """
         self._database = database
         self._config = config
         self._metrics = metrics
-        self._is_replica = config.role is not Role.METASTORE
-        self._reader = PositionReader(database)
-        self._estimator = FreshnessEstimator()
-        self._was_standby = False
-        # The time of the last stamp on this process's clock.
+        self._on_change = on_change
+        self._on_heartbeat = on_heartbeat
+        self._connection = DedicatedConnection(database, "metastore-proxy-monitor")
+        self._reader = ReplicationReader(database, self._connection)
+        self._probe = ReplicationProbe(
+            database, self._reader, None if config.proxy.search_only else primary_history
+        )
+        self._schema = SchemaHealth(database, needs_sync_indexes=config.proxy.cache.enabled)
+        self._problem: Problem | None = Problem(ProblemCode.STARTING, "waiting for the database")
+        self._warnings: dict[ProblemCode, Problem] = {}
         self._heartbeat_at: float | None = None
-
-    # What the node tells of its database
-
-    @property
-    def position(self) -> Position | None:
-        """The last position that was read."""
-        return self._reader.last
+        self.report = DatabaseReport(problem=self._problem, is_schema_ready=False)
+        if database.uri.skips_certificate_verification:
+            self._set_warning(ProblemCode.DATABASE_CERTIFICATE_UNVERIFIED, _CERTIFICATE_UNVERIFIED)
 
     @property
-    def lsn(self) -> int | None:
-        """The last position in the WAL, in bytes; None is unknown."""
-        return None if self.position is None else self.position.lsn
+    def position(self) -> ServerPosition | None:
+        """The position read by the last successful probe."""
+        return self._probe.position
 
     @property
     def freshness(self) -> Freshness | None:
-        """As of when the data is fresh; None is unknown."""
-        if self._database.needs_primary and self.report.freshness is not None:
-            # What a primary shows is the newest there is.
+        """How current the database's data is, or None if unknown."""
+        if self._database.needs_primary and self._probe.freshness is not None:
+            # A primary is up to date by definition.
             return Freshness(monotonic(), LagSource.WAL)
-        return self.report.freshness
+        return self._probe.freshness
 
     @property
     def lag(self) -> float | None:
-        """How old the data may be now, in seconds; None is unknown."""
-        freshness = self.freshness
-        return None if freshness is None else freshness.lag(monotonic())
+        """The database's lag in seconds, or None if unknown."""
+        return lag_seconds(self.freshness, monotonic())
 
-    @property
-    def heartbeat_age(self) -> float | None:
-        """Seconds since the last stamp that a replica shows, or that this node made."""
-        return None if self._heartbeat_at is None else max(0.0, monotonic() - self._heartbeat_at)
+    def freshness_of(self, incarnation: str) -> Freshness | None:
+        """Return `freshness`, provided that it was measured on the given run of a server."""
+        if self.position is None or self.position.incarnation != incarnation:
+            return None
+        return self.freshness
 
-    @property
-    def is_promoted(self) -> bool:
-        """Whether the database was a standby when this node began, and is none now."""
-        return self._was_standby and self.position is not None and not self.position.in_recovery
-
-    async def read_position(self) -> Position:
-        """Return a position that was asked for after this call. `MetastoreError` without an answer.
-
-        Concurrent callers share a question.
-        """
-        return await self._reader.read()
+    async def read_position(self) -> ServerPosition:
+        """Query the current position. See `ReplicationReader.read_position`."""
+        return await self._reader.read_position()
 
     async def wait_for_position(self, lsn: int, timeout: float) -> bool:
-        """Wait until the database has everything up to `lsn`; return False after `timeout` seconds.
-
-        `MetastoreError` when the database does not answer, or does not tell its position.
-        """
-        return await self._reader.wait_for(lsn, timeout)
-
-    # Tasks
+        """Wait for the WAL to be replayed. See `ReplicationReader.wait_for_position`."""
+        return await self._reader.wait_for_position(lsn, timeout)
 
     async def run(self, writer: HeartbeatWriter) -> None:
-        """Work until cancelled. Raises the `MetastoreError` of a migration that failed.
+        """Open the database, migrate it if this is a primary node, and monitor it until canceled.
 
-        `writer` is who stamps the heartbeat, where this node does.
+        Args:
+            writer: This node's identity in the heartbeats that it writes.
+
+        Raises:
+            errors.Internal: A required migration failed.
         """
-        flags, interval = self._config.postgres, self._config.proxy.heartbeat_interval
-        migrates = not self._is_replica and not flags.skip_migrations
-        skips_deferred = flags.skip_migration_locking or flags.skip_deferred_migrations
-        try:
-            await self._repeat("problem", self._database.open)
-            if migrates:
-                self.report = replace(self.report, schema_problem="migrations are running")
-                await self._repeat("schema_problem", self._migrate)
+        config = self._config
+        await self._retry_until_connected(self._database.open)
+        migrator = None
+        if config.role is Role.METASTORE and not config.postgres.skip_migrations:
+            migrator = Migrator(self._database, config.postgres, self._schema, self._metrics)
+            self._problem = Problem(ProblemCode.STARTING, "migrations are running")
+            self._publish()
+            await self._retry_until_connected(migrator.apply_required)
+        with closing(self._connection):
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._watch())
-                tasks.create_task(self._check_access())
+                tasks.create_task(self._probe_loop())
+                tasks.create_task(self._login_check_loop())
                 if len(self._database.uri.hosts) > 1:
-                    tasks.create_task(self._follow())
-                if interval is not None and self._database.needs_primary:
-                    tasks.create_task(self._beat(writer, interval))
-                if migrates and not skips_deferred:
-                    tasks.create_task(self._apply_deferred())
-        finally:
-            self._reader.connection.close()
+                    tasks.create_task(self._reselect_loop())
+                if self._database.needs_primary and config.proxy.heartbeat_interval is not None:
+                    tasks.create_task(self._heartbeat_loop(writer, config.proxy.heartbeat_interval))
+                if migrator is not None:
+                    tasks.create_task(migrator.maintain_indexes())
 
-    async def _repeat(self, problem: str, attempt: Callable[[], Awaitable[None]]) -> None:
-        """Repeat an attempt until it succeeds, and report why it does not as `problem`.
-
-        `Internal` errors pass: waiting does not help.
-        """
+    async def _retry_until_connected(self, operation: Callable[[], Awaitable[None]]) -> None:
         while True:
             try:
-                await attempt()
-            except errors.Internal:
-                raise
-            except errors.MetastoreError as error:
-                self._update(**{problem: str(error)})
-                await asyncio.sleep(RETRY_PAUSE * random.uniform(0.5, 1.0))  # noqa: S311 - jitter
+                await operation()
+            except errors.Connection as error:
+                self._problem = _connection_problem(error)
+                self._publish()
+                await _sleep_with_jitter(STARTUP_RETRY_INTERVAL_SECONDS)
             else:
-                self._update(**{problem: ""})
                 return
 
-    async def _migrate(self) -> None:
-        applied = await migrations.apply(
-            self._database, lock=not self._config.postgres.skip_migration_locking
-        )
-        _log.info("migrations complete", extra={"applied": len(applied)})
-
-    async def _apply_deferred(self) -> None:
-        outcome = await migrations.apply_deferred(self._database)
-        if outcome in (DeferredOutcome.APPLIED, DeferredOutcome.FAILED):
-            self._metrics.deferred_migrations(succeeded=outcome is DeferredOutcome.APPLIED)
-
-    async def _watch(self) -> None:
-        next_check, misses, failing_since = 0.0, 0, 0.0
+    async def _probe_loop(self) -> None:
+        failures = 0
+        first_failure_at = 0.0
         while True:
-            now = monotonic()
+            started = monotonic()
             try:
-                await self._probe()
-                await self._look_at_waits()
-                if now >= next_check:
-                    next_check = now + SCHEMA_INTERVAL if await self._check_schema() else 0.0
+                await self._check_replication()
+                await self._check_sessions()
+                await self._check_schema()
             except errors.MetastoreError as error:
-                misses += 1
-                failing_since = failing_since or now
-                # While calls are answered it is the probe that fails.
-                is_away = misses >= DAMPING and self._database.answered_at < failing_since
-                if is_away or self.report.problem:
-                    self._update(problem=str(error))
+                if failures == 0:
+                    first_failure_at = started
+                failures += 1
+                # If requests still get responses, only the probe is failing.
+                is_responding = self._database.pool.last_response_at >= first_failure_at
+                is_down = failures >= FAILURE_THRESHOLD and not is_responding
+                if is_down or self._problem is not None:
+                    self._problem = _connection_problem(error)
+                # The database may come back empty.
+                self._schema.invalidate()
             else:
-                misses, failing_since = 0, 0.0
-                self._update(problem="")
-            self._on_change()
-            interval = self._config.proxy.probe_interval
-            await asyncio.sleep(interval * random.uniform(0.9, 1.1))  # noqa: S311 - jitter
+                failures = 0
+                self._problem = self._schema.problem
+            self._publish()
+            await _sleep_with_jitter(self._config.proxy.probe_interval)
 
-    async def _probe(self) -> None:
-        now = monotonic()
-        try:
-            heartbeat = None
-            if not self._database.needs_primary:
-                heartbeat = await self._reader.read_heartbeat()
-            position = await self._reader.read()
-            needs_view = position.in_recovery and not is_written(heartbeat, position)
-            view = await self._reader.read_standby_view() if needs_view else None
-        except errors.MetastoreError:
-            # After an outage another server may be there, with older data.
-            self.report = replace(self.report, freshness=None)
-            raise
-        freshness = self._judge(
-            ReplicationReport(
-                requested_at=now,
-                received_at=monotonic(),
-                in_recovery=position.in_recovery,
-                lsn=position.lsn,
-                timeline=position.timeline,
-                identity=position.identity,
-                freshness=self._estimator.observe(position, heartbeat, view, now),
-            )
-        )
-        if not self._database.is_connected_only_to(position.incarnation):
-            freshness = None
-            if self._database.stats().idle:
-                # They may be dead, of a host that was lost. The pool tests what it lends.
-                with suppress(errors.MetastoreError):
-                    async with self._database.acquire():
-                        pass
-        self.report = replace(self.report, freshness=freshness)
-        self._was_standby |= position.in_recovery
-        if heartbeat is not None:
-            age = position.clock - heartbeat.at
-            self._heartbeat_at = now - age
-            self._on_heartbeat(heartbeat, age)
-        is_read_only = position.is_read_only and not self._database.read_only
-        self._set_warning("read_only", f"writes fail: {READ_ONLY_MESSAGE}" if is_read_only else "")
-        self._set_warning("position", position.refusal and _NO_POSITION + position.refusal)
-        self._set_warning("identity", "" if position.identity else _NO_IDENTITY)
-        self._set_warning("promoted", _PROMOTED if self.is_promoted else "")
+    async def _check_replication(self) -> None:
+        sample = await self._probe.run()
+        if sample.heartbeat is not None:
+            age = sample.position.clock - sample.heartbeat.at
+            self._heartbeat_at = sample.requested_at - age
+            self._on_heartbeat(sample.heartbeat, age)
 
-    async def _look_at_waits(self) -> None:
-        """Find out what slow calls wait for, and end connections that the server has forgotten."""
-        found: dict[int, Wait] = {}
-        if lent := self._database.lent_for(SLOW):
-            found = await self._reader.read_waits(APPLICATION_NAME)
-            for process, connection in lent.items():
-                is_lost = process not in found or found[process].is_idle
-                if is_lost and not self._database.uri.is_pooled:
-                    _log.warning("ending a connection that the server does not serve any more")
-                    connection.terminate()
-        needs_standby = any(wait.needs_standby for wait in found.values())
+    async def _check_sessions(self) -> None:
+        sessions = await check_slow_sessions(self._database, self._connection)
+        lacks_standby = any(session.waits_for_standby for session in sessions)
         if self._database.needs_primary and self.position is not None:
-            needs_standby |= self.position.lacks_standby
-        self._set_warning("synchronous_standby", _NO_STANDBY if needs_standby else "")
-        holders = sorted({wait.lock_holder for wait in found.values() if wait.lock_holder})
-        self._set_warning("locks", f"calls wait for a lock of {holders[0]}" if holders else "")
+            lacks_standby |= self.position.lacks_synchronous_standby
+        self._set_warning(
+            ProblemCode.SYNCHRONOUS_STANDBY_MISSING, _STANDBY_MISSING if lacks_standby else None
+        )
+        blockers = [session.blocked_by for session in sessions if session.blocked_by is not None]
+        self._set_warning(
+            ProblemCode.LOCK_WAIT,
+            f"requests are waiting for a lock held by {min(blockers)}" if blockers else None,
+        )
 
-    async def _check_schema(self) -> bool:
-        """Check the schema, and return whether it is complete.
+    async def _check_schema(self) -> None:
+        previous = self._schema.status
+        async with self._connection.acquire() as connection:
+            await self._schema.check(connection)
+        status = self._schema.status
+        if status is not None and status is not previous:
+            labels = [_MIGRATION_METRIC_LABELS[migration.state] for migration in status.migrations]
+            self._metrics.set_migrations(Counter(labels))
 
-        What calls succeed with is not taken out of service, unless all of it is gone.
-        """
-        try:
-            async with self._reader.connection.use() as connection:
-                found = await migrations.status(connection, self._database)
-                denied = await connection.fetchval(
-                    read_query("proxy.postgres", "schema/denied_table")
-                )
-            error = asyncpg.InsufficientPrivilegeError(f"permission denied for table {denied}")
-            self._set_warning("grants", self._database.explain(error) if denied else "")
-            problem = migrations.find_problem(found)
-            self._metrics.set_migrations(Counter(_METRIC_STATES[each.state] for each in found))
-            is_gone = all(each.state is State.MISSING for each in found)
-        except errors.Internal as error:
-            problem, is_gone = str(error), False
-        if self.report.schema_problem or is_gone:
-            self._update(schema_problem=problem)
-        self._set_warning("schema", "" if self.report.schema_problem else problem)
-        return not problem
-
-    async def _check_access(self) -> None:
-        """Warn while the server refuses new connections: open ones do not last for ever."""
+    async def _login_check_loop(self) -> None:
+        """Warn about rejected logins before the node loses the connections that it still has."""
         while True:
-            await asyncio.sleep(ACCESS_INTERVAL)
+            await asyncio.sleep(LOGIN_CHECK_INTERVAL_SECONDS)
+            detail = None
             try:
-                await self._database.check_access()
+                await self._database.connector.check_login()
             except errors.Connection as error:
-                self._set_warning("access", "" if self.report.problem else f"{_NO_ACCESS}{error}")
-            else:
-                self._set_warning("access", "")
+                if self._problem is None and self._probe.is_reachable:
+                    detail = f"the database rejects new connections: {error.message}"
+            self._set_warning(ProblemCode.NEW_CONNECTIONS_REJECTED, detail)
 
-    async def _follow(self) -> None:
+    async def _reselect_loop(self) -> None:
+        """Follow a promotion, or move a replica node back to a standby."""
         while True:
-            await asyncio.sleep(FOLLOW_INTERVAL * random.uniform(0.9, 1.0))  # noqa: S311 - jitter
-            if self._database.needs_primary or not (self.position and self.position.in_recovery):
-                with suppress(errors.MetastoreError):
-                    await self._database.check_access(ask_all=True)
+            await _sleep_with_jitter(RESELECT_INTERVAL_SECONDS)
+            if not self.report.is_standby or not self._probe.is_reachable:
+                with suppress(errors.Connection):
+                    await self._database.connector.check_login(reselect=True)
 
-    async def _beat(self, writer: HeartbeatWriter, interval: float) -> None:
-        stamper = HeartbeatStamper(self._database, writer, interval=interval)
-        try:
+    async def _heartbeat_loop(self, writer: HeartbeatWriter, interval: float) -> None:
+        with closing(HeartbeatPublisher(self._database, writer, interval=interval)) as publisher:
             while True:
                 try:
-                    other = await stamper.beat()
-                    self._heartbeat_at = None if other else monotonic()
-                    self._set_warning("heartbeat", "")
-                    if other is not None:
-                        self._on_heartbeat(other, 0.0)
+                    peer_heartbeat = await publisher.beat()
                 except errors.MetastoreError as error:
-                    self._set_warning("heartbeat", f"{_NO_HEARTBEAT}{error}")
+                    detail = f"heartbeat write failed: {error}"
+                    self._set_warning(ProblemCode.HEARTBEAT_FAILED, detail)
+                else:
+                    self._set_warning(ProblemCode.HEARTBEAT_FAILED, None)
+                    if peer_heartbeat is None:
+                        self._heartbeat_at = monotonic()
+                    else:
+                        self._heartbeat_at = None
+                        self._on_heartbeat(peer_heartbeat, 0.0)
                 await asyncio.sleep(interval)
-        finally:
-            stamper.connection.close()
 
-    # The report
+    def _set_warning(self, code: ProblemCode, detail: str | None) -> None:
+        """Include a warning in the next report, or clear it if `detail` is None."""
+        if detail is None:
+            self._warnings.pop(code, None)
+        else:
+            self._warnings[code] = Problem(code, detail)
 
-    def _update(self, **problems: Any) -> None:
-        """Change problems of the report, log those that are new, and tell the node."""
-        new = [reason for name, reason in problems.items() if reason != getattr(self.report, name)]
-        if new:
-            self.report = replace(self.report, **problems)
-            for reason in filter(None, new):
-                _log.warning("cannot serve from the database", extra={"reason": reason})
-            self._on_change()
+    def _publish(self) -> None:
+        previous = self.report
+        position = self._probe.position
+        self.report = DatabaseReport(
+            problem=self._problem,
+            warnings=(*self._probe.warnings, *self._schema.warnings, *self._warnings.values()),
+            freshness=self._probe.freshness,
+            is_schema_ready=self._schema.is_ready,
+            is_standby=None if position is None else position.in_recovery,
+            is_promoted=self._probe.is_promoted,
+            lsn=position.lsn if position and self._probe.is_reachable else None,
+            heartbeat_at=self._heartbeat_at,
+        )
+        _log_new_problems(previous, self.report)
+        self._on_change()
 
-    def _set_warning(self, name: str, text: str) -> None:
-        if text == self.report.warnings.get(name, ""):
-            return
-        if text:
-            _log.warning(text)
-        others = {one: its for one, its in self.report.warnings.items() if one != name}
-        self.report = replace(self.report, warnings=others | ({name: text} if text else {}))
+
+def _log_new_problems(previous: DatabaseReport, report: DatabaseReport) -> None:
+    problem = report.problem
+    if problem and problem != previous.problem and problem.code is not ProblemCode.STARTING:
+        _log.warning("cannot serve from the database", extra={"reason": problem.detail})
+    for warning in report.warnings:
+        if warning not in previous.warnings:
+            _log.warning(warning.detail, extra={"problem": warning.code.value})
+
+
+def _connection_problem(error: errors.MetastoreError) -> Problem:
+    if isinstance(error.__cause__, LOGIN_REJECTED):
+        return Problem(ProblemCode.LOGIN_REJECTED, str(error))
+    return Problem(ProblemCode.DATABASE_UNREACHABLE, str(error))
+
+
+async def _sleep_with_jitter(seconds: float) -> None:
+    await asyncio.sleep(seconds * random.uniform(0.9, 1.1))  # noqa: S311 - not for security

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from time import monotonic
 
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
@@ -44,10 +45,12 @@ class NodeGauges(Collector):
             yield family("quickwit_metastore_max_connections", [(kind, pool.max)])
         if (monitor := node.monitor) is not None:
             yield single("metastore_proxy_replica_lag_seconds", monitor.lag)
-            yield single("metastore_proxy_lsn_bytes", monitor.lsn)
-            yield single("metastore_proxy_heartbeat_age_seconds", monitor.heartbeat_age)
+            yield single("metastore_proxy_lsn_bytes", monitor.report.lsn)
+            yield single(
+                "metastore_proxy_heartbeat_age_seconds", monitor.report.heartbeat_age(monotonic())
+            )
             if role.is_read_only:
-                yield single("metastore_proxy_replica_not_in_recovery", monitor.is_promoted)
+                yield single("metastore_proxy_replica_not_in_recovery", monitor.report.is_promoted)
         if (copy := node.cache) is not None:
             yield single("metastore_proxy_cache_lag_seconds", copy.lag)
             yield single("metastore_proxy_cache_splits", copy.splits)

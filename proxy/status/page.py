@@ -16,7 +16,7 @@ from proxy.cache import Cache
 from proxy.client import MetastoreClient
 from proxy.config import NodeConfig, render
 from proxy.gossip import Membership, MemberStatus, MemberView
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.redaction import redact
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.roles import Role

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from proxy.config import PoolSettings, parse_postgres_uri
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from tests.support.postgres import Scratch
 
 

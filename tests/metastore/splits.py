@@ -7,7 +7,7 @@ from contextlib import aclosing
 from typing import Any
 
 from proxy.metastore.list_splits import list_splits
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.support.documents import ULID_TEXT, Document, compact, split_metadata, split_query
 

@@ -16,7 +16,7 @@ import pytest
 from proxy.config import PoolSettings, parse_postgres_uri
 from proxy.errors import Unavailable
 from proxy.metastore import Metastore
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.rpcs import RPCS
 from tests.support.postgres import Scratch
 from tests.support.requests import fill

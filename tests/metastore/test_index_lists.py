@@ -11,7 +11,7 @@ import zstandard
 from proxy.errors import JsonDeserializeError
 from proxy.metastore import Metastore
 from proxy.metastore.index_patterns import IndexPatterns
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
 from tests.support.documents import ULID_TEXT, compact

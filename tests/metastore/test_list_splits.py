@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from proxy.metastore.list_splits import list_splits
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from tests.metastore.splits import UID, fill, list_request, listed, numbered, splits_in
 from tests.support.documents import Document, compact, split_metadata
 from tests.support.waiting import until

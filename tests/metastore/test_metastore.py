@@ -10,7 +10,7 @@ import pytest
 from proxy import errors
 from proxy.config import PoolSettings, parse_postgres_uri
 from proxy.metastore import Metastore
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.rpcs import RPCS
 from tests.support.documents import VOID, compact, index_config, parquet_split, uid_text
 from tests.support.postgres import Scratch
@@ -23,6 +23,10 @@ class FailingDatabase(Database):
 
     failures = 0
     failure = END_CONNECTION
+
+    def with_options(self, **_options: bool) -> Database:
+        # A copy would count its failures separately.
+        return self
 
     async def fetchval(self, sql: str, *args: object) -> Any:
         if self.failures:

@@ -11,7 +11,7 @@ import pytest
 
 from proxy.metastore import Metastore, parquet_splits, splits
 from proxy.metastore.statements import statement
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
 from tests.metastore.splits import UID, fill, numbered

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from proxy.config import NodeConfig, PoolSettings, PostgresFlags, ProxySettings, parse_postgres_uri
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from proxy.replication.heartbeat import HeartbeatWriter
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.roles import Role

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from urllib.parse import urlsplit
 
 from proxy.config import PoolSettings, parse_postgres_uri
-from proxy.postgres.pool import Database
+from proxy.postgres import Database
 from tests.support.postgres import Scratch
 
 SMALL = PoolSettings(max_connections=2, acquire_timeout=5.0)

@@ -12,7 +12,7 @@ import pytest
 
 from proxy import errors
 from proxy.config import PoolSettings
-from proxy.postgres.connector import Connection
+from proxy.postgres import Connection
 from proxy.postgres.errors import CONNECTION_LOST
 from proxy.postgres.pool import TimedConnection
 from proxy.postgres.position import Position, read_position

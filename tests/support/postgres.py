@@ -13,6 +13,7 @@ from pathlib import Path
 
 import asyncpg
 
+from proxy.postgres.schema import SYNC_INDEXES
 from tests.support.processes import PostgresPair, quoted
 
 # The files by which operators set up a primary and its replicas.
@@ -94,6 +95,8 @@ async def create_schema(uri: str) -> None:
                 step["description"],
                 bytes.fromhex(step["sha384"]),
             )
+        for statement in SYNC_INDEXES.values():
+            await connection.execute(statement)
     finally:
         await connection.close()
 

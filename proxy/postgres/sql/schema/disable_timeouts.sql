@@ -1,4 +1,4 @@
--- Lift the limits a role or database may set: a migration, or the wait for one, may be long.
+-- Disable role and database timeouts for the transaction if $1 is true, or else for the session.
 SELECT set_config(name, '0', $1)
 FROM pg_settings
 WHERE name IN (

@@ -1,3 +1,3 @@
--- Record a migration as applied, and how many nanoseconds it took.
+-- Record an applied migration and its duration in nanoseconds.
 INSERT INTO _sqlx_migrations (version, description, success, checksum, execution_time)
 VALUES ($1, $2, true, $3, $4)

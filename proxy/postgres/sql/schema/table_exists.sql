@@ -1,2 +1,2 @@
--- Ask whether migrations are recorded at all; creating the table anyway would need more rights.
+-- Check for the migrations table. CREATE TABLE IF NOT EXISTS would require more privileges.
 SELECT to_regclass('_sqlx_migrations') IS NOT NULL

@@ -1,2 +1,2 @@
--- Take the lock of the one node that applies deferred migrations, for the transaction.
+-- Try to take the lock for deferred migrations, until the end of the transaction.
 SELECT pg_try_advisory_xact_lock($1, $2)

@@ -1,2 +1,2 @@
--- Take the lock of those who migrate this database, for the transaction, if it is free.
+-- Try to take the lock for required migrations, until the end of the transaction.
 SELECT pg_try_advisory_xact_lock($1)

@@ -1,4 +1,4 @@
--- Have a read-only primary send the rest of its WAL to the standbys, by a commit that changes nothing.
+-- Force an empty commit, so that a read-only primary sends its remaining WAL to the standbys.
 SELECT
     CASE
         WHEN pg_is_in_recovery() THEN NULL

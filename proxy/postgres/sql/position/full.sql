@@ -1,9 +1,9 @@
--- The state of this server: role, position, timeline, cluster, clock. Needs no table.
+-- Return the server's role, WAL position, timeline, identity and clock. Needs no metastore table.
 WITH server AS MATERIALIZED (
     SELECT pg_is_in_recovery() AS in_recovery
 ),
 
--- One call: a position that is read twice may be two positions.
+-- Materialized so that the position is read only once.
 reached AS MATERIALIZED (
     SELECT
         in_recovery,
@@ -23,14 +23,14 @@ segment AS MATERIALIZED (
 
 SELECT
     in_recovery,
-    -- At the end of a WAL page a primary inserts behind the header of the next one (24 bytes, 40 in
-    -- a new segment), which a standby does not replay before a record follows.
+    -- At a page boundary, the insert position points past the next page header (24 bytes, or 40 in
+    -- a new segment). A standby does not reach that position until another record is written.
     (lsn - '0/0'::pg_lsn)::int8 - CASE
         WHEN file_offset = 40 THEN 40
         WHEN file_offset % current_setting('wal_block_size')::int = 24 THEN 24
         ELSE 0
     END AS lsn,
-    -- A standby's history holds every one of these timelines; the highest is the one it follows.
+    -- All of these timelines are in the history of a standby. It follows the highest one.
     CASE
         WHEN in_recovery
             THEN greatest(
@@ -44,21 +44,21 @@ SELECT
     || '/'
     || (SELECT oid FROM pg_database WHERE datname = current_database()) AS identity,
     pg_postmaster_start_time()::text AS incarnation,
-    pg_backend_pid() AS process,
+    pg_backend_pid() AS backend_pid,
     current_setting('transaction_read_only') = 'on' AS is_read_only,
-    -- By their names: the state of standbys is hidden from most users.
+    -- Match standbys by name, because `sync_state` is hidden from most roles.
     current_setting('synchronous_standby_names') <> ''
     AND current_setting('synchronous_commit') NOT IN ('off', 'local')
     AND NOT EXISTS (
-        -- The functions behind `pg_stat_replication`: some databases close that view.
+        -- Call the functions behind `pg_stat_replication`, because some services restrict the view.
         SELECT FROM pg_stat_get_wal_senders() AS sender, pg_stat_get_activity(sender.pid),
             lower(current_setting('synchronous_standby_names')) AS names
         WHERE strpos(names, '*') > 0 OR strpos(names, lower(application_name)) > 0
-    ) AS lacks_standby,
+    ) AS lacks_synchronous_standby,
     extract(EPOCH FROM clock_timestamp())::float8 AS clock,
-    -- Hidden from users without the role `pg_read_all_stats`.
+    -- NULL unless the role has `pg_read_all_stats`.
     (
         SELECT extract(EPOCH FROM last_msg_send_time - last_msg_receipt_time)::float8
         FROM pg_stat_wal_receiver
-    ) AS sender_ahead
+    ) AS sender_clock_skew
 FROM segment

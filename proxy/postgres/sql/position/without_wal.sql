@@ -1,4 +1,4 @@
--- The state of a server that refuses to tell its position in the WAL.
+-- Like full.sql, for servers that do not expose their WAL position.
 SELECT
     pg_is_in_recovery() AS in_recovery,
     NULL::int8 AS lsn,
@@ -7,11 +7,11 @@ SELECT
     || '/'
     || (SELECT oid FROM pg_database WHERE datname = current_database()) AS identity,
     pg_postmaster_start_time()::text AS incarnation,
-    pg_backend_pid() AS process,
+    pg_backend_pid() AS backend_pid,
     current_setting('transaction_read_only') = 'on' AS is_read_only,
     extract(EPOCH FROM clock_timestamp())::float8 AS clock,
-    -- Hidden from users without the role `pg_read_all_stats`.
+    -- NULL unless the role has `pg_read_all_stats`.
     (
         SELECT extract(EPOCH FROM last_msg_send_time - last_msg_receipt_time)::float8
         FROM pg_stat_wal_receiver
-    ) AS sender_ahead
+    ) AS sender_clock_skew

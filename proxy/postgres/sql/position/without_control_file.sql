@@ -1,9 +1,9 @@
--- The state of this server, for a user who may not call the functions on the control file.
+-- Like full.sql, for roles that cannot call the pg_control_* functions.
 WITH server AS MATERIALIZED (
     SELECT pg_is_in_recovery() AS in_recovery
 ),
 
--- One call: a position that is read twice may be two positions.
+-- Materialized so that the position is read only once.
 reached AS MATERIALIZED (
     SELECT
         in_recovery,
@@ -23,8 +23,8 @@ segment AS MATERIALIZED (
 
 SELECT
     in_recovery,
-    -- At the end of a WAL page a primary inserts behind the header of the next one (24 bytes, 40 in
-    -- a new segment), which a standby does not replay before a record follows.
+    -- At a page boundary, the insert position points past the next page header (24 bytes, or 40 in
+    -- a new segment). A standby does not reach that position until another record is written.
     (lsn - '0/0'::pg_lsn)::int8 - CASE
         WHEN file_offset = 40 THEN 40
         WHEN file_offset % current_setting('wal_block_size')::int = 24 THEN 24
@@ -39,12 +39,12 @@ SELECT
     ) AS timeline,
     '' AS identity,
     pg_postmaster_start_time()::text AS incarnation,
-    pg_backend_pid() AS process,
+    pg_backend_pid() AS backend_pid,
     current_setting('transaction_read_only') = 'on' AS is_read_only,
     extract(EPOCH FROM clock_timestamp())::float8 AS clock,
-    -- Hidden from users without the role `pg_read_all_stats`.
+    -- NULL unless the role has `pg_read_all_stats`.
     (
         SELECT extract(EPOCH FROM last_msg_send_time - last_msg_receipt_time)::float8
         FROM pg_stat_wal_receiver
-    ) AS sender_ahead
+    ) AS sender_clock_skew
 FROM segment

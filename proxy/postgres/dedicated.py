@@ -1,0 +1,79 @@
+"""A connection for background tasks that must not wait for a busy pool."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from time import monotonic
+
+from proxy import errors
+from proxy.postgres.connection import Connection
+from proxy.postgres.database import Database
+from proxy.postgres.errors import DRIVER_ERRORS, LOGIN_REJECTED
+
+
+class DedicatedConnection:
+    """A connection outside the pool that is opened on first use and reopened after a failure.
+
+    While the server is up but not accepting new connections, an idle pooled one is used instead.
+    """
+
+    def __init__(self, database: Database, application_name: str) -> None:
+        self._database = database
+        self._application_name = application_name
+        self._lock = asyncio.Lock()
+        self._connection: Connection | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the connection is open, as far as the client knows."""
+        return self._connection is not None and not self._connection.is_closed()
+
+    @asynccontextmanager
+    async def acquire(self) -> AsyncIterator[Connection]:
+        """Acquire exclusive use of the connection.
+
+        Raises:
+            errors.Connection: The connection could not be opened.
+            errors.Timeout: The server exceeded `ServerSelector.response_timeout`.
+            errors.Db: A statement failed.
+        """
+        async with self._lock:
+            selector = self._database.connector.selector
+            timeout = selector.response_timeout
+            try:
+                if not self.is_open:
+                    await self._reconnect(timeout)
+                if self._connection is not None:
+                    yield self._connection
+                else:
+                    async with asyncio.timeout(timeout), self._database.acquire() as connection:
+                        yield connection
+            except DRIVER_ERRORS as error:
+                self.close()
+                if isinstance(error, TimeoutError):
+                    message = f"the database did not respond within {timeout:.1f} s"
+                    raise errors.Timeout(selector.prefix_with_host(message)) from error
+                raise errors.Db(self._database.explain(error)) from error
+
+    def close(self) -> None:
+        """Close the connection. Idempotent."""
+        if self._connection is not None:
+            self._connection.terminate()
+            self._connection = None
+
+    async def _reconnect(self, timeout: float) -> None:
+        """Open the connection, ignoring a failure if a pooled connection can be used instead."""
+        self.close()
+        try:
+            async with asyncio.timeout(timeout):
+                self._connection = await self._database.connect(
+                    self._application_name, command_timeout=timeout
+                )
+        except (errors.Connection, TimeoutError) as error:
+            pool = self._database.pool
+            is_responding = monotonic() - pool.last_response_at < timeout
+            is_up = is_responding or isinstance(error.__cause__, LOGIN_REJECTED)
+            if not is_up or pool.stats().idle == 0:
+                raise

@@ -1,0 +1,116 @@
+"""Periodic checks that a reachable database is usable: privileges, schema and indexes."""
+
+from __future__ import annotations
+
+from time import monotonic
+from typing import Final
+
+from proxy import errors
+from proxy.postgres.connection import Connection
+from proxy.postgres.database import Database
+from proxy.postgres.errors import suggest_grant
+from proxy.postgres.queries import read_query
+from proxy.postgres.schema import MIGRATIONS_TABLE, SchemaStatus, read_schema_status
+from proxy.problems import Problem, ProblemCode
+
+SCHEMA_CHECK_INTERVAL_SECONDS: Final = 15.0
+# Used instead while the schema has a problem, so that a fix is noticed quickly.
+SCHEMA_RECHECK_INTERVAL_SECONDS: Final = 1.0
+
+# No search can be served without read access to these.
+_ESSENTIAL_TABLES: Final = ("indexes", "splits")
+_DATA_TABLES: Final = (
+    *_ESSENTIAL_TABLES,
+    "delete_tasks",
+    "index_templates",
+    "kv",
+    "metrics_splits",
+    "shards",
+    "sketch_splits",
+)
+
+
+class SchemaHealth:
+    """Tracks whether a node can use the metastore's tables.
+
+    A node does not start serving until the schema is complete. After that, it stops only if the
+    schema disappears or it loses access to an essential table. Anything else is a warning, because
+    most requests still succeed.
+
+    Attributes:
+        status: The latest schema status, or None if it could not be read yet.
+        is_ready: Whether the schema has been validated.
+        problem: Why the node cannot serve from the database, as of the last check.
+        warnings: The other problems that the last check found.
+    """
+
+    def __init__(self, database: Database, *, needs_sync_indexes: bool) -> None:
+        self.status: SchemaStatus | None = None
+        self.is_ready = False
+        self.problem: Problem | None = None
+        self.warnings: list[Problem] = []
+        self._database = database
+        self._needs_sync_indexes = needs_sync_indexes
+        self._schema_problem: Problem | None = None
+        self._next_schema_check_at = 0.0
+
+    def invalidate(self) -> None:
+        """Make the next check read the schema again."""
+        self._next_schema_check_at = 0.0
+
+    async def check(self, connection: Connection) -> None:
+        """Check the privileges, and the schema if it is due. Connection errors propagate."""
+        denied = await self._check_privileges(connection)
+        if denied is not None and denied.code is ProblemCode.PRIVILEGES_MISSING:
+            self.problem = denied
+            self.warnings = []
+            return
+        if not self.is_ready or monotonic() >= self._next_schema_check_at:
+            await self._check_schema(connection)
+        self.problem = None if self.is_ready else self._schema_problem
+        self.warnings = [] if denied is None else [denied]
+        if not self.is_ready or self.status is None:
+            return
+        if self._schema_problem is not None:
+            self.warnings.append(Problem(ProblemCode.SCHEMA_CHANGED, self._schema_problem.detail))
+        if self._needs_sync_indexes and self.status.index_problem is not None:
+            self.warnings.append(self.status.index_problem)
+
+    async def _check_schema(self, connection: Connection) -> None:
+        interval = SCHEMA_RECHECK_INTERVAL_SECONDS
+        try:
+            self.status = await read_schema_status(connection, self._database)
+        except errors.Internal as error:
+            self._schema_problem = Problem(ProblemCode.SCHEMA_INCOMPLETE, error.cause)
+        else:
+            self._schema_problem = self.status.problem
+            if self._schema_problem is None:
+                self.is_ready = True
+                if self.status.index_problem is None:
+                    interval = SCHEMA_CHECK_INTERVAL_SECONDS
+            elif self.status.is_empty:
+                self.is_ready = False
+        self._next_schema_check_at = monotonic() + interval
+
+    async def _check_privileges(self, connection: Connection) -> Problem | None:
+        user = self._database.uri.user
+        read_only = self._database.read_only
+        denied = await connection.fetch(
+            read_query("proxy.postgres", "health/denied_tables"),
+            [*_DATA_TABLES, MIGRATIONS_TABLE],
+            [] if read_only else _DATA_TABLES,
+        )
+        if not denied:
+            return None
+        required = _ESSENTIAL_TABLES if self.is_ready else (*_ESSENTIAL_TABLES, MIGRATIONS_TABLE)
+        code = ProblemCode.PRIVILEGES_INCOMPLETE
+        if any(table["name"] in required and not table["can_read"] for table in denied):
+            code = ProblemCode.PRIVILEGES_MISSING
+        if await connection.fetchval(read_query("proxy.postgres", "health/role_is_dropped")):
+            return Problem(code, "the node's database role was dropped: recreate it and its grants")
+        if denied[0]["can_use_schema"]:
+            tables = ", ".join(f"{table['schema']}.{table['name']}" for table in denied)
+            fix = suggest_grant("table", tables, user, read_only=read_only)
+        else:
+            fix = suggest_grant("schema", denied[0]["schema"], user, read_only=read_only)
+        return Problem(code, f"permission denied: {fix}")

@@ -1,0 +1,288 @@
+"""The expected schema, and read-only checks of a database against it.
+
+The `_sqlx_migrations` table and its versions, descriptions and checksums are Quickwit's, so that
+its nodes and ours can share a database. Each checksum is the SHA-384 of Quickwit's migration file.
+Our files are written independently and produce the same catalog and data.
+
+We add two optional indexes for cache sync. Quickwit's nodes and migrations are unaffected by them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from enum import StrEnum
+from functools import cache
+from importlib import resources
+from typing import Final
+
+import asyncpg
+
+from proxy import errors
+from proxy.postgres.connection import Connection
+from proxy.postgres.connector import close_quietly
+from proxy.postgres.database import Database
+from proxy.postgres.errors import CONNECTION_LOST, DRIVER_ERRORS
+from proxy.postgres.queries import read_query
+from proxy.problems import Problem, ProblemCode
+
+MIGRATIONS_TABLE: Final = "_sqlx_migrations"
+# Quickwit's wording.
+CHECK_FAILED_MESSAGE: Final = "failed to validate PostgreSQL migrations"
+
+# The statement that creates each index, by name.
+SYNC_INDEXES: Final = {
+    "metastore_proxy_splits_update_timestamp_idx": (
+        "CREATE INDEX CONCURRENTLY metastore_proxy_splits_update_timestamp_idx "
+        "ON splits (update_timestamp)"
+    ),
+    "metastore_proxy_splits_staged_idx": (
+        "CREATE INDEX CONCURRENTLY metastore_proxy_splits_staged_idx "
+        "ON splits (update_timestamp) WHERE split_state = 'Staged'"
+    ),
+}
+
+_MIGRATE_HINT: Final = "run `metastore-proxy migrate` or start a metastore node on the primary"
+
+
+@dataclass(frozen=True)
+class Migration:
+    """One schema migration.
+
+    Attributes:
+        version: Quickwit's version number.
+        description: Quickwit's description.
+        checksum: The SHA-384 of Quickwit's file.
+        is_deferred: Whether nodes can serve before it has been applied.
+        sql: The statements to run.
+        concurrent_index: The index that it builds concurrently, if any. Such a migration is a
+            single statement outside a transaction, and leaves an invalid index if interrupted.
+    """
+
+    version: int
+    description: str
+    checksum: bytes
+    is_deferred: bool
+    sql: str = field(repr=False)
+    concurrent_index: str | None = None
+
+    def __str__(self) -> str:
+        return f"{self.version} ({self.description})"
+
+
+class MigrationState(StrEnum):
+    """The recorded state of a migration. `UNKNOWN` means that this version does not define it."""
+
+    APPLIED = "applied"
+    MISSING = "missing"
+    DIRTY = "dirty"
+    MISMATCH = "mismatch"
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True)
+class MigrationStatus:
+    """The state of one migration in a database."""
+
+    version: int
+    description: str
+    state: MigrationState
+    is_required: bool
+
+
+class IndexState(StrEnum):
+    """The state of a PostgreSQL index. On a standby, a build in progress appears as `INVALID`."""
+
+    VALID = "valid"
+    MISSING = "missing"
+    INVALID = "invalid"
+    BUILDING = "building"
+
+
+@dataclass(frozen=True)
+class SyncIndexStatus:
+    """The state of one of the `SYNC_INDEXES` in a database."""
+
+    name: str
+    state: IndexState
+    create_statement: str
+
+
+@dataclass(frozen=True)
+class SchemaStatus:
+    """How a database compares with the expected schema.
+
+    Attributes:
+        migrations: Every known or recorded migration, in version order.
+        indexes: The indexes that cache sync relies on.
+    """
+
+    migrations: tuple[MigrationStatus, ...]
+    indexes: tuple[SyncIndexStatus, ...]
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no migration has been recorded."""
+        return all(migration.state is MigrationState.MISSING for migration in self.migrations)
+
+    @property
+    def problem(self) -> Problem | None:
+        """Why nodes cannot serve from this schema, or None if they can."""
+        relevant = [
+            migration
+            for migration in self.migrations
+            if migration.is_required or migration.state is MigrationState.DIRTY
+        ]
+        missing = [
+            str(migration.version)
+            for migration in relevant
+            if migration.state is MigrationState.MISSING
+        ]
+        if (conflict := find_conflict(relevant)) is not None:
+            detail = conflict
+        elif self.is_empty:
+            detail = f"the schema was never created: {_MIGRATE_HINT}"
+        elif missing:
+            detail = f"missing required migration {', '.join(missing)}: {_MIGRATE_HINT}"
+        else:
+            return None
+        return Problem(ProblemCode.SCHEMA_INCOMPLETE, detail)
+
+    @property
+    def index_problem(self) -> Problem | None:
+        """Which sync indexes are unusable, or None if all are valid."""
+        unusable = [index for index in self.indexes if index.state is not IndexState.VALID]
+        if not unusable:
+            return None
+        detail = ", ".join(f"index {index.name} is {index.state}" for index in unusable)
+        if not any(index.state is IndexState.BUILDING for index in unusable):
+            detail += ": run `metastore-proxy migrate` against the primary database"
+        return Problem(ProblemCode.SYNC_INDEX_MISSING, detail)
+
+
+@cache
+def known_migrations(*, deferred: bool) -> tuple[Migration, ...]:
+    """Return either the required or the deferred migrations, in version order."""
+    directory = resources.files("proxy.postgres").joinpath("sql", "migrations")
+    manifest = json.loads(directory.joinpath("manifest.json").read_text(encoding="utf-8"))
+    track = "deferred" if deferred else "required"
+    return tuple(
+        Migration(
+            version=entry["version"],
+            description=entry["description"],
+            checksum=bytes.fromhex(entry["sha384"]),
+            is_deferred=deferred,
+            sql=directory.joinpath(entry["file"]).read_text(encoding="utf-8"),
+            concurrent_index=entry.get("concurrent_index"),
+        )
+        for entry in manifest
+        if entry["track"] == track
+    )
+
+
+async def inspect_schema(database: Database) -> SchemaStatus:
+    """Read the schema status over a temporary connection. The pool need not be open.
+
+    Raises:
+        errors.Connection: The database is unreachable.
+        errors.Internal: The migrations table cannot be read.
+    """
+    connection = await database.connect()
+    try:
+        return await read_schema_status(connection, database)
+    finally:
+        await close_quietly(connection)
+
+
+async def read_schema_status(connection: Connection, database: Database) -> SchemaStatus:
+    """Like `inspect_schema`, but over an existing connection to `database`."""
+    expected = known_migrations(deferred=False) + known_migrations(deferred=True)
+    with translate_schema_errors(CHECK_FAILED_MESSAGE, database):
+        migrations = await read_migration_states(connection, expected)
+        indexes = [
+            SyncIndexStatus(name, await read_index_state(connection, name), statement)
+            for name, statement in SYNC_INDEXES.items()
+        ]
+    return SchemaStatus(tuple(migrations), tuple(indexes))
+
+
+async def read_index_state(connection: Connection, name: str) -> IndexState:
+    """Return the state of an index, without locking its table."""
+    state = await connection.fetchval(schema_query("index_state"), name)
+    return IndexState.MISSING if state is None else IndexState(state)
+
+
+async def read_migration_states(
+    connection: Connection, expected: Sequence[Migration]
+) -> list[MigrationStatus]:
+    """Return the state of the expected migrations and of all recorded ones, in version order."""
+    has_table = await connection.fetchval(schema_query("table_exists"))
+    rows = await connection.fetch(schema_query("list")) if has_table else []
+    recorded = {row["version"]: row for row in rows}
+    known = {migration.version: migration for migration in expected}
+    statuses = []
+    for version in sorted(known.keys() | recorded.keys()):
+        migration = known.get(version)
+        row = recorded.get(version)
+        if row is None:
+            state = MigrationState.MISSING
+        elif not row["success"]:
+            state = MigrationState.DIRTY
+        elif migration is None:
+            state = MigrationState.UNKNOWN
+        elif row["checksum"] != migration.checksum:
+            state = MigrationState.MISMATCH
+        else:
+            state = MigrationState.APPLIED
+        description = migration.description if migration else recorded[version]["description"]
+        is_required = migration is not None and not migration.is_deferred
+        statuses.append(MigrationStatus(version, description, state, is_required))
+    return statuses
+
+
+def find_conflict(migrations: Iterable[MigrationStatus]) -> str | None:
+    """Describe the first migration that is dirty or has the wrong checksum, if any."""
+    for migration in migrations:
+        if migration.state is MigrationState.DIRTY:
+            return (
+                f"migration {migration.version} is dirty ({migration.description} did not finish): "
+                f"repair the schema manually, then delete its row from `{MIGRATIONS_TABLE}`"
+            )
+        if migration.state is MigrationState.MISMATCH:
+            return (
+                f"the checksum of migration {migration.version} ({migration.description}) differs "
+                "between database and expected value: use a database that was migrated by a "
+                "released version of Quickwit or metastore-proxy"
+            )
+    return None
+
+
+@contextmanager
+def translate_schema_errors(
+    message: str, database: Database, *, privilege_hint: str | None = None
+) -> Iterator[None]:
+    """Convert a lost connection to `errors.Connection` and other failures to `errors.Internal`.
+
+    Args:
+        message: The operation that failed. Notes on the driver's exception name the step.
+        database: Supplies the role for a suggested GRANT.
+        privilege_hint: Additional advice for a missing privilege.
+    """
+    try:
+        yield
+    except DRIVER_ERRORS as error:
+        cause = database.explain(error)
+        for step in getattr(error, "__notes__", ()):
+            cause = f"{step} failed: {cause}"
+        if isinstance(error, CONNECTION_LOST):
+            raise errors.Connection(f"{message}: {cause}") from error
+        if privilege_hint is not None and isinstance(error, asyncpg.InsufficientPrivilegeError):
+            cause += f"; {privilege_hint}"
+        raise errors.Internal(message, cause) from error
+
+
+def schema_query(name: str) -> str:
+    """Return a statement from `sql/schema`."""
+    return read_query("proxy.postgres", f"schema/{name}")
