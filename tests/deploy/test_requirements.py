@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import tomllib
 from pathlib import Path
 
@@ -24,6 +23,11 @@ REQUIREMENTS_BY_LOCK_FILE = {
 }
 
 
+def applies_here(requirement: Requirement) -> bool:
+    """Return whether a requirement applies to this platform and Python version."""
+    return requirement.marker is None or requirement.marker.evaluate()
+
+
 def read_pins(lock_file: str) -> dict[str, str]:
     """Return the version of each package, asserting that the file has only hashed pins."""
     text = (ROOT / lock_file).read_text()
@@ -31,9 +35,13 @@ def read_pins(lock_file: str) -> dict[str, str]:
     pins = {}
     for line in text.replace("\\\n", "").splitlines():
         if not line.startswith("#"):
-            match = re.match(r"(?P<name>[\w.-]+)==(?P<version>\S+) .*--hash=sha256:", line)
-            assert match, line
-            pins[match["name"]] = match["version"]
+            pin, *hashes = line.split("--hash=sha256:")
+            assert hashes, line
+            requirement = Requirement(pin)
+            (specifier,) = requirement.specifier
+            assert specifier.operator == "==", line
+            if applies_here(requirement):
+                pins[requirement.name] = specifier.version
     return pins
 
 
@@ -41,6 +49,8 @@ def read_pins(lock_file: str) -> dict[str, str]:
 def test_lock_file_is_up_to_date(lock_file: str) -> None:
     pins = read_pins(lock_file)
     for requirement in map(Requirement, REQUIREMENTS_BY_LOCK_FILE[lock_file]):
+        if not applies_here(requirement):
+            continue
         name = canonicalize_name(requirement.name)
         assert name in pins, "run make lock"
         assert pins[name] in requirement.specifier, f"{name}: run make lock"
