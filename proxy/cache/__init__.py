@@ -1,5 +1,6 @@
-"""A copy of what searches ask for, so that they cost the database nothing, and go on without it."""
+"""A local cache of index and split metadata that serves searches without querying PostgreSQL."""
 
 from proxy.cache.cache import Cache
+from proxy.cache.options import CacheOptions
 
-__all__ = ["Cache"]
+__all__ = ["Cache", "CacheOptions"]

@@ -1,212 +1,277 @@
-"""Keeps the local copy up to date, whatever happens to the database."""
+"""The cache's lifecycle: opening its file, connecting, and recovering from failures of either."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import sqlite3
-from collections.abc import Callable
-from time import monotonic
-from typing import Final
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager, closing
+from typing import Final, NoReturn
+
+import asyncpg
 
 from proxy import errors
-from proxy.cache.follower import Follower, LostTrackError
+from proxy.cache.clock import Clock
+from proxy.cache.contents import CacheContents
+from proxy.cache.events import VerifyEvent
+from proxy.cache.file import CacheFile, claim_file, compute_fingerprint
+from proxy.cache.options import CacheOptions
 from proxy.cache.reader import CacheReader
-from proxy.cache.store import Store, in_thread
-from proxy.metastore.list_splits import DEFAULT_MAX_MESSAGE_SIZE
-from proxy.postgres import Connection, Database
+from proxy.cache.session import RECONCILE_CPU_SHARE, LagMonitor, SyncSession
+from proxy.cache.source import ReconciliationNeededError, SyncSource
+from proxy.cache.store import CacheFullError, UnusableFileError
+from proxy.postgres import Database
 from proxy.postgres.errors import DRIVER_ERRORS
+from proxy.postgres.position import read_position
 from proxy.problems import Problem, ProblemCode
 from proxy.routing.cache_status import CacheState, CacheStatus
-from proxy.routing.freshness import Freshness
 
-# Seconds between two polls, at least.
-PAUSE: Final = 0.35
-# Seconds until another attempt: to connect, and after other failures, which double it.
-RETRY_PAUSE: Final = 1.0
-MAX_RETRY_PAUSE: Final = 60.0
-TIMEOUT: Final = 30.0
-# Where connections of the pool are on another server, the copy looks for it as often. Not sooner: a
-# name may stand for several servers, and each change of the server has the copy loaded anew.
-RECONNECT_INTERVAL: Final = 10.0
-# Seconds by which a poll may be late, and how much later that is worth a warning.
-SLACK: Final = 10.0
-WARN_AFTER: Final = 50.0
-# What can be expected to fail.
-_EXPECTED: Final = (*DRIVER_ERRORS, sqlite3.Error, LostTrackError)
+APPLICATION_NAME: Final = "metastore-proxy-cache"
+COMMAND_TIMEOUT_SECONDS: Final = 30.0
+MAX_BACKOFF_SECONDS: Final = 30.0
+# A cache that did not fit is reloaded once the ratio of data to space has fallen by this factor.
+RETRY_SIZE_FACTOR: Final = 0.9
 
-_NO_COPY: Final = "searches load the database, as there is no local copy of what they ask for"
-_OLD_COPY: Final = (
-    "the local copy grows old. When it is 30 minutes old searches begin to fail, as Quickwit then "
-    "deletes the files of splits that were merged"
+_LOADING: Final = Problem(ProblemCode.CACHE_LOADING, "the cache is loading")
+_BLOCKED: Final = Problem(
+    ProblemCode.CACHE_SYNC_FAILED,
+    "another session holds an exclusive lock on `splits` or `indexes`",
 )
+_STORAGE_PROBLEMS: Final = (ProblemCode.CACHE_TOO_LARGE, ProblemCode.CACHE_DIRECTORY_UNUSABLE)
 
 _log = logging.getLogger(__name__)
 
 
 class Cache:
-    """Indexes and published splits of a database, kept up to date while `run` runs.
+    """A durable local cache of one database's indexes and published splits.
 
-    freshness   as of when the copy has everything; None without a copy, or while that is unknown
-    problem     why the copy does not follow; "" while it does
-    answered    how many calls it has answered
+    See `docs/cache.md` for the algorithm and its guarantees.
     """
 
     def __init__(
         self,
         database: Database,
-        freshness: Callable[[], Freshness | None],
-        folder: str | None = None,
-        *,
-        max_message_size: int = DEFAULT_MAX_MESSAGE_SIZE,
+        monitor: LagMonitor,
+        options: CacheOptions,
+        clock: Clock | None = None,
     ) -> None:
-        """Prepare a copy in a file in `folder`; None is the system's for temporary files.
+        """Initialize the cache. It does nothing until `run` is called.
 
-        `freshness` says how fresh the database is.
+        Args:
+            database: The database to sync from. Its pool need not be open.
+            monitor: Reports the database's replication lag.
+            options: The cache's location, size limit and intervals.
+            clock: The time source. Defaults to the system's clocks.
         """
-        self.freshness: Freshness | None = None
-        self.problem = "it is being loaded"
-        self.answered = 0
         self._database = database
-        self._get_freshness = freshness
-        self._folder = folder
-        self._max_message_size = max_message_size
-        self._follower: Follower | None = None
-        self._failures = 0
-        # When the next poll is late.
-        self._due = monotonic() + SLACK
-
-    @property
-    def is_loaded(self) -> bool:
-        """Whether there is a copy, of whatever age."""
-        return self._follower is not None
-
-    @property
-    def splits(self) -> int:
-        """How many splits the copy has."""
-        return 0 if self._follower is None else self._follower.store.splits
-
-    @property
-    def lag(self) -> float | None:
-        """How old the copy may be now, in seconds; None is unknown."""
-        return None if self.freshness is None else self.freshness.lag(monotonic())
-
-    @property
-    def is_following(self) -> bool:
-        """Whether the copy keeps up with the database, which it may fail to for some seconds."""
-        return monotonic() < self._due
-
-    @property
-    def warning(self) -> str:
-        """What is lost as the copy has not followed for a minute; "" while it does."""
-        if not self.problem or monotonic() < self._due + WARN_AFTER:
-            return ""
-        return f"{_NO_COPY if self._follower is None else _OLD_COPY}: {self.problem}"
-
-    @property
-    def status(self) -> CacheStatus:
-        """The current state of the cache."""
-        code = ProblemCode.CACHE_SYNC_FAILED if self.is_loaded else ProblemCode.CACHE_LOADING
-        return CacheStatus(
-            state=CacheState.AVAILABLE if self.is_loaded else CacheState.LOADING,
-            problem=Problem(code, self.problem) if self.problem else None,
-            freshness=self.freshness,
-            is_in_sync=self.is_following,
-            split_count=self.splits,
-        )
+        self._monitor = monitor
+        self._options = options
+        self._clock = clock or Clock()
+        self._fingerprint = compute_fingerprint(database.uri, redact_secrets=options.redact_secrets)
+        self._contents: CacheContents | None = None
+        self._source: SyncSource | None = None
+        self._session: SyncSession | None = None
+        self._problem: Problem | None = None
+        self._backoff_seconds = 0.0
+        self._repaired_rows = 0
 
     @property
     def reader(self) -> CacheReader | None:
-        """The reader of the cache file, or None if there is none to serve."""
-        return None if self._follower is None else self._reader
+        """The read side of the cache, or None while it cannot serve."""
+        return None if self._contents is None else self._contents.reader
 
-    # Following
+    @property
+    def status(self) -> CacheStatus:
+        """The current state of the cache. Reading it performs no I/O."""
+        problem = _BLOCKED if self._source and self._source.is_blocked else self._problem
+        contents = self._contents
+        session = self._session
+        if contents is None or contents.reader is None:
+            has_storage_problem = problem is not None and problem.code in _STORAGE_PROBLEMS
+            return CacheStatus(
+                state=CacheState.UNAVAILABLE if has_storage_problem else CacheState.LOADING,
+                problem=problem or _LOADING,
+                split_count=contents.store.split_count if contents else 0,
+                size_bytes=contents.store.size_bytes if contents else 0,
+                max_size_bytes=self._options.max_size_bytes,
+                load_progress=session.load_progress if session else 0.0,
+                repaired_rows=self._repaired_rows,
+            )
+        store = contents.store
+        return CacheStatus(
+            state=CacheState.AVAILABLE,
+            problem=problem,
+            freshness=contents.freshness,
+            is_in_sync=problem is None and session is not None and session.is_in_sync,
+            is_blocked=problem is _BLOCKED,
+            index_count=len(store.index_versions),
+            split_count=store.split_count,
+            size_bytes=store.size_bytes,
+            max_size_bytes=self._options.max_size_bytes,
+            load_progress=1.0,
+            last_reconciliation=store.header.last_reconciliation if store.header else None,
+            repaired_rows=self._repaired_rows,
+        )
+
+    async def verify(self) -> AsyncGenerator[VerifyEvent, None]:
+        """Compare every cached row with the database, while sync and reads continue.
+
+        Yields:
+            Progress and differences. All differences have been repaired when the iteration ends.
+
+        Raises:
+            Unavailable: The cache is not syncing, sync was interrupted, or another verification is
+                running.
+        """
+        problem = self.status.problem
+        if problem is not None or self._session is None:
+            reason = problem.detail if problem else "it is not connected to the database"
+            raise errors.Unavailable(f"cannot verify the cache: {reason}")
+        async with aclosing(self._session.start_verification().events()) as events:
+            async for event in events:
+                yield event
 
     async def run(self) -> None:
-        """Follow the database until cancelled, whatever fails."""
+        """Keep the cache in sync until canceled. Failures are reported in `status`."""
+        data_dir = self._options.data_dir
+        while True:
+            try:
+                with claim_file(data_dir, self._fingerprint) as file:
+                    await self._use_file(file)
+            except (OSError, sqlite3.Error) as error:
+                detail = f"`data_dir` ({data_dir}) must be a writable directory: {error}"
+                self._report(Problem(ProblemCode.CACHE_DIRECTORY_UNUSABLE, detail))
+            await self._back_off()
+
+    # Failures of the file
+
+    async def _use_file(self, file: CacheFile) -> None:
+        """Serve and sync a file until it has to be discarded."""
+        contents = None
         try:
-            while True:
-                pause = 0.0
+            async with CacheContents.open(
+                file, self._fingerprint, self._options.max_size_bytes, self._clock
+            ) as contents:
+                self._contents = contents
+                self._problem = None
                 try:
-                    await self._follow()
-                except errors.Connection as error:
-                    self._report(str(error))
-                    pause = RETRY_PAUSE
-                except Exception as error:
-                    self._report(self._database.explain(error))
-                    pause = min(RETRY_PAUSE * 2**self._failures, MAX_RETRY_PAUSE)
-                    self._failures = min(self._failures + 1, 16)
-                    if not isinstance(error, _EXPECTED):
-                        _log.exception("unexpected error while following the database")
-                await asyncio.sleep(pause)
-        finally:
-            await self._replace(None)
+                    await self._sync(contents)
+                finally:
+                    self._contents = None
+        except UnusableFileError as error:
+            _log.warning(
+                "discarding the cache file", extra={"path": str(file.path), "reason": str(error)}
+            )
+            await asyncio.to_thread(file.delete)
+            # A complete cache that overflows is rebuilt, which reclaims its WAL and free pages.
+            was_complete = contents is not None and contents.store.header is not None
+            if isinstance(error, CacheFullError) and not was_complete:
+                self._report(Problem(ProblemCode.CACHE_TOO_LARGE, str(error)))
+                await self._wait_for_space(file)
+            else:
+                self._problem = Problem(ProblemCode.CACHE_SYNC_FAILED, str(error))
 
-    def _report(self, problem: str) -> None:
-        if problem != self.problem:
-            _log.info("the local copy does not follow", extra={"reason": problem})
-            self.problem = problem
-
-    async def _follow(self) -> None:
-        """Follow over one connection until it fails, or the pool's are on another server."""
-        connection = await self._database.connect("metastore-proxy-cache", command_timeout=TIMEOUT)
-        reconnect_at = monotonic() + RECONNECT_INTERVAL
-        try:
-            while True:
-                started = monotonic()
-                follower = await self._update(connection)
-                self.problem, self._failures = "", 0
-                if monotonic() > reconnect_at and not self._database.is_connected_only_to(
-                    follower.last.server
-                ):
+    async def _wait_for_space(self, file: CacheFile) -> None:
+        """Wait until the data has shrunk, or the free space has grown, enough for another try."""
+        failed_ratio = None
+        while True:
+            space_bytes = min(self._options.max_size_bytes, file.free_bytes())
+            delay = self._options.reconcile_interval
+            try:
+                async with self._connect() as source:
+                    ratio = await source.data_size_bytes() / max(1, space_bytes)
+            except (errors.Connection, *DRIVER_ERRORS) as error:
+                _log.debug("cannot measure the database", extra={"reason": str(error)})
+            else:
+                failed_ratio = failed_ratio or ratio
+                if ratio < failed_ratio * RETRY_SIZE_FACTOR:
                     return
-                pause = max(started + PAUSE - monotonic(), follower.pause)
-                self._due = monotonic() + pause + SLACK
-                await asyncio.sleep(pause)
+                delay = max(delay, source.busy_seconds / RECONCILE_CPU_SHARE)
+            await asyncio.sleep(delay)
+
+    # Failures of the database
+
+    async def _sync(self, contents: CacheContents) -> NoReturn:
+        """Run one session after another. Uncommitted repairs carry over to the next session."""
+        while True:
+            contents.check_integrity()
+            try:
+                async with self._connect() as source:
+                    await self._run_session(source, contents)
+            except UnusableFileError:
+                raise
+            except ReconciliationNeededError as reason:
+                _log.info("reconciling the cache", extra={"reason": str(reason)})
+                await self._back_off()
+            except errors.Connection as error:
+                self._report(Problem(ProblemCode.CACHE_SYNC_FAILED, str(error)))
+                await asyncio.sleep(self._options.retry_interval)
+            except asyncpg.LockNotAvailableError:
+                # REINDEX locks only an index, which blocks a query and not the initial LOCK.
+                self._report(_BLOCKED)
+            except Exception as error:
+                if not isinstance(error, DRIVER_ERRORS):
+                    _log.exception("unexpected error during cache sync")
+                self._report(Problem(ProblemCode.CACHE_SYNC_FAILED, self._database.explain(error)))
+                await self._back_off()
+
+    @asynccontextmanager
+    async def _connect(self) -> AsyncIterator[SyncSource]:
+        connection = await self._database.connect(
+            APPLICATION_NAME, command_timeout=COMMAND_TIMEOUT_SECONDS
+        )
+        try:
+            server = await read_position(connection)
+            yield SyncSource(
+                connection, server, self._clock, redact_secrets=self._options.redact_secrets
+            )
         finally:
             connection.terminate()
 
-    async def _update(self, connection: Connection) -> Follower:
-        """Bring the copy up to date, or make a new one."""
-        follower = self._follower
-        if follower is not None and not follower.store.is_broken:
-            try:
-                # A copy loses nothing when the age of the database becomes unknown.
-                self.freshness = await self._poll(follower, connection) or self.freshness
-                return follower
-            except LostTrackError as reason:
-                _log.info("loading the local copy anew", extra={"reason": str(reason)})
-        started, store = monotonic(), Store()
+    async def _run_session(self, source: SyncSource, contents: CacheContents) -> None:
+        """Sync until an error occurs or the node's other connections move to another server."""
+        self._source = source
         try:
-            await in_thread(store.open, self._folder)
-            follower = Follower(store)
-            await follower.load(connection)
-            freshness = await self._poll(follower, connection)
-        except BaseException as error:
-            await in_thread(store.close)
-            if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
-                # There may be room for one copy, and the old one will never follow again.
-                await self._replace(None)
-            raise
-        await self._replace(follower, freshness)
-        facts = {"splits": store.splits, "seconds": round(monotonic() - started, 2)}
-        _log.info("the local copy is loaded", extra=facts)
-        return follower
+            contents.bind_to(source.system_id)
+            self._session = SyncSession(
+                source,
+                contents,
+                await source.current_cursor(),
+                options=self._options,
+                clock=self._clock,
+                monitor=self._monitor,
+                on_repair=self._count_repairs,
+            )
+            self._problem = None
+            with closing(self._session) as session:
+                await session.recover()
+                stay_until = self._clock.monotonic() + self._options.reconnect_interval
+                while self._clock.monotonic() < stay_until or self._shares_server(source):
+                    next_poll_at = self._clock.monotonic() + self._options.poll_interval
+                    contents.check_integrity()
+                    await session.step()
+                    self._backoff_seconds = 0.0
+                    await asyncio.sleep(next_poll_at - self._clock.monotonic())
+        finally:
+            self._source = None
+            self._session = None
 
-    async def _poll(self, follower: Follower, connection: Connection) -> Freshness | None:
-        """Follow once, and return as of when the store then has everything; None is unknown."""
-        # Before the poll, which then finds at least what the database had, if it is that server.
-        freshness = (
-            self._get_freshness()
-            if self._database.is_connected_only_to(follower.last.server)
-            else None
-        )
-        await follower.follow(connection)
-        return freshness
+    def _shares_server(self, source: SyncSource) -> bool:
+        return self._database.is_connected_only_to(source.incarnation)
 
-    async def _replace(self, follower: Follower | None, freshness: Freshness | None = None) -> None:
-        previous, self._follower, self.freshness = self._follower, follower, freshness
-        if follower is not None:
-            self._reader: CacheReader = CacheReader(follower.store.path, _log.warning)
-        if previous is not None:
-            await in_thread(previous.store.close)
+    async def _back_off(self) -> None:
+        """Retry the first failure immediately, and wait exponentially longer after further ones."""
+        await asyncio.sleep(self._backoff_seconds)
+        doubled = max(self._options.retry_interval, self._backoff_seconds * 2)
+        self._backoff_seconds = min(doubled, MAX_BACKOFF_SECONDS)
+
+    def _report(self, problem: Problem) -> None:
+        if problem != self._problem:
+            # The database monitor already warns about outages.
+            level = logging.WARNING if problem.code in _STORAGE_PROBLEMS else logging.INFO
+            _log.log(level, "cache sync failed", extra={"reason": problem.detail})
+        self._problem = problem
+
+    def _count_repairs(self, row_count: int) -> None:
+        self._repaired_rows += row_count

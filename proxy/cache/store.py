@@ -1,191 +1,400 @@
-"""The SQLite file of a local copy: one task writes, many lists read, each from one snapshot."""
+"""The write side of the cache's SQLite file."""
 
 from __future__ import annotations
 
 import asyncio
-import fcntl
-import math
-import shutil
+import functools
 import sqlite3
-import tempfile
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
-from functools import partial
-from pathlib import Path
-from typing import Any, Final, TypeVar
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Concatenate, Final, ParamSpec, TypeVar
 
-from proxy import errors
-from proxy.cache.columns import encode_tags
-from proxy.metastore import documents
-from proxy.metastore.split_rows import SplitRow, render_split
-from proxy.postgres.queries import read_query
+import msgspec
 
-T = TypeVar("T")
+from proxy.cache.columns import SearchColumns
+from proxy.cache.file import FORMAT_VERSION, CacheFile, FileHeader
+from proxy.cache.records import (
+    CachedIndex,
+    CachedSplit,
+    RowDigest,
+    SplitKey,
+    SplitRange,
+    SplitVersion,
+)
+from proxy.postgres import read_query
 
-PREFIX: Final = "metastore-proxy-cache-"
-SETTINGS: Final = """
-PRAGMA page_size = 16384;
-PRAGMA journal_mode = WAL;
-PRAGMA journal_size_limit = 67108864;
-PRAGMA synchronous = OFF;
-PRAGMA temp_store = MEMORY;
+PAGE_BYTES: Final = 16 * 1024
+# The WAL is truncated after a commit that leaves it larger than this, or than an eighth of the
+# cache's size limit.
+MAX_WAL_BYTES: Final = 32 * 1024 * 1024
+# An initial load must leave some headroom, or a cache near its limit would be rebuilt repeatedly.
+INITIAL_LOAD_FRACTION: Final = 0.9
+PURGE_BATCH_ROWS: Final = 2000
+
+# In WAL mode, `synchronous = NORMAL` can lose the latest commits on power loss but cannot corrupt
+# the file. The header is rolled back along with the rows, so the reported age stays correct.
+PRAGMAS: Final = f"""
+    PRAGMA page_size = {PAGE_BYTES};
+    PRAGMA journal_mode = WAL;
+    PRAGMA synchronous = NORMAL;
+    PRAGMA secure_delete = OFF;
+    PRAGMA temp_store = MEMORY;
+    PRAGMA cache_size = -16384;
 """
+# SQLite sorts every BLOB after all text, so an empty one serves as "no upper bound".
+_IN_RANGE: Final = "index_uid = ? AND split_id >= ? AND split_id < coalesce(?, x'')"
+_RANGE_DIGEST: Final = f"SELECT count(*), coalesce(sum(version), 0) FROM splits WHERE {_IN_RANGE}"  # noqa: S608
+_RANGE_IDS: Final = f"SELECT json_group_array(split_id) FROM splits WHERE {_IN_RANGE}"  # noqa: S608
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+
+class UnusableFileError(Exception):
+    """The cache file must be discarded."""
+
+
+class CacheFullError(UnusableFileError):
+    """The cache has reached its size limit or filled its volume."""
+
+
+def _in_writer_thread(
+    method: Callable[Concatenate[Store, _P], _T],
+) -> Callable[Concatenate[Store, _P], Awaitable[_T]]:
+    """Turn a blocking `Store` method into a coroutine, and translate its errors."""
+
+    @functools.wraps(method)
+    async def wrapper(store: Store, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        try:
+            return await asyncio.wrap_future(store.executor.submit(method, store, *args, **kwargs))
+        except (sqlite3.Error, OSError, msgspec.DecodeError) as error:
+            if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
+                raise CacheFullError("the volume that holds `data_dir` is full") from error
+            raise UnusableFileError(str(error)) from error
+
+    return wrapper
 
 
 class Store:
-    """Indexes and published splits in a new file. Until `close` no other process deletes it.
+    """Stores indexes and published splits on behalf of a single task.
 
-    Raises `sqlite3.Error` or `OSError` where the file cannot be written. `is_broken` is set when it
-    could not be read. `splits` is how many it has.
+    Writes accumulate in one transaction, which readers see only after `commit`. The initial load
+    has no readers, so it commits batch by batch to keep the WAL small.
+
+    Every asynchronous method may raise `UnusableFileError`.
+
+    Attributes:
+        header: The last committed header, or None until the initial load has finished.
+        index_versions: The version of every cached index, by UID.
+        digests: The digest of every index that has cached splits, by UID.
+        split_count: Number of cached splits.
+        size_bytes: Total size of the files.
+        written_rows: Number of rows added, replaced or removed since the file was opened.
+        retired_sequence: The highest committed sequence number in `retired_documents`.
+        executor: The writer thread. The default executor can be blocked by hung DNS lookups.
     """
 
-    def __init__(self) -> None:
-        self.is_broken = self._is_closed = False
-        self.splits = 0
-        self._idle: list[sqlite3.Connection] = []
-        self._resources = ExitStack()
-
-    def open(self, folder: str | None) -> None:
-        """Make the file in `folder`; None is the system's folder for temporary files."""
-        folder = folder or tempfile.gettempdir()
-        Path(folder).mkdir(parents=True, exist_ok=True)
-        _delete_leftovers(folder)
-        self._directory = Path(tempfile.mkdtemp(prefix=PREFIX, dir=folder))
-        self._resources.callback(shutil.rmtree, self._directory, ignore_errors=True)
-        self.path = self._directory / "copy.sqlite"
-        lock = self._resources.enter_context((self._directory / "lock").open("w"))
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        self._writer = self._resources.enter_context(closing(self._connect()))
-        self._writer.executescript(read_query(__package__, "schema"))
-
-    def _connect(self) -> sqlite3.Connection:
-        connection = sqlite3.connect(
-            self._directory / "copy.sqlite", isolation_level=None, check_same_thread=False
+    def __init__(self, file: CacheFile, max_size_bytes: int) -> None:
+        self.header: FileHeader | None = None
+        self.index_versions: dict[str, int] = {}
+        self.digests: dict[str, RowDigest] = {}
+        self.split_count = 0
+        self.size_bytes = 0
+        self.written_rows = 0
+        self.retired_sequence = 0
+        self.executor = ThreadPoolExecutor(1, thread_name_prefix="cache-writer")
+        self._file = file
+        self._max_size_bytes = max_size_bytes
+        self._max_wal_bytes = min(MAX_WAL_BYTES, max_size_bytes // 8)
+        self._sqlite = sqlite3.connect(
+            file.path, isolation_level="IMMEDIATE", check_same_thread=False
         )
-        connection.row_factory = sqlite3.Row
-        connection.executescript(SETTINGS)
-        return connection
+        self._sqlite.row_factory = sqlite3.Row
 
-    def close(self) -> None:
-        """Delete the file, also after `open` has failed. Lists that have begun go on reading it."""
-        self._is_closed = True
-        while self._idle:
-            self._idle.pop().close()
-        self._resources.close()
+    # Lifecycle
 
-    async def read(
-        self, sql: str, values: Sequence[object], *, batch_rows: int
-    ) -> AsyncGenerator[list[sqlite3.Row], None]:
-        """Yield the rows of a statement, all of one snapshot. `Unavailable` when that fails."""
-        try:
-            with self._lend_cursor() as cursor:
-                run = partial(in_thread, stop=cursor.connection.interrupt)
-                rows = await run(lambda: cursor.execute(sql, values).fetchmany(batch_rows))
-                while len(rows) == batch_rows:
-                    yield rows
-                    rows = await run(cursor.fetchmany, batch_rows)
-                if rows:
-                    yield rows
-        except (sqlite3.Error, OverflowError) as error:
-            # This code blames the statement, as for too deep a filter, unless the file is gone.
-            code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
-            self.is_broken |= code != sqlite3.SQLITE_ERROR or "no such table" in str(error)
-            raise errors.Unavailable(f"the local copy cannot be read: {error}") from error
-
-    @contextmanager
-    def _lend_cursor(self) -> Iterator[sqlite3.Cursor]:
-        connection = self._idle.pop() if self._idle else self._connect()
-        cursor = connection.cursor()
-        try:
-            yield cursor
-        finally:
-            # Ends the snapshot.
-            cursor.close()
-            if self._is_closed:
-                connection.close()
-            else:
-                self._idle.append(connection)
-
-    # These take time: call them `in_thread`.
-
-    def write(
-        self,
-        *,
-        indexes: Sequence[Any] = (),
-        splits: Sequence[Any] = (),
-        kept: Sequence[str] | None = None,
-        cleared: str | None = None,
-    ) -> None:
-        """Make some changes, which readers see all at once.
-
-        indexes   rows of the query `indexes`
-        splits    rows of the query `splits`; splits that are not published are removed
-        kept      the UIDs of all indexes; other indexes are removed with their splits
-        cleared   the UID of an index whose splits are removed first
-        """
-        with self._writer as writer:
-            writer.execute("BEGIN")
-            writer.execute("DELETE FROM splits WHERE index_uid = ?", (cleared,))
-            writer.executemany("INSERT OR REPLACE INTO indexes VALUES (?, ?, ?, ?, ?)", indexes)
-            keys = ((index_uid, split_id) for _, _, index_uid, _, _, split_id, *_ in splits)
-            writer.executemany("DELETE FROM splits WHERE index_uid = ? AND split_id = ?", keys)
-            published = [_split_values(row) for row in splits if row[0] == "Published"]
-            writer.executemany(
-                "INSERT INTO splits VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, NULL)", published
+    @_in_writer_thread
+    def open(self, fingerprint: str) -> None:
+        """Initialize an empty file, or validate an existing one without scanning its splits."""
+        is_new = self._file.path.stat().st_size == 0
+        self._sqlite.executescript(PRAGMAS)
+        if is_new:
+            schema = read_query(__package__, "schema")
+            self._sqlite.executescript(
+                f"BEGIN; {schema} PRAGMA user_version = {FORMAT_VERSION}; COMMIT;"
             )
-            writer.execute(read_query(__package__, "add_to_totals"), (len(published),))
-            if kept is not None:
-                sql = read_query(__package__, "find_deleted")
-                gone = writer.execute(sql, (documents.encode(kept),)).fetchall()
-                writer.executemany("DELETE FROM splits WHERE index_uid = ?", gone)
-                writer.executemany("DELETE FROM indexes WHERE index_uid = ?", gone)
-        (self.splits,) = writer.execute("SELECT coalesce(sum(splits), 0) FROM totals").fetchone()
+        else:
+            self.header = self._read_header(fingerprint)
+            self._load_summaries()
+        self._commit()
+        if not is_new and self._file.path.stat().st_size > self._max_size_bytes:
+            raise UnusableFileError("the file is larger than `proxy.cache.max_size`")
 
-    def totals(self, column: str) -> set[tuple[Any, ...]]:
-        """Return of each index with splits its UID, their number, and the sum of a column."""
-        sql = f"SELECT index_uid, splits, {column} FROM totals"  # noqa: S608 - one of two names
-        return set(map(tuple, self._writer.execute(sql)))
+    async def close(self) -> None:
+        """Close the file, rolling back uncommitted writes."""
+        closed = self.executor.submit(self._sqlite.close)
+        self.executor.shutdown(wait=False)
+        await asyncio.shield(asyncio.wrap_future(closed))
+
+    def _read_header(self, fingerprint: str) -> FileHeader:
+        if self._select_integer("PRAGMA user_version") != FORMAT_VERSION:
+            raise UnusableFileError("the file has an incompatible format")
+        row = self._sqlite.execute("SELECT json FROM header").fetchone()
+        if row is None:
+            raise UnusableFileError("the file is incomplete")
+        header = msgspec.json.decode(row["json"], type=FileHeader)
+        if header.fingerprint != fingerprint:
+            raise UnusableFileError(
+                "the file was written for a different database URI or `proxy.search_only` setting"
+            )
+        return header
+
+    def _load_summaries(self) -> None:
+        self.index_versions = dict(self._sqlite.execute("SELECT index_uid, version FROM indexes"))
+        self.digests = {
+            row["index_uid"]: RowDigest(row["row_count"], row["version_sum"])
+            for row in self._sqlite.execute("SELECT * FROM digests")
+        }
+        self.split_count = sum(digest.row_count for digest in self.digests.values())
+
+    # Reads, which include uncommitted writes
+
+    @property
+    def row_count(self) -> int:
+        """The number of cached indexes and splits."""
+        return len(self.index_versions) + self.split_count
+
+    def digest(self, index_uid: str) -> RowDigest:
+        """Return the digest of all cached splits of an index."""
+        return self.digests.get(index_uid, RowDigest())
+
+    @_in_writer_thread
+    def range_digest(self, split_range: SplitRange) -> RowDigest:
+        """Compute the digest of a range within one index."""
+        (index_uid,) = split_range.index_uids
+        return self._compute_digest(index_uid, split_range.start, split_range.end)
+
+    @_in_writer_thread
+    def range_end(self, index_uid: str, start: str, row_count: int) -> str | None:
+        """Return the split ID that follows `row_count` splits from `start`, if there is one."""
+        row = self._sqlite.execute(
+            "SELECT split_id FROM splits WHERE index_uid = ? AND split_id >= ?"
+            " ORDER BY split_id LIMIT 1 OFFSET ?",
+            (index_uid, start, row_count),
+        ).fetchone()
+        return None if row is None else str(row["split_id"])
+
+    @_in_writer_thread
+    def split_keys(self, split_range: SplitRange) -> set[SplitKey]:
+        """Return the keys of the cached splits in a range."""
+        keys: set[SplitKey] = set()
+        for index_uid in split_range.index_uids:
+            bounds = (index_uid, split_range.start, split_range.end)
+            (split_ids,) = self._sqlite.execute(_RANGE_IDS, bounds).fetchone()
+            keys.update(
+                SplitKey(index_uid, split_id) for split_id in msgspec.json.decode(split_ids)
+            )
+        return keys
+
+    @_in_writer_thread
+    def outdated_splits(self, versions: Sequence[SplitVersion]) -> list[SplitVersion]:
+        """Return the elements of `versions` that the cache does not reflect."""
+        # JSON in and out, because `sqlite3` releases the GIL for every row.
+        sql = read_query(__package__, "store/outdated_splits")
+        (positions,) = self._sqlite.execute(sql, (_to_json(versions),)).fetchone()
+        return [versions[position] for position in msgspec.json.decode(positions)]
+
+    @_in_writer_thread
+    def read_splits(self, keys: Iterable[SplitKey]) -> dict[SplitKey, CachedSplit]:
+        """Return the cached splits among `keys`."""
+        sql = read_query(__package__, "store/read_split")
+        splits = {}
+        for key in keys:
+            for row in self._sqlite.execute(sql, (key.index_uid, key.split_id)):
+                columns = SearchColumns(
+                    row["max_duration"], row["range_start"], row["range_end"], row["tags"]
+                )
+                splits[key] = CachedSplit(
+                    key, row["version"], columns, row["document"], row["error"]
+                )
+        return splits
+
+    @_in_writer_thread
+    def read_indexes(self, index_uids: Collection[str]) -> dict[str, CachedIndex]:
+        """Return the cached indexes among `index_uids`."""
+        rows = self._sqlite.execute(
+            "SELECT * FROM indexes WHERE index_uid IN (SELECT value FROM json_each(?))",
+            (_to_json(index_uids),),
+        )
+        return {row["index_uid"]: CachedIndex(**row) for row in rows}
+
+    @_in_writer_thread
+    def scan_index_uids(self) -> set[str]:
+        """Return every index UID that occurs in the file, without relying on the summaries."""
+        rows = self._sqlite.execute(
+            "SELECT index_uid FROM indexes UNION ALL SELECT DISTINCT index_uid FROM splits"
+        )
+        return {row["index_uid"] for row in rows}
+
+    # Writes
+
+    @_in_writer_thread
+    def replace_splits(self, keys: Collection[SplitKey], splits: Sequence[CachedSplit]) -> None:
+        """Remove the splits with these keys, then add `splits`, whose keys must be among them."""
+        count_changes: Counter[str] = Counter()
+        sum_changes: Counter[str] = Counter()
+        sql = read_query(__package__, "store/split_versions")
+        removed = self._sqlite.execute(sql, (_to_json(keys),)).fetchall()
+        for row in removed:
+            count_changes[row["index_uid"]] -= 1
+            sum_changes[row["index_uid"]] -= row["version"]
+        for split in splits:
+            count_changes[split.key.index_uid] += 1
+            sum_changes[split.key.index_uid] += split.version
+
+        self._sqlite.executemany(
+            "DELETE FROM splits WHERE index_uid = ? AND split_id = ?",
+            ((row["index_uid"], row["split_id"]) for row in removed),
+        )
+        self._insert_splits(splits)
+        for index_uid, count_change in count_changes.items():
+            digest = self.digest(index_uid)
+            version_sum = digest.version_sum + sum_changes[index_uid]
+            self._set_digest(index_uid, RowDigest(digest.row_count + count_change, version_sum))
+        self._finish_batch(len(keys))
+
+    @_in_writer_thread
+    def put_indexes(self, indexes: Sequence[CachedIndex]) -> None:
+        """Add or replace index metadata."""
+        for index in indexes:
+            self._sqlite.execute(
+                "REPLACE INTO indexes VALUES (:index_uid, :index_id, :version, :error, :document)",
+                msgspec.structs.asdict(index),
+            )
+            self.index_versions[index.index_uid] = index.version
+        self._finish_batch(len(indexes))
+
+    @_in_writer_thread
+    def delete_index(self, index_uid: str) -> None:
+        """Remove an index and its splits."""
+        indexes = self._sqlite.execute("DELETE FROM indexes WHERE index_uid = ?", (index_uid,))
+        splits = self._sqlite.execute("DELETE FROM splits WHERE index_uid = ?", (index_uid,))
+        self.index_versions.pop(index_uid, None)
+        self._set_digest(index_uid, RowDigest())
+        self._finish_batch(indexes.rowcount + splits.rowcount)
+
+    @_in_writer_thread
+    def invalidate_split(self, key: SplitKey) -> None:
+        """Reset the version of a split, so that a repair fetches it again."""
+        self._sqlite.execute(
+            "UPDATE splits SET version = 0 WHERE index_uid = ? AND split_id = ?",
+            (key.index_uid, key.split_id),
+        )
+
+    @_in_writer_thread
+    def recompute_digests(self, index_uids: Iterable[str]) -> None:
+        """Recompute digests from the stored rows, in case those were changed externally."""
+        for index_uid in index_uids:
+            self._set_digest(index_uid, self._compute_digest(index_uid))
+
+    @_in_writer_thread
+    def commit(self, header: FileHeader, purgeable_sequence: int) -> None:
+        """Make all writes visible atomically.
+
+        Args:
+            header: Describes the contents after this commit.
+            purgeable_sequence: No reader needs the retired documents up to this sequence number.
+        """
+        self._sqlite.execute("REPLACE INTO header VALUES (1, ?)", (msgspec.json.encode(header),))
+        self._purge_documents(purgeable_sequence)
+        self._commit()
+        self.header = header
+
+    def _insert_splits(self, splits: Sequence[CachedSplit]) -> None:
+        first_id = self._last_sequence("documents") + 1
+        self._sqlite.executemany(
+            "INSERT INTO documents VALUES (?, ?, ?)",
+            (
+                (document_id, split.error, split.document)
+                for document_id, split in enumerate(splits, first_id)
+            ),
+        )
+        self._sqlite.executemany(
+            "INSERT INTO splits VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            (
+                (
+                    split.key.index_uid,
+                    split.key.split_id,
+                    split.version,
+                    split.columns.max_duration,
+                    split.columns.range_start,
+                    split.columns.range_end,
+                    split.columns.tags,
+                    document_id,
+                    len(split.document or b""),
+                )
+                for document_id, split in enumerate(splits, first_id)
+            ),
+        )
+
+    def _purge_documents(self, purgeable_sequence: int) -> None:
+        oldest = self._select_integer("SELECT min(sequence) FROM retired_documents")
+        last = min(purgeable_sequence, oldest + PURGE_BATCH_ROWS)
+        self._sqlite.execute(
+            "DELETE FROM documents WHERE document_id IN"
+            " (SELECT document_id FROM retired_documents WHERE sequence <= ?)",
+            (last,),
+        )
+        self._sqlite.execute("DELETE FROM retired_documents WHERE sequence <= ?", (last,))
+
+    def _compute_digest(self, index_uid: str, start: str = "", end: str | None = None) -> RowDigest:
+        return RowDigest(*self._sqlite.execute(_RANGE_DIGEST, (index_uid, start, end)).fetchone())
+
+    def _set_digest(self, index_uid: str, digest: RowDigest) -> None:
+        self.split_count += digest.row_count - self.digest(index_uid).row_count
+        if digest.row_count == 0:
+            self.digests.pop(index_uid, None)
+            self._sqlite.execute("DELETE FROM digests WHERE index_uid = ?", (index_uid,))
+        else:
+            self.digests[index_uid] = digest
+            self._sqlite.execute(
+                "REPLACE INTO digests VALUES (?, ?, ?)",
+                (index_uid, digest.row_count, digest.version_sum),
+            )
+
+    def _finish_batch(self, row_count: int) -> None:
+        self.written_rows += row_count
+        self._check_size()
+        if self.header is None:
+            self._commit()
+
+    def _commit(self) -> None:
+        self._sqlite.commit()
+        if self._file.wal_size_bytes() > self._max_wal_bytes:
+            # Unlike automatic checkpoints, this waits for readers, whose statements are all short.
+            self._sqlite.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        self.retired_sequence = self._last_sequence("retired_documents")
+        self.size_bytes = self._file.size_bytes()
+
+    def _check_size(self) -> None:
+        """Raise `CacheFullError` if committing and checkpointing would exceed the size limit."""
+        database_bytes = self._select_integer("PRAGMA page_count") * PAGE_BYTES
+        wal_bytes = max(self._file.wal_size_bytes(), self._max_wal_bytes)
+        fraction = INITIAL_LOAD_FRACTION if self.header is None else 1
+        if database_bytes + wal_bytes > self._max_size_bytes * fraction:
+            raise CacheFullError(
+                f"the cache does not fit in `proxy.cache.max_size` ({self._max_size_bytes:,} bytes)"
+            )
+
+    def _last_sequence(self, table: str) -> int:
+        return self._select_integer("SELECT max(seq) FROM sqlite_sequence WHERE name = ?", table)
+
+    def _select_integer(self, sql: str, *parameters: str) -> int:
+        """Run a query that returns one integer, treating NULL as 0."""
+        (value,) = self._sqlite.execute(sql, parameters).fetchone()
+        return int(value or 0)
 
 
-async def in_thread(
-    function: Callable[..., T],
-    *arguments: object,
-    stop: Callable[[], None] = lambda: None,
-    **options: object,
-) -> T:
-    """Run a function in a thread. Cancelled, call `stop` until it ends: it uses a connection."""
-    work = partial(function, *arguments, **options)
-    running = asyncio.get_running_loop().run_in_executor(None, work)
-    try:
-        return await asyncio.shield(running)
-    except asyncio.CancelledError:
-        while not running.done():
-            stop()
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait({running}, timeout=0.1)
-        # Of no interest any more, but logged unless it is taken.
-        running.exception()
-        raise
-
-
-def _split_values(row: Any) -> tuple[object, ...]:
-    """Return the values of a published split for the table `splits`."""
-    try:
-        text: bytes | str = render_split(SplitRow(*row[:5])).encode()
-    except errors.MetastoreError as error:
-        # Lists that have the split fail with this reason.
-        text = str(error)
-    _, _, index_uid, _, _, split_id, start, end, tags, size, xmin = row
-    start, end = -math.inf if start is None else start, math.inf if end is None else end
-    reach = 1 << int(max(0, end - start)).bit_length() if end - start < 2**62 else math.inf
-    # The database stores no text with this character.
-    all_tags = encode_tags([tag for tag in tags if isinstance(tag, str)])
-    return index_uid, split_id, reach, end, start, all_tags, size, xmin, text
-
-
-def _delete_leftovers(folder: str) -> None:
-    """Delete the files of processes that were killed: nobody has locked them."""
-    for directory in Path(folder).glob(f"{PREFIX}*"):
-        with suppress(OSError), (directory / "lock").open("a") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            shutil.rmtree(directory)
+def _to_json(value: object) -> str:
+    return msgspec.json.encode(value).decode()

@@ -9,11 +9,10 @@ import signal
 import time
 from collections.abc import Coroutine
 from contextlib import AsyncExitStack
-from dataclasses import replace
 from typing import Any, Final
 
 from proxy import errors
-from proxy.cache import Cache
+from proxy.cache import Cache, CacheOptions
 from proxy.client import ClientOptions, MetastoreClient
 from proxy.config import NodeConfig, TlsSettings
 from proxy.gossip import Membership
@@ -150,12 +149,7 @@ class Node:
             return None
         if self.database is None or monitor is None:
             return None
-        return Cache(
-            self.database,
-            lambda: monitor.freshness,
-            config.data_dir,
-            max_message_size=config.grpc.max_message_size,
-        )
+        return Cache(self.database, monitor, CacheOptions.from_config(config))
 
     def _create_handler(self) -> CallHandler:
         forwarding = None if self.client is None else ForwardingHandler(self.config, self.client)
@@ -359,14 +353,11 @@ class Node:
                 freshness=typed.freshness,
                 warnings={warning.code: warning.detail for warning in typed.warnings},
             )
-        if copy is not None and copy.warning and database is not None:
-            warnings = {**database.warnings, "local_copy": copy.warning}
-            database = replace(database, warnings=warnings)
         is_replica = self.config.role is Role.READ_REPLICA
         report = NodeReport(
             database=database,
-            local_copy=None if copy is None else copy.freshness,
-            has_copy=copy is not None and copy.is_loaded,
+            local_copy=None if copy is None else copy.status.freshness,
+            has_copy=copy is not None and copy.status.is_available,
             backends=None if client is None else client.backends(),
             is_searching=not (self._was_ready or proxy.search_only or now >= self._search_ends),
             is_draining=self._is_draining,
@@ -394,11 +385,11 @@ class Node:
         """Return how fresh the data is that searches get: the copy's, or else the database's."""
         database = None if self.monitor is None else self.monitor.freshness
         copy, bound = self.cache, self.config.proxy.max_lag or math.inf
-        if copy is None or copy.freshness is None:
+        if copy is None or copy.status.freshness is None:
             return database
-        is_first = copy.is_following and copy.freshness.lag(time.monotonic()) <= bound
-        if database is None or (is_first and copy.freshness.as_of < database.as_of):
-            return copy.freshness
+        is_first = copy.status.is_in_sync and copy.status.freshness.lag(time.monotonic()) <= bound
+        if database is None or (is_first and copy.status.freshness.as_of < database.as_of):
+            return copy.status.freshness
         return database
 
     @property

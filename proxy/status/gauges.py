@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Iterator
 from time import monotonic
 
@@ -52,9 +53,8 @@ class NodeGauges(Collector):
             if role.is_read_only:
                 yield single("metastore_proxy_replica_not_in_recovery", monitor.report.is_promoted)
         if (copy := node.cache) is not None:
-            yield single("metastore_proxy_cache_lag_seconds", copy.lag)
-            yield single("metastore_proxy_cache_splits", copy.splits)
-            yield single("metastore_proxy_cache_hits_total", copy.answered)
+            yield single("metastore_proxy_cache_lag_seconds", copy.status.lag(time.monotonic()))
+            yield single("metastore_proxy_cache_splits", copy.status.split_count)
         if node.config.proxy.gossip:
             members, events = node.membership.member_counts, node.membership.event_counts
             for state in ("live", "ready", "dead", "zombie"):

@@ -332,7 +332,7 @@ def _kind_of(member: MemberView) -> str:
 def _describe_copy(copy: Cache | None) -> str:
     if copy is None:
         return ""
-    if copy.lag is None:
-        return f"none, as {copy.problem}" if copy.problem else "its age is not known"
-    age = format_duration(copy.lag)
-    return f"{copy.splits:,} splits, {age} old; it has answered {copy.answered:,} calls"
+    if copy.status.lag(time.monotonic()) is None:
+        return f"none, as {copy.status.problem}" if copy.status.problem else "its age is not known"
+    age = format_duration(copy.status.lag(time.monotonic()) or 0)
+    return f"{copy.status.split_count:,} splits, {age} old"

@@ -1,18 +1,21 @@
-"""A local copy that follows a database on the standby, and the metastore on both servers."""
+"""Fixtures for cache tests."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 
-from tests.cache.support import Copied
+from tests.cache.support import CacheHarness
 from tests.support.postgres import Scratch
 from tests.support.processes import PostgresPair
 
 
 @pytest.fixture
-async def copied(pg: PostgresPair, migrated_database: Scratch) -> AsyncIterator[Copied]:
-    """A copy of a database whose tables are empty at first."""
-    async with Copied(pg, migrated_database.name) as copied:
-        yield copied
+async def harness(
+    pg: PostgresPair, migrated_database: Scratch, tmp_path: Path
+) -> AsyncIterator[CacheHarness]:
+    """An empty metastore with a standby that caches can sync from."""
+    async with CacheHarness(pg, migrated_database.name, tmp_path / "data") as harness:
+        yield harness

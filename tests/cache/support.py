@@ -1,23 +1,29 @@
-"""A database, a local copy that follows its standby, and the answers of both to one request."""
+"""Runs caches in-process against a real standby, and compares their responses with SQL."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
 import zstandard
 
-from proxy.cache import Cache
+from proxy.cache import Cache, CacheOptions
+from proxy.cache.clock import Clock, Instant
+from proxy.cache.file import DIRECTORY_NAME
+from proxy.cache.reader import to_cache_query
 from proxy.config import PoolSettings
 from proxy.errors import MetastoreError
 from proxy.metastore import Metastore
 from proxy.postgres import migrations
 from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.proto.quickwit.common_pb2 import IndexUid
+from proxy.routing.database_report import DatabaseReport
 from proxy.routing.freshness import Freshness, LagSource
 from proxy.rpcs import RPCS, Rpc
 from tests.postgres.support import database_at
@@ -25,18 +31,102 @@ from tests.support.documents import compact, index_config, split_metadata, split
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
+MIB = 1024 * 1024
+NEVER = 1e9
 
-class Copied:
-    """`primary` and `standby` are the metastore on either server; `copy` follows the standby."""
 
-    def __init__(self, pair: PostgresPair, database: str, standby_uri: str = "") -> None:
-        """Prepare them; `standby_uri` is another way to the standby."""
+class ShiftedClock(Clock):
+    """The system's clocks with adjustable offsets in seconds."""
+
+    def __init__(self, wall_shift: float = 0.0) -> None:
+        self.wall_shift = wall_shift
+        self.monotonic_shift = 0.0
+
+    def monotonic(self) -> float:
+        return super().monotonic() + self.monotonic_shift
+
+    def now(self) -> Instant:
+        return replace(super().now(), unix_time=time.time() + self.wall_shift)
+
+
+class ZeroLagMonitor:
+    """Reports no replication lag, so that a cache's lag is the time since its last poll."""
+
+    def __init__(self) -> None:
+        self.report = DatabaseReport()
+        self.is_on_same_server = True
+
+    def freshness_of(self, incarnation: str) -> Freshness | None:
+        return Freshness(time.monotonic(), LagSource.WAL) if self.is_on_same_server else None
+
+
+class MetastoreWriter:
+    """Shorthands for the write RPCs of an in-process metastore."""
+
+    def __init__(self, uri: str) -> None:
+        self.primary = Metastore(database_at(uri, PoolSettings()))
+
+    async def write(self, rpc: str, **fields: Any) -> Any:
+        """Call an RPC."""
+        return await self.primary.unary(RPCS[rpc], RPCS[rpc].request_type(**fields))
+
+    async def execute(self, sql: str, *arguments: object) -> None:
+        """Run SQL on the primary database."""
+        await self.primary.database.execute(sql, *arguments)
+
+    async def create_index(self, index_id: str = "logs") -> IndexUid:
+        """Create an index."""
+        config = compact(index_config(index_id))
+        return (await self.write("CreateIndex", index_config_json=config)).index_uid
+
+    async def set_commit_timeout(self, uid: IndexUid, seconds: int) -> None:
+        """Change one of an index's settings."""
+        config = index_config(uid.index_id)
+        config["indexing_settings"]["commit_timeout_secs"] = seconds
+        sections = ("search_settings", "indexing_settings", "doc_mapping", "ingest_settings")
+        fields = {f"{section}_json": compact(config[section]) for section in sections}
+        await self.write("UpdateIndex", index_uid=uid, **fields)
+
+    async def stage(self, uid: IndexUid, *split_ids: str, **metadata: Any) -> None:
+        """Stage splits that differ only in their IDs."""
+        splits = compact([split_metadata(split_id, **metadata) for split_id in split_ids])
+        await self.write("StageSplits", index_uid=uid, split_metadata_list_serialized_json=splits)
+
+    async def publish(
+        self, uid: IndexUid, *split_ids: str, replaced: Sequence[str] = (), **metadata: Any
+    ) -> None:
+        """Stage and publish splits that differ only in their IDs."""
+        await self.stage(uid, *split_ids, **metadata)
+        await self.write(
+            "PublishSplits", index_uid=uid, staged_split_ids=split_ids, replaced_split_ids=replaced
+        )
+
+
+class CacheHarness(MetastoreWriter):
+    """A metastore on the primary and on the standby, and a factory for caches of the standby.
+
+    By default, caches run with neither an overlap nor routine reconciliation, because both would
+    hide the poller's mistakes.
+    """
+
+    def __init__(
+        self, pair: PostgresPair, database: str, data_dir: Path, standby_uri: str | None = None
+    ) -> None:
+        super().__init__(pair.primary_uri(database))
         self.pair = pair
-        self.primary = Metastore(database_at(pair.primary_uri(database), PoolSettings()))
         self.standby = Metastore(
             database_at(standby_uri or pair.standby_uri(database), PoolSettings(), read_only=True)
         )
-        self.copy: Cache
+        self.options = CacheOptions(
+            data_dir=data_dir,
+            max_size_bytes=1024 * MIB,
+            poll_interval=0.02,
+            overlap=0,
+            reconcile_interval=NEVER,
+            retry_interval=0.02,
+        )
+        self.file = data_dir / DIRECTORY_NAME / "0.sqlite"
+        self.monitor = ZeroLagMonitor()
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -44,106 +134,120 @@ class Copied:
             await metastore.database.open()
             self._stack.push_async_callback(metastore.database.close)
         await migrations.apply_deferred(self.primary.database)
-        await self.pair.wait_caught_up()
-        self.copy = await self._stack.enter_async_context(self.another())
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self._stack.aclose()
 
     @asynccontextmanager
-    async def another(self, folder: Path | None = None) -> AsyncIterator[Cache]:
-        """Run one more copy of the standby, in a folder."""
-        copy = Cache(self.standby.database, fresh_now, folder and str(folder))
-        running = asyncio.create_task(copy.run())
+    async def running_cache(
+        self, clock: Clock | None = None, **options: Any
+    ) -> AsyncIterator[Cache]:
+        """Run a cache, overriding some of its options."""
+        cache = Cache(self.standby.database, self.monitor, replace(self.options, **options), clock)
+        task = asyncio.create_task(cache.run())
         try:
-            yield copy
+            yield cache
         finally:
-            running.cancel()
-            await asyncio.gather(running, return_exceptions=True)
+            task.cancel()
+            await asyncio.wait([task])
+            assert task.cancelled(), task.exception()
 
     @asynccontextmanager
-    async def marking(self, split_id: str, now: str = "CURRENT_TIMESTAMP") -> AsyncIterator[None]:
-        """Mark a split for deletion in a transaction that is committed at the end of the block."""
+    async def synced_cache(self, **options: Any) -> AsyncIterator[Cache]:
+        """Run a cache and wait until it is up to date."""
+        await self.pair.wait_caught_up()
+        async with self.running_cache(**options) as cache:
+            await self.sync(cache)
+            yield cache
+
+    async def sync(self, cache: Cache) -> None:
+        """Wait until a cache claims to include everything committed so far."""
+        await self.pair.wait_caught_up()
+        now = time.monotonic()
+        await until(lambda: cache.status.lag(now) == 0, lambda: cache.status)
+
+    @asynccontextmanager
+    async def uncommitted(self, sql: str, *arguments: object) -> AsyncIterator[None]:
+        """Run SQL in a transaction that commits at the end of the block."""
         async with self.primary.database.transaction() as connection:
-            await connection.execute(
-                "UPDATE splits SET split_state = 'MarkedForDeletion',"
-                f" update_timestamp = ({now}) AT TIME ZONE 'UTC' WHERE split_id = $1",
-                split_id,
-            )
+            await connection.execute(sql, *arguments)
             yield
 
-    async def write(self, rpc: str, **fields: Any) -> Any:
-        """Make a call on the primary."""
-        return await self.primary.unary(RPCS[rpc], RPCS[rpc].request_type(**fields))
-
-    async def create_index(self, index_id: str) -> Any:
-        """Create an index and return its UID."""
-        config = compact(index_config(index_id))
-        return (await self.write("CreateIndex", index_config_json=config)).index_uid
-
-    async def publish(self, uid: Any, *split_ids: str, replaced: Any = (), **metadata: Any) -> None:
-        """Stage and publish splits that are alike but for their IDs."""
-        splits = compact([split_metadata(split_id, **metadata) for split_id in split_ids])
-        await self.write("StageSplits", index_uid=uid, split_metadata_list_serialized_json=splits)
-        await self.write(
-            "PublishSplits", index_uid=uid, staged_split_ids=split_ids, replaced_split_ids=replaced
-        )
-
-    async def follow(self, copy: Cache | None = None) -> None:
-        """Wait until the copy, or another one, has all that is committed on the primary."""
-        await self.pair.wait_caught_up()
-        now, copy = time.monotonic(), copy or self.copy
-        await until(lambda: copy.freshness and copy.freshness.as_of > now, lambda: copy.problem)
-
-    async def listed(self, uid: Any, copy: Cache | None = None) -> set[str]:
-        """Return the IDs of the splits that the copy, or another one, lists for an index."""
-        found = await answer(
-            copy or self.copy, "ListSplits", query_json=list_request(uid).query_json
-        )
-        return {split["split_id"] for split in found}
+    async def assert_matches_database(self, cache: Cache, uid: IndexUid) -> None:
+        """Check that the cache and the standby agree on an index and its splits."""
+        requests = {
+            "IndexMetadata": {"index_uid": uid},
+            "ListSplits": {"query_json": list_request(uid).query_json},
+        }
+        for rpc, fields in requests.items():
+            expected = await response(self.standby, rpc, **fields)
+            assert await response(cache, rpc, **fields) == expected
 
 
-def fresh_now() -> Freshness:
-    """Say that the database is up to date."""
-    return Freshness(time.monotonic(), LagSource.WAL)
+def numbered(count: int) -> list[str]:
+    """Return sorted split IDs."""
+    return [f"{number:06}" for number in range(count)]
 
 
-def list_request(uid: Any) -> pb.ListSplitsRequest:
-    """Return the request for all published splits of an index."""
+def list_request(uid: IndexUid) -> pb.ListSplitsRequest:
+    """Return a request for all published splits of an index."""
     query = split_query(index_uids=[uid_text(uid)], split_states=["Published"])
     return pb.ListSplitsRequest(query_json=compact(query))
 
 
+async def listed(cache: Cache, uid: IndexUid) -> set[str]:
+    """Return the split IDs that a cache lists for an index."""
+    splits = await response(cache, "ListSplits", query_json=list_request(uid).query_json)
+    assert isinstance(splits, list), splits
+    return {split["split_id"] for split in splits}
+
+
+async def until_listed(cache: Cache, uid: IndexUid, expected: set[str]) -> None:
+    """Wait until a cache lists exactly these splits."""
+
+    async def is_listed() -> bool:
+        return cache.status.is_available and await listed(cache, uid) == expected
+
+    await until(is_listed, lambda: cache.status)
+
+
+def decompress_indexes(message: Any) -> list[dict[str, Any]]:
+    """Return the index metadata documents in a response."""
+    decompressor = zstandard.ZstdDecompressor().decompressobj()
+    return json.loads(decompressor.decompress(message.indexes_metadata_json_zstd))
+
+
 async def read(source: Metastore | Cache, rpc: Rpc, request: Any) -> AsyncGenerator[Any, None]:
-    """Yield the messages of an answer."""
+    """Yield the decoded messages of a response."""
     if isinstance(source, Cache):
-        search = source.search(rpc, request)
-        assert search is not None
-        async for raw in search:
-            yield rpc.response_type.FromString(raw)
+        query = to_cache_query(request)
+        assert query is not None
+        assert source.reader is not None, source.status
+        async for message in source.reader.read(query, 20 * MIB):
+            yield rpc.response_type.FromString(message)
     elif rpc.is_streaming:
-        async for raw in source.stream(rpc, request):
-            yield rpc.response_type.FromString(raw)
+        async for message in source.stream(rpc, request):
+            yield rpc.response_type.FromString(message)
     else:
         yield await source.unary(rpc, request)
 
 
-async def answer(source: Metastore | Cache, name: str, **fields: Any) -> Any:
-    """Return an answer in a form that can be compared, whatever its order; or its error."""
-    rpc = RPCS[name]
-    request = rpc.request_type(**fields)
+async def response(source: Metastore | Cache, rpc_name: str, **fields: Any) -> Any:
+    """Return a response, or its error, in a form that does not depend on the order of rows."""
+    rpc = RPCS[rpc_name]
     try:
-        messages = [message async for message in read(source, rpc, request)]
-        if rpc.is_streaming:
-            texts = [message.splits_serialized_json for message in messages]
-            splits = [split for text in texts for split in json.loads(text)]
-            return sorted(splits, key=lambda split: (split["index_uid"], split["split_id"]))
-        (found,) = messages
+        messages = [message async for message in read(source, rpc, rpc.request_type(**fields))]
     except MetastoreError as error:
         return repr(error), str(error)
-    if isinstance(found, pb.IndexMetadataResponse):
-        return json.loads(found.index_metadata_serialized_json)
-    text = zstandard.ZstdDecompressor().decompressobj().decompress(found.indexes_metadata_json_zstd)
-    failures = sorted(map(str, getattr(found, "failures", ())))
-    return sorted(json.loads(text), key=lambda index: str(index["index_uid"])), failures
+    if rpc.is_streaming:
+        splits = [
+            split for message in messages for split in json.loads(message.splits_serialized_json)
+        ]
+        return sorted(splits, key=lambda split: (split["index_uid"], split["split_id"]))
+    (message,) = messages
+    if isinstance(message, pb.IndexMetadataResponse):
+        return json.loads(message.index_metadata_serialized_json)
+    indexes = decompress_indexes(message)
+    failures = sorted(map(str, getattr(message, "failures", ())))
+    return sorted(indexes, key=lambda index: str(index["index_uid"])), failures

@@ -91,7 +91,7 @@ async def test_a_slow_primary_is_better_than_a_stale_copy() -> None:
     async with own_cluster() as cluster:
         primary, replica = cluster.add_metastore(), cluster.add_replica(proxy={"max_lag": "1s"})
         await cluster.start()
-        await until(lambda: "the local copy is loaded" in replica.log_tail(100))
+        await until(lambda: "the cache is in sync" in replica.log_tail(100))
         await cluster.pair.standby.kill()
         await until(lambda: "cannot serve from the database" in replica.log_tail(100))
         async with PlainClient(primary.address) as client:

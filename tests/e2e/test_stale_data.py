@@ -97,7 +97,7 @@ async def test_reads_stay_with_a_replica_while_the_primary_is_read_only(cluster:
     try:
         node.start()
         # It may be ready sooner, by forwarding.
-        await until(lambda: "the local copy is loaded" in node.log_tail(100))
+        await until(lambda: "the cache is in sync" in node.log_tail(100))
         await cluster.wait_recovered()
         await primary.execute("ALTER SYSTEM SET default_transaction_read_only = on")
         await primary.execute("SELECT pg_reload_conf()")

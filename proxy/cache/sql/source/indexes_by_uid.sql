@@ -1,8 +1,9 @@
--- Indexes as the copy takes them: the columns of `indexes/list` of the metastore, and who wrote them.
+-- The metadata of the indexes $1.
 SELECT
     index_uid,
     index_id,
     index_metadata_json,
     floor(extract(EPOCH FROM create_timestamp))::bigint AS create_timestamp,
-    xmin
+    {index_version} AS version
 FROM indexes
+WHERE index_uid = ANY($1::text[])

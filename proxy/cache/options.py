@@ -1,0 +1,46 @@
+"""Options of a cache."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from proxy.config import NodeConfig
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CacheOptions:
+    """Where a cache is stored and how often it syncs. Durations are in seconds.
+
+    Attributes:
+        data_dir: The node's data directory, which is created if missing.
+        max_size_bytes: Limit on the total size of the cache's files.
+        redact_secrets: Whether to remove source credentials before storing index metadata.
+        poll_interval: Time between the starts of consecutive polls.
+        overlap: How long the poller keeps looking for late commits that involve no staged split.
+        reconcile_interval: Minimum time between routine reconciliations. On a large database, the
+            CPU budget determines the actual interval.
+        retry_interval: Time between connection attempts, and the initial backoff after a failure.
+        reconnect_interval: Minimum time between attempts to follow the node's other connections to
+            their server. A host name may resolve to several, and each move costs a reconciliation.
+        range_size: Number of splits that the reconciler compares in one step.
+    """
+
+    data_dir: Path
+    max_size_bytes: int
+    redact_secrets: bool = False
+    poll_interval: float = 0.33
+    overlap: float = 4.0
+    reconcile_interval: float = 5.0
+    retry_interval: float = 0.5
+    reconnect_interval: float = 10.0
+    range_size: int = 5000
+
+    @classmethod
+    def from_config(cls, config: NodeConfig) -> CacheOptions:
+        """Return the options for a replica node."""
+        return cls(
+            data_dir=Path(config.data_dir),
+            max_size_bytes=config.proxy.cache.max_size,
+            redact_secrets=config.proxy.search_only,
+        )

@@ -1,0 +1,134 @@
+"""Applies recent changes to splits and indexes."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Final
+
+from proxy.cache.clock import Clock
+from proxy.cache.cursor import PollCursor
+from proxy.cache.reconciler import Reconciler
+from proxy.cache.records import RowDigest, batch_by_size
+from proxy.cache.source import DatabaseSnapshot, ReconciliationNeededError, SyncSource
+from proxy.cache.store import Store
+
+# A larger backlog is left to the reconciler, because standbys cancel long snapshots.
+MAX_FETCHED_SPLITS: Final = 20_000
+# After a poll this large, the cursor skips its overlap rather than list the same rows again.
+MAX_OVERLAP_SPLITS: Final = 5000
+# Deleted rows leave no trace. If the inputs of a merge were deleted before a poll saw them marked,
+# the cache would list them next to the merged split. A poll therefore recounts a changed index if
+# that is cheap, or if the change is old enough for garbage collection to have followed it.
+MAX_CHEAP_RECOUNT_SPLITS: Final = 5000
+RECOUNT_AFTER: Final = timedelta(seconds=30)
+# How many transaction IDs an index poll looks back to find writes that committed out of order.
+INDEX_OVERLAP_TRANSACTIONS: Final = 100
+
+
+class SplitPoller:
+    """Applies the split changes that a `PollCursor` finds."""
+
+    def __init__(
+        self,
+        source: SyncSource,
+        store: Store,
+        reconciler: Reconciler,
+        cursor: PollCursor,
+        *,
+        clock: Clock,
+        overlap_seconds: float,
+    ) -> None:
+        self._source = source
+        self._store = store
+        self._reconciler = reconciler
+        self._cursor = cursor
+        self._clock = clock
+        self._overlap_seconds = overlap_seconds
+        self._advanced_at = clock.monotonic()
+
+    async def poll(self, *, recount_up_to: float = 0) -> set[str]:
+        """Write the changes up to the source's open snapshot, without committing them.
+
+        Args:
+            recount_up_to: Also return the recently written indexes with fewer splits than this,
+                even if this poll did not change them.
+
+        Returns:
+            The indexes that must be checked for deleted splits before committing.
+
+        Raises:
+            ReconciliationNeededError: There are too many changes for one snapshot.
+        """
+        still_staged = await self._source.staged_counts(self._cursor.staged)
+        since = self._cursor.read_from(still_staged)
+        listed_count = 0
+        fetched_count = 0
+        to_recount: set[str] = set()
+        async for page in self._source.changed_splits(since, old_after=RECOUNT_AFTER):
+            outdated = await self._store.outdated_splits(page.versions)
+            listed_count += len(page.versions)
+            fetched_count += sum(1 for split in outdated if split.version is not None)
+            if fetched_count > MAX_FETCHED_SPLITS:
+                raise ReconciliationNeededError("too many splits changed for a single poll")
+            await self._reconciler.transfer(outdated)
+
+            listed = {split.key.index_uid for split in page.versions}
+            changed = {split.key.index_uid for split in outdated}
+            to_recount |= self._smaller_than(listed, recount_up_to)
+            to_recount |= self._smaller_than(changed, MAX_CHEAP_RECOUNT_SPLITS)
+            to_recount |= {split.key.index_uid for split in outdated if split.key in page.old_keys}
+
+        self._cursor = self._cursor.after_poll(still_staged)
+        await self._advance(skip_overlap=listed_count > MAX_OVERLAP_SPLITS)
+        return to_recount
+
+    def _smaller_than(self, index_uids: set[str], split_count: float) -> set[str]:
+        return {uid for uid in index_uids if self._store.digest(uid).row_count < split_count}
+
+    async def _advance(self, *, skip_overlap: bool) -> None:
+        # Advancing on every poll would be costly: to list staged splits, a standby has to visit the
+        # dead index entry of every split that was published since the last vacuum.
+        now = self._clock.monotonic()
+        if skip_overlap or now - self._advanced_at >= self._overlap_seconds:
+            current = await self._source.current_cursor()
+            self._cursor = current if skip_overlap else self._cursor.advance(current)
+            self._advanced_at = now
+
+
+class IndexPoller:
+    """Keeps the cached index metadata equal to the `indexes` table.
+
+    The table has no update timestamp, so every poll scans it for changed *revisions*. A revision
+    identifies the transaction that wrote a row. It is much cheaper than a version, which hashes the
+    contents, but it is never persisted, because transaction IDs are reused after a failover.
+    """
+
+    def __init__(self, source: SyncSource, store: Store) -> None:
+        self._source = source
+        self._store = store
+        self._revisions: dict[str, int] = {}
+        self._xmax = 0
+
+    async def poll(self, snapshot: DatabaseSnapshot) -> None:
+        """Write all index changes up to at least `snapshot`, without committing them."""
+        transaction_count = snapshot.xmax - self._xmax + INDEX_OVERLAP_TRANSACTIONS
+        scan = await self._source.index_revisions(transaction_count)
+        revisions = self._revisions | scan.revisions
+        if scan.digest != RowDigest(len(revisions), sum(revisions.values())):
+            # An index was deleted, or written by an older transaction.
+            scan = await self._source.index_revisions(None)
+            revisions = scan.revisions
+
+        cached_uids = self._store.index_versions.keys() | self._store.digests.keys()
+        for index_uid in cached_uids.difference(revisions):
+            await self._store.delete_index(index_uid)
+        rewritten = [uid for uid in scan.revisions if revisions[uid] != self._revisions.get(uid)]
+        outdated = [
+            index
+            for index in await self._source.index_versions(rewritten)
+            if index.version != self._store.index_versions.get(index.index_uid)
+        ]
+        for batch in batch_by_size(outdated):
+            await self._store.put_indexes(await self._source.fetch_indexes(batch))
+        self._revisions = revisions
+        self._xmax = snapshot.xmax

@@ -1,0 +1,117 @@
+"""Finds and repairs differences between cached splits and the database, whatever their cause."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterable, Mapping
+from contextlib import aclosing
+
+from proxy.cache.records import SplitRange, SplitVersion, batch_by_size
+from proxy.cache.source import SyncSource
+from proxy.cache.store import Store
+
+
+class Reconciler:
+    """Compares digests, lists versions where digests differ, and fetches rows where versions do.
+
+    All work is done in ranges of about `range_size` splits, which limits memory use and statement
+    duration. The reconciler never commits; see `proxy.cache.session` for when that is safe.
+    """
+
+    def __init__(self, source: SyncSource, store: Store, range_size: int) -> None:
+        self._source = source
+        self._store = store
+        self._range_size = range_size
+
+    async def compare_all(self) -> dict[str, int]:
+        """Return the database's split count for each index that differs, using one table scan."""
+        digests = await self._source.all_digests()
+        differing = dict.fromkeys(self._store.digests.keys() - digests.keys(), 0)
+        for index_uid, digest in digests.items():
+            if digest != self._store.digest(index_uid):
+                differing[index_uid] = digest.row_count
+        return differing
+
+    async def compare_counts(self, index_uids: Iterable[str]) -> dict[str, int]:
+        """Return the database's split count for each of these indexes whose count differs."""
+        counts = await self._source.split_counts(list(index_uids))
+        return {
+            index_uid: count
+            for index_uid, count in counts.items()
+            if count != self._store.digest(index_uid).row_count
+        }
+
+    async def compare_range(self, split_range: SplitRange) -> set[str]:
+        """Return the indexes that differ within a range."""
+        if not split_range.is_partial:
+            digests = await self._source.range_digests(split_range)
+            return {uid for uid, digest in digests.items() if digest != self._store.digest(uid)}
+        if await self._has_equal_digest(split_range):
+            return set()
+        # Collation alone can make the digests of a partial range differ, so confirm by key.
+        async with aclosing(self.list_versions(split_range)) as pages:
+            async for versions in pages:
+                if await self._store.outdated_splits(versions):
+                    return set(split_range.index_uids)
+        return set()
+
+    async def repair(self, split_counts: Mapping[str, int]) -> None:
+        """Bring the splits of some indexes up to date, given their counts in the database."""
+        async for split_range in self.ranges(split_counts):
+            if split_range.is_partial and await self._has_equal_digest(split_range):
+                continue
+            async for versions in self.list_versions(split_range):
+                await self.transfer(await self._store.outdated_splits(versions))
+        if split_counts:
+            await self._store.recompute_digests(split_counts)
+
+    async def transfer(self, outdated: Iterable[SplitVersion]) -> None:
+        """Fetch and store the published splits among `outdated`, and remove the others."""
+        for batch in batch_by_size(outdated):
+            splits = await self._source.fetch_splits(batch)
+            await self._store.replace_splits([split.key for split in batch], splits)
+
+    async def ranges(self, split_counts: Mapping[str, int]) -> AsyncGenerator[SplitRange, None]:
+        """Cover indexes with ranges, grouping small indexes and dividing large ones.
+
+        Args:
+            split_counts: The indexes, each with its split count in the database, or 0 if unknown.
+        """
+        group: list[str] = []
+        group_size = 0
+        for index_uid in sorted(split_counts):
+            size = max(split_counts[index_uid], self._store.digest(index_uid).row_count, 1)
+            if size > self._range_size:
+                start: str | None = ""
+                while start is not None:
+                    end = await self._store.range_end(index_uid, start, self._range_size)
+                    yield SplitRange((index_uid,), start, end)
+                    start = end
+                continue
+            if group_size + size > self._range_size:
+                yield SplitRange(tuple(group))
+                group = []
+                group_size = 0
+            group.append(index_uid)
+            group_size += size
+        if group:
+            yield SplitRange(tuple(group))
+
+    async def list_versions(
+        self, split_range: SplitRange
+    ) -> AsyncGenerator[list[SplitVersion], None]:
+        """Yield the database's version of every split that either side has in a range.
+
+        PostgreSQL and SQLite may sort text differently, so a cached split that PostgreSQL does not
+        list could just belong to another range there. Such splits are looked up by key. Consecutive
+        ranges still cover a whole index in either order.
+        """
+        unlisted = await self._store.split_keys(split_range)
+        async for versions in self._source.range_versions(split_range, self._range_size):
+            unlisted.difference_update(split.key for split in versions)
+            yield versions
+        if unlisted:
+            yield await self._source.split_versions(unlisted)
+
+    async def _has_equal_digest(self, split_range: SplitRange) -> bool:
+        (digest,) = (await self._source.range_digests(split_range)).values()
+        return digest == await self._store.range_digest(split_range)

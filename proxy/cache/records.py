@@ -1,0 +1,118 @@
+"""The records that cache sync moves between PostgreSQL and SQLite.
+
+A *version* is a hash, computed by PostgreSQL, that changes whenever its row does. The records are
+`msgspec` structs because an initial load creates millions of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final, TypeVar
+
+from msgspec import Struct
+
+from proxy.cache.columns import SearchColumns
+
+# Limit on the JSON fetched by one statement. A larger document is fetched on its own.
+BATCH_BYTES: Final = 1024 * 1024
+
+
+class SplitKey(Struct, frozen=True, gc=False):
+    """The primary key of a split."""
+
+    index_uid: str
+    split_id: str
+
+
+class SplitVersion(Struct, frozen=True, gc=False):
+    """The current version of a split in the database.
+
+    Attributes:
+        key: The split.
+        version: Its version, or None if it is not published and must not be cached.
+        size_bytes: Size of the JSON to fetch for it.
+    """
+
+    key: SplitKey
+    version: int | None = None
+    size_bytes: int = 0
+
+
+class IndexVersion(Struct, frozen=True, gc=False):
+    """The current version of an index's metadata in the database, and the size of its JSON."""
+
+    index_uid: str
+    version: int
+    size_bytes: int
+
+
+class CachedSplit(Struct, frozen=True, gc=False):
+    """A published split in the form in which it is stored.
+
+    Attributes:
+        key: The split.
+        version: Version of the row that it was rendered from.
+        columns: The values that searches filter on.
+        document: The JSON sent to callers, or None if the row is malformed.
+        error: Why the row is malformed. Requests that match it fail, as they would on SQL.
+    """
+
+    key: SplitKey
+    version: int
+    columns: SearchColumns
+    document: bytes | None
+    error: str | None
+
+
+class CachedIndex(Struct, frozen=True, gc=False):
+    """Index metadata in the form in which it is stored. See `CachedSplit` for the fields."""
+
+    index_uid: str
+    index_id: str
+    version: int
+    document: bytes | None
+    error: str | None
+
+
+class RowDigest(Struct, frozen=True, gc=False):
+    """A summary of a set of rows that is independent of their order."""
+
+    row_count: int = 0
+    version_sum: int = 0
+
+
+class SplitRange(Struct, frozen=True):
+    """The splits of several whole indexes, or a range of split IDs in one index.
+
+    Attributes:
+        index_uids: The indexes.
+        start: Inclusive lower bound on the split ID.
+        end: Exclusive upper bound on the split ID, or None for no bound.
+    """
+
+    index_uids: tuple[str, ...]
+    start: str = ""
+    end: str | None = None
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether the range covers only part of an index."""
+        return self.start != "" or self.end is not None
+
+
+_Version = TypeVar("_Version", SplitVersion, IndexVersion)
+
+
+def batch_by_size(versions: Iterable[_Version]) -> Iterator[list[_Version]]:
+    """Group rows into batches that each refer to at most `BATCH_BYTES` of JSON."""
+    batch: list[_Version] = []
+    batch_bytes = 0
+    for version in versions:
+        if batch and batch_bytes + version.size_bytes > BATCH_BYTES:
+            yield batch
+            batch = []
+            batch_bytes = 0
+        batch.append(version)
+        batch_bytes += version.size_bytes
+    if batch:
+        yield batch

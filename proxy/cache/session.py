@@ -1,0 +1,287 @@
+"""Schedules polls, reconciliation and verification over one database connection.
+
+A single task does all of the work, so an older page can never overwrite a newer poll. Writes are
+published only at the end of a poll. A repair may therefore read its pages from many short
+snapshots: the poll that follows covers everything that changed while it ran.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
+from typing import Final, Protocol
+
+from proxy import errors
+from proxy.cache.budget import CpuBudget
+from proxy.cache.clock import Clock
+from proxy.cache.contents import CacheContents
+from proxy.cache.cursor import PollCursor
+from proxy.cache.options import CacheOptions
+from proxy.cache.poller import IndexPoller, SplitPoller
+from proxy.cache.reconciler import Reconciler
+from proxy.cache.records import SplitRange
+from proxy.cache.source import DatabaseSnapshot, SyncSource
+from proxy.cache.verifier import Verifier
+from proxy.routing.database_report import DatabaseReport
+from proxy.routing.freshness import Freshness
+
+# Fractions of one database core. With the sync indexes, the cost of a poll is proportional to the
+# write rate, and the limit is only a safeguard. Without them, every poll reads the whole table.
+RECONCILE_CPU_SHARE: Final = 0.012
+INDEXED_POLL_CPU_SHARE: Final = 0.25
+UNINDEXED_POLL_CPU_SHARE: Final = 0.01
+# Polling `indexes` scans the table, so the interval grows with the number of indexes.
+INDEX_POLL_SECONDS_PER_INDEX: Final = 0.0001
+MAX_INDEX_POLL_INTERVAL_SECONDS: Final = 0.9
+# The cache is in sync with its database for this long after a successful poll.
+IN_SYNC_SECONDS: Final = 5.0
+# Verification applies concurrent deletes to indexes below this size instead of reporting them.
+MAX_VERIFY_RECOUNT_SPLITS: Final = 100_000
+
+_log = logging.getLogger(__name__)
+
+
+class LagMonitor(Protocol):
+    """The part of `proxy.replication.monitor.DatabaseMonitor` that sync relies on."""
+
+    @property
+    def report(self) -> DatabaseReport:
+        """The current state of the database."""
+
+    def freshness_of(self, incarnation: str) -> Freshness | None:
+        """Return the database's freshness if it was measured on this run of a server."""
+
+
+class SyncSession:
+    """Syncs a cache until the first error. Call `recover` once, and then `step` repeatedly."""
+
+    def __init__(
+        self,
+        source: SyncSource,
+        contents: CacheContents,
+        cursor: PollCursor,
+        *,
+        options: CacheOptions,
+        clock: Clock,
+        monitor: LagMonitor,
+        on_repair: Callable[[int], None],
+    ) -> None:
+        """Initialize the session.
+
+        Args:
+            source: The database connection.
+            contents: The cache to write to, which may be empty or outdated in any way.
+            cursor: The source's current cursor.
+            options: Intervals and sizes.
+            clock: The time source.
+            monitor: Reports the database's replication lag.
+            on_repair: Called with the number of rows that a repair has written.
+        """
+        self._source = source
+        self._contents = contents
+        self._store = contents.store
+        self._options = options
+        self._clock = clock
+        self._monitor = monitor
+        self._on_repair = on_repair
+
+        self._reconciler = Reconciler(source, self._store, options.range_size)
+        self._index_poller = IndexPoller(source, self._store)
+        self._split_poller = SplitPoller(
+            source,
+            self._store,
+            self._reconciler,
+            cursor,
+            clock=clock,
+            overlap_seconds=options.overlap,
+        )
+        self._verifier: Verifier | None = None
+        self._poll_budget = CpuBudget(clock, share=INDEXED_POLL_CPU_SHARE, burst_seconds=0.3)
+        self._reconcile_budget = CpuBudget(clock, share=RECONCILE_CPU_SHARE, burst_seconds=0.1)
+
+        self._database_freshness: Freshness | None = None
+        # The snapshot and time of the last poll that covered both tables, and the freshness then.
+        self._applied_snapshot: DatabaseSnapshot | None = None
+        self._applied_at = -math.inf
+        self._applied_freshness: Freshness | None = None
+        # The start of the latest reconciliation, and its remaining ranges if it is still running.
+        self._reconciliation_start = clock.now()
+        self._unchecked_ranges: AsyncGenerator[SplitRange, None] | None = None
+        self._last_reconciliation = self._reconciliation_start.unix_time
+        self._expected_split_count = 0
+
+    @property
+    def is_in_sync(self) -> bool:
+        """Whether the cache has recently been brought up to date with the database."""
+        return self._clock.monotonic() - self._applied_at < IN_SYNC_SECONDS
+
+    @property
+    def load_progress(self) -> float:
+        """The fraction of the database's splits that the initial load has stored."""
+        if self._expected_split_count == 0:
+            return 0.0
+        return min(1.0, self._store.split_count / self._expected_split_count)
+
+    async def recover(self) -> None:
+        """Reconcile the whole cache, regardless of the CPU budget.
+
+        Nothing is published before this, because the server may have lost commits that the cache
+        contains.
+        """
+        async with self._source.snapshot() as snapshot:
+            differing = await self._reconciler.compare_all()
+        self._expected_split_count = sum(differing.values())
+        with self._counting_repairs():
+            await self._index_poller.poll(snapshot)
+        await self._repair_and_publish(differing)
+        elapsed = self._clock.monotonic() - self._reconciliation_start.monotonic
+        fields = {"splits": self._store.split_count, "seconds": round(elapsed, 2)}
+        _log.info("the cache is in sync", extra=fields)
+
+    async def step(self) -> None:
+        """Poll once, and continue a verification or the routine reconciliation."""
+        if self._verifier is None or self._verifier.is_waiting_for_consumer:
+            await self._routine_step()
+        else:
+            await self._verification_step(self._verifier)
+
+    def start_verification(self) -> Verifier:
+        """Schedule a verification, or raise `Unavailable` if one is already running."""
+        if self._verifier is not None:
+            raise errors.Unavailable("a cache verification is already running on this node")
+        self._verifier = Verifier(self._source, self._store, self._reconciler)
+        return self._verifier
+
+    def close(self) -> None:
+        """Fail the running verification, if any."""
+        if self._verifier is not None:
+            reason = "cache sync was interrupted during the verification; run it again"
+            self._verifier.finish(errors.Unavailable(reason))
+
+    # Steps
+
+    async def _routine_step(self) -> None:
+        async with self._poll_snapshot() as snapshot:
+            if not snapshot.has_commits_since(self._applied_snapshot):
+                self._mark_applied(snapshot)
+            elif not await self._poll_within_budget(snapshot):
+                return
+            differing = await self._continue_reconciliation()
+        if differing:
+            _log.info("reconciliation found differences", extra={"indexes": len(differing)})
+            await self._repair_indexes(differing)
+        else:
+            await self._publish()
+
+    async def _verification_step(self, verifier: Verifier) -> None:
+        async with self._poll_snapshot() as snapshot:
+            await self._poll_splits(recount_up_to=MAX_VERIFY_RECOUNT_SPLITS)
+            await self._poll_indexes(snapshot)
+            with self._counting_repairs():
+                has_compared = await verifier.step()
+        if has_compared:
+            await self._publish()
+            return
+        await self._repair_indexes(verifier.damaged_index_uids)
+        self._verifier = None
+        verifier.finish()
+
+    async def _repair_indexes(self, index_uids: Collection[str]) -> None:
+        await self._repair_and_publish(await self._source.split_counts(list(index_uids)))
+
+    async def _repair_and_publish(self, split_counts: Mapping[str, int]) -> None:
+        with self._counting_repairs():
+            await self._reconciler.repair(split_counts)
+        async with self._poll_snapshot() as snapshot:
+            # The repair may have stored a merged split whose inputs have since been deleted.
+            await self._poll_splits(recount_up_to=math.inf)
+            await self._poll_indexes(snapshot)
+        await self._publish()
+
+    async def _publish(self) -> None:
+        await self._contents.publish(self._applied_freshness, self._last_reconciliation)
+
+    # Work within a snapshot
+
+    @asynccontextmanager
+    async def _poll_snapshot(self) -> AsyncIterator[DatabaseSnapshot]:
+        """Read the database's freshness, then open a snapshot, which is at least that fresh."""
+        if self._monitor.report.is_diverged:
+            self._database_freshness = None
+        elif freshness := self._monitor.freshness_of(self._source.incarnation):
+            # While there is no new measurement, the previous one remains valid for this server.
+            self._database_freshness = freshness
+        async with self._source.snapshot() as snapshot:
+            yield snapshot
+
+    async def _poll_within_budget(self, snapshot: DatabaseSnapshot) -> bool:
+        """Poll the splits, and the indexes if they are due. Return False if over budget."""
+        self._poll_budget.share = (
+            INDEXED_POLL_CPU_SHARE if snapshot.has_sync_indexes else UNINDEXED_POLL_CPU_SHARE
+        )
+        if self._poll_budget.is_exhausted():
+            return False
+        with self._charging(self._poll_budget):
+            await self._poll_splits()
+        index_interval = min(
+            len(self._store.index_versions) * INDEX_POLL_SECONDS_PER_INDEX,
+            MAX_INDEX_POLL_INTERVAL_SECONDS,
+        )
+        if self._clock.monotonic() - self._applied_at >= index_interval:
+            await self._poll_indexes(snapshot)
+        return True
+
+    async def _poll_splits(self, *, recount_up_to: float = 0) -> None:
+        to_recount = await self._split_poller.poll(recount_up_to=recount_up_to)
+        with self._counting_repairs():
+            await self._reconciler.repair(await self._reconciler.compare_counts(to_recount))
+
+    async def _poll_indexes(self, snapshot: DatabaseSnapshot) -> None:
+        """Complete a snapshot whose splits have been polled."""
+        await self._index_poller.poll(snapshot)
+        self._mark_applied(snapshot)
+
+    def _mark_applied(self, snapshot: DatabaseSnapshot) -> None:
+        self._applied_snapshot = snapshot
+        self._applied_at = self._clock.monotonic()
+        self._applied_freshness = self._database_freshness
+
+    async def _continue_reconciliation(self) -> set[str]:
+        """Compare as many ranges as the budget allows, and return the indexes that differ."""
+        if self._unchecked_ranges is None:
+            now = self._clock.now()
+            elapsed = now.monotonic - self._reconciliation_start.monotonic
+            if elapsed < self._options.reconcile_interval:
+                return set()
+            self._reconciliation_start = now
+            all_indexes = dict.fromkeys(self._store.index_versions, 0)
+            self._unchecked_ranges = self._reconciler.ranges(all_indexes)
+        while not self._reconcile_budget.is_exhausted():
+            split_range = await anext(self._unchecked_ranges, None)
+            if split_range is None:
+                self._unchecked_ranges = None
+                self._last_reconciliation = self._reconciliation_start.unix_time
+                break
+            with self._charging(self._reconcile_budget):
+                differing = await self._reconciler.compare_range(split_range)
+            if differing:
+                return differing
+        return set()
+
+    # Accounting
+
+    @contextmanager
+    def _charging(self, budget: CpuBudget) -> Iterator[None]:
+        busy_before = self._source.busy_seconds
+        yield
+        budget.charge(self._source.busy_seconds - busy_before)
+
+    @contextmanager
+    def _counting_repairs(self) -> Iterator[None]:
+        written_before = self._store.written_rows
+        yield
+        is_initial_load = self._store.header is None
+        if not is_initial_load:
+            self._on_repair(self._store.written_rows - written_before)

@@ -1,0 +1,354 @@
+"""The queries that cache sync sends to PostgreSQL."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Final
+
+import asyncpg
+import msgspec
+from asyncpg.transaction import Transaction
+
+from proxy import errors
+from proxy.cache.clock import Clock
+from proxy.cache.columns import search_columns
+from proxy.cache.cursor import PollCursor, StagedCounts
+from proxy.cache.records import (
+    CachedIndex,
+    CachedSplit,
+    IndexVersion,
+    RowDigest,
+    SplitKey,
+    SplitRange,
+    SplitVersion,
+)
+from proxy.metastore.index_metadata import render_index_metadata
+from proxy.metastore.source_secrets import redact_source_secrets
+from proxy.metastore.split_rows import SPLIT_ROW_COLUMNS, SplitRow, render_split
+from proxy.postgres import Connection, read_query
+from proxy.postgres.position import ServerPosition
+from proxy.postgres.schema import SYNC_INDEXES
+
+CHANGE_PAGE_ROWS: Final = 2000
+TABLE_SCAN_TIMEOUT_SECONDS: Final = 600
+
+# Hashes that are summed are shifted so that their sum fits in 64 bits.
+_HASHES: Final = {
+    # `xmin` reveals manual edits. The timestamp tells apart transactions that share an ID, as they
+    # can after a failover.
+    "split_version": (
+        "(hashtextextended(split_id, timestamp_hash_extended(update_timestamp, xmin::text::bigint))"
+        " >> 20)"
+    ),
+    "index_version": (
+        "hashtextextended(index_metadata_json,"
+        " hashtextextended(index_id, timestamp_hash_extended(create_timestamp, 0)))"
+    ),
+    "index_revision": "(hashtextextended(index_uid, xmin::text::bigint) >> 20)",
+}
+_VERSION_COLUMNS: Final = "index_uid, split_id, octet_length(split_metadata_json) AS size_bytes"
+_SPLIT_COLUMNS: Final = f"{SPLIT_ROW_COLUMNS}, split_id, time_range_start, time_range_end, tags"
+
+
+class ReconciliationNeededError(Exception):
+    """Polling cannot continue until the whole cache has been reconciled."""
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseSnapshot:
+    """Describes a REPEATABLE READ snapshot.
+
+    Attributes:
+        incarnation: The postmaster's start time, which identifies one run of one server.
+        storage_id: Changes when the database or its tables are replaced or rewritten.
+        xmin: All transactions with a lower ID have finished.
+        xmax: No transaction with this or a higher ID has finished.
+        has_sync_indexes: Whether the indexes that make polling cheap exist and are valid.
+    """
+
+    incarnation: str
+    storage_id: str
+    xmin: int
+    xmax: int
+    has_sync_indexes: bool
+
+    def continues(self, earlier: DatabaseSnapshot | None) -> bool:
+        """Return whether this is a later snapshot of the same history."""
+        if earlier is None:
+            return True
+        return self.storage_id == earlier.storage_id and self.xmax >= earlier.xmax
+
+    def has_commits_since(self, earlier: DatabaseSnapshot | None) -> bool:
+        """Return whether any transaction may have committed since an earlier snapshot."""
+        # A standby does not expose the transactions in progress, so they cannot be compared.
+        return earlier is None or self.xmax != earlier.xmin
+
+
+@dataclass(frozen=True, slots=True)
+class ChangePage:
+    """Some recently changed splits, and the keys of those whose change is no longer new."""
+
+    versions: list[SplitVersion]
+    old_keys: set[SplitKey]
+
+
+@dataclass(frozen=True, slots=True)
+class RevisionScan:
+    """A digest of the revisions of all indexes, and some of these revisions by index UID."""
+
+    digest: RowDigest
+    revisions: dict[str, int]
+
+
+class SyncSource:
+    """Reads versions, digests and rows over one connection.
+
+    A query uses the open `snapshot`, or else a snapshot of its own. Driver errors propagate, and
+    the caller must terminate the connection after any error.
+
+    Attributes:
+        system_id: The cluster's system identifier, or None if the server does not expose it.
+        incarnation: Identifies the run of the server that all snapshots come from.
+        is_blocked: Whether another session's table lock is holding up the next snapshot.
+        busy_seconds: Estimated database time spent finding changes, excluding row transfers.
+    """
+
+    def __init__(
+        self, connection: Connection, server: ServerPosition, clock: Clock, *, redact_secrets: bool
+    ) -> None:
+        self.system_id = server.identity.partition("/")[0] if server.identity else None
+        self.incarnation = server.incarnation
+        self.is_blocked = False
+        self.busy_seconds = 0.0
+        self._connection = connection
+        self._clock = clock
+        self._redact_secrets = redact_secrets
+        self._latest_snapshot: DatabaseSnapshot | None = None
+        self._round_trip_seconds = math.inf
+
+    @asynccontextmanager
+    async def snapshot(self) -> AsyncIterator[DatabaseSnapshot]:
+        """Run the enclosed queries in one snapshot, after waiting for table locks. Reentrant.
+
+        Raises:
+            ReconciliationNeededError: The snapshot does not continue the previous one. Behind a
+                pooler, even the server can change without a reconnect.
+        """
+        previous = self._latest_snapshot
+        if previous is not None and self._connection.is_in_transaction():
+            yield previous
+            return
+        transaction = await self._begin()
+        (row,) = await self._connection.fetch(_sql("describe_snapshot"), list(SYNC_INDEXES))
+        snapshot = DatabaseSnapshot(**row)
+        if snapshot.incarnation != self.incarnation or not snapshot.continues(previous):
+            raise ReconciliationNeededError("the database was restarted, restored or rewritten")
+        self._latest_snapshot = snapshot
+        # No rollback on error: it could hang, and the connection is about to be terminated.
+        yield snapshot
+        await transaction.commit()
+
+    async def _begin(self) -> Transaction:
+        while True:
+            transaction = self._connection.transaction(isolation="repeatable_read", readonly=True)
+            started_at = self._clock.monotonic()
+            await transaction.start()
+            elapsed = self._clock.monotonic() - started_at
+            self._round_trip_seconds = min(self._round_trip_seconds, elapsed)
+            try:
+                await self._connection.execute(_sql("prepare_snapshot"))
+            except asyncpg.LockNotAvailableError:
+                self.is_blocked = True
+                await transaction.rollback()
+            else:
+                self.is_blocked = False
+                return transaction
+
+    # Recent changes
+
+    async def current_cursor(self) -> PollCursor:
+        """Return a cursor that is positioned at the snapshot, with no overlap."""
+        rows = await self._fetch(_sql("cursor"))
+        watermark = rows[0]["watermark"]
+        return PollCursor(since=watermark, watermark=watermark, staged=_staged_counts(rows))
+
+    async def staged_counts(self, timestamps: Collection[datetime]) -> StagedCounts:
+        """Count the splits that are staged with each of these timestamps, omitting zeros."""
+        if not timestamps:
+            return {}
+        return _staged_counts(await self._fetch(_sql("staged_counts"), list(timestamps)))
+
+    async def changed_splits(
+        self, since: datetime, *, old_after: timedelta
+    ) -> AsyncGenerator[ChangePage, None]:
+        """Yield the splits changed after `since`, in any state. Requires an open snapshot."""
+        cursor = await self._connection.cursor(_sql("changed_splits"), since, old_after)
+        while True:
+            with self._metered():
+                rows = await cursor.fetch(CHANGE_PAGE_ROWS)
+            if rows:
+                old_keys = {_split_key(row) for row in rows if row["is_old"]}
+                yield ChangePage([_split_version(row) for row in rows], old_keys)
+            if len(rows) < CHANGE_PAGE_ROWS:
+                return
+
+    # Digests and versions of published splits
+
+    async def all_digests(self) -> dict[str, RowDigest]:
+        """Return the digest of every index that has published splits."""
+        rows = await self._scan_table(_sql("all_digests"))
+        return {row["index_uid"]: _digest(row) for row in rows}
+
+    async def range_digests(self, split_range: SplitRange) -> dict[str, RowDigest]:
+        """Return the digest of each index within a range."""
+        sql = _range_sql("range_digests", split_range)
+        rows = await self._fetch(sql, split_range.index_uids, split_range.start, split_range.end)
+        return {row["index_uid"]: _digest(row) for row in rows}
+
+    async def split_counts(self, index_uids: Sequence[str]) -> dict[str, int]:
+        """Return the number of published splits of each index."""
+        if not index_uids:
+            return {}
+        rows = await self._fetch(_sql("split_counts"), index_uids)
+        return {row["index_uid"]: row["row_count"] for row in rows}
+
+    async def range_versions(
+        self, split_range: SplitRange, page_rows: int
+    ) -> AsyncGenerator[list[SplitVersion], None]:
+        """Yield the published splits in a range. A group of small indexes is a single page."""
+        sql = _range_sql("range_versions", split_range)
+        limit = page_rows + 1 if len(split_range.index_uids) == 1 else None
+        start: str | None = split_range.start
+        while start is not None:
+            rows = await self._fetch(sql, split_range.index_uids, start, split_range.end, limit)
+            start = rows.pop()["split_id"] if len(rows) == limit else None
+            yield [_split_version(row) for row in rows]
+
+    async def split_versions(self, keys: Collection[SplitKey]) -> list[SplitVersion]:
+        """Return the version of each split, which is None unless it is published."""
+        rows = await self._fetch_by_key(_VERSION_COLUMNS, keys)
+        published = {_split_key(row): _split_version(row) for row in rows}
+        return [published.get(key, SplitVersion(key)) for key in keys]
+
+    async def fetch_splits(self, versions: Sequence[SplitVersion]) -> list[CachedSplit]:
+        """Fetch and render those of the listed splits that are published."""
+        keys = [split.key for split in versions if split.version is not None]
+        return [_render_split(row) for row in await self._fetch_by_key(_SPLIT_COLUMNS, keys)]
+
+    # Indexes
+
+    async def index_revisions(self, transaction_count: int | None) -> RevisionScan:
+        """Scan `indexes` for the revisions of this many recent transactions, or of all if None."""
+        (row,) = await self._fetch(_sql("index_revisions"), transaction_count)
+        revisions = msgspec.json.decode(row["revisions"] or "{}", type=dict[str, int])
+        return RevisionScan(_digest(row), revisions)
+
+    async def index_versions(self, index_uids: Sequence[str]) -> list[IndexVersion]:
+        """Return the versions of those indexes that exist."""
+        if not index_uids:
+            return []
+        rows = await self._fetch(_sql("index_versions"), index_uids)
+        return [IndexVersion(**row) for row in rows]
+
+    async def fetch_indexes(self, versions: Sequence[IndexVersion]) -> list[CachedIndex]:
+        """Fetch and render those of the listed indexes that still exist."""
+        index_uids = [index.index_uid for index in versions]
+        async with self.snapshot():
+            rows = await self._connection.fetch(_sql("indexes_by_uid"), index_uids)
+        return [_render_index(row, redact_secrets=self._redact_secrets) for row in rows]
+
+    async def data_size_bytes(self) -> int:
+        """Return the size of the JSON of all indexes and published splits."""
+        (row,) = await self._scan_table(_sql("data_size"))
+        return int(row["size_bytes"])
+
+    # Statement execution
+
+    async def _fetch(self, sql: str, *arguments: object) -> list[asyncpg.Record]:
+        async with self.snapshot():
+            with self._metered():
+                return await self._connection.fetch(sql, *arguments)
+
+    async def _fetch_by_key(self, columns: str, keys: Collection[SplitKey]) -> list[asyncpg.Record]:
+        if not keys:
+            return []
+        async with self.snapshot():
+            return await self._connection.fetch(
+                _sql("splits_by_key", columns=columns),
+                [key.index_uid for key in keys],
+                [key.split_id for key in keys],
+            )
+
+    async def _scan_table(self, sql: str) -> list[asyncpg.Record]:
+        timeout = TABLE_SCAN_TIMEOUT_SECONDS
+        async with self.snapshot():
+            await self._connection.execute(f"SET LOCAL statement_timeout = '{timeout}s'")
+            with self._metered():
+                return await self._connection.fetch(sql, timeout=timeout)
+
+    @contextmanager
+    def _metered(self) -> Iterator[None]:
+        """Add the duration of one statement, less the network latency, to `busy_seconds`."""
+        started_at = self._clock.monotonic()
+        yield
+        elapsed = self._clock.monotonic() - started_at
+        self.busy_seconds += max(0.0, elapsed - self._round_trip_seconds)
+
+
+def _sql(name: str, **fragments: str) -> str:
+    return read_query(__package__, f"source/{name}").format(**_HASHES, **fragments)
+
+
+def _range_sql(name: str, split_range: SplitRange) -> str:
+    # Two statements, because an OR condition could not end the index scan.
+    end_condition = "$3::text IS NULL" if split_range.end is None else "split_id < $3::text"
+    return _sql(name, end_condition=end_condition)
+
+
+def _staged_counts(rows: Sequence[asyncpg.Record]) -> StagedCounts:
+    return {row["update_timestamp"]: row["row_count"] for row in rows if row["row_count"]}
+
+
+def _digest(row: asyncpg.Record) -> RowDigest:
+    return RowDigest(row["row_count"], row["version_sum"])
+
+
+def _split_key(row: asyncpg.Record) -> SplitKey:
+    return SplitKey(row["index_uid"], row["split_id"])
+
+
+def _split_version(row: asyncpg.Record) -> SplitVersion:
+    return SplitVersion(_split_key(row), row["version"], row["size_bytes"])
+
+
+def _render_split(row: asyncpg.Record) -> CachedSplit:
+    split_row = SplitRow(
+        split_state=row["split_state"],
+        packed_timestamps=row["packed_timestamps"],
+        index_uid=row["index_uid"],
+        delete_opstamp=row["delete_opstamp"],
+        split_metadata_json=row["split_metadata_json"],
+    )
+    document = None
+    reason = None
+    try:
+        document = render_split(split_row).encode()
+    except errors.JsonDeserializeError as error:
+        reason = str(error)
+    columns = search_columns(row["time_range_start"], row["time_range_end"], row["tags"], document)
+    return CachedSplit(_split_key(row), row["version"], columns, document, reason)
+
+
+def _render_index(row: asyncpg.Record, *, redact_secrets: bool) -> CachedIndex:
+    document = None
+    reason = None
+    try:
+        rendered = render_index_metadata(row["index_metadata_json"], row["create_timestamp"])
+        document = redact_source_secrets(rendered) if redact_secrets else rendered
+    except errors.JsonDeserializeError as error:
+        reason = error.message
+    return CachedIndex(row["index_uid"], row["index_id"], row["version"], document, reason)

@@ -1,0 +1,260 @@
+"""Fault injection on real node processes, checking every response against the write history.
+
+The test injects each fault once, and then random faults until `METASTORE_PROXY_FAULT_SECONDS` have
+passed. `METASTORE_PROXY_TEST_SEED` selects the faults and writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import os
+import random
+import shutil
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+
+import pytest
+
+from proxy.errors import MetastoreError
+from proxy.postgres import migrations
+from proxy.postgres.errors import DRIVER_ERRORS
+from proxy.replication.heartbeat import HEARTBEAT_KEY
+from proxy.roles import Role
+from tests.cache.support import MetastoreWriter
+from tests.cache.workload import RecordedIndex, RecordingReader
+from tests.postgres.support import Network
+from tests.support.cluster import DATABASE, Cluster, own_cluster
+from tests.support.documents import uid_text
+from tests.support.processes import PostgresPair
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.faults
+
+SEED = int(os.environ.get("METASTORE_PROXY_TEST_SEED", "1"))
+DURATION_SECONDS = float(os.environ.get("METASTORE_PROXY_FAULT_SECONDS", "0"))
+# Longer than the poller's overlap.
+LONG_FAULT_SECONDS = 13
+RECOVERY_TIMEOUT_SECONDS = 60
+
+Fault = Callable[[float], Awaitable[None]]
+
+
+class FaultScenario:
+    """Two replica nodes, one on each database server, under continuous reads and writes.
+
+    The servers are behind TCP proxies, so that their addresses survive a failover. Each fault
+    method takes the number of seconds for which the fault lasts.
+    """
+
+    def __init__(self, cluster: Cluster, primary: Network, standby: Network) -> None:
+        self.rng = random.Random(SEED)
+        self.pair = cluster.pair
+        self.networks = (primary, standby)
+        self.writer = MetastoreWriter(primary.uri)
+        self.heartbeat_node = cluster.add("metastore", Role.METASTORE, primary.uri)
+        self.readers = [
+            RecordingReader(cluster.add(name, Role.READ_REPLICA, uri, proxy={"forward": False}))
+            for name, uri in (("on-primary", primary.uri), ("on-standby", standby.uri))
+        ]
+        # Only faults write to the quiet index, so that no later write hides a missed change.
+        self.quiet_index: RecordedIndex
+        # The two newest are written continuously. The oldest has been deleted.
+        self.busy_indexes: list[RecordedIndex] = []
+        self.fault_counts: Counter[str] = Counter()
+        self._write_lock = asyncio.Lock()
+        self._numbers = itertools.count()
+
+    def indexes(self) -> list[RecordedIndex]:
+        return [self.quiet_index, *self.busy_indexes]
+
+    async def create_index(self) -> RecordedIndex:
+        uid = await self.writer.create_index(f"logs-{next(self._numbers)}")
+        index = RecordedIndex(self.writer, uid, random.Random(self.rng.random()))
+        await index.publish()
+        return index
+
+    async def run_round(self, fault: Fault, seconds: float, *, kill_node: bool) -> None:
+        """Inject a fault under writes, wait for the caches to recover, and check all responses."""
+        self.fault_counts[fault.__name__] += 1
+        stop_writing = asyncio.Event()
+        async with asyncio.TaskGroup() as tasks:
+            for index in self.busy_indexes[-2:]:
+                tasks.create_task(self._write_until(index, stop_writing))
+            if kill_node:
+                tasks.create_task(self.kill_node(self.rng.uniform(0, seconds + 2)))
+            await fault(seconds)
+            await self._wait_until_fresh()
+            stop_writing.set()
+        for index in self.indexes():
+            await index.reload()
+        for reader in self.readers:
+            reader.check()
+
+        await self.busy_indexes[-2].delete()
+        self.busy_indexes = [*self.busy_indexes[-2:], await self.create_index()]
+        await self.pair.wait_caught_up()
+
+    async def _write_until(self, index: RecordedIndex, stop: asyncio.Event) -> None:
+        # After a failure, the state of the index is unknown until the end of the round.
+        with suppress(MetastoreError, *DRIVER_ERRORS):
+            while not stop.is_set():
+                async with self._write_lock:
+                    await index.write_randomly()
+                await asyncio.sleep(0.04)
+
+    async def _wait_until_fresh(self) -> None:
+        now = time.monotonic()
+        await until(
+            lambda: all(reader.cached_as_of > now for reader in self.readers),
+            lambda: "\n".join(reader.node.log_tail() for reader in self.readers),
+            timeout=RECOVERY_TIMEOUT_SECONDS,
+        )
+
+    # Faults
+
+    async def kill_node(self, seconds: float) -> None:
+        """Kill a replica node after a delay, and restart it on its cache file."""
+        node = self.rng.choice(self.readers).node
+        await asyncio.sleep(seconds)
+        node.kill()
+        node.start()
+
+    async def delay_merge(self, seconds: float) -> None:
+        """Make a merge wait for its index row while other indexes publish."""
+        index = self.quiet_index
+        staged = await index.stage("merged")
+        async with self.pair.primary.connection(DATABASE) as connection, connection.transaction():
+            sql = "SELECT FROM indexes WHERE index_uid = $1 FOR UPDATE"
+            await connection.execute(sql, uid_text(index.uid))
+            merging = asyncio.create_task(index.merge(staged))
+            await asyncio.sleep(seconds)
+            # A new sync session has no overlap, so even a short delay needs the staged-split rule.
+            await self.pair.standby.execute(
+                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
+                " WHERE application_name = 'metastore-proxy-cache'"
+            )
+            await self._wait_until_fresh()
+        await merging
+
+    async def delete_by_hand(self, seconds: float) -> None:
+        """Delete a cached split, and require it to be gone after the next reconciliation."""
+        await self.quiet_index.publish()
+        await self._wait_until_fresh()
+        await self.quiet_index.delete_by_hand()
+        deleted_at = time.monotonic()
+        await self.pair.wait_caught_up()
+        replayed_at = time.time()
+        for reader in self.readers:
+            has_reconciled = partial(reader.has_reconciled_since, replayed_at)
+            await until(has_reconciled, timeout=RECOVERY_TIMEOUT_SECONDS)
+            reader.reconciled_as_of = deleted_at
+        await self._wait_until_fresh()
+        # Later faults can take a server back to before that reconciliation.
+        for reader in self.readers:
+            reader.reconciled_as_of = -math.inf
+
+    async def pause_replay(self, seconds: float) -> None:
+        await self.pair.pause_replay()
+        await asyncio.sleep(seconds)
+        await self.pair.resume_replay()
+
+    async def rewrite_table(self, seconds: float) -> None:
+        await self.pair.primary.execute(
+            "ALTER TABLE splits ADD filler float DEFAULT random();"
+            f" SELECT pg_sleep({seconds}); ALTER TABLE splits DROP filler",
+            database=DATABASE,
+        )
+
+    async def crash_server(self, seconds: float) -> None:
+        server = self.rng.choice(self.pair.servers)
+        await server.kill()
+        await asyncio.sleep(seconds)
+        await server.start()
+
+    async def fail_over(self, seconds: float) -> None:
+        """Promote a standby that lacks the latest commits, and clone a new standby from it."""
+        old_primary, new_primary = self.pair.servers
+        await new_primary.kill()
+        await self.quiet_index.merge()
+        await self.quiet_index.update_metadata()
+        await asyncio.sleep(seconds)
+        async with self._write_lock:
+            await old_primary.kill()
+            await new_primary.start()
+            await self.pair.promote()
+            self.networks[0].targets = [Network.target(new_primary.uri())]
+            for index in self.indexes():
+                await index.reload()
+        shutil.rmtree(old_primary.data)
+        standby = self.pair.server_class(f"clone{next(self._numbers)}", self.pair)
+        self.pair.servers = [new_primary, standby]
+        await PostgresPair.clone(self.pair, standby)
+        await standby.start()
+        self.networks[1].targets = [Network.target(standby.uri())]
+        self.networks[1].drop_connections()
+
+    async def toggle_heartbeat(self, seconds: float) -> None:
+        """Switch between a cluster with one of our primary nodes and one without."""
+        await asyncio.sleep(seconds)
+        if self.heartbeat_node.pid is None:
+            self.heartbeat_node.start()
+        else:
+            self.heartbeat_node.kill()
+            await self.writer.execute("DELETE FROM kv WHERE key = $1", HEARTBEAT_KEY)
+
+
+async def inject_faults(scenario: FaultScenario) -> None:
+    faults: list[Fault] = [
+        scenario.delay_merge,
+        scenario.pause_replay,
+        scenario.delete_by_hand,
+        scenario.toggle_heartbeat,
+        scenario.rewrite_table,
+        scenario.kill_node,
+        scenario.crash_server,
+        scenario.fail_over,
+    ]
+    deadline = time.monotonic() + DURATION_SECONDS
+    for fault in faults:
+        await scenario.run_round(fault, 0.5, kill_node=False)
+    rng = scenario.rng
+    while time.monotonic() < deadline:
+        seconds = LONG_FAULT_SECONDS if rng.random() < 0.15 else rng.uniform(0, 3)
+        await scenario.run_round(rng.choice(faults), seconds, kill_node=rng.random() < 0.4)
+
+
+async def test_every_response_meets_the_guarantees() -> None:
+    async with (
+        own_cluster() as cluster,
+        Network(cluster.pair.primary_uri(DATABASE)).run() as primary,
+        Network(cluster.pair.standby_uri(DATABASE)).run() as standby,
+        AsyncExitStack() as stack,
+    ):
+        scenario = FaultScenario(cluster, primary, standby)
+        database = scenario.writer.primary.database
+        await database.open()
+        stack.push_async_callback(database.close)
+        await migrations.apply_deferred(database)
+        scenario.quiet_index = await scenario.create_index()
+        scenario.busy_indexes = [await scenario.create_index() for _ in range(2)]
+        for reader in scenario.readers:
+            reader.node.start()
+        async with asyncio.TaskGroup() as tasks:
+            reads = [tasks.create_task(reader.run(scenario.indexes)) for reader in scenario.readers]
+            await inject_faults(scenario)
+            for task in reads:
+                task.cancel()
+
+        print(f"seed {SEED}: {dict(scenario.fault_counts)}")  # noqa: T201
+        for reader in scenario.readers:
+            reader.check()
+            print(f"{reader.response_count} responses, {reader.cached_response_count} cached")  # noqa: T201
+            assert reader.cached_response_count > reader.response_count / 2
+            log = reader.node.log_path.read_text()
+            assert "Traceback" not in log
+            assert "discarding the cache file" not in log

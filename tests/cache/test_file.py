@@ -1,0 +1,252 @@
+"""The cache file: reuse after a restart, validation, privacy and size limits."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import sqlite3
+import time
+import tracemalloc
+from collections.abc import Callable
+from contextlib import aclosing, closing
+from pathlib import Path
+
+import pytest
+
+from proxy.cache import store
+from proxy.cache.clock import Instant
+from proxy.cache.file import FileHeader, claim_file, compute_fingerprint
+from proxy.config.uri import parse_postgres_uri
+from proxy.problems import ProblemCode
+from proxy.routing.cache_status import CacheState
+from proxy.routing.freshness import Freshness, LagSource
+from proxy.rpcs import RPCS
+from tests.cache.support import (
+    MIB,
+    CacheHarness,
+    ShiftedClock,
+    list_request,
+    listed,
+    numbered,
+    read,
+    response,
+    until_listed,
+)
+from tests.support.documents import compact, source_config
+from tests.support.waiting import until
+
+DISCARDED = "discarding the cache file"
+HOUR = 3600
+
+
+def run_sql(sql: str) -> Callable[[Path], None]:
+    def edit(path: Path) -> None:
+        with closing(sqlite3.connect(path)) as connection:
+            connection.executescript(sql)
+
+    return edit
+
+
+def cache_files(harness: CacheHarness) -> list[Path]:
+    return list(harness.file.parent.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("now", "expected_lag"),
+    [
+        pytest.param(Instant(1060, 160, "boot"), 62, id="restart"),
+        pytest.param(Instant(500, 160, "boot"), 62, id="clock set back"),
+        pytest.param(Instant(1600, 160, "boot"), 602, id="host suspended"),
+        pytest.param(Instant(1060, 5, "other"), 62, id="reboot"),
+        pytest.param(Instant(1060, 9999, "other"), 62, id="volume moved to another host"),
+        pytest.param(Instant(500, 160, "other"), None, id="reboot and clock set back"),
+    ],
+)
+def test_age_after_restart(now: Instant, expected_lag: float | None) -> None:
+    header = FileHeader(
+        fingerprint="",
+        system_id=None,
+        synced_at=Instant(1000, 100, "boot"),
+        freshness=Freshness(98, LagSource.WAL),
+        last_reconciliation=0,
+    )
+    freshness = header.freshness_at(now)
+    assert (freshness.lag(now.monotonic) if freshness else None) == expected_lag
+
+
+def test_fingerprint_depends_on_the_database_but_not_the_password() -> None:
+    def fingerprint(uri: str) -> str:
+        return compute_fingerprint(parse_postgres_uri(f"postgres://{uri}"), redact_secrets=False)
+
+    assert fingerprint("u:old@a/db") == fingerprint("u:new@a/db?sslmode=require")
+    uris = ["u@a/db", "u@b/db", "u@a:1/db", "u@a/other", "u@a/db?options=-csearch_path%3Dx"]
+    assert len({fingerprint(uri) for uri in uris}) == len(uris)
+
+
+def test_nodes_sharing_a_directory_get_their_own_files_back(tmp_path: Path) -> None:
+    with (
+        claim_file(tmp_path, "a") as first,
+        claim_file(tmp_path, "a") as second,
+        claim_file(tmp_path, "b") as third,
+    ):
+        assert len({first.path, second.path, third.path}) == 3
+    with claim_file(tmp_path, "b") as file:
+        assert file.path == third.path
+
+
+async def test_reopened_file_is_served_with_its_age_for_24_hours(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    await harness.publish(uid, "a", "b")
+    async with harness.synced_cache():
+        assert {path.stat().st_mode & 0o777 for path in cache_files(harness)} == {0o600}
+    await harness.publish(uid, "c")
+    await harness.execute("ALTER TABLE splits RENAME TO unreadable")
+    await harness.pair.wait_caught_up()
+
+    async with harness.running_cache(ShiftedClock(23 * HOUR)) as cache:
+        await until_listed(cache, uid, {"a", "b"})
+        assert 23 * HOUR < cache.status.lag(time.monotonic()) < 23 * HOUR + 30
+        assert not cache.status.is_in_sync
+
+    async with harness.running_cache(ShiftedClock(25 * HOUR)) as cache:
+        await until(lambda: '"splits" does not exist' in cache.status.problem.detail)
+        assert cache.reader is None
+        await harness.execute("ALTER TABLE unreadable RENAME TO splits")
+        await until_listed(cache, uid, {"a", "b", "c"})
+        assert cache.status.repaired_rows == 1
+
+
+async def test_unusable_files_are_discarded(
+    harness: CacheHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    set_header = "UPDATE header SET json = json_set(CAST(json AS TEXT), '$.{}', 'other')"
+    damage_by_reason: dict[str, Callable[[Path], object]] = {
+        "not a database": lambda path: path.write_bytes(b"garbage" * 10_000),
+        "malformed": lambda path: os.truncate(path, 2 * store.PAGE_BYTES),
+        "incompatible": run_sql("PRAGMA user_version = 999"),
+        "incomplete": run_sql("DELETE FROM header"),
+        "no such table": run_sql("DROP TABLE digests"),
+        "different database URI": run_sql(set_header.format("fingerprint")),
+        "different PostgreSQL cluster": run_sql(set_header.format("system_id")),
+    }
+    uid = await harness.create_index()
+    await harness.publish(uid, "a")
+    async with harness.synced_cache():
+        pass
+    for reason, damage in damage_by_reason.items():
+        caplog.clear()
+        damage(harness.file)
+        async with harness.synced_cache() as cache:
+            assert await listed(cache, uid) == {"a"}
+        (record,) = (record for record in caplog.records if record.message == DISCARDED)
+        assert reason in record.reason
+
+
+async def test_file_that_is_corrupt_or_deleted_while_in_use_is_rebuilt(
+    harness: CacheHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    uid = await harness.create_index()
+    split_ids = numbered(200)
+    await harness.publish(uid, *split_ids)
+    async with harness.synced_cache():
+        pass
+    # Neither opening nor reconciling reads the documents, so only a request can notice this.
+    contents = bytearray(harness.file.read_bytes())
+    offset = contents.index(b'"split_id":"000100"') // store.PAGE_BYTES * store.PAGE_BYTES
+    contents[offset : offset + store.PAGE_BYTES] = bytes(store.PAGE_BYTES)
+    harness.file.write_bytes(contents)
+
+    async with harness.synced_cache() as cache:
+        assert DISCARDED not in caplog.text
+        error, _ = await response(cache, "ListSplits", query_json=list_request(uid).query_json)
+        assert "Unavailable" in error
+        await until_listed(cache, uid, set(split_ids))
+
+        shutil.rmtree(harness.options.data_dir, ignore_errors=True)
+        await until(harness.file.exists)
+        await until_listed(cache, uid, set(split_ids))
+
+
+async def test_unusable_data_dir_is_reported_and_retried(harness: CacheHarness) -> None:
+    harness.options.data_dir.touch()
+    async with harness.running_cache() as cache:
+        await until(lambda: cache.status.state is CacheState.UNAVAILABLE)
+        assert cache.status.problem.code is ProblemCode.CACHE_DIRECTORY_UNUSABLE
+        assert "`data_dir`" in cache.status.problem.detail
+        harness.options.data_dir.unlink()
+        await harness.sync(cache)
+
+
+async def test_file_is_not_shared_between_redaction_modes(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    source = source_config()
+    source["params"]["client_params"] = {"sasl.password": "hunter2"}
+    await harness.write("AddSource", index_uid=uid, source_config_json=compact(source))
+    for redact_secrets in (False, True, False):
+        async with harness.synced_cache(redact_secrets=redact_secrets) as cache:
+            metadata = json.dumps(await response(cache, "IndexMetadata", index_uid=uid))
+            assert ("hunter2" not in metadata) == redact_secrets
+        stored = b"".join(path.read_bytes() for path in cache_files(harness))
+        assert (b"hunter2" not in stored) == redact_secrets
+
+
+@pytest.mark.parametrize("limit", ["max_size", "volume"])
+async def test_cache_that_does_not_fit_is_not_reloaded_until_the_data_shrinks(
+    harness: CacheHarness,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    limit: str,
+) -> None:
+    max_size_bytes = MIB
+    if limit == "volume":
+        max_size_bytes = 100 * MIB
+        monkeypatch.setattr(store, "PRAGMAS", f"{store.PRAGMAS} PRAGMA max_page_count = 64;")
+    uid = await harness.create_index()
+    await harness.publish(uid, "a")
+    async with harness.synced_cache(max_size_bytes=max_size_bytes, reconcile_interval=0) as cache:
+        await harness.publish(uid, *numbered(100), node_id="node", tags=["x" * 20_000])
+        await until(lambda: cache.status.state is CacheState.UNAVAILABLE)
+        assert cache.status.problem.code is ProblemCode.CACHE_TOO_LARGE
+        assert limit in cache.status.problem.detail
+        caplog.clear()
+        await asyncio.sleep(0.5)
+        assert DISCARDED not in caplog.text
+        assert not harness.file.exists()
+        await harness.write("MarkSplitsForDeletion", index_uid=uid, split_ids=numbered(100))
+        await until_listed(cache, uid, {"a"})
+
+
+async def test_wal_stays_small_while_a_list_is_stalled(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "MAX_WAL_BYTES", MIB // 4)
+    uid = await harness.create_index()
+    await harness.publish(uid, *numbered(1000))
+    async with (
+        harness.synced_cache() as cache,
+        aclosing(read(cache, RPCS["ListSplits"], list_request(uid))) as messages,
+    ):
+        await anext(messages)
+        for number in range(10):
+            await harness.publish(uid, f"new-{number}")
+            await harness.sync(cache)
+            assert os.stat(f"{harness.file}-wal").st_size < MIB // 2
+
+
+async def test_large_splits_are_loaded_in_small_batches(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    tags = [f"tenant:{number:0600}" for number in range(30)]
+    await harness.publish(uid, *numbered(600), tags=tags)
+    json_bytes = await harness.primary.database.fetchval(
+        "SELECT sum(octet_length(split_metadata_json)) FROM splits"
+    )
+    tracemalloc.start()
+    try:
+        async with harness.synced_cache():
+            _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 10 * MIB < json_bytes
+    assert harness.file.stat().st_size < 2.5 * json_bytes

@@ -1,0 +1,272 @@
+"""Changes that the poller must find without help from routine reconciliation."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import aclosing
+from datetime import timedelta
+
+import pytest
+
+from proxy.cache import poller
+from proxy.cache.records import SplitVersion
+from proxy.cache.store import Store
+from proxy.problems import Problem, ProblemCode
+from proxy.routing.database_report import DatabaseReport
+from proxy.rpcs import RPCS
+from tests.cache.support import (
+    NEVER,
+    CacheHarness,
+    ShiftedClock,
+    list_request,
+    listed,
+    numbered,
+    read,
+    response,
+)
+from tests.support.documents import uid_text
+from tests.support.waiting import until
+
+MARK = """
+    UPDATE splits SET split_state = 'MarkedForDeletion', update_timestamp = now() AT TIME ZONE 'UTC'
+    WHERE split_id = ANY($1)
+"""
+LOCK_INDEX = "SELECT FROM indexes WHERE index_uid = $1 FOR UPDATE"
+HAS_LOCK_WAIT = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)"
+
+
+@pytest.fixture
+def polled_splits(monkeypatch: pytest.MonkeyPatch) -> list[SplitVersion]:
+    """Records every split version that sync receives from the database."""
+    recorded: list[SplitVersion] = []
+    original = Store.outdated_splits
+
+    async def record(store: Store, versions: list[SplitVersion]) -> list[SplitVersion]:
+        recorded.extend(versions)
+        return await original(store, versions)
+
+    monkeypatch.setattr(Store, "outdated_splits", record)
+    return recorded
+
+
+@pytest.mark.parametrize("is_merged_again", [False, True])
+async def test_merge_that_is_staged_late_and_published_late(
+    harness: CacheHarness, is_merged_again: bool
+) -> None:
+    uid = await harness.create_index()
+    other_uid = await harness.create_index("other")
+    await harness.publish(uid, "a", "b")
+    async with harness.synced_cache() as cache:
+
+        async def overtake(split_id: str) -> None:
+            """Move the cursor past the transaction that is waiting for the lock."""
+            await harness.pair.primary.wait_until(HAS_LOCK_WAIT)
+            for suffix in "12":
+                await harness.publish(other_uid, split_id + suffix)
+                await harness.sync(cache)
+
+        async with harness.uncommitted(LOCK_INDEX, uid_text(uid)):
+            staging = asyncio.create_task(harness.stage(uid, "ab"))
+            await overtake("x")
+        await staging
+        try:
+            async with harness.uncommitted(LOCK_INDEX, uid_text(uid)):
+                merge = {"staged_split_ids": ["ab"], "replaced_split_ids": ["a", "b"]}
+                merging = asyncio.create_task(
+                    harness.write("PublishSplits", index_uid=uid, **merge)
+                )
+                await overtake("y")
+                await harness.pair.pause_replay()
+            await merging
+            if is_merged_again:
+                await harness.publish(uid, "final", replaced=["ab"])
+        finally:
+            await harness.pair.resume_replay()
+        await harness.sync(cache)
+        assert await listed(cache, uid) == {"final" if is_merged_again else "ab"}
+        assert cache.status.repaired_rows == 0
+
+
+@pytest.mark.parametrize("is_large_index", [False, True])
+async def test_merge_whose_inputs_are_deleted_before_the_poll(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch, is_large_index: bool
+) -> None:
+    if is_large_index:
+        monkeypatch.setattr(poller, "MAX_CHEAP_RECOUNT_SPLITS", 0)
+        monkeypatch.setattr(poller, "RECOUNT_AFTER", timedelta(0))
+    uid = await harness.create_index()
+    await harness.publish(uid, "a", "b")
+    await harness.stage(uid, "merged")
+    async with harness.synced_cache() as cache:
+        await harness.execute(
+            "WITH deleted AS (DELETE FROM splits WHERE split_id <> 'merged')"
+            " UPDATE splits SET split_state = 'Published', update_timestamp = now()"
+            " WHERE split_id = 'merged'"
+        )
+        await harness.sync(cache)
+        assert await listed(cache, uid) == {"merged"}
+
+
+async def test_overlap_covers_marks_that_commit_out_of_order(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    await harness.publish(uid, "a", "b", "c")
+    async with harness.synced_cache(overlap=NEVER) as cache:
+        async with harness.uncommitted(MARK, ["a"]):
+            async with harness.uncommitted(MARK, ["b"]):
+                await harness.publish(uid, "d")
+                await harness.sync(cache)
+                assert await listed(cache, uid) == {"a", "b", "c", "d"}
+            await harness.sync(cache)
+            assert await listed(cache, uid) == {"a", "c", "d"}
+        await harness.sync(cache)
+        assert await listed(cache, uid) == {"c", "d"}
+
+
+async def test_cursor_ignores_the_clock_and_future_timestamps(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    await harness.publish(uid, "a", "b", "future")
+    await harness.execute(
+        "UPDATE splits SET update_timestamp = now() + CASE split_id"
+        " WHEN 'future' THEN interval '1 year' ELSE interval '-1 hour' END"
+    )
+    async with harness.synced_cache() as cache:
+        # A lagging standby replays changes that look old.
+        await harness.execute(
+            "UPDATE splits SET split_state = 'MarkedForDeletion',"
+            " update_timestamp = now() - interval '50 minutes' WHERE split_id = 'b'"
+        )
+        await harness.sync(cache)
+        assert await listed(cache, uid) == {"a", "future"}
+
+
+async def test_open_transaction_elsewhere_causes_no_rereading(
+    harness: CacheHarness, polled_splits: list[SplitVersion]
+) -> None:
+    async with harness.pair.primary.connection("postgres") as connection, connection.transaction():
+        await connection.execute("SELECT pg_current_xact_id()")
+        uid = await harness.create_index()
+        await harness.publish(uid, *numbered(200))
+        async with harness.synced_cache() as cache:
+            polled_splits.clear()
+            await harness.publish(uid, "new")
+            await harness.sync(cache)
+            assert {split.key.split_id for split in polled_splits} == {"new"}
+
+
+async def test_mass_marking_is_listed_once_and_fetches_nothing(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch, polled_splits: list[SplitVersion]
+) -> None:
+    monkeypatch.setattr(poller, "MAX_OVERLAP_SPLITS", 100)
+    uid = await harness.create_index()
+    await harness.publish(uid, *numbered(400))
+    async with harness.synced_cache(overlap=NEVER) as cache:
+        polled_splits.clear()
+        await harness.execute(MARK, numbered(330))
+        await harness.sync(cache)
+        await harness.create_index("other")
+        await harness.sync(cache)
+        assert cache.status.split_count == 70
+        assert [split.version for split in polled_splits] == [None] * 330
+
+
+async def test_table_lock_is_reported_and_a_rewrite_never_empties_the_cache(
+    harness: CacheHarness,
+) -> None:
+    uid = await harness.create_index()
+    await harness.publish(uid, *numbered(301))
+    async with harness.synced_cache(reconcile_interval=0, range_size=50) as cache:
+        async with harness.uncommitted("ALTER TABLE splits ADD filler float DEFAULT random()"):
+            await until(lambda: cache.status.is_blocked)
+            assert not cache.status.is_in_sync
+        syncing = asyncio.create_task(harness.sync(cache))
+        while not syncing.done():
+            assert len(await listed(cache, uid)) == 301
+            await asyncio.sleep(0.001)
+        await syncing
+        assert cache.status.problem is None
+
+
+async def test_polls_without_the_sync_indexes_stay_within_the_cpu_budget(
+    harness: CacheHarness,
+) -> None:
+    await harness.execute("DROP INDEX metastore_proxy_splits_update_timestamp_idx")
+    uid = await harness.create_index()
+    await harness.publish(uid, "a", "b", footer_offsets={"start": 0, "end": 2**63 - 1})
+    # The view simulates a large table: every query takes 0.3 s once the index "slow" exists.
+    await harness.execute("ALTER TABLE splits RENAME TO real_splits")
+    await harness.execute(
+        "CREATE VIEW splits AS SELECT *, xmin FROM real_splits"
+        " WHERE (SELECT count(pg_sleep(0.3)) FROM indexes WHERE index_id = 'slow') >= 0"
+    )
+    clock = ShiftedClock()
+    async with harness.synced_cache(clock=clock) as cache:
+        slow_uid = await harness.create_index("slow")
+        await until(lambda: cache.status.index_count == 2)
+        await harness.write("DeleteIndex", index_uid=slow_uid)
+        await harness.execute(MARK, ["a"])
+        await harness.pair.wait_caught_up()
+
+        # At 1% of a core, that poll has used up at least the next 30 seconds.
+        clock.monotonic_shift = 15
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(harness.sync(cache), 0.3)
+        assert not cache.status.is_in_sync
+        assert await listed(cache, uid) == {"a", "b"}
+
+        clock.monotonic_shift = 600
+        await harness.sync(cache)
+        assert await listed(cache, uid) == {"b"}
+
+
+async def test_slow_list_sees_one_snapshot(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    split_ids = numbered(2500)
+    await harness.publish(uid, *split_ids)
+    async with (
+        harness.synced_cache() as cache,
+        aclosing(read(cache, RPCS["ListSplits"], list_request(uid))) as messages,
+    ):
+        splits = json.loads((await anext(messages)).splits_serialized_json)
+        assert len(splits) < len(split_ids)
+        await harness.publish(uid, "merged", replaced=split_ids)
+        await harness.sync(cache)
+        assert await listed(cache, uid) == {"merged"}
+        await harness.sync(cache)
+        async for message in messages:
+            splits += json.loads(message.splits_serialized_json)
+    assert sorted(split["split_id"] for split in splits) == split_ids
+
+
+async def test_malformed_input_does_not_invalidate_cache(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    broken_uid = await harness.create_index("broken")
+    await harness.publish(uid, "a")
+    await harness.publish(broken_uid, "b")
+    await harness.execute("UPDATE splits SET tags = '{x,NULL}'")
+    await harness.execute("UPDATE indexes SET index_metadata_json = '[' WHERE index_id = 'broken'")
+    await harness.execute(
+        "UPDATE splits SET split_metadata_json = $1 WHERE split_id = 'b'",
+        '{"footer_offsets":{"end":1}}',
+    )
+    async with harness.synced_cache() as cache:
+        reader = cache.reader
+        indexes, _ = await response(cache, "IndexesMetadata", subrequests=[{"index_id": "logs\0"}])
+        assert not indexes
+        await harness.assert_matches_database(cache, broken_uid)
+        await harness.sync(cache)
+        await harness.assert_matches_database(cache, uid)
+        assert cache.reader is reader
+
+
+async def test_lag_is_unknown_unless_measured_on_the_same_live_server(
+    harness: CacheHarness,
+) -> None:
+    harness.monitor.is_on_same_server = False
+    async with harness.running_cache() as cache:
+        await until(lambda: cache.status.is_available)
+        assert cache.status.freshness is None
+        harness.monitor.is_on_same_server = True
+        await harness.sync(cache)
+        harness.monitor.report = DatabaseReport(warnings=(Problem(ProblemCode.DATABASE_DIVERGED),))
+        await until(lambda: cache.status.freshness is None)

@@ -1,0 +1,159 @@
+"""Differences that polling cannot see, and recovery after the database changes."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from pathlib import Path
+
+import pytest
+
+from proxy.cache import Cache, poller, store
+from proxy.postgres import read_query
+from tests.cache.support import CacheHarness, listed, numbered, until_listed
+from tests.postgres.support import Network
+from tests.support.pairs import QuickPair
+from tests.support.postgres import Credentials, Scratch, create_schema
+from tests.support.processes import PostgresPair
+from tests.support.waiting import until
+
+
+async def reconcile(harness: CacheHarness, cache: Cache) -> None:
+    """Wait for a reconciliation that starts after everything committed so far."""
+    await harness.sync(cache)
+    now = time.time()
+    await until(lambda: cache.status.last_reconciliation > now)
+
+
+@pytest.mark.parametrize("range_size", [7, 1000])
+async def test_manual_edits_are_gone_after_one_reconciliation(
+    harness: CacheHarness, range_size: int
+) -> None:
+    uids = [await harness.create_index(index_id) for index_id in ("logs", "traces")]
+    for uid in uids:
+        await harness.stage(uid, "000010-staged")
+        await harness.publish(uid, *numbered(30))
+    await harness.execute("UPDATE splits SET update_timestamp = '2001-01-01'")
+    async with harness.synced_cache(reconcile_interval=0.2, range_size=range_size) as cache:
+        await harness.execute("DELETE FROM splits WHERE split_id IN ('000000', '000029')")
+        await harness.execute("UPDATE splits SET delete_opstamp = 7 WHERE split_id = '000014'")
+        await harness.execute(
+            "UPDATE splits SET split_state = 'Published' WHERE split_state = 'Staged'"
+        )
+        await reconcile(harness, cache)
+        for uid in uids:
+            await harness.assert_matches_database(cache, uid)
+        assert cache.status.repaired_rows == 8
+
+
+async def test_sort_order_may_differ_between_postgresql_and_sqlite(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The embedded PostgreSQL has no linguistic collations, so change the order in SQLite instead.
+    def read_case_insensitive_schema(package: str, name: str) -> str:
+        return re.sub(r"split_id +TEXT", "split_id TEXT COLLATE NOCASE", read_query(package, name))
+
+    monkeypatch.setattr(store, "read_query", read_case_insensitive_schema)
+    uid = await harness.create_index()
+    await harness.stage(uid, "Z")
+    await harness.execute("UPDATE splits SET update_timestamp = '2001-01-01'")
+    await harness.publish(uid, *"aBcDeFgHiJkL")
+    async with harness.synced_cache(reconcile_interval=0.2, range_size=3) as cache:
+        await harness.execute("DELETE FROM splits WHERE split_id IN ('c', 'J')")
+        await harness.execute("UPDATE splits SET split_state = 'Published' WHERE split_id = 'Z'")
+        await reconcile(harness, cache)
+        assert await listed(cache, uid) == set("aBDeFgHikLZ")
+        assert cache.status.repaired_rows == 3
+
+
+async def test_paged_repair_is_atomic_under_concurrent_merges(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    split_ids = numbered(200)
+    await harness.publish(uid, *split_ids)
+    async with harness.synced_cache():
+        pass
+    await harness.execute("UPDATE splits SET delete_opstamp = 1")
+    await harness.pair.wait_caught_up()
+
+    async def replace_splits() -> None:
+        """Move splits from the end of the key order to its start, across the repair's position."""
+        for split_id in reversed(split_ids[-30:]):
+            await harness.publish(uid, f"0-{split_id}", replaced=[split_id])
+            await harness.write("DeleteSplits", index_uid=uid, split_ids=[split_id])
+        await harness.sync(cache)
+
+    async with harness.running_cache(range_size=5) as cache:
+        await until(lambda: cache.status.is_available)
+        writer = asyncio.create_task(replace_splits())
+        while not writer.done():
+            assert len(await listed(cache, uid)) == 200
+            await asyncio.sleep(0.005)
+        await writer
+        await harness.assert_matches_database(cache, uid)
+
+
+async def test_flood_of_publishes_is_left_to_the_reconciler(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(poller, "MAX_FETCHED_SPLITS", 50)
+    uid = await harness.create_index()
+    await harness.publish(uid, "a")
+    async with harness.synced_cache(range_size=30) as cache:
+        await harness.publish(uid, *numbered(100))
+        await harness.sync(cache)
+        await harness.assert_matches_database(cache, uid)
+        assert cache.status.repaired_rows == 100
+
+
+async def test_syncs_with_only_the_select_privilege(
+    pg: PostgresPair, migrated_database: Scratch, readonly_user: Credentials, tmp_path: Path
+) -> None:
+    _, standby_uri = migrated_database.uris_as(readonly_user)
+    async with CacheHarness(pg, migrated_database.name, tmp_path, standby_uri) as harness:
+        uid = await harness.create_index()
+        async with harness.synced_cache() as cache:
+            await harness.publish(uid, "a")
+            await until_listed(cache, uid, {"a"})
+
+
+async def test_database_restart_restore_and_failover(tmp_path: Path) -> None:
+    async with QuickPair() as pair:
+        await pair.create_database("quickwit")
+        await create_schema(pair.primary_uri("quickwit"))
+        await pair.wait_caught_up()
+        async with CacheHarness(pair, "quickwit", tmp_path) as harness:
+            restored_uid = await harness.create_index("restored")
+            uid = await harness.create_index()
+            await harness.publish(uid, "a", "b")
+        await pair.create_database("backup", template="quickwit")
+
+        async with (
+            Network(pair.standby_uri("quickwit")).run() as network,
+            CacheHarness(pair, "quickwit", tmp_path, network.uri) as harness,
+            harness.synced_cache(reconnect_interval=0.1) as cache,
+        ):
+            # A restart transfers only the difference.
+            await pair.standby.kill()
+            await harness.publish(uid, "c")
+            await until(lambda: cache.status.problem)
+            assert await listed(cache, uid) == {"a", "b"}
+            await pair.standby.start()
+            await until_listed(cache, uid, {"a", "b", "c"})
+            assert cache.status.repaired_rows <= 1
+
+            # A template copy is renamed into place. Its rows all have old transaction IDs.
+            await harness.write("DeleteIndex", index_uid=restored_uid)
+            await until(lambda: cache.status.index_count == 1)
+            await pair.drop_database("quickwit")
+            await pair.primary.execute("ALTER DATABASE backup RENAME TO quickwit")
+            await until_listed(cache, uid, {"a", "b"})
+            await harness.assert_matches_database(cache, restored_uid)
+
+            # The host name moves to another server while the cache's connection stays open.
+            network.targets = [network.target(pair.primary_uri())]
+            await pair.promote()
+            await harness.publish(uid, "d")
+            connection = await harness.standby.database.connect()
+            await until_listed(cache, uid, {"a", "b", "d"})
+            await connection.close()

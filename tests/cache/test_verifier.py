@@ -1,0 +1,122 @@
+"""Row-by-row verification of the cache."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import sqlite3
+from contextlib import aclosing, closing, suppress
+
+import pytest
+
+from proxy import errors
+from proxy.cache import Cache
+from proxy.cache.events import DifferenceKind, RowDifference, VerifyProgress
+from tests.cache.support import CacheHarness, numbered
+from tests.support.documents import uid_text
+from tests.support.waiting import until
+
+# None of these edits changes a stored version.
+TAMPER = """
+    BEGIN IMMEDIATE;
+    DELETE FROM splits WHERE split_id = '000001';
+    CREATE TEMP TABLE forged AS SELECT * FROM splits WHERE split_id = '000002';
+    UPDATE forged SET split_id = 'forged';
+    INSERT INTO splits SELECT * FROM forged;
+    UPDATE forged SET index_uid = 'orphan:0';
+    INSERT INTO splits SELECT * FROM forged;
+    UPDATE splits SET range_end = 1 WHERE split_id = '000008';
+    UPDATE documents SET document = CAST(replace(document, '000015', '999999') AS BLOB);
+    DELETE FROM documents WHERE instr(document, '"000016"');
+    DELETE FROM indexes WHERE index_id = 'traces';
+    UPDATE indexes SET document = CAST('{}' AS BLOB);
+    INSERT INTO indexes VALUES ('forged:0', 'forged', 1, NULL, '{}');
+    COMMIT;
+"""
+
+
+async def differences(cache: Cache) -> set[RowDifference]:
+    return {event async for event in cache.verify() if isinstance(event, RowDifference)}
+
+
+@pytest.mark.parametrize("range_size", [6, 1000])
+async def test_finds_and_repairs_deleted_added_and_altered_rows(
+    harness: CacheHarness, range_size: int
+) -> None:
+    uid = await harness.create_index()
+    other_uid = await harness.create_index("traces")
+    await harness.publish(uid, *numbered(20))
+    async with harness.synced_cache(range_size=range_size) as cache:
+        with closing(sqlite3.connect(harness.file)) as connection:
+            connection.executescript(TAMPER)
+        assert await differences(cache) == {
+            RowDifference(DifferenceKind.MISSING, uid_text(uid), "000001"),
+            RowDifference(DifferenceKind.EXTRA, uid_text(uid), "forged"),
+            RowDifference(DifferenceKind.EXTRA, "orphan:0", "forged"),
+            RowDifference(DifferenceKind.ALTERED, uid_text(uid), "000008"),
+            RowDifference(DifferenceKind.ALTERED, uid_text(uid), "000015"),
+            RowDifference(DifferenceKind.ALTERED, uid_text(uid), "000016"),
+            RowDifference(DifferenceKind.MISSING, uid_text(other_uid)),
+            RowDifference(DifferenceKind.ALTERED, uid_text(uid)),
+            RowDifference(DifferenceKind.EXTRA, "forged:0"),
+        }
+        await harness.sync(cache)
+        await harness.assert_matches_database(cache, uid)
+        await harness.assert_matches_database(cache, other_uid)
+        events = [event async for event in cache.verify()]
+        assert all(isinstance(event, VerifyProgress) for event in events)
+        assert events[-1] == VerifyProgress(checked_rows=22, total_rows=22)
+
+
+async def test_reports_nothing_under_concurrent_writes(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    await harness.publish(uid, *numbered(10), "merged-0")
+
+    async def write_continuously() -> None:
+        for number in itertools.count(1):
+            previous = f"merged-{number - 1}"
+            await harness.publish(uid, f"merged-{number}", "expired", replaced=[previous])
+            await harness.set_commit_timeout(uid, number)
+            temporary_uid = await harness.create_index("temporary")
+            await harness.publish(temporary_uid, "a")
+            await harness.write("MarkSplitsForDeletion", index_uid=uid, split_ids=["expired"])
+            await harness.write("DeleteSplits", index_uid=uid, split_ids=[previous, "expired"])
+            await harness.write("DeleteIndex", index_uid=temporary_uid)
+
+    async with (
+        harness.synced_cache(range_size=8, overlap=4, poll_interval=0.01) as cache,
+        asyncio.TaskGroup() as tasks,
+    ):
+        writer = tasks.create_task(write_continuously())
+        for _ in range(20):
+            assert await differences(cache) == set()
+        writer.cancel()
+
+
+async def test_runs_one_at_a_time_and_fails_with_sync(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    await harness.publish(uid, *numbered(5))
+    async with harness.synced_cache(range_size=1) as cache:
+        async with aclosing(cache.verify()) as events:
+            await anext(events)
+            with pytest.raises(errors.Unavailable, match="already running"):
+                await differences(cache)
+            # A stalled caller does not hold up sync.
+            await harness.sync(cache)
+
+        async def can_run_again() -> bool:
+            with suppress(errors.Unavailable):
+                return await differences(cache) == set()
+            return False
+
+        await until(can_run_again)
+
+        events = cache.verify()
+        await anext(events)
+        await harness.execute("ALTER TABLE splits RENAME TO unreadable")
+        await harness.pair.wait_caught_up()
+        with pytest.raises(errors.Unavailable, match="interrupted"):
+            async for _ in events:
+                pass
+        with pytest.raises(errors.Unavailable, match="does not exist"):
+            await differences(cache)

@@ -1,0 +1,251 @@
+"""Writers and readers for the fault-injection test, which record everything that they do."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import math
+import random
+import time
+import urllib.request
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from http.client import HTTPException
+
+import grpc
+from google.protobuf.message import Message
+from prometheus_client.parser import text_string_to_metric_families
+
+from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.proto.quickwit.common_pb2 import IndexUid
+from proxy.routing.consistency import CACHE, LAG
+from proxy.rpcs import RPCS
+from tests.cache.history import IndexHistory, SearchView, Write
+from tests.cache.support import MetastoreWriter, decompress_indexes, list_request, response
+from tests.support.documents import index_config, uid_text
+from tests.support.processes import NodeProcess
+
+# Responses report their lag in whole milliseconds.
+LAG_RESOLUTION_SECONDS = 0.001
+LAST_RECONCILIATION = "metastore_proxy_cache_last_reconciliation_timestamp_seconds"
+
+
+def revision_of(config: dict) -> int:
+    """Return the setting that the workload uses as a revision counter."""
+    return config["indexing_settings"]["commit_timeout_secs"]
+
+
+class RecordedIndex:
+    """An index whose writes are sequential and recorded in `history`.
+
+    Like Quickwit's own nodes, it writes directly to the database and sends no heartbeat.
+    """
+
+    def __init__(self, writer: MetastoreWriter, uid: IndexUid, rng: random.Random) -> None:
+        self.uid = uid
+        self.history = IndexHistory()
+        created = SearchView(revision=revision_of(index_config()))
+        self.history.writes.append(Write(created, committed_at=time.monotonic()))
+        self._writer = writer
+        self._rng = rng
+        self._counter = itertools.count(1000)
+        self._garbage: list[str] = []
+
+    async def write_randomly(self) -> None:
+        """Perform one random write."""
+        weights = {
+            self.publish: 8,
+            self.merge: 4,
+            self.stage: 1,
+            self.mark: 1,
+            self.delete_by_hand: 1,
+            self.collect_garbage: 3,
+            self.update_opstamp: 1,
+            self.update_metadata: 1,
+        }
+        (write,) = self._rng.choices(list(weights), list(weights.values()))
+        await write()
+
+    async def stage(self, prefix: str = "new") -> list[str]:
+        """Stage two splits."""
+        split_ids = [f"{prefix}-{next(self._counter)}" for _ in range(2)]
+        await self._writer.stage(self.uid, *split_ids)
+        return split_ids
+
+    async def publish(self, staged: list[str] | None = None, replaced: Sequence[str] = ()) -> None:
+        """Publish splits, staging new ones by default."""
+        staged = staged or await self.stage()
+        state = self.history.state
+        published = state.published.difference(replaced).union(staged)
+        call = self._call("PublishSplits", staged_split_ids=staged, replaced_split_ids=replaced)
+        await self._record(Write(replace(state, published=published)), call)
+        self._garbage += replaced
+
+    async def merge(self, staged: list[str] | None = None) -> None:
+        """Replace some published splits."""
+        await self.publish(staged or await self.stage("merged"), self._sample(7))
+
+    async def mark(self) -> None:
+        """Mark some published splits for deletion."""
+        split_ids = self._sample(2)
+        await self._remove(split_ids, self._call("MarkSplitsForDeletion", split_ids=split_ids))
+        # A merge whose inputs and outputs are all deleted would count as a delete, not a merge.
+        self._garbage += [split_id for split_id in split_ids if split_id.startswith("new")]
+
+    async def delete_by_hand(self) -> None:
+        """Delete a published split with SQL, which leaves no trace for the poller."""
+        split_ids = self._sample(1, prefix="new")
+        sql = "DELETE FROM splits WHERE index_uid = $1 AND split_id = ANY($2)"
+        await self._remove(split_ids, self._writer.execute(sql, uid_text(self.uid), split_ids))
+
+    async def collect_garbage(self) -> None:
+        """Delete marked splits, without any grace period."""
+        await self._call("DeleteSplits", split_ids=self._garbage)
+        self._garbage = []
+
+    async def update_opstamp(self) -> None:
+        """Rewrite some published splits."""
+        await self._call(
+            "UpdateSplitsDeleteOpstamp",
+            split_ids=self._sample(3),
+            delete_opstamp=next(self._counter),
+        )
+
+    async def update_metadata(self) -> None:
+        """Advance the revision in the index metadata."""
+        revision = next(self._counter)
+        write = Write(replace(self.history.state, revision=revision))
+        await self._record(write, self._writer.set_commit_timeout(self.uid, revision))
+
+    async def delete(self) -> None:
+        """Delete the index."""
+        await self._record(Write(SearchView()), self._call("DeleteIndex"))
+
+    async def reload(self) -> None:
+        """Record the actual state, after a failure that may have lost commits."""
+        primary = self._writer.primary
+        metadata_json = await primary.database.fetchval(
+            "SELECT index_metadata_json FROM indexes WHERE index_uid = $1", uid_text(self.uid)
+        )
+        splits = await response(primary, "ListSplits", query_json=list_request(self.uid).query_json)
+        state = SearchView(
+            frozenset(split["split_id"] for split in splits),
+            revision_of(json.loads(metadata_json)["index_config"]) if metadata_json else None,
+        )
+        self.history.writes.append(Write(state, committed_at=time.monotonic()))
+        self._garbage = []
+
+    def _sample(self, count: int, prefix: str = "") -> list[str]:
+        published = sorted(self.history.state.published)
+        candidates = [split_id for split_id in published if split_id.startswith(prefix)]
+        return self._rng.sample(candidates, min(count, len(candidates)))
+
+    async def _call(self, rpc: str, **fields: object) -> None:
+        await self._writer.write(rpc, index_uid=self.uid, **fields)
+
+    async def _remove(self, split_ids: list[str], call: Awaitable[None]) -> None:
+        state = self.history.state
+        remaining = replace(state, published=state.published.difference(split_ids))
+        await self._record(Write(remaining, marked=frozenset(split_ids)), call)
+
+    async def _record(self, write: Write, call: Awaitable[None]) -> None:
+        self.history.writes.append(write)
+        await call
+        write.committed_at = time.monotonic()
+
+
+class RecordingReader:
+    """Reads from one node and keeps every response until `check` is called.
+
+    Attributes:
+        cached_as_of: The time up to which the latest cached response claimed to be complete.
+        reconciled_as_of: A finished reconciliation has covered all writes before this time.
+    """
+
+    def __init__(self, node: NodeProcess) -> None:
+        self.node = node
+        self.cached_as_of = -math.inf
+        self.reconciled_as_of = -math.inf
+        self.response_count = 0
+        self.cached_response_count = 0
+        self._pending_checks: list[Callable[[], None]] = []
+
+    async def run(self, indexes: Callable[[], list[RecordedIndex]]) -> None:
+        """Read the indexes in turn until canceled. Requests may fail, but must not be wrong."""
+        options = [(f"grpc.{name}_reconnect_backoff_ms", 100) for name in ("initial", "max")]
+        async with grpc.aio.insecure_channel(self.node.address, options) as channel:
+            while True:
+                for index in indexes():
+                    try:
+                        await self._read_splits(channel, index)
+                        await self._read_metadata(channel, index)
+                    except grpc.aio.AioRpcError:
+                        await asyncio.sleep(0.05)
+                    await asyncio.sleep(0.02)
+
+    def check(self) -> None:
+        """Check the responses so far. The histories must be up to date."""
+        for check in self._pending_checks:
+            try:
+                check()
+            except AssertionError as error:
+                raise AssertionError(
+                    f"{self.node.node_id}: {error}\n{self.node.log_tail()}"
+                ) from None
+        self._pending_checks.clear()
+
+    async def has_reconciled_since(self, unix_time: float) -> bool:
+        """Return whether the node has finished a reconciliation that started after this time."""
+
+        def scrape() -> str:
+            url = f"http://{self.node.host}:{self.node.rest_port}/metrics"
+            with urllib.request.urlopen(url, timeout=10) as page:
+                return page.read().decode()
+
+        try:
+            families = text_string_to_metric_families(await asyncio.to_thread(scrape))
+        except (OSError, HTTPException):
+            return False
+        return any(
+            sample.name == LAST_RECONCILIATION and sample.value > unix_time
+            for family in families
+            for sample in family.samples
+        )
+
+    async def _read_splits(self, channel: grpc.aio.Channel, index: RecordedIndex) -> None:
+        reconciled_as_of = self.reconciled_as_of
+        messages, as_of = await self._call(channel, "ListSplits", list_request(index.uid))
+        split_ids = [
+            split["split_id"]
+            for message in messages
+            for split in json.loads(message.splits_serialized_json)
+        ]
+        self._pending_checks.append(
+            partial(index.history.check_splits, split_ids, as_of, min(as_of, reconciled_as_of))
+        )
+
+    async def _read_metadata(self, channel: grpc.aio.Channel, index: RecordedIndex) -> None:
+        request = pb.ListIndexesMetadataRequest(index_id_patterns=[index.uid.index_id])
+        (message,), as_of = await self._call(channel, "ListIndexesMetadata", request)
+        documents = decompress_indexes(message)
+        revision = revision_of(documents[0]["index_config"]) if documents else None
+        self._pending_checks.append(partial(index.history.check_revision, revision, as_of))
+
+    async def _call(
+        self, channel: grpc.aio.Channel, rpc_name: str, request: Message
+    ) -> tuple[list[Message], float]:
+        """Return a response's messages, and the time up to which it claims to be complete."""
+        rpc = RPCS[rpc_name]
+        method = channel.unary_stream(rpc.path, response_deserializer=rpc.response_type.FromString)
+        sent_at = time.monotonic()
+        call = method(request.SerializeToString(), timeout=3)
+        messages = [message async for message in call]
+        trailers = dict(await call.trailing_metadata())
+        as_of = sent_at - float(trailers.get(LAG, "inf")) - LAG_RESOLUTION_SECONDS
+        self.response_count += 1
+        if CACHE in trailers:
+            self.cached_response_count += 1
+            self.cached_as_of = as_of
+        return messages, as_of
