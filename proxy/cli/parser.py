@@ -171,7 +171,7 @@ def _add_status(parser: argparse.ArgumentParser) -> None:
       metastore-proxy status                           the node of QW_CONFIG, or 127.0.0.1:7280
       metastore-proxy status --node replica-1:7280     by its REST port
       metastore-proxy status --watch                   again every 2 s, until Ctrl-C
-      metastore-proxy status --json | jq -r '.findings[].text'
+      metastore-proxy status --json | jq -r '.diagnostics[].text'
 
     exit status: 0 the node is ready and no call fails, 1 otherwise, 2 wrong usage
     """

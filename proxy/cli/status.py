@@ -13,7 +13,8 @@ import msgspec
 
 from proxy.addresses import join_address, parse_target
 from proxy.config import ConfigError, NodeConfig, config_path, load_config
-from proxy.status.model import ERROR, Status, render_text
+from proxy.status.model import Status
+from proxy.status.text import render_text
 
 _TIMEOUT: Final = 5.0
 _PAUSE: Final = 2.0
@@ -35,8 +36,7 @@ async def run(options: Namespace) -> int:
         await asyncio.sleep(_PAUSE)
     text, status = await asyncio.to_thread(_read, connection, as_json=options.json)
     sys.stdout.write(f"{text}\n")
-    fails = any(finding.severity == ERROR for finding in status.findings)
-    return int(fails or not status.is_ready)
+    return 0 if status.is_healthy else 1
 
 
 def _connection(node: str | None, config: NodeConfig) -> http.HTTPConnection:

@@ -45,7 +45,7 @@ class MembershipDiscovery:
     @property
     def no_primary_reason(self) -> str:
         """Why there may be no primary."""
-        return self._membership.why_alone or (
+        return self._membership.isolation_reason or (
             "no ready member of the cluster has the service `metastore`"
         )
 

@@ -1,4 +1,4 @@
-"""The node as a member of its cluster: what it publishes, and what it knows of the others."""
+"""A node's cluster membership: the keys it publishes and its view of the other members."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Mapping, Sequence
+from enum import Enum, auto
 from typing import Final
 
 from proxy import __version__
@@ -16,109 +17,132 @@ from proxy.gossip.advertised_address import find_advertise_address, resolve_sett
 from proxy.gossip.agent import GossipAgent, ViewListener
 from proxy.gossip.members import MemberSnapshot
 from proxy.gossip.misconfiguration import MisconfigurationDetector
-from proxy.gossip.searcher_fallback import SearcherFallback
+from proxy.gossip.reports import MemberReport
+from proxy.gossip.searcher_fallback import SearcherFallback, needs_placeholder
 from proxy.gossip.view import ClusterView, MemberView, is_loopback, member_status
+from proxy.problems import Problem, ProblemCode
 from proxy.replication.heartbeat import Heartbeat, HeartbeatWriter
 from proxy.roles import Role
 
 log = logging.getLogger(__name__)
 
-# Gossip intervals until all others know that a node is not ready.
-_SPREADING_INTERVALS: Final = 2.0
-# Peers send something in each interval. After so many silent ones a node has no peers.
-_SILENT_INTERVALS: Final = 5.0
+# Gossip intervals until a change has reached all members.
+_PROPAGATION_INTERVALS: Final = 2.0
+# Peers send a message every interval. After this many without one, the node has no peers.
+_ISOLATION_INTERVALS: Final = 5.0
+
+
+class Availability(Enum):
+    """Whether a node can serve requests.
+
+    Attributes:
+        READY: It can.
+        NOT_READY: It cannot.
+        DATABASE_OUTAGE: It is a primary node that has lost its database. Quickwit still sees it as
+            ready while no other primary node is, so that searchers can start.
+    """
+
+    READY = auto()
+    NOT_READY = auto()
+    DATABASE_OUTAGE = auto()
 
 
 class Membership:
-    """A node's membership from `open` to `close`. Without `proxy.gossip` it knows only itself."""
+    """A node's membership in its cluster. With gossip disabled, it is the only member.
+
+    Attributes:
+        gossip_address: The advertised `ip:port`. Empty before `open` and without gossip.
+        view: The current members, or None before `open`.
+    """
 
     def __init__(self, config: NodeConfig) -> None:
+        self.gossip_address = ""
+        self.view: ClusterView | None = None
         self._config = config
         self._generation = time.time_ns()
         self._agent: GossipAgent | None = None
         self._detector: MisconfigurationDetector | None = None
         self._listeners: list[ViewListener] = []
-        self._logged_warnings: tuple[str, ...] = ()
-        self._is_ready = False
-        self._status_keys = _status_keys(config.role, ready=False, lag=None)
-        self._searcher_fallback: SearcherFallback | None = None
-        self._searcher_fallback_id = f"{config.node_id}-reads"
-        self._searcher_fallback_timer: asyncio.TimerHandle | None = None
-        # `ip:port`, "" without gossip and before `open`.
-        self.gossip_address = ""
-        # The cluster as this node knows it now; None before `open`.
-        self.view: ClusterView | None = None
+        self._logged_conflicts: tuple[Problem, ...] = ()
+        self._availability = Availability.NOT_READY
+        self._lag: float | None = None
+        self._fallback: SearcherFallback | None = None
+        self._fallback_id = f"{config.node_id}-reads"
+        self._fallback_timer: asyncio.TimerHandle | None = None
 
     @property
-    def warnings(self) -> tuple[str, ...]:
-        """What is wrong with the configuration of this node and others; each says what to do."""
+    def problems(self) -> tuple[Problem, ...]:
+        """All current problems with the node's membership."""
+        problems = list(self.conflicts)
+        if (reason := self.isolation_reason) is not None:
+            problems.append(Problem(ProblemCode.NO_PEERS, reason))
+        if self._fallback is not None and self._fallback.problem is not None:
+            problems.append(self._fallback.problem)
+        return tuple(problems)
+
+    @property
+    def conflicts(self) -> tuple[Problem, ...]:
+        """Conflicts between the configurations of the cluster's nodes."""
         if self._detector is None or self.view is None:
             return ()
-        return self._detector.warnings(self.view, time.monotonic())
+        return self._detector.problems(self.view, time.monotonic())
 
     @property
-    def why_alone(self) -> str:
-        """Why this node has found no other member, and what to do.
-
-        "" when it has found one, and for a node that needs none and has no seeds.
-        """
-        view, config = self.view, self._config
-        if view is None or self._agent is None or not view.is_alone:
-            return ""
-        problem = self._agent.explain_silence()
-        needs_others = config.role is not Role.METASTORE and not config.proxy.search_only
-        if not problem and not needs_others:
-            return ""
-        problem = problem or "`peer_seeds` (or QW_PEER_SEEDS) names none"
-        if is_loopback(view.me.gossip_address) and "`127.0.0.1:" not in problem:
-            key, where = "listen_address", f"listens on {config.listen_address} only"
-            if config.advertise_address and config.advertise_address != config.listen_address:
-                key, where = "advertise_address", f"advertises {config.advertise_address}"
-            problem += (
-                f"; this node {where}: set `{key}` (or QW_{key.upper()}) to reach other hosts"
-            )
-        return f"no other member of cluster `{view.cluster_id}` was found: {problem}"
-
-    @property
-    def fallback_reason(self) -> str:
-        """Why searchers read from this node, which is no replica's; "" while they do not."""
-        return "" if self._searcher_fallback is None else self._searcher_fallback.reason
+    def isolation_reason(self) -> str | None:
+        """Why no other member was found, or None if one was or none is expected."""
+        if self.view is None or self._agent is None or not self.view.is_alone:
+            return None
+        config = self._config
+        seed_failures = self._agent.explain_silence()
+        needs_peers = config.role is not Role.METASTORE and not config.proxy.search_only
+        if not seed_failures and not needs_peers:
+            return None
+        reason = seed_failures or "`peer_seeds` (or QW_PEER_SEEDS) lists no other node"
+        if is_loopback(self.gossip_address) and not _has_local_seed(config):
+            reason += f"; {_loopback_hint(config)}"
+        return f"no other member of cluster `{config.cluster_id}` was found: {reason}"
 
     @property
     def writer(self) -> HeartbeatWriter:
-        """What this node writes into its heartbeats. Complete after `open`."""
-        config, address = self._config, self.gossip_address
-        return HeartbeatWriter(config.node_id, config.cluster_id, self._generation, address)
+        """The identity that this node writes into heartbeats. Incomplete before `open`."""
+        return HeartbeatWriter(
+            self._config.node_id, self._config.cluster_id, self._generation, self.gossip_address
+        )
 
     @property
-    def spreading_time(self) -> float:
-        """Seconds until all others know a change of this node; 0 when there are no others."""
+    def propagation_time(self) -> float:
+        """Seconds until a change has reached all other members, or 0 if there are none."""
         interval = self._config.gossip_interval
-        # Not by live members: a new member receives gossip before it knows that its peers live.
-        is_alone = self._agent is None or self._agent.silence > _SILENT_INTERVALS * interval
-        return 0.0 if is_alone else _SPREADING_INTERVALS * interval
+        # The view is not enough: a new member receives gossip before it considers its peers live.
+        if self._agent is None or self._agent.silence > _ISOLATION_INTERVALS * interval:
+            return 0.0
+        return _PROPAGATION_INTERVALS * interval
 
     @property
     def member_counts(self) -> Mapping[str, int]:
-        """The numbers of members by state, for metrics; see `ClusterView.counts`."""
+        """The number of members in each state, as defined by `ClusterView.counts`."""
         return {} if self.view is None else self.view.counts()
 
     @property
     def event_counts(self) -> Mapping[str, int]:
-        """The events of gossip by name, for metrics."""
+        """Gossip event counters by name."""
         return {} if self._agent is None else self._agent.counters
 
     def subscribe(self, listener: ViewListener) -> None:
-        """Call `listener` now, if there is a view, and in this event loop after each change."""
+        """Call `listener` with the current view, if any, and on the event loop after changes."""
         self._listeners.append(listener)
         if self.view is not None:
             listener(self.view)
 
     async def open(self, *, grpc_port: int | None = None, rest_port: int | None = None) -> None:
-        """Find the address to advertise, and join the cluster. Idempotent.
+        """Determine the address to advertise and join the cluster. Idempotent.
 
-        The ports are the bound ones, by default those of the configuration. `Io`, saying what to
-        set, when there is no address or the gossip port cannot be bound.
+        Args:
+            grpc_port: The bound gRPC port, if it differs from the configured one.
+            rest_port: The bound HTTP port, likewise.
+
+        Raises:
+            Io: There is no address to advertise, or the gossip port cannot be bound.
         """
         if self.view is not None:
             return
@@ -127,17 +151,17 @@ class Membership:
         advertise = await find_advertise_address(
             config.advertise_address, listen, config.peer_seeds
         )
-        grpc = join_address(str(advertise), grpc_port or config.grpc_listen_port)
-        rest = join_address(str(advertise), rest_port or config.rest_listen_port)
-        own_keys = initial_keys(config, grpc=grpc, rest=rest) | self._status_keys
+        node_keys = initial_keys(
+            config,
+            grpc=join_address(str(advertise), grpc_port or config.grpc_listen_port),
+            rest=join_address(str(advertise), rest_port or config.rest_listen_port),
+        )
         if config.proxy.gossip:
-            members = {config.node_id: own_keys}
+            members = {config.node_id: node_keys | self._status_keys()}
             if config.role is Role.METASTORE and config.proxy.searcher_fallback:
-                self._searcher_fallback = SearcherFallback(time.monotonic())
-                members[self._searcher_fallback_id] = own_keys | {
+                self._fallback = SearcherFallback(time.monotonic())
+                members[self._fallback_id] = node_keys | {
                     keys.ENABLED_SERVICES: Role.READ_REPLICA.value,
-                    # So no node of this project takes it for a replica's.
-                    keys.ROLE: Role.ROUTER.value,
                     keys.SEARCHER_FALLBACK: config.node_id,
                 }
             self._agent = GossipAgent(
@@ -152,126 +176,162 @@ class Membership:
             self._on_view(self._agent.view)
             self._agent.open()
         else:
-            self._show_own_view(own_keys)
-        discovery_time = 2.0 + 5.0 * config.gossip_interval
+            self._set_standalone_view(node_keys | self._status_keys())
+        discovery_time = 2.0 + _ISOLATION_INTERVALS * config.gossip_interval
         self._detector = MisconfigurationDetector(self.writer, discovery_time=discovery_time)
 
     async def close(self) -> None:
-        """Leave the cluster; the others notice the silence. Idempotent."""
-        if self._searcher_fallback_timer is not None:
-            self._searcher_fallback_timer.cancel()
+        """Stop gossiping, after which the other members time this one out. Idempotent."""
+        if self._fallback_timer is not None:
+            self._fallback_timer.cancel()
         if self._agent is not None:
             await self._agent.close()
 
-    def publish(self, ready: bool, lag: float | None) -> None:
-        """Publish whether the node takes calls, and the lag of a replica in seconds.
+    def publish(self, availability: Availability, lag: float | None) -> None:
+        """Publish the node's readiness and, for a replica node, its lag in seconds.
 
-        A change is sent at once. A lag of None is unknown.
+        Changes are sent immediately. Call this periodically even if nothing has changed, because
+        the effect of `DATABASE_OUTAGE` depends on time.
         """
-        status_keys = _status_keys(self._config.role, ready, lag)
-        if status_keys == self._status_keys:
-            return
-        self._is_ready, self._status_keys = ready, status_keys
+        self._availability = availability
+        self._lag = lag
         if self._agent is not None:
-            self._agent.set_keys(self._status_keys)
-            self._update_searcher_fallback()
+            self._advertise()
         elif self.view is not None:
-            self._show_own_view({**self.view.me.keys, **self._status_keys})
+            node_keys = {**self.view.me.keys, **self._status_keys()}
+            if node_keys != self.view.me.keys:
+                self._set_standalone_view(node_keys)
 
-    def note_heartbeat(self, heartbeat: Heartbeat, age: float) -> None:
-        """Compare the heartbeat in the database with this node's configuration.
-
-        `age` is seconds of the database's clock. New warnings are logged.
-        """
-        if self._detector is not None and not self._config.proxy.search_only:
-            # A cluster that only searches reads the database of another one.
-            self._detector.record_heartbeat(heartbeat, age, time.monotonic())
-            self._log_warnings()
-
-    def publish_findings(self, text: str) -> None:
-        """Publish what this node finds wrong, for the status pages of the others."""
+    def publish_report(self, report: MemberReport) -> None:
+        """Publish the node's report for the status pages of the other nodes."""
         if self._agent is not None:
-            self._agent.set_keys({keys.FINDINGS: text})
+            self._agent.set_keys(report.to_keys())
+
+    def record_heartbeat(self, heartbeat: Heartbeat, age: float) -> None:
+        """Check a database heartbeat that is `age` seconds old, and log any new conflict."""
+        # A search-only cluster is expected to read another cluster's database.
+        if self._detector is not None and not self._config.proxy.search_only:
+            self._detector.record_heartbeat(heartbeat, age, time.monotonic())
+            self._log_conflicts()
 
     async def snapshot(self) -> list[MemberSnapshot]:
-        """Return the keys of all members, for `FetchClusterState`; none without gossip."""
+        """Return the keys of all members for `FetchClusterState`. Empty without gossip."""
         return [] if self._agent is None else await self._agent.snapshot()
 
-    def _show_own_view(self, own_keys: Mapping[str, str]) -> None:
-        """Show a cluster of this node alone."""
-        status = member_status(own_keys, is_live=True, was_live=True)
-        node_id, now = self._config.node_id, time.monotonic()
-        me = MemberView(node_id, self._generation, "", status, now, own_keys, is_self=True)
-        self._on_view(ClusterView(self._config.cluster_id, (me,)))
+    def _status_keys(self) -> dict[str, str]:
+        is_serving = self._availability is Availability.READY
+        is_placeholder = (
+            self._availability is Availability.DATABASE_OUTAGE
+            and self.view is not None
+            and needs_placeholder(self.view, time.monotonic())
+        )
+        # Keys arrive in this order, so our nodes never mistake a placeholder for a working node.
+        status_keys = {
+            keys.SERVING: "true" if is_serving else "false",
+            keys.READINESS: keys.READY if is_serving or is_placeholder else keys.NOT_READY,
+        }
+        if self._config.role.is_read_only:
+            status_keys[keys.LAG_AT_MOST] = _lag_step(self._lag)
+        return status_keys
 
-    def _update_searcher_fallback(self) -> None:
-        """Stand in for the nodes of replicas, or cease to."""
-        if self._searcher_fallback is None or self._agent is None:
+    def _advertise(self) -> None:
+        if self._agent is None:
             return
-        if self._searcher_fallback_timer is not None:
-            self._searcher_fallback_timer.cancel()
-        before = self._searcher_fallback.reason
-        wait = self._searcher_fallback.update(
-            self._agent.view, time.monotonic(), is_ready=self._is_ready
-        )
-        reason = self._searcher_fallback.reason
-        if wait is not None:
-            loop = asyncio.get_running_loop()
-            self._searcher_fallback_timer = loop.call_later(wait, self._update_searcher_fallback)
-        self._agent.set_keys(
-            {keys.READINESS: keys.READY if reason else keys.NOT_READY}, self._searcher_fallback_id
-        )
-        if reason and not before:
-            # In a cluster that starts, or has no such nodes, nothing was lost.
-            level = logging.WARNING if self._searcher_fallback.had_replica else logging.INFO
-            log.log(level, "searchers read from the primary", extra={"reason": reason})
-        elif before and not reason and self._is_ready:
+        self._agent.set_keys(self._status_keys())
+        if self._fallback is not None:
+            self._update_fallback(self._agent, self._fallback)
+
+    def _update_fallback(self, agent: GossipAgent, fallback: SearcherFallback) -> None:
+        if self._fallback_timer is not None:
+            self._fallback_timer.cancel()
+        was_active = fallback.is_active
+        is_ready = self._availability is Availability.READY
+        delay = fallback.update(agent.view, time.monotonic(), is_ready=is_ready)
+        if delay is not None:
+            self._fallback_timer = asyncio.get_running_loop().call_later(delay, self._advertise)
+        readiness = keys.READY if fallback.is_active else keys.NOT_READY
+        agent.set_keys({keys.READINESS: readiness}, self._fallback_id)
+
+        if fallback.problem is not None and not was_active:
+            # The fallback is normal while a cluster is starting or has no replica nodes.
+            level = logging.WARNING if fallback.had_replica else logging.INFO
+            fields = {"reason": fallback.problem.detail}
+            log.log(level, "searchers read from the primary", extra=fields)
+        elif was_active and not fallback.is_active and is_ready:
             log.info("searchers read from replicas again")
+
+    def _set_standalone_view(self, node_keys: Mapping[str, str]) -> None:
+        member = MemberView(
+            node_id=self._config.node_id,
+            generation=self._generation,
+            gossip_address="",
+            status=member_status(node_keys, is_live=True, was_live=True),
+            since=time.monotonic(),
+            keys=node_keys,
+            is_self=True,
+        )
+        self._on_view(ClusterView(self._config.cluster_id, (member,)))
 
     def _on_view(self, view: ClusterView) -> None:
         self.view = view
-        self._log_warnings()
-        self._update_searcher_fallback()
+        self._log_conflicts()
+        self._advertise()
         for listener in self._listeners:
             listener(view)
 
-    def _log_warnings(self) -> None:
-        before, self._logged_warnings = self._logged_warnings, self.warnings
-        for warning in self._logged_warnings:
-            if warning not in before:
-                log.error(warning)
-
-
-def _status_keys(role: Role, ready: bool, lag: float | None) -> dict[str, str]:
-    """Return the keys that change while a node runs."""
-    found = {keys.READINESS: keys.READY if ready else keys.NOT_READY}
-    if role.is_read_only:
-        steps = (str(step) for step in keys.LAG_STEPS if lag is not None and lag <= step)
-        found[keys.LAG_AT_MOST] = next(steps, "unknown")
-    return found
+    def _log_conflicts(self) -> None:
+        conflicts = self.conflicts
+        for conflict in conflicts:
+            if conflict not in self._logged_conflicts:
+                log.error(conflict.detail)
+        self._logged_conflicts = conflicts
 
 
 def initial_keys(config: NodeConfig, *, grpc: str, rest: str) -> dict[str, str]:
-    """Return the keys of a node that starts, in the order in which they are written.
+    """Return a starting node's keys in the order in which they must be written.
 
-    Quickwit needs the services and the gRPC address in the first keys that it receives.
+    Quickwit requires the services and the gRPC address to be among the first keys it receives.
     """
     services: Sequence[str] = (config.role.value,)
     if config.role is Role.ROUTER:
         services = config.proxy.router.advertise_as
     elif config.proxy.search_only:
-        # Quickwit's searchers start only once a member offers the first.
+        # Searchers do not start until some member offers the `metastore` service.
         services = (Role.METASTORE.value, Role.READ_REPLICA.value)
-    own = {
+    node_keys = {
         keys.ENABLED_SERVICES: ",".join(services),
         keys.GRPC_ADVERTISE_ADDR: grpc,
         keys.READINESS: keys.NOT_READY,
     }
     if config.availability_zone:
-        own[keys.AVAILABILITY_ZONE] = config.availability_zone
-    return own | {
+        node_keys[keys.AVAILABILITY_ZONE] = config.availability_zone
+    return node_keys | {
         keys.STANDALONE_COMPACTORS: "false",
         keys.ROLE: config.role.value,
         keys.VERSION: __version__,
         keys.REST_ADVERTISE_ADDR: rest,
     }
+
+
+def _lag_step(lag: float | None) -> str:
+    for step in keys.LAG_STEPS:
+        if lag is not None and lag <= step:
+            return str(step)
+    return "unknown"
+
+
+def _has_local_seed(config: NodeConfig) -> bool:
+    """Return whether the cluster appears to run on one host, where loopback addresses work."""
+    return any(seed.startswith(("127.", "localhost", "[::1]")) for seed in config.peer_seeds)
+
+
+def _loopback_hint(config: NodeConfig) -> str:
+    if config.advertise_address and config.advertise_address != config.listen_address:
+        return (
+            f"this node advertises {config.advertise_address}: set `advertise_address` "
+            "(or QW_ADVERTISE_ADDRESS) to reach other hosts"
+        )
+    return (
+        f"this node listens on {config.listen_address} only: set `listen_address` "
+        "(or QW_LISTEN_ADDRESS) to reach other hosts"
+    )

@@ -1,7 +1,7 @@
-"""Finds out that nodes are configured in ways that do not fit together.
+"""Detection of nodes whose configurations conflict.
 
-There are two sources: gossip, and the heartbeat in the database, which every node on that database
-sees and which names the node that writes it.
+The evidence comes from gossip and from the database heartbeat, which identifies its writer to every
+node that uses the same database.
 """
 
 from __future__ import annotations
@@ -9,100 +9,126 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from proxy.gossip.reports import sanitize_name
 from proxy.gossip.view import ClusterView, is_loopback
+from proxy.problems import Problem, ProblemCode
 from proxy.replication.heartbeat import Heartbeat, HeartbeatWriter
 
-# Older heartbeats say nothing of now: a standby may replay those of earlier runs.
-MAX_HEARTBEAT_AGE: Final = 30.0
-# A node that has written no heartbeat for so long has stopped.
-WRITER_TIMEOUT: Final = 10.0
-# So many new heartbeats prove that a node runs: one may have been on its way when the node stopped.
+# Older heartbeats are ignored, because a standby may be replaying those of an earlier process.
+MAX_HEARTBEAT_AGE_SECONDS: Final = 30.0
+# A writer is considered stopped after this long without a new heartbeat.
+WRITER_TIMEOUT_SECONDS: Final = 10.0
+# One new heartbeat does not prove that its writer is running. It may have been in transit.
 _MIN_HEARTBEATS: Final = 2
 
 
 @dataclass(slots=True)
-class _OtherWriter:
-    """Another node that writes the heartbeat. Times are monotonic, `at` is the database's."""
+class _ObservedWriter:
+    """Another node that writes the heartbeat.
+
+    Attributes:
+        node: The writer's identity.
+        written_at: The time of its latest heartbeat, by the database's clock.
+        first_seen: When this node first saw it, in monotonic seconds.
+        last_seen: When this node last saw a new heartbeat from it.
+        heartbeats: The number of new heartbeats since `first_seen`.
+    """
 
     node: HeartbeatWriter
-    at: float
+    written_at: float
     first_seen: float
     last_seen: float
     heartbeats: int = 0
 
     def is_running(self, now: float) -> bool:
-        return self.heartbeats >= _MIN_HEARTBEATS and now - self.last_seen < WRITER_TIMEOUT
+        return self.heartbeats >= _MIN_HEARTBEATS and now - self.last_seen < WRITER_TIMEOUT_SECONDS
 
 
 class MisconfigurationDetector:
-    """Collects heartbeats of other nodes, and derives warnings from them and from gossip.
+    """Compares this node's identity with the heartbeat writer and the cluster's members.
 
-    `discovery_time` is how many seconds gossip may take to find a node. `now` is monotonic seconds.
+    Args:
+        identity: This node.
+        discovery_time: How long gossip may take to discover a node, in seconds.
     """
 
-    def __init__(self, own: HeartbeatWriter, *, discovery_time: float) -> None:
-        self._own = own
+    def __init__(self, identity: HeartbeatWriter, *, discovery_time: float) -> None:
+        self._identity = identity
         self._discovery_time = discovery_time
-        self._other: _OtherWriter | None = None
+        self._writer: _ObservedWriter | None = None
 
     def record_heartbeat(self, heartbeat: Heartbeat, age: float, now: float) -> None:
-        """Record the heartbeat that the database has now. `age` is seconds of its own clock."""
-        writer, other = heartbeat.writer, self._other
-        if writer is None or age > MAX_HEARTBEAT_AGE:
+        """Record the database's current heartbeat, which is `age` seconds old by its clock."""
+        node = heartbeat.writer
+        if age > MAX_HEARTBEAT_AGE_SECONDS:
             return
-        if writer.generation == self._own.generation:
-            self._other = None
-        elif other is None or other.node != writer:
-            self._other = _OtherWriter(writer, heartbeat.at, first_seen=now, last_seen=now)
-        elif heartbeat.at > other.at:
-            other.at, other.last_seen = heartbeat.at, now
-            other.heartbeats += 1
+        if node.generation == self._identity.generation:
+            self._writer = None
+        elif self._writer is None or self._writer.node != node:
+            self._writer = _ObservedWriter(node, heartbeat.at, first_seen=now, last_seen=now)
+        elif heartbeat.at > self._writer.written_at:
+            self._writer.written_at = heartbeat.at
+            self._writer.last_seen = now
+            self._writer.heartbeats += 1
 
-    def warnings(self, view: ClusterView, now: float) -> tuple[str, ...]:
-        """Return what is wrong now; each text says what to do."""
-        found = [_same_node_id(node_id) for node_id in view.duplicates]
-        found += [
-            f"the node at {peer} belongs to another cluster than `{view.cluster_id}`: give both "
-            "the same `cluster_id`, or remove it from `peer_seeds`"
-            for peer in view.refused_by
-        ]
-        found += [
-            f"node `{name}` has a loopback address, at which nodes on other hosts call themselves: "
-            "set its `listen_address` (or QW_LISTEN_ADDRESS), or its `advertise_address`"
-            for name in view.misplaced
-        ]
-        if self._other is not None and self._other.is_running(now):
-            found.append(self._about_writer(self._other, view, now))
-        return tuple(dict.fromkeys(filter(None, found)))
-
-    def _about_writer(self, other: _OtherWriter, view: ClusterView, now: float) -> str:
-        """Return what is wrong with another node on the same database; empty when nothing is."""
-        node, own = other.node, self._own
-        if node.node_id == own.node_id:
-            return _same_node_id(own.node_id)
-        about = f"node `{node.node_id}` uses the same database as `{own.node_id}`"
-        if node.cluster_id != own.cluster_id:
-            return (
-                f"{about}, but its `cluster_id` is `{node.cluster_id}` and not `{own.cluster_id}`: "
-                "give all nodes of a database the same (QW_CLUSTER_ID), or set `proxy.search_only` "
-                "where a cluster only searches"
+    def problems(self, view: ClusterView, now: float) -> tuple[Problem, ...]:
+        """Return the conflicts at monotonic time `now`. Each detail includes the fix."""
+        problems = [_duplicate_node_id(node_id) for node_id in view.duplicates]
+        for address in view.refused_by:
+            detail = (
+                f"the node at {address} is not in cluster `{view.cluster_id}`: use the same "
+                "`cluster_id` on both nodes, or remove it from `peer_seeds`"
             )
-        member = view.get(node.node_id)
-        is_known = member is not None and member.is_live
-        has_gossip = own.gossip_address and node.gossip_address
-        if is_known or not has_gossip or now - other.first_seen <= self._discovery_time:
-            return ""
-        if is_loopback(node.gossip_address) and not is_loopback(own.gossip_address):
-            advice = f"it listens on {node.gossip_address} only: set its `listen_address`"
-            return f"{about}, but other hosts do not find it: {advice} (or QW_LISTEN_ADDRESS)"
-        return (
-            f"{about}, but gossip does not find it: set `peer_seeds` (or QW_PEER_SEEDS) to "
-            f"[{node.gossip_address}], or `proxy.gossip: false` if the nodes are to stay apart"
+            problems.append(Problem(ProblemCode.CLUSTER_ID_MISMATCH, detail))
+        problems += [_loopback_address(node_id) for node_id in view.misplaced]
+        if self._writer is not None and self._writer.is_running(now):
+            conflict = self._check_writer(self._writer, view, now)
+            if conflict is not None and conflict not in problems:
+                problems.append(conflict)
+        return tuple(problems)
+
+    def _check_writer(
+        self, writer: _ObservedWriter, view: ClusterView, now: float
+    ) -> Problem | None:
+        local = self._identity
+        remote = writer.node
+        if remote.node_id == local.node_id:
+            return _duplicate_node_id(local.node_id)
+
+        prefix = f"node `{remote.node_id}` uses the same database as `{local.node_id}`"
+        if remote.cluster_id != local.cluster_id:
+            return Problem(
+                ProblemCode.CLUSTER_ID_MISMATCH,
+                f"{prefix}, but its `cluster_id` is `{remote.cluster_id}` instead of "
+                f"`{local.cluster_id}`: use the same `cluster_id` (or QW_CLUSTER_ID) on both, or "
+                "set `proxy.search_only` in a search-only cluster",
+            )
+
+        member = view.get(remote.node_id)
+        is_discovered = member is not None and member.is_live
+        both_gossip = local.gossip_address and remote.gossip_address
+        if is_discovered or not both_gossip or now - writer.first_seen <= self._discovery_time:
+            return None
+        if is_loopback(remote.gossip_address) and not is_loopback(local.gossip_address):
+            return _loopback_address(remote.node_id)
+        return Problem(
+            ProblemCode.PEER_NOT_DISCOVERED,
+            f"{prefix}, but gossip has not discovered it: set `peer_seeds` (or QW_PEER_SEEDS) to "
+            f"[{remote.gossip_address}], or set `proxy.gossip: false` to keep the nodes separate",
         )
 
 
-def _same_node_id(node_id: str) -> str:
-    return (
-        f"two nodes have the `node_id` `{node_id}` and replace each other in the cluster: give "
-        "each its own `node_id` (or QW_NODE_ID)"
+def _duplicate_node_id(node_id: str) -> Problem:
+    return Problem(
+        ProblemCode.DUPLICATE_NODE_ID,
+        f"two nodes have the `node_id` `{sanitize_name(node_id)}` and keep replacing each other: "
+        "give each a unique `node_id` (or QW_NODE_ID)",
+    )
+
+
+def _loopback_address(node_id: str) -> Problem:
+    return Problem(
+        ProblemCode.LOOPBACK_ADDRESS,
+        f"node `{sanitize_name(node_id)}` advertises a loopback address, which other hosts cannot "
+        "reach: set its `listen_address` (or QW_LISTEN_ADDRESS) or `advertise_address`",
     )

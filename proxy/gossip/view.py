@@ -28,7 +28,8 @@ VERSION: Final = "metastore_proxy.version"
 REST_ADVERTISE_ADDR: Final = "metastore_proxy.rest_advertise_addr"
 LAG_AT_MOST: Final = "metastore_proxy.lag_at_most"
 SEARCHER_FALLBACK: Final = "metastore_proxy.searcher_fallback"
-FINDINGS: Final = "metastore_proxy.findings"
+# "false" on a node that cannot serve, even if it stays ready so that searchers can start.
+SERVING: Final = "metastore_proxy.serving"
 
 READY: Final = "READY"
 NOT_READY: Final = "NOT_READY"
@@ -140,11 +141,6 @@ class MemberView:
         return next((float(step) for step in LAG_STEPS if str(step) == value), None)
 
     @property
-    def findings(self) -> str:
-        """What a node of this project says is wrong, in JSON; "" when it says nothing."""
-        return self.keys.get(FINDINGS, "") if self.is_live else ""
-
-    @property
     def is_primary(self) -> bool:
         """Whether the member serves writes.
 
@@ -235,7 +231,8 @@ def member_status(keys: Mapping[str, str], *, is_live: bool, was_live: bool) -> 
     if is_live:
         address = parse_socket_address(keys.get(GRPC_ADVERTISE_ADDR, ""))
         is_usable = is_ready and ENABLED_SERVICES in keys and address is not None
-        return MemberStatus.READY if is_usable else MemberStatus.NOT_READY
+        is_serving = keys.get(SERVING) != "false"
+        return MemberStatus.READY if is_usable and is_serving else MemberStatus.NOT_READY
     if not was_live:
         return MemberStatus.UNKNOWN
     return MemberStatus.DEAD if is_ready else MemberStatus.LEFT

@@ -145,7 +145,7 @@ class ClusterInfo:
             )
         if view is None:
             return f"node `{config.node_id}` has not joined its cluster yet"
-        return self._membership.why_alone or (
+        return self._membership.isolation_reason or (
             f"no member of cluster `{view.cluster_id}` runs the `metastore` service: start one"
         )
 

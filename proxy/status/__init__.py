@@ -1,1 +1,1 @@
-"""The HTTP server, status model and diagnostics."""
+"""The HTTP port: health checks, metrics and the status page."""

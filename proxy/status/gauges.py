@@ -1,75 +1,125 @@
-"""The series that a node's parts show at each scrape."""
+"""Metrics that are read from a node's state at scrape time."""
 
 from __future__ import annotations
 
-import math
 import time
-from collections.abc import Iterator
-from time import monotonic
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
+from proxy.config import NodeConfig
+from proxy.gossip import Membership
+from proxy.postgres import Database
+from proxy.problems import ProblemCode
 from proxy.roles import Role
-from proxy.status.page import StatusSource
-from proxy.telemetry.metrics import family, single
+from proxy.routing.cache_status import CacheStatus
+from proxy.routing.database_report import DatabaseReport
+from proxy.routing.freshness import lag_seconds
+from proxy.routing.node_state import NodeReport, NodeState
+from proxy.telemetry.metrics import Metrics, family, or_infinity, single
+from proxy.tls import TlsFiles
 
 
+@dataclass(eq=False, kw_only=True)
 class NodeGauges(Collector):
-    """Collects the series of the parts that a node has."""
+    """Collects the metrics of whichever components a node has.
 
-    def __init__(self, node: StatusSource) -> None:
-        self._node = node
+    Attributes:
+        tls_files: The certificates in use, by the value of the `port` label.
+    """
+
+    config: NodeConfig
+    get_state: Callable[[], NodeState]
+    metrics: Metrics
+    membership: Membership
+    database: Database | None
+    tls_files: Mapping[str, TlsFiles]
 
     def collect(self) -> Iterator[Metric]:
-        """Return the series as of now."""
-        node, role = self._node, self._node.config.role
-        readiness = node.readiness
-        yield single("metastore_proxy_ready", readiness.is_ready)
-        problems = [((name,), 1) for name in (*readiness.problems, *readiness.warnings)]
-        yield family("metastore_proxy_problem", problems)
-        # By these alerts find nodes that know no primary. In a cluster that only searches nobody
-        # misses one.
-        if (client := node.client) is not None and not node.config.proxy.search_only:
-            limit, max_lag = client.fallback_limit, client.max_lag
-            yield single("metastore_proxy_fallbacks_in_flight", client.fallbacks)
-            yield single("metastore_proxy_fallbacks_limit", math.inf if limit is None else limit)
+        """Yield the current values."""
+        state = self.get_state()
+        report = state.report
+        now = time.monotonic()
+        codes = {problem.code for problem in state.problems}
+        yield single("metastore_proxy_ready", state.is_ready)
+        yield family("metastore_proxy_problem", [((code.value,), 1) for code in sorted(codes)])
+        # Alerts expect a node with routing metrics to have a primary, unlike a search-only node.
+        if report.backends is not None and not self.config.proxy.search_only:
+            yield from self._routing(report)
+        if self.database is not None:
+            yield from self._pool(self.database)
+        if report.database is not None:
+            yield from self._replication(state, report.database, now)
+        if report.cache is not None:
+            yield from self._cache(report.cache, now)
+        if self.config.proxy.gossip:
+            yield from self._gossip(codes)
+        if self.tls_files:
+            yield from self._tls()
+
+    def _routing(self, report: NodeReport) -> Iterator[Metric]:
+        yield single("metastore_proxy_fallbacks_in_flight", report.fallbacks)
+        yield single("metastore_proxy_fallbacks_limit", or_infinity(report.fallback_limit))
+        yield single("metastore_proxy_max_lag_seconds", or_infinity(self.config.proxy.max_lag))
+        yield from self.metrics.routing.collect(report.backends or ())
+
+    def _pool(self, database: Database) -> Iterator[Metric]:
+        pool = database.stats()
+        labels = (self.config.role.metastore_kind,)
+        yield family("quickwit_metastore_acquire_connections", [(labels, pool.waiting)])
+        yield family("quickwit_metastore_active_connections", [(labels, pool.open)])
+        yield family("quickwit_metastore_idle_connections", [(labels, pool.idle)])
+        yield family("quickwit_metastore_max_connections", [(labels, pool.max)])
+
+    def _replication(
+        self, state: NodeState, database: DatabaseReport, now: float
+    ) -> Iterator[Metric]:
+        lag = or_infinity(lag_seconds(state.freshness, now))
+        yield single("metastore_proxy_replica_lag_seconds", round(lag, 3))
+        yield single("metastore_proxy_lsn_bytes", database.lsn)
+        yield single("metastore_proxy_heartbeat_age_seconds", database.heartbeat_age(now))
+        if self.config.role.is_read_only:
+            yield single("metastore_proxy_replica_not_in_recovery", database.is_promoted)
+
+    def _cache(self, cache: CacheStatus, now: float) -> Iterator[Metric]:
+        misses = [((reason.value,), count) for reason, count in self.metrics.cache_misses.items()]
+        yield single("metastore_proxy_cache_hits_total", self.metrics.cache_hits)
+        yield family("metastore_proxy_cache_misses_total", misses)
+        yield single("metastore_proxy_cache_available", cache.is_available)
+        yield single("metastore_proxy_cache_splits", cache.split_count)
+        yield single("metastore_proxy_cache_size_bytes", cache.size_bytes)
+        yield single("metastore_proxy_cache_max_size_bytes", or_infinity(cache.max_size_bytes))
+        yield single("metastore_proxy_cache_load_progress_ratio", cache.load_progress)
+        yield single("metastore_proxy_cache_repaired_rows_total", cache.repaired_rows)
+        if cache.is_available:
+            yield single("metastore_proxy_cache_lag_seconds", or_infinity(cache.lag(now)))
+        if cache.last_reconciliation is not None:
             yield single(
-                "metastore_proxy_max_lag_seconds", math.inf if max_lag is None else max_lag
+                "metastore_proxy_cache_last_reconciliation_timestamp_seconds",
+                cache.last_reconciliation,
             )
-            yield from node.metrics.routing.collect(client.backends())
-        if node.database is not None:
-            pool, kind = node.database.stats(), (role.metastore_kind,)
-            yield family("quickwit_metastore_acquire_connections", [(kind, pool.waiting)])
-            yield family("quickwit_metastore_active_connections", [(kind, pool.open)])
-            yield family("quickwit_metastore_idle_connections", [(kind, pool.idle)])
-            yield family("quickwit_metastore_max_connections", [(kind, pool.max)])
-        if (monitor := node.monitor) is not None:
-            yield single("metastore_proxy_replica_lag_seconds", monitor.lag)
-            yield single("metastore_proxy_lsn_bytes", monitor.report.lsn)
-            yield single(
-                "metastore_proxy_heartbeat_age_seconds", monitor.report.heartbeat_age(monotonic())
-            )
-            if role.is_read_only:
-                yield single("metastore_proxy_replica_not_in_recovery", monitor.report.is_promoted)
-        if (copy := node.cache) is not None:
-            yield single("metastore_proxy_cache_lag_seconds", copy.status.lag(time.monotonic()))
-            yield single("metastore_proxy_cache_splits", copy.status.split_count)
-        if node.config.proxy.gossip:
-            members, events = node.membership.member_counts, node.membership.event_counts
-            for state in ("live", "ready", "dead", "zombie"):
-                yield single(f"quickwit_cluster_{state}_nodes", members.get(state, 0))
-            if role is Role.METASTORE:
-                yield single(
-                    "metastore_proxy_searcher_fallback", bool(node.membership.fallback_reason)
-                )
-            counts = [((event,), count) for event, count in sorted(events.items())]
-            yield family("metastore_proxy_gossip_events_total", counts)
-        ports = {"grpc": node.grpc_tls, "rest": node.rest_tls}
-        if files := {port: tls for port, tls in ports.items() if tls is not None}:
-            reloads = sum(tls.reloads for tls in files.values())
-            failed = sum(tls.failed_reloads for tls in files.values())
-            counts = [(("success",), reloads), (("failure",), failed)]
-            yield family("quickwit_tls_cert_reloads_total", counts)
-            expiries = [((port,), tls.expiry) for port, tls in files.items()]
-            yield family("metastore_proxy_tls_certificate_expiry_timestamp_seconds", expiries)
+
+    def _gossip(self, codes: set[ProblemCode]) -> Iterator[Metric]:
+        members = self.membership.member_counts
+        yield single("quickwit_cluster_live_nodes", members.get("live", 0))
+        yield single("quickwit_cluster_ready_nodes", members.get("ready", 0))
+        yield single("quickwit_cluster_dead_nodes", members.get("dead", 0))
+        yield single("quickwit_cluster_zombie_nodes", members.get("zombie", 0))
+        events = sorted(self.membership.event_counts.items())
+        yield family(
+            "metastore_proxy_gossip_events_total", [((event,), count) for event, count in events]
+        )
+        if self.config.role is Role.METASTORE:
+            is_active = ProblemCode.SEARCHER_FALLBACK in codes
+            yield single("metastore_proxy_searcher_fallback", is_active)
+
+    def _tls(self) -> Iterator[Metric]:
+        succeeded = sum(tls.reloads for tls in self.tls_files.values())
+        failed = sum(tls.failed_reloads for tls in self.tls_files.values())
+        yield family(
+            "quickwit_tls_cert_reloads_total", [(("success",), succeeded), (("failure",), failed)]
+        )
+        expiries = [((port,), tls.expiry) for port, tls in self.tls_files.items()]
+        yield family("metastore_proxy_tls_certificate_expiry_timestamp_seconds", expiries)

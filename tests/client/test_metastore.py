@@ -152,8 +152,8 @@ async def test_client_behind_router(
 ) -> None:
     config = local_config("router-1", Role.ROUTER, None, cluster.primary, discovery="gossip")
     async with running(config) as router, PlainClient(address(router)) as client:
-        assert router.client is not None
-        await router.client.wait_until(both_nodes_usable)
+        assert router.components.client is not None
+        await router.components.client.wait_until(both_nodes_usable)
         with pytest.raises(grpc.aio.AioRpcError) as raised:
             await client.call("IndexMetadata", pb.IndexMetadataRequest(index_id="no-such-index"))
         trailers = dict(raised.value.trailing_metadata() or ())
@@ -170,7 +170,7 @@ async def test_client_behind_router(
 
         assert [node.node_id for node in (await client.cluster_info()).primaries] == ["metastore-1"]
         # Disconnect the router from the primary, which remains ready in gossip.
-        await router.client.close()
+        await router.components.client.close()
         with pytest.raises(grpc.aio.AioRpcError) as raised:
             await client.cluster_info()
         reason = "no primary is known: `metastore-1`: this node cannot reach it"

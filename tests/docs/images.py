@@ -13,7 +13,7 @@ from typing import Final
 
 from proxy.client import MetastoreClient
 from proxy.proto.quickwit import metastore_pb2 as pb
-from proxy.status.page import INTERVAL, SAMPLES
+from proxy.status.traffic import HISTORY_LENGTH, SAMPLE_INTERVAL_SECONDS
 from tests.docs.pages import ROOT
 from tests.support.cluster import own_cluster
 
@@ -63,7 +63,7 @@ async def main() -> None:
         async with cluster.client() as client:
             await cluster.create_index(client)
         reads = asyncio.create_task(read(router.address))
-        await asyncio.sleep(INTERVAL * SAMPLES - LAG)
+        await asyncio.sleep(SAMPLE_INTERVAL_SECONDS * HISTORY_LENGTH - LAG)
         await cluster.pair.standbys[1].execute("SELECT pg_wal_replay_pause()")
         await asyncio.sleep(LAG)
         for name in PICTURES:

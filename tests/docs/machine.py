@@ -104,7 +104,7 @@ class Machine:
                         status = msgspec.json.decode(await response.read(), type=Status)
                 except aiohttp.ClientConnectionError:
                     return False
-                if status.findings:
+                if status.diagnostics:
                     return False
             return True
 

@@ -56,8 +56,8 @@ async def test_a_replica_node_alone_is_the_metastore_of_a_cluster_that_searches(
                 subprocess.run, command, capture_output=True, text=True, check=False
             )
             assert shown.returncode == 0, shown
-            assert "This cluster searches only" in shown.stdout
-            assert "Nothing is wrong." in shown.stdout
+            assert "This cluster is search-only" in shown.stdout
+            assert "No problems detected." in shown.stdout
             # The alert for a lost primary looks at nodes that have this series.
             async with aiohttp.request("GET", f"{node.rest_url}/metrics") as answer:
                 assert "metastore_proxy_fallbacks_in_flight" not in await answer.text()

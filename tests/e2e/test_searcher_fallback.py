@@ -67,7 +67,9 @@ async def test_searchers_always_have_a_node_to_read_from() -> None:
                 await wait_for(primaries, 3, "the last replica's node was stopped")
                 assert await stopping == 0
                 for node in metastores:
-                    await wait_said(node, "status.txt", "read from it, too, as replica-1 ")
+                    await wait_said(
+                        node, "status.txt", "Searches are served by the primary database"
+                    )
                     await wait_said(node, "metrics", "metastore_proxy_searcher_fallback 1.0")
 
                 replica.start()

@@ -44,7 +44,7 @@ async def _restart(node: NodeProcess) -> None:
 
 def _count_old(node: NodeProcess) -> int:
     """Return how often a node has found its data old, in all of its runs."""
-    return node.log_tail(1000).count("data of the replica is old")
+    return node.log_tail(1000).count("replica data is stale")
 
 
 async def test_a_node_that_cannot_forward_is_not_ready_until_its_data_is_young(
@@ -83,7 +83,7 @@ async def test_a_node_that_forwards_answers_with_the_data_of_the_primary(paused:
         # Until it has measured the age it would not notice that the data became fresh.
         await until(lambda: _count_old(node) == 2)
         await paused.pair.resume_replay()
-        await until(lambda: "data of the replica is fresh again" in node.log_tail())
+        await until(lambda: "replica data is fresh again" in node.log_tail())
     finally:
         await node.terminate()
         paused.nodes.remove(node)
@@ -123,7 +123,7 @@ async def test_reads_stay_with_a_replica_while_the_primary_is_read_only(cluster:
                 await asyncio.sleep(0.1)
         page = f"{writer.rest_url}/status.txt"
         async with aiohttp.ClientSession() as http, http.get(page) as answer:
-            assert "writes fail: the primary's database is read-only now" in await answer.text()
+            assert "The primary database is read-only." in await answer.text()
     finally:
         await primary.execute("ALTER SYSTEM RESET default_transaction_read_only")
         await primary.execute("SELECT pg_reload_conf()")
@@ -145,7 +145,7 @@ async def test_beside_quickwits_node_replicas_serve_and_tell_one_age() -> None:
                 return await answer.json()
 
         async def is_well() -> bool:
-            return not any([(await read_status(node))["findings"] for node in cluster.nodes])
+            return not any([(await read_status(node))["diagnostics"] for node in cluster.nodes])
 
         await until(is_well)
         async with PlainClient(router.address) as routed, PlainClient(replica.address) as direct:

@@ -91,7 +91,7 @@ async def wait_for_error(node: NodeProcess, cause: str) -> None:
         nonlocal shown
         async with aiohttp.request("GET", f"{node.rest_url}/status.txt") as answer:
             shown = await answer.text()
-        first = shown.splitlines()[2]
+        first = shown.split("\n", 2)[2].partition("  -> ")[0]
         return first.startswith("ERROR") and cause in first
 
     await until(is_shown, lambda: shown, timeout=30)

@@ -144,4 +144,4 @@ async def test_the_status_says_whose_certificate_is_not_verified(
         async with aiohttp.request("GET", f"{node.rest_url}/status.txt") as answer:
             text = await answer.text()
     assert "certificates of other nodes cannot be verified" in text
-    assert "the certificate of the database is not verified" in text
+    assert "TLS certificate is not verified" in text

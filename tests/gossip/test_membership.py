@@ -1,4 +1,4 @@
-"""Nodes as members of a cluster: what they publish, and what they know."""
+"""What nodes publish through gossip, and what they learn about each other."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from msgspec.structs import replace
 from proxy.config import NodeConfig, ProxySettings
 from proxy.config.model import RouterSettings
 from proxy.gossip import Membership, MemberStatus
-from proxy.gossip.membership import initial_keys
+from proxy.gossip.membership import Availability, initial_keys
+from proxy.gossip.reports import MemberReport
+from proxy.problems import ProblemCode
 from proxy.replication.heartbeat import Heartbeat, HeartbeatWriter
 from proxy.roles import Role
 from tests.gossip.support import INTERVAL, get, live
@@ -22,7 +24,7 @@ from tests.support.waiting import until
 
 
 def node_config(role: Role, node_id: str, *seeds: Membership, **changes: Any) -> NodeConfig:
-    """Return the configuration of a node that gossips fast, on ports that the system chooses."""
+    """Return a configuration with a short gossip interval and an ephemeral port."""
     config = NodeConfig(
         role,
         cluster_id="cluster-a",
@@ -36,135 +38,151 @@ def node_config(role: Role, node_id: str, *seeds: Membership, **changes: Any) ->
 
 @asynccontextmanager
 async def members(*roles: Role, **changes: Any) -> AsyncIterator[list[Membership]]:
-    """Open a membership for each role, named `node-0` and so on; the first one is the seed."""
+    """Open a membership for node role, named `node-0` and so on; the first one is the seed."""
     async with AsyncExitStack() as stack:
-        opened: list[Membership] = []
+        nodes: list[Membership] = []
         for number, role in enumerate(roles):
-            config = node_config(role, f"node-{number}", *opened[:1], **changes)
+            config = node_config(role, f"node-{number}", *nodes[:1], **changes)
             membership = Membership(config)
             stack.push_async_callback(membership.close)
             await membership.open(grpc_port=10_000 + number, rest_port=20_000 + number)
-            opened.append(membership)
-        yield opened
+            nodes.append(membership)
+        yield nodes
 
 
-async def test_nodes_of_every_role_know_each_other() -> None:
-    async with members(Role.METASTORE, Role.READ_REPLICA, Role.ROUTER) as opened:
-        everyone = {"node-0", "node-1", "node-2"}
-        for each in opened:
-            each.publish(True, 0.5)
-        await until(lambda: all(each.view and each.view.counts()["ready"] == 3 for each in opened))
-        for view in (each.view for each in opened):
-            assert live(view) == everyone
-            primary, replica, router = (get(view, name) for name in sorted(everyone))
+async def test_nodes_of_all_roles_discover_each_other() -> None:
+    async with members(Role.METASTORE, Role.READ_REPLICA, Role.ROUTER) as nodes:
+        node_ids = {"node-0", "node-1", "node-2"}
+        for node in nodes:
+            node.publish(Availability.READY, 0.5)
+        await until(lambda: all(node.view and node.view.counts()["ready"] == 3 for node in nodes))
+        for view in (node.view for node in nodes):
+            assert live(view) == node_ids
+            primary, replica, router = (get(view, name) for name in sorted(node_ids))
             assert (primary.is_primary, replica.is_replica) == (True, True)
             assert (primary.grpc_address, primary.rest_address) == (
                 "127.0.0.1:10000",
                 "127.0.0.1:20000",
             )
             assert (primary.lag, replica.lag) == (None, 1.0)
-            # Quickwit takes the router for a replica.
+            # Quickwit treats the router as a replica.
             assert router.services == {"metastore_read_replica"}
             assert router.role is Role.ROUTER
-        assert opened[0].writer.gossip_address == get(opened[1].view, "node-0").gossip_address
-        assert [each.warnings for each in opened] == [(), (), ()]
-        # What one finds wrong shows on the status pages of all, until it says otherwise.
-        opened[1].publish_findings("[1]")
-        await until(lambda: all(get(each.view, "node-1").findings == "[1]" for each in opened))
-        opened[1].publish_findings("")
-        await until(lambda: not any(get(each.view, "node-1").findings for each in opened))
-        assert opened[0].event_counts["received"] > 0
-        assert opened[0].member_counts["live"] == 3
+        assert nodes[0].writer.gossip_address == get(nodes[1].view, "node-0").gossip_address
+        assert [node.conflicts for node in nodes] == [(), (), ()]
+        assert nodes[0].event_counts["received"] > 0
+        assert nodes[0].member_counts["live"] == 3
 
 
-async def test_a_node_that_drains_has_left_and_one_that_crashes_is_dead() -> None:
-    async with members(Role.METASTORE, Role.READ_REPLICA, Role.READ_REPLICA) as opened:
-        first, draining, crashing = opened
-        for each in opened:
-            each.publish(True, 0.0)
+async def test_report_reaches_other_nodes_and_can_be_cleared() -> None:
+    async with members(Role.METASTORE, Role.READ_REPLICA) as [primary, replica]:
+
+        def received() -> MemberReport:
+            return MemberReport.from_keys(get(primary.view, "node-1").keys)
+
+        await until(lambda: "node-1" in live(primary.view))
+        report = MemberReport(
+            problems=dict.fromkeys(ProblemCode, 1_800_000_000.0),
+            request_rate=12.5,
+            is_cache_only=True,
+            cache_timestamp=1_700_000_000.0,
+        )
+        replica.publish_report(report)
+        await until(lambda: received() == report, received)
+        replica.publish_report(MemberReport())
+        await until(lambda: received() == MemberReport(), received)
+
+
+async def test_graceful_shutdown_is_distinguished_from_a_crash() -> None:
+    async with members(Role.METASTORE, Role.READ_REPLICA, Role.READ_REPLICA) as nodes:
+        first, draining, crashing = nodes
+        for node in nodes:
+            node.publish(Availability.READY, 0.0)
         await until(lambda: first.member_counts["ready"] == 3)
-        assert first.spreading_time == pytest.approx(2 * INTERVAL)
-        draining.publish(False, 0.0)
+        assert first.propagation_time == pytest.approx(2 * INTERVAL)
+        draining.publish(Availability.NOT_READY, 0.0)
         await until(lambda: get(first.view, "node-1").status is MemberStatus.NOT_READY)
         await draining.close()
         await crashing.close()
         await until(lambda: get(first.view, "node-1").status is MemberStatus.LEFT)
         await until(lambda: get(first.view, "node-2").status is MemberStatus.DEAD)
-        assert first.warnings == ()
+        assert first.conflicts == ()
 
 
-async def test_without_gossip_a_node_knows_itself() -> None:
+async def test_node_without_gossip_is_the_only_member() -> None:
     proxy = ProxySettings(gossip=False)
     async with members(Role.READ_REPLICA, proxy=proxy) as [membership]:
         assert membership.view is not None
         assert membership.view.me.status is MemberStatus.NOT_READY
         for lag, step in ((0.2, 1), (3.0, 5), (3600.0, 3600), (3601.0, None), (None, None)):
-            membership.publish(True, lag)
+            membership.publish(Availability.READY, lag)
             me = membership.view.me
             assert (me.is_ready, me.lag, me.grpc_address) == (True, step, "127.0.0.1:10000")
-        assert (membership.gossip_address, membership.spreading_time) == ("", 0.0)
+        assert (membership.gossip_address, membership.propagation_time) == ("", 0.0)
         assert await membership.snapshot() == []
 
 
-async def test_warnings_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+async def test_conflicts_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     async with members(Role.METASTORE) as [first]:
         config = node_config(Role.READ_REPLICA, "other", first, cluster_id="cluster-b")
         foreign = Membership(config)
         await foreign.open()
         try:
-            await until(lambda: len(foreign.warnings) == 1)
+            await until(lambda: len(foreign.conflicts) == 1)
             other = HeartbeatWriter("node-9", "cluster-a", 1)
             for number in range(4):
-                foreign.note_heartbeat(Heartbeat(1_000.0 + number, 1, other), 0.1)
-            assert len(foreign.warnings) == 2
+                foreign.record_heartbeat(Heartbeat(1_000.0 + number, 1, other), 0.1)
+            assert len(foreign.conflicts) == 2
         finally:
             await foreign.close()
-    lines = [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR]
-    assert lines == list(foreign.warnings)
-    assert "belongs to another cluster than `cluster-b`" in lines[0]
-    assert "its `cluster_id` is `cluster-a` and not `cluster-b`" in lines[1]
+    lines = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
+    assert lines == [conflict.detail for conflict in foreign.conflicts]
+    assert "is not in cluster `cluster-b`" in lines[0]
+    assert "its `cluster_id` is `cluster-a` instead of `cluster-b`" in lines[1]
 
 
-async def test_a_cluster_that_only_searches_may_use_the_database_of_another() -> None:
+async def test_search_only_cluster_may_share_a_database() -> None:
     async with members(Role.READ_REPLICA, proxy=ProxySettings(search_only=True)) as [membership]:
         for number in range(4):
             writer = HeartbeatWriter("metastore-1", "cluster-b", 1)
-            membership.note_heartbeat(Heartbeat(1_000.0 + number, 1, writer), 0.1)
-        assert membership.warnings == ()
+            membership.record_heartbeat(Heartbeat(1_000.0 + number, 1, writer), 0.1)
+        assert membership.conflicts == ()
 
 
 @pytest.mark.parametrize(
-    ("role", "seeds", "changes", "problem"),
+    ("role", "seeds", "changes", "reason"),
     [
         (
             Role.READ_REPLICA,
             (),
             {},
-            "`peer_seeds` .*names none; this node listens on 127.0.0.1",
+            "`peer_seeds` .*lists no other node; this node listens on 127.0.0.1",
         ),
         (Role.METASTORE, ("127.0.0.1:9",), {}, "`127.0.0.1:9` does not answer"),
         (Role.ROUTER, ("no.invalid",), {}, r"`no.invalid:\d+` cannot be resolved \("),
         (Role.ROUTER, ("192.0.2.1",), {}, r"`192.0.2.1:\d+` cannot be reached \(.*listens on 127"),
-        (Role.METASTORE, (), {}, ""),
-        (Role.READ_REPLICA, (), {"search_only": True}, ""),
+        (Role.METASTORE, (), {}, None),
+        (Role.READ_REPLICA, (), {"search_only": True}, None),
     ],
 )
-async def test_a_node_without_others_says_what_became_of_its_seeds(
-    role: Role, seeds: tuple[str, ...], changes: dict[str, Any], problem: str
+async def test_isolated_node_reports_why_each_seed_failed(
+    role: Role, seeds: tuple[str, ...], changes: dict[str, Any], reason: str | None
 ) -> None:
     config = node_config(role, "alone", peer_seeds=seeds, proxy=ProxySettings(**changes))
     membership = Membership(config)
     await membership.open()
     try:
-        expected = (
-            f"no other member of cluster `cluster-a` was found: {problem}" if problem else "$"
-        )
-        await until(lambda: re.match(expected, membership.why_alone), lambda: membership.why_alone)
+        if reason is None:
+            assert membership.problems == ()
+        else:
+            pattern = f"no other member of cluster `cluster-a` was found: {reason}"
+            await until(
+                lambda: re.match(pattern, membership.isolation_reason or ""),
+                lambda: membership.isolation_reason,
+            )
+            assert [problem.code for problem in membership.problems] == [ProblemCode.NO_PEERS]
     finally:
         await membership.close()
-
-
-# What a node publishes
 
 
 @pytest.mark.parametrize(
@@ -177,11 +195,11 @@ async def test_a_node_without_others_says_what_became_of_its_seeds(
         (Role.ROUTER, (), ""),
     ],
 )
-def test_the_first_keys_of_a_node(role: Role, advertise_as: tuple[str, ...], services: str) -> None:
+def test_initial_keys(role: Role, advertise_as: tuple[str, ...], services: str) -> None:
     proxy = ProxySettings(router=RouterSettings(advertise_as))
     config = NodeConfig(role, proxy=proxy, availability_zone="zone-a")
     keys = initial_keys(config, grpc="10.0.0.1:7281", rest="10.0.0.1:7280")
-    # Quickwit's order: whoever receives a part of them receives these.
+    # Quickwit's keys come first, so that even a truncated delta includes them.
     assert list(keys.items())[:5] == [
         ("enabled_services", services),
         ("grpc_advertise_addr", "10.0.0.1:7281"),

@@ -1,4 +1,4 @@
-"""Warnings from the heartbeat in the database and from gossip."""
+"""Detection of conflicting configurations from heartbeats and gossip."""
 
 from __future__ import annotations
 
@@ -7,76 +7,77 @@ from dataclasses import replace
 import pytest
 
 from proxy.gossip.misconfiguration import (
-    MAX_HEARTBEAT_AGE,
-    WRITER_TIMEOUT,
+    MAX_HEARTBEAT_AGE_SECONDS,
+    WRITER_TIMEOUT_SECONDS,
     MisconfigurationDetector,
 )
 from proxy.gossip.view import ClusterView, MemberStatus
+from proxy.problems import Problem
 from proxy.replication.heartbeat import Heartbeat, HeartbeatWriter
 from tests.gossip.support import cluster_view, member_view
 
-ME = HeartbeatWriter("me", "cluster-a", 100, "10.0.0.1:7280")
+LOCAL = HeartbeatWriter("me", "cluster-a", 100, "10.0.0.1:7280")
 OTHER = HeartbeatWriter("other", "cluster-a", 90, "10.0.0.2:7280")
 ALONE = cluster_view()
-FOUND = member_view("other", "metastore")
+DISCOVERED = member_view("other", "metastore")
 
-NO_SEEDS = "gossip does not find it: set `peer_seeds` (or QW_PEER_SEEDS) to [10.0.0.2:7280]"
-OTHER_CLUSTER = "its `cluster_id` is `cluster-b` and not `cluster-a`"
+NO_SEEDS = "gossip has not discovered it: set `peer_seeds` (or QW_PEER_SEEDS) to [10.0.0.2:7280]"
+OTHER_CLUSTER = "its `cluster_id` is `cluster-b` instead of `cluster-a`"
 SAME_NODE_ID = "two nodes have the `node_id` `me`"
 
 
-def warnings_after(
-    writer: HeartbeatWriter | None,
+def detect(
+    writer: HeartbeatWriter,
     *,
-    me: HeartbeatWriter = ME,
+    local: HeartbeatWriter = LOCAL,
     view: ClusterView = ALONE,
     heartbeats: int = 20,
     age: float = 0.1,
     later: float = 0.0,
-) -> tuple[str, ...]:
-    """Return the warnings after a new heartbeat of a writer each second, and some time `later`."""
-    detector = MisconfigurationDetector(me, discovery_time=3.0)
+) -> tuple[Problem, ...]:
+    """Record one heartbeat per second, and return the problems `later` seconds afterward."""
+    detector = MisconfigurationDetector(local, discovery_time=3.0)
     for now in range(20):
         at = 1_000_000.0 + min(now, heartbeats - 1)
         detector.record_heartbeat(Heartbeat(at, 1, writer), age, float(now))
-    return detector.warnings(view, 19.0 + later)
+    return detector.problems(view, 19.0 + later)
 
 
 @pytest.mark.parametrize(
     ("writer", "view", "text"),
     [
         (OTHER, ALONE, NO_SEEDS),
-        (OTHER, cluster_view(replace(FOUND, status=MemberStatus.DEAD)), NO_SEEDS),
+        (OTHER, cluster_view(replace(DISCOVERED, status=MemberStatus.DEAD)), NO_SEEDS),
         (
             replace(OTHER, gossip_address="127.0.0.1:7280"),
             ALONE,
-            "other hosts do not find it: it listens on 127.0.0.1:7280 only",
+            "node `other` advertises a loopback address",
         ),
         (replace(OTHER, cluster_id="cluster-b"), ALONE, OTHER_CLUSTER),
         (replace(OTHER, cluster_id="cluster-b", gossip_address=""), ALONE, OTHER_CLUSTER),
         (replace(OTHER, node_id="me", cluster_id="cluster-b"), ALONE, SAME_NODE_ID),
-        # Gossip says the same.
+        # Gossip and the heartbeat reveal the same conflict, which is reported once.
         (replace(OTHER, node_id="me"), cluster_view(duplicates=("me",)), SAME_NODE_ID),
-        (ME, cluster_view(refused_by=("10.0.0.7:7280",)), "the node at 10.0.0.7:7280 belongs to"),
-        (ME, cluster_view(misplaced=("x",)), "node `x` has a loopback address"),
+        (LOCAL, cluster_view(refused_by=("10.0.0.7:7280",)), "the node at 10.0.0.7:7280 is not in"),
+        (LOCAL, cluster_view(misplaced=("x",)), "node `x` advertises a loopback address"),
     ],
 )
-def test_what_does_not_fit_together(writer: HeartbeatWriter, view: ClusterView, text: str) -> None:
-    (warning,) = warnings_after(writer, view=view)
-    assert text in warning
+def test_conflict_is_detected(writer: HeartbeatWriter, view: ClusterView, text: str) -> None:
+    (problem,) = detect(writer, view=view)
+    assert text in problem.detail
     if view is ALONE:
-        # It ends with its cause.
-        assert warnings_after(writer, view=view, later=WRITER_TIMEOUT - 0.1) == (warning,)
-        assert warnings_after(writer, view=view, later=WRITER_TIMEOUT) == ()
+        # The problem clears once the other node stops writing heartbeats.
+        assert detect(writer, view=view, later=WRITER_TIMEOUT_SECONDS - 0.1) == (problem,)
+        assert detect(writer, view=view, later=WRITER_TIMEOUT_SECONDS) == ()
 
 
-def test_what_fits_together() -> None:
+def test_valid_setups_are_not_reported() -> None:
     foreign = replace(OTHER, cluster_id="cluster-b")
-    assert warnings_after(ME) == warnings_after(None) == ()
-    assert warnings_after(OTHER, view=cluster_view(FOUND)) == ()
-    # One of both is in no cluster on purpose.
-    assert warnings_after(replace(OTHER, gossip_address="")) == ()
-    assert warnings_after(OTHER, me=replace(ME, gossip_address="")) == ()
-    # The last heartbeats of a run that has ended, and old ones that a standby replays.
-    assert warnings_after(foreign, heartbeats=2) == ()
-    assert warnings_after(foreign, age=MAX_HEARTBEAT_AGE + 0.1) == ()
+    assert detect(LOCAL) == ()
+    assert detect(OTHER, view=cluster_view(DISCOVERED)) == ()
+    # One of the two nodes has gossip disabled.
+    assert detect(replace(OTHER, gossip_address="")) == ()
+    assert detect(OTHER, local=replace(LOCAL, gossip_address="")) == ()
+    # The last heartbeats of a stopped process, and old ones that a standby replays.
+    assert detect(foreign, heartbeats=2) == ()
+    assert detect(foreign, age=MAX_HEARTBEAT_AGE_SECONDS + 0.1) == ()

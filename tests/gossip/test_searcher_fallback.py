@@ -1,4 +1,4 @@
-"""When `metastore` nodes stand in for the nodes of replicas, and as what others see them."""
+"""What primary nodes advertise when the replica nodes or the database are unavailable."""
 
 from __future__ import annotations
 
@@ -7,91 +7,139 @@ from dataclasses import replace
 
 import pytest
 
-from proxy.gossip import MemberStatus
-from proxy.gossip.searcher_fallback import HOLD, UNKNOWN_HOLD, SearcherFallback
+from proxy.gossip import MemberStatus, MemberView
+from proxy.gossip.membership import Availability
+from proxy.gossip.searcher_fallback import (
+    DEBOUNCE_SECONDS,
+    UNKNOWN_MEMBER_WAIT_SECONDS,
+    SearcherFallback,
+    needs_placeholder,
+)
 from proxy.gossip.view import ClusterView
+from proxy.problems import Problem, ProblemCode
 from proxy.roles import Role
-from tests.gossip.support import cluster_view, get, member_view
+from tests.gossip.support import cluster_view, get, live, member_view
 from tests.gossip.test_membership import members
 from tests.support.waiting import until
 
-READY, NOT_READY = MemberStatus.READY, MemberStatus.NOT_READY
-PRIMARY = member_view("metastore-1", "metastore", is_self=True)
+READY = MemberStatus.READY
+NOT_READY = MemberStatus.NOT_READY
+LOCAL = member_view("metastore-1", "metastore", is_self=True)
+OTHER_PRIMARY = member_view("metastore-2", "metastore")
+REPLICA = member_view("replica-1", "metastore_read_replica")
 
 
-def cluster(status: MemberStatus | None, since: float = 0.0) -> ClusterView:
-    """Return a cluster whose only node for a replica has a status; None is without such a node."""
+def view_with_replica(status: MemberStatus | None, since: float = 0.0) -> ClusterView:
+    """Return a cluster with one replica node, or with none if `status` is None."""
     if status is None:
-        return cluster_view(PRIMARY)
-    one = member_view("replica-1", "metastore_read_replica", status=status)
-    return cluster_view(PRIMARY, replace(one, since=since))
+        return cluster_view(LOCAL)
+    return cluster_view(LOCAL, replace(REPLICA, status=status, since=since))
 
 
-# The status of the only replica's node by time, and when searchers begin to read from the primary,
-# and cease to. Times are in seconds since the start of the `metastore` node.
-CASES: dict[str, tuple[dict[float, MemberStatus | None], list[float]]] = {
-    "there is none": ({0: None}, [HOLD]),
-    "it is there": ({0: READY}, []),
-    "it stops": ({0: READY, 20: NOT_READY}, [20 + HOLD]),
-    "it crashes": ({0: READY, 20: MemberStatus.DEAD}, [20 + HOLD]),
-    "it restarts in time": ({0: READY, 20: NOT_READY, 21.5: READY}, []),
-    "it comes back": ({0: READY, 20: NOT_READY, 30: READY}, [20 + HOLD, 30 + HOLD]),
-    "it comes back for a second": (
-        {0: READY, 20: NOT_READY, 30: READY, 31: NOT_READY},
-        [20 + HOLD],
+# The replica node's status over time, and the times at which the fallback turns on or off.
+TIMELINES: dict[str, tuple[dict[float, MemberStatus | None], list[float]]] = {
+    "no replica": ({0: None}, [DEBOUNCE_SECONDS]),
+    "healthy": ({0: READY}, []),
+    "shutdown": ({0: READY, 20: NOT_READY}, [20 + DEBOUNCE_SECONDS]),
+    "crash": ({0: READY, 20: MemberStatus.DEAD}, [20 + DEBOUNCE_SECONDS]),
+    "quick restart": ({0: READY, 20: NOT_READY, 21.5: READY}, []),
+    "recovery": (
+        {0: READY, 20: NOT_READY, 30: READY},
+        [20 + DEBOUNCE_SECONDS, 30 + DEBOUNCE_SECONDS],
     ),
-    "others remember one": ({0: MemberStatus.UNKNOWN}, [UNKNOWN_HOLD]),
+    "flapping": ({0: READY, 20: NOT_READY, 30: READY, 31: NOT_READY}, [20 + DEBOUNCE_SECONDS]),
+    "never seen alive": ({0: MemberStatus.UNKNOWN}, [UNKNOWN_MEMBER_WAIT_SECONDS]),
 }
 
 
-@pytest.mark.parametrize("name", CASES)
-def test_searchers_read_from_the_primary_while_no_replica_is_ready(name: str) -> None:
-    statuses, changes = CASES[name]
-    searcher_fallback, found = SearcherFallback(0.0), []
-    view = cluster(None)
-    for now in (half / 2 for half in range(100)):
+@pytest.mark.parametrize("name", TIMELINES)
+def test_fallback_is_active_while_no_replica_is_ready(name: str) -> None:
+    statuses, expected_changes = TIMELINES[name]
+    fallback = SearcherFallback(0.0)
+    view = view_with_replica(None)
+    changes = []
+    for step in range(100):
+        now = step / 2
         if now in statuses:
-            view = cluster(statuses[now], now)
-        before = bool(searcher_fallback.reason)
-        wait = searcher_fallback.update(view, now, is_ready=True)
-        if bool(searcher_fallback.reason) != before:
-            found.append(now)
-        # When nothing else happens, it has to be asked again exactly when that changes.
-        next_event = min((at for at in statuses if at > now), default=math.inf)
-        assert wait is None or now + wait >= next_event or now + wait in changes
-    assert found == changes
+            view = view_with_replica(statuses[now], now)
+        was_active = fallback.is_active
+        delay = fallback.update(view, now, is_ready=True)
+        if fallback.is_active != was_active:
+            changes.append(now)
+        # Unless another event comes first, the delay must end exactly at the next change.
+        next_event = min((time for time in statuses if time > now), default=math.inf)
+        assert delay is None or now + delay >= next_event or now + delay in expected_changes
+    assert changes == expected_changes
 
 
-def test_a_node_that_is_not_ready_stands_in_for_nobody() -> None:
-    searcher_fallback = SearcherFallback(0.0)
-    assert searcher_fallback.update(cluster(NOT_READY), 50.0, is_ready=False) is None
-    assert searcher_fallback.reason == ""
-    searcher_fallback.update(cluster(NOT_READY), 50.0, is_ready=True)
-    assert searcher_fallback.reason == "replica-1 is not ready"
+def test_fallback_requires_a_ready_node() -> None:
+    fallback = SearcherFallback(0.0)
+    assert fallback.update(view_with_replica(NOT_READY), 50.0, is_ready=False) is None
+    assert not fallback.is_active
+    fallback.update(view_with_replica(NOT_READY), 50.0, is_ready=True)
+    assert fallback.problem == Problem(ProblemCode.SEARCHER_FALLBACK, "replica-1 is not ready")
 
 
-async def test_others_see_one_more_member_that_they_can_read() -> None:
-    """Quickwit's nodes by its first keys, and earlier versions of this project by its role."""
-    async with members(Role.METASTORE, Role.READ_REPLICA) as [primary, other]:
-        primary.publish(True, None)
-        await until(
-            lambda: (
-                other.view
-                and other.view.fallback_members
-                and other.view.fallback_members[0].is_ready
-            )
-        )
-        assert other.view is not None
-        (searcher_fallback,) = other.view.fallback_members
-        node = get(other.view, "node-0")
-        assert searcher_fallback.node_id == "node-0-reads"
-        assert (searcher_fallback.generation, searcher_fallback.gossip_address) == (
-            node.generation,
-            node.gossip_address,
-        )
-        assert searcher_fallback.keys.items() >= {
+@pytest.mark.parametrize(
+    ("peers", "expected"),
+    [
+        ([], False),
+        ([REPLICA], True),
+        ([REPLICA, OTHER_PRIMARY], False),
+        ([REPLICA, replace(OTHER_PRIMARY, status=NOT_READY)], True),
+        ([REPLICA, replace(OTHER_PRIMARY, status=MemberStatus.DEAD)], True),
+        ([REPLICA, replace(OTHER_PRIMARY, status=MemberStatus.UNKNOWN, since=99.0)], False),
+        ([REPLICA, replace(OTHER_PRIMARY, status=MemberStatus.UNKNOWN, since=90.0)], True),
+    ],
+)
+def test_placeholder_requires_that_no_other_primary_works(
+    peers: list[MemberView], expected: bool
+) -> None:
+    assert needs_placeholder(cluster_view(LOCAL, *peers), 100.0) is expected
+
+
+async def test_placeholder_yields_to_a_healthy_primary() -> None:
+    roles = (Role.METASTORE, Role.METASTORE, Role.READ_REPLICA)
+    async with members(*roles) as [first, second, observer]:
+
+        def readiness() -> list[str | None]:
+            return [get(observer.view, name).keys.get("readiness") for name in ("node-0", "node-1")]
+
+        await until(lambda: len(live(observer.view)) == 3)
+        first.publish(Availability.DATABASE_OUTAGE, None)
+        second.publish(Availability.DATABASE_OUTAGE, None)
+        await until(lambda: readiness() == ["READY", "READY"], readiness)
+        # Unlike Quickwit, our nodes know that a placeholder cannot serve.
+        assert not get(observer.view, "node-0").is_ready
+
+        second.publish(Availability.READY, None)
+        await until(lambda: readiness() == ["NOT_READY", "READY"], readiness)
+
+
+async def test_fallback_member_is_ready_only_while_its_node_has_a_database(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("proxy.gossip.searcher_fallback.DEBOUNCE_SECONDS", 0.1)
+    async with members(Role.METASTORE, Role.READ_REPLICA) as [primary, observer]:
+
+        def ready_fallbacks() -> list[MemberView]:
+            assert observer.view is not None
+            return [member for member in observer.view.fallback_members if member.is_ready]
+
+        primary.publish(Availability.READY, None)
+        await until(ready_fallbacks)
+        [fallback] = ready_fallbacks()
+        node = get(observer.view, "node-0")
+        assert fallback.node_id == "node-0-reads"
+        assert fallback.generation == node.generation
+        assert fallback.gossip_address == node.gossip_address
+        assert fallback.keys.items() >= {
             ("enabled_services", "metastore_read_replica"),
             ("grpc_advertise_addr", "127.0.0.1:10000"),
             ("standalone_compactors", "false"),
         }
-        assert other.view.counts()["live"] == 2
+        assert observer.member_counts["live"] == 2
+
+        primary.publish(Availability.DATABASE_OUTAGE, None)
+        await until(lambda: not ready_fallbacks())
+        await until(lambda: get(observer.view, "node-0").keys["readiness"] == "READY")

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from proxy.routing.state import NodeReport, judge
 
 from proxy import errors
 from proxy.config import PoolSettings, PostgresFlags
 from proxy.postgres import migrations
 from proxy.replication.heartbeat import HEARTBEAT_KEY, HeartbeatWriter
 from proxy.roles import Role
-from proxy.routing.readiness import NodeReport, judge
 from tests.postgres.monitoring import create_monitor, is_ready, lag_is, monitoring, stays_ready
 from tests.postgres.support import Network, database_at
 from tests.support.postgres import Credentials, Scratch

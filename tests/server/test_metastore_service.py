@@ -55,5 +55,5 @@ async def test_a_call_whose_caller_had_to_give_up_is_a_failure(migrated_database
                 if counted == "cancelled":
                     waiting.cancel()
                 await until(lambda: not node.service.in_flight)
-                served = node.metrics.routes["served"]
+                served = node.components.metrics.received
                 assert {**served.by_status, "failed": served.failed}[counted] == 1

@@ -1,267 +1,272 @@
-"""Where calls go and what is wrong, in words, for each way in which something can be."""
+"""Each incident produces one diagnostic that states its cause and impact."""
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from dataclasses import replace
 
 import pytest
 
-from proxy.gossip import MemberStatus, MemberView
+from proxy.gossip import MemberStatus, MemberView, reports, view
+from proxy.problems import Problem, ProblemCode
 from proxy.roles import Role
 from proxy.routing.backends import BackendStatus
-from proxy.routing.readiness import Readiness
-from proxy.status.diagnostics import RESTARTING, SETTLING
-from proxy.status.model import Status, decode_findings, format_duration
-from tests.status.status_source import Source, backend, member
+from proxy.routing.database_report import DatabaseReport
+from proxy.status.causes import CAUSES, DATABASE_FAILURES
+from proxy.status.diagnostics import RESTART_GRACE_SECONDS, STARTUP_GRACE_SECONDS
+from proxy.status.model import Status
+from tests.status.support import (
+    HEALTHY,
+    NOW,
+    UNREACHABLE,
+    ScriptedNode,
+    aged,
+    available_cache,
+    backend,
+    member,
+)
 
 PRIMARY = backend("primary-1")
-FRESH = backend("replica-1", lag=0.2)
-OLD = backend("replica-2", "too_old", lag=14.2)
-DOWN = backend("replica-2", "down")
 PRIMARY_DOWN = backend("primary-1", "down", problem="connection refused")
-NO_PRIMARY = "error: writes fail: primary primary-1 does not answer (connection refused)"
-NEVER = ", and has never served from its own database"
-WELL = "reads go to replica-1; writes go to primary-1"
+FRESH = backend("replica-1", lag=0.2)
+STALE = backend("replica-2", "too_old", lag=14.2)
+DOWN = backend("replica-2", "down")
+
+BY_REPLICA = "Searches are served by 1 replica node."
+BY_PRIMARY = "Searches are served by the primary database."
+WRITES_WORK = "Writes are served by 1 primary node."
+WRITES_FAIL = "Writes are failing."
+AFTER_STARTUP = int(STARTUP_GRACE_SECONDS)
 
 
-def said(status: Status) -> list[str]:
-    return [f"{finding.severity}: {finding.text}" for finding in status.findings]
-
-
-class Case(NamedTuple):
-    """What a router's backends are like, and what it says of that."""
-
-    backends: tuple[BackendStatus, ...]
-    summary: str
-    findings: list[str]
-    max_lag: float | None = 10.0
-
-
-@pytest.mark.parametrize(
-    "case",
-    [
-        Case((PRIMARY, FRESH), WELL, []),
-        Case((PRIMARY, FRESH, OLD), WELL, ["warning: replica-2 is 14 s behind; 10 s are allowed"]),
-        Case(
-            (PRIMARY, FRESH, backend("replica-2", lag=130.0)),
-            "reads go to replica-1 and replica-2; writes go to primary-1",
-            ["warning: replica-2 is 2 min 10 s behind, and gets reads because no bound is set"],
-            max_lag=None,
-        ),
-        Case(
-            (PRIMARY, DOWN),
-            "all reads go to the primary; writes go to primary-1",
-            ["warning: no replica takes reads", "warning: replica-2 does not answer"],
-        ),
-        Case(
-            (PRIMARY,),
-            "all reads go to the primary; writes go to primary-1",
-            ["warning: no replica is known"],
-        ),
-        Case((PRIMARY_DOWN, FRESH), "writes fail; reads go to replica-1", [NO_PRIMARY]),
-        Case(
-            (PRIMARY_DOWN, OLD), "writes fail; reads get old answers from replica-2", [NO_PRIMARY]
-        ),
-        Case(
-            (backend("primary-1", "standby"), FRESH),
-            "writes fail; reads go to replica-1",
-            [f"{NO_PRIMARY.partition('does')[0]}has a database in recovery and takes no writes"],
-        ),
-        Case(
-            (PRIMARY, backend("primary-2", "ejected"), FRESH),
-            WELL,
-            ["warning: primary-2 failed too many calls and gets none for a while"],
-        ),
-        Case(
-            (PRIMARY_DOWN, DOWN),
-            "reads and writes fail",
-            [NO_PRIMARY, "warning: replica-2 does not answer"],
-        ),
-        Case((), "reads and writes fail", ["error: writes fail: no primary is known"]),
-    ],
-    ids=lambda case: " ".join(f"{one.node_id}:{one.reason}" for one in case.backends) or "nobody",
-)
-def test_a_router_says_where_calls_go_and_what_is_wrong(case: Case) -> None:
-    source = Source(max_lag=case.max_lag)
-    source.route(*case.backends)
-    status = source.record(3)
-    assert (status.summary, said(status)) == (case.summary, case.findings)
-    assert all(finding.advice for finding in status.findings)
-    assert len({finding.id for finding in status.findings}) == len(status.findings)
-
-
-def test_a_primary_that_restarts_in_order_is_no_error_for_a_minute() -> None:
-    source = Source()
-    source.route(PRIMARY, FRESH)
-    source.record(5)
-    source.show(member("primary-1", Role.METASTORE, MemberStatus.NOT_READY))
-    source.route(backend("primary-1", "not_serving"), FRESH)
-    assert source.record(int(SETTLING)).findings[0].severity == "warning"
-    source.show(member("primary-1", Role.METASTORE, MemberStatus.LEFT))
-    source.route(backend("primary-1", "down"), FRESH)
-    assert said(source.record(int(RESTARTING) - 5)) == [
-        "warning: writes fail: primary primary-1 was stopped"
+def outline(status: Status) -> list[str]:
+    """Return the severity, code and affected nodes of each diagnostic."""
+    return [
+        " ".join([diagnostic.severity, diagnostic.code, *diagnostic.nodes])
+        for diagnostic in status.diagnostics
     ]
-    assert source.record(10).findings[0].severity == "error"
+
+
+def test_every_problem_code_has_a_cause() -> None:
+    assert set(CAUSES) == set(ProblemCode)
+
+
+def test_healthy_cluster() -> None:
+    node = ScriptedNode()
+    node.update(backends=[PRIMARY, FRESH])
+    status = node.status_after(AFTER_STARTUP)
+    assert status.summary == f"{BY_REPLICA} {WRITES_WORK}"
+    assert status.diagnostics == []
+    assert status.is_healthy
 
 
 @pytest.mark.parametrize(
-    ("role", "readiness", "has_worked", "summary", "finding"),
+    ("backends", "searches", "writes", "expected"),
     [
-        (Role.METASTORE, {}, True, "this node serves nothing now", "error: me is not ready"),
-        (Role.READ_REPLICA, {}, True, "this node serves nothing now", "warning: me is not ready"),
+        ([PRIMARY, FRESH, STALE], BY_REPLICA, WRITES_WORK, "warning data_stale replica-2"),
+        ([PRIMARY, DOWN], BY_PRIMARY, WRITES_WORK, "warning node_unreachable replica-2"),
+        ([PRIMARY], BY_PRIMARY, WRITES_WORK, "warning no_replica"),
+        ([PRIMARY_DOWN, FRESH], BY_REPLICA, WRITES_FAIL, "error node_unreachable primary-1"),
         (
-            Role.READ_REPLICA,
-            {"can_forward": True},
-            True,
-            "this node cannot serve reads itself; reads go to replica-1",
-            "warning: me forwards what it cannot serve itself",
+            [PRIMARY_DOWN, STALE],
+            "Searches are served from stale data (14 s old).",
+            WRITES_FAIL,
+            "error node_unreachable primary-1",
         ),
         (
-            Role.READ_REPLICA,
-            {"can_forward": True},
-            False,
-            "this node cannot serve reads itself; reads go to replica-1",
-            f"error: me forwards what it cannot serve itself{NEVER}",
+            [backend("primary-1", "standby"), FRESH],
+            BY_REPLICA,
+            WRITES_FAIL,
+            "error primary_in_recovery primary-1",
         ),
         (
-            Role.READ_REPLICA,
-            {"serves_copy": True},
-            True,
-            "this node serves searches from its local copy, without a database",
-            "warning: me serves searches from its local copy alone",
+            [PRIMARY, backend("primary-2", "ejected"), FRESH],
+            BY_REPLICA,
+            WRITES_WORK,
+            "warning node_ejected primary-2",
         ),
+        (
+            [PRIMARY, backend("replica-1", "foreign")],
+            BY_PRIMARY,
+            WRITES_WORK,
+            "warning foreign_database replica-1",
+        ),
+        (
+            [backend("primary-1", "not_serving"), replace(STALE, has_database=False)],
+            "Searches are served from the cache (14 s old).",
+            WRITES_FAIL,
+            "error database_unreachable replica-2",
+        ),
+        (
+            [PRIMARY_DOWN, DOWN],
+            "Searches are failing.",
+            WRITES_FAIL,
+            "error node_unreachable primary-1 replica-2",
+        ),
+        ([], "Searches are failing.", WRITES_FAIL, "error no_primary"),
     ],
 )
-def test_a_node_says_why_it_does_not_serve_itself(
-    role: Role, readiness: dict[str, Any], has_worked: bool, summary: str, finding: str
+def test_router_diagnoses_static_backends(
+    backends: list[BackendStatus], searches: str, writes: str, expected: str
 ) -> None:
-    source = Source(role)
-    if "can_forward" in readiness:
-        source.route(PRIMARY, FRESH)
-    if has_worked:
-        assert said(source.record()) == []
-    broken = {"database_connected": "wrong password", "schema_complete": ""}
-    source.readiness = Readiness(conditions=broken, **readiness)
-    source.started = source.now
-    assert source.record().findings[0].severity == "warning"
-    status = source.record(int(SETTLING))
-    assert (status.summary, said(status)) == (summary, [f"{finding}: wrong password"])
+    node = ScriptedNode()
+    node.update(backends=backends)
+    status = node.status_after(AFTER_STARTUP)
+    assert outline(status) == [expected]
+    assert status.diagnostics[0].text.endswith(f". {searches} {writes}")
 
 
-def test_old_data_does_not_mean_that_a_node_never_served() -> None:
-    source = Source(Role.READ_REPLICA)
-    source.route(PRIMARY, FRESH)
-    source.readiness = Readiness(can_forward=True, why_stale="its data is of unknown age")
-    assert said(source.record(20)) == [
-        "warning: me forwards what it cannot serve itself: its data is of unknown age"
+def test_database_outage_hides_all_of_its_symptoms() -> None:
+    outage = (ProblemCode.DATABASE_UNREACHABLE, ProblemCode.REQUESTS_FAILING)
+    cache_keys = {reports.CACHE_ONLY: "true", reports.CACHE_TIMESTAMP: f"{NOW:.0f}"}
+    cache_symptoms = (ProblemCode.DATA_STALE, ProblemCode.CACHE_SYNC_FAILED)
+    node = ScriptedNode(Role.METASTORE)
+    node.update(database=UNREACHABLE)
+    node.set_members(
+        member("primary-2", MemberStatus.NOT_READY, *outage, ProblemCode.HEARTBEAT_FAILED),
+        member("replica-1", MemberStatus.READY, *outage, *cache_symptoms, keys=cache_keys),
+        member("replica-2", MemberStatus.NOT_READY, *outage, ProblemCode.CACHE_LOADING),
+        member("router-1", MemberStatus.READY, ProblemCode.REQUESTS_FAILING),
+    )
+    [diagnostic] = node.status_after(84).diagnostics
+    assert diagnostic.text == (
+        "PostgreSQL has been unreachable since 08:00 UTC. "
+        "Searches are served from the cache (84 s old). Writes are failing."
+    )
+    assert diagnostic.nodes == ["local", "primary-2", "replica-1", "replica-2"]
+    assert diagnostic.details == ["local: connection refused"]
+
+
+def test_outage_does_not_hide_unrelated_problems() -> None:
+    node = ScriptedNode(Role.METASTORE)
+    node.update(database=UNREACHABLE)
+    node.set_members(
+        member(
+            "replica-1", MemberStatus.READY, ProblemCode.DATA_STALE, ProblemCode.CACHE_TOO_LARGE
+        ),
+        member("replica-2", MemberStatus.DEAD),
+    )
+    assert outline(node.status_after(30)) == [
+        "error database_unreachable local",
+        "warning node_unreachable replica-2",
+        "warning cache_too_large replica-1",
     ]
 
 
-@pytest.mark.parametrize("cause", ["read_only", "synchronous_standby"])
-def test_what_blocks_all_writes_is_an_error_and_stands_before_its_effects(cause: str) -> None:
-    source = Source(Role.METASTORE)
-    source.readiness = Readiness(warnings={"heartbeat": "no heartbeat", cause: "no writes"})
-    assert said(source.record()) == ["error: me: no writes", "warning: me: no heartbeat"]
+def test_partial_outage_states_its_scope() -> None:
+    node = ScriptedNode(Role.READ_REPLICA)
+    node.update(database=UNREACHABLE, backends=[PRIMARY, FRESH])
+    [diagnostic] = node.status_after().diagnostics
+    assert diagnostic.text.startswith("PostgreSQL has been unreachable from 1 of 3 nodes since")
+    assert diagnostic.text.endswith(f"{BY_REPLICA} {WRITES_WORK}")
 
 
-def test_other_troubles_of_a_node() -> None:
-    source = Source()
-    source.route(PRIMARY, FRESH)
-    source.client.fallbacks = 32
-    source.readiness = Readiness(warnings={"promoted": "its database was promoted"})
-    source.record(5)
-    source.metrics.routes["replica"].failed += 5
-    source.membership.warnings = ("two nodes have the `node_id` `x`: give each its own",)
-    duplicate, fallbacks, *others = said(source.record(5))
-    assert duplicate == "error: two nodes have the `node_id` `x`: give each its own"
-    assert "in place of replicas from me: 32 of 32 are in flight" in fallbacks
-    assert others == [
-        "warning: me: its database was promoted",
-        "warning: calls fail at me: 1.0/s (replica)",
+@pytest.mark.parametrize("code", sorted(DATABASE_FAILURES))
+def test_unusable_database_is_an_error_even_if_the_node_can_forward(code: ProblemCode) -> None:
+    node = ScriptedNode(Role.READ_REPLICA)
+    node.update(database=DatabaseReport(problem=Problem(code)), backends=[PRIMARY])
+    status = node.status_after()
+    assert status.is_ready
+    assert not status.is_healthy
+    assert outline(status) == [f"error {code} local"]
+
+
+@pytest.mark.parametrize(
+    "code", [ProblemCode.DATABASE_READ_ONLY, ProblemCode.SYNCHRONOUS_STANDBY_MISSING]
+)
+def test_blocked_writes_explain_a_failed_heartbeat(code: ProblemCode) -> None:
+    node = ScriptedNode(Role.METASTORE)
+    warnings = (Problem(ProblemCode.HEARTBEAT_FAILED), Problem(code))
+    node.update(database=replace(HEALTHY, warnings=warnings))
+    status = node.status_after()
+    assert outline(status) == [f"error {code} local"]
+    assert status.summary == f"{BY_PRIMARY} {WRITES_FAIL}"
+
+
+def test_graceful_restart_of_the_primary_becomes_an_error_after_a_minute() -> None:
+    node = ScriptedNode()
+    node.set_members(member("primary-1", MemberStatus.NOT_READY, ProblemCode.DRAINING))
+    node.update(backends=[backend("primary-1", "not_serving"), FRESH])
+    assert outline(node.status_after(20)) == ["warning no_primary primary-1"]
+    node.set_members(member("primary-1", MemberStatus.LEFT))
+    node.update(backends=[PRIMARY_DOWN, FRESH])
+    assert node.status_after(int(RESTART_GRACE_SECONDS) - 1).is_healthy
+    assert outline(node.status_after(1)) == ["error no_primary primary-1"]
+
+
+def test_slow_startup_becomes_an_error() -> None:
+    node = ScriptedNode(Role.METASTORE)
+    node.update(database=DatabaseReport(problem=Problem(ProblemCode.STARTING)))
+    assert outline(node.status_after()) == ["warning starting local"]
+    assert outline(node.status_after(AFTER_STARTUP)) == ["error starting local"]
+
+
+def test_high_lag_is_reported_without_a_limit() -> None:
+    node = ScriptedNode(max_lag=None)
+    node.update(backends=[PRIMARY, backend("replica-1", lag=130.0)])
+    [diagnostic] = node.status_after(20).diagnostics
+    assert diagnostic.details == [
+        "replica-1: data is 2 min 10 s old and `proxy.max_lag` is disabled"
     ]
-    source.readiness = Readiness(is_draining=True)
-    assert said(source.record()) == ["warning: me is shutting down and takes no new calls"]
-    assert source.published[-1] == ""
+    assert diagnostic.since == NOW
 
 
-def test_a_metastore_node_says_what_gossip_knows_of_the_others() -> None:
-    source = Source(Role.METASTORE)
-    source.show(
-        member("me", Role.METASTORE, is_self=True),
-        member("replica-1", Role.READ_REPLICA, lag=1),
-        member("replica-2", Role.READ_REPLICA, lag=30),
-        member("replica-3", Role.READ_REPLICA, MemberStatus.NOT_READY),
-        member("replica-4", Role.READ_REPLICA, MemberStatus.LEFT),
-        member("replica-5", Role.READ_REPLICA, MemberStatus.DEAD),
-        member("replica-6", Role.READ_REPLICA),
+def test_errors_come_first_and_draining_hides_other_local_problems() -> None:
+    node = ScriptedNode()
+    warnings = [Problem(ProblemCode.CONFIG_WARNING), Problem(ProblemCode.REQUESTS_FAILING)]
+    node.update(backends=[PRIMARY, FRESH], fallbacks=32, warnings=warnings)
+    assert outline(node.status_after()) == [
+        "error fallback_limit_reached local",
+        "warning config_warning local",
+        "warning requests_failing local",
+    ]
+    node.update(is_draining=True)
+    assert outline(node.status_after()) == ["warning draining local"]
+
+
+def test_primary_node_diagnoses_its_peers_from_gossip() -> None:
+    node = ScriptedNode(Role.METASTORE)
+    node.set_members(
+        member("replica-1"),
+        member(
+            "replica-2", MemberStatus.READY, ProblemCode.DATA_STALE, keys={view.LAG_AT_MOST: "30"}
+        ),
+        member("replica-3", MemberStatus.NOT_READY),
+        member("replica-4", MemberStatus.LEFT),
+        # The last report of a dead member is ignored.
+        member("replica-5", MemberStatus.DEAD, ProblemCode.STANDBY_PROMOTED),
+        member("replica-6", MemberStatus.READY, ProblemCode.LAG_UNKNOWN),
         MemberView("searcher-1", 1, "10.0.0.1:7280", MemberStatus.DEAD, 0.0, {}),
     )
-    # Members that start or are new need a moment; one that was ready and is silent has crashed.
-    assert said(source.record(5)) == ["warning: replica-5 gives no sign of life"]
-    status = source.record(30)
-    assert status.summary == "this node serves reads and writes from the primary's database"
-    assert said(status) == [
-        "warning: replica-2 is up to 30 s behind; 10 s are allowed",
-        "warning: replica-3 says that it is not ready",
-        "warning: replica-5 gives no sign of life",
-        "warning: replica-6 does not show how old its data is, which counts as too old",
-    ]
-    source.membership.fallback_reason = "no replica is ready"
-    status = source.record()
-    assert status.summary.endswith("; searchers read from it, too, as no replica is ready")
-    assert "warning: searchers load the primary" in said(status)
+    immediate = {"warning node_unreachable replica-5", "warning data_stale replica-2"}
+    delayed = {"warning node_not_ready replica-3", "warning lag_unknown replica-6"}
+    assert set(outline(node.status_after())) == immediate
+    assert set(outline(node.status_after(AFTER_STARTUP))) == immediate | delayed
 
 
-def test_every_page_shows_what_any_node_finds() -> None:
-    """What a node says of itself counts more than what others see of it."""
-    replica = Source(Role.READ_REPLICA, node_id="replica-1")
-    replica.readiness = Readiness(
-        conditions={"schema_complete": "no SELECT on `splits`"}, warnings={"a": "it was promoted"}
+def test_searcher_fallback_is_reported_only_if_there_are_replica_nodes() -> None:
+    node = ScriptedNode(Role.METASTORE)
+    node.update(warnings=[Problem(ProblemCode.SEARCHER_FALLBACK)])
+    assert outline(node.status_after()) == []
+    node.set_members(member("replica-1", MemberStatus.LEFT))
+    assert outline(node.status_after()) == ["warning searcher_fallback local"]
+
+
+def test_search_only_node_needs_neither_a_primary_nor_another_replica() -> None:
+    node = ScriptedNode(Role.READ_REPLICA, search_only=True)
+    assert outline(node.status_after(20)) == []
+    node.update(database=UNREACHABLE, cache=available_cache(aged(0)))
+    status = node.status_after(20)
+    assert outline(status) == ["error database_unreachable local"]
+    assert status.summary == (
+        "Searches are served from the cache (40 s old). This cluster is search-only."
     )
-    replica.record(20)
-    router = Source()
-    router.route(PRIMARY, backend("replica-2"), backend("replica-1", "not_serving"))
-    router.record(20)
-    assert [one.id for one in decode_findings(router.published[-1])] == ["node/replica-1/"]
-    published = {"metastore_proxy.findings": replica.published[-1]}
-    router.show(member("replica-1", Role.READ_REPLICA, keys=published))
-    router.route(PRIMARY, backend("replica-2"), backend("replica-1", "not_serving"))
-    assert said(router.record()) == [
-        f"error: replica-1 is not ready{NEVER}: no SELECT on `splits`",
-        "warning: replica-1: it was promoted",
-    ]
-    # Each node tells only what it finds itself, or nothing would ever end.
-    assert "promoted" not in router.published[-1]
-    router.show(member("replica-1", Role.READ_REPLICA, MemberStatus.DEAD, keys=published))
-    assert "it was promoted" not in str(said(router.record()))
-
-
-def test_a_cluster_that_only_searches_misses_no_primary() -> None:
-    source = Source(Role.READ_REPLICA, search_only=True)
-    source.route(backend("replica-2", lag=0.1))
-    status = source.record(20)
-    assert said(status) == []
-    assert status.summary.startswith("this cluster searches only: this node serves reads")
 
 
 @pytest.mark.parametrize(
-    ("role", "text"),
-    [
-        (Role.METASTORE, "warning: no other member was found"),
-        (Role.READ_REPLICA, "error: writes fail: no other member was found"),
-        (Role.ROUTER, "error: writes fail: no other member was found"),
-    ],
+    ("role", "severity"),
+    [(Role.METASTORE, "warning"), (Role.READ_REPLICA, "error"), (Role.ROUTER, "error")],
 )
-def test_a_node_that_finds_no_other_says_why(role: Role, text: str) -> None:
-    source = Source(role)
-    source.membership.why_alone = "no other member was found"
-    assert said(source.record(20)) == [text]
-
-
-@pytest.mark.parametrize(
-    ("seconds", "text"),
-    [(0.0, "0 s"), (0.214, "0.21 s"), (9.46, "9.5 s"), (14.2, "14 s"), (90_000.0, "1 d 1 h")],
-)
-def test_durations_are_short(seconds: float, text: str) -> None:
-    assert format_duration(seconds) == text
+def test_isolated_node(role: Role, severity: str) -> None:
+    node = ScriptedNode(role)
+    node.update(warnings=[Problem(ProblemCode.NO_PEERS)])
+    assert outline(node.status_after(AFTER_STARTUP)) == [f"{severity} no_peers local"]

@@ -53,7 +53,7 @@ async def running(config: NodeConfig, *, is_ready: bool = True) -> AsyncIterator
     await node.open()
     try:
         if is_ready:
-            await until(lambda: node.readiness.is_ready, lambda: node.readiness.problems)
+            await until(lambda: node.state.is_ready, lambda: node.state.problems)
         yield node
     finally:
         await node.close()

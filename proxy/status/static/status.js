@@ -1,324 +1,454 @@
 "use strict";
-// Names, zones and messages come from other nodes: they only ever become text, never markup.
 
-const EVERY = 1000; // Milliseconds between two looks, and how long an answer may take.
-const PATIENCE = 3000;
-const SAMPLES = 36; // Of a history, one every five seconds.
-const SVG = "http://www.w3.org/2000/svg";
-const KINDS = [
-  ["primary", "Primary", "Primaries"],
-  ["replica", "Replica", "Replicas"],
-  ["router", "Router", "Routers"],
-  ["other", "Other member", "Other members"],
-];
-const ROUTES = {
-  replica: "to replicas", primary: "to the primary", fallback: "fallback to primary",
-  stale: "stale answers", served: "served here",
+// Polls status.json and renders it. The schema is defined in proxy/status/model.py.
+// Names and messages are untrusted, so they are only ever inserted as text, never as markup.
+
+const POLL_INTERVAL_MS = 1000;
+const REQUEST_TIMEOUT_MS = 3000;
+// Three minutes, at one sample every five seconds.
+const HISTORY_LENGTH = 36;
+const CHART_WIDTH = 300;
+const CHART_HEIGHT = 60;
+// This also works behind a reverse proxy that serves the page without a trailing slash.
+const STATUS_URL = `${location.pathname.replace(/\/?$/, "/")}status.json`;
+
+const ICONS = { good: "●", warning: "▲", error: "✕", neutral: "○" };
+const ROLES = {
+  metastore: "Primary node",
+  metastore_read_replica: "Replica node",
+  metastore_router: "Router",
 };
-const UNITS = [[86400, "d", 3600, "h"], [3600, "h", 60, "min"], [60, "min", 1, "s"]];
-const MARKS = { good: "● ", warning: "▲ ", error: "✕ ", neutral: "○ " };
-// Below the directory of the page, also where a proxy in front of it serves it without a last slash.
-const WHERE = location.pathname.replace(/\/?$/, "/") + "status.json";
+const ROUTES = {
+  received: "Received",
+  stale: "Stale responses",
+  replica: "Sent to replica nodes",
+  primary: "Sent to primary nodes",
+  fallback: "Fallback reads",
+};
+// The level of each node condition and cache state. All others are warnings.
+const LEVELS = {
+  ready: "good",
+  available: "good",
+  connecting: "neutral",
+  draining: "neutral",
+  stopped: "neutral",
+  unreachable: "error",
+  unavailable: "error",
+};
 
-const byId = (id) => document.getElementById(id);
-let last = null; // The last answer.
-let silentSince = null;
-let timer = 0;
-let announced = "";
-let isAsking = false;
+let latestStatus = null;
+let disconnectedSince = null;
+let announcedKey = null;
+let isPolling = false;
 
-function make(tag, className, ...children) {
-  const element = document.createElement(tag);
-  if (className) element.className = className;
-  element.append(...children.filter((one) => one !== null && one !== ""));
-  return element;
+// DOM helpers
+
+function byId(id) {
+  return document.getElementById(id);
 }
 
-function draw(tag, attributes) {
-  const element = document.createElementNS(SVG, tag);
-  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
-  return element;
+/** Creates an element. Null children are skipped, and strings become text nodes. */
+function element(tag, className, ...children) {
+  const result = document.createElement(tag);
+  if (className) result.className = className;
+  result.append(...children.filter((child) => child !== null));
+  return result;
+}
+
+function svgElement(tag, attributes) {
+  const result = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  for (const [name, value] of Object.entries(attributes)) result.setAttribute(name, value);
+  return result;
 }
 
 function setText(id, text) {
-  const element = byId(id);
-  if (element.textContent !== text) element.textContent = text;
+  if (byId(id).textContent !== text) byId(id).textContent = text;
 }
 
-function seconds(value) {
-  if (value < 1) return `${Number(value.toFixed(2))} s`;
-  if (value < 10) return `${Number(value.toFixed(1))} s`;
-  if (value < 120) return `${value.toFixed(0)} s`;
-  const [size, unit, part, partUnit] = UNITS.find(([least]) => value >= least);
-  const rest = Math.floor((value % size) / part);
-  return `${Math.floor(value / size)} ${unit}${rest ? ` ${rest} ${partUnit}` : ""}`;
-}
+/** Replaces a section's content, unless the user is selecting text in it. */
+function setContent(id, children) {
+  const section = byId(id);
+  const selection = getSelection();
+  if (selection && !selection.isCollapsed && section.contains(selection.anchorNode)) return;
 
-function clock(unix) {
-  return `${new Date(unix * 1000).toISOString().slice(11, 19)} UTC`;
-}
-
-// A number stays on the line of its unit.
-function unbroken(text) {
-  return text.replace(/(\d) (s|min|h|d)\b/g, "$1\u00a0$2");
-}
-
-// Keys and commands are in backticks.
-function withCode(text) {
-  return unbroken(text).split("`").map((part, index) => (index % 2 ? make("code", "", part) : part));
-}
-
-function rate(value) {
-  return `${value < 10 ? value.toFixed(1) : value.toFixed(0)}/s`;
-}
-
-// Plots
-
-function plot(values, { samples, bound = null, low = false, label }) {
-  const width = 300, height = 60;
-  const known = values.filter((one) => one !== null);
-  const largest = known.length ? Math.max(...known) : 0;
-  const shown = bound !== null && bound <= 4 * Math.max(largest, 0.25) ? bound : 0;
-  const most = Math.max(low ? 1 : 0.5, largest, shown) * 1.12;
-  const svg = draw("svg", { viewBox: `0 0 ${width} ${height}`, preserveAspectRatio: "none", role: "img", "aria-label": label });
-  if (low) svg.classList.add("low");
-  const x = (index) => ((samples - values.length + index) / Math.max(1, samples - 1)) * width;
-  const y = (value) => height - 1 - (value / most) * (height - 3);
-  for (const [from, to] of runs(values, (one) => one === null)) {
-    const left = x(from), right = x(Math.min(to, values.length - 1));
-    svg.append(draw("rect", { class: "gap", x: left, y: 0, width: Math.max(1, right - left), height }));
+  const focusedUrl = section.contains(document.activeElement) ? document.activeElement.href : null;
+  const scrollLeft = section.querySelector(".scrollable")?.scrollLeft ?? 0;
+  section.replaceChildren(...children);
+  section.querySelector(".scrollable")?.scrollTo(scrollLeft, 0);
+  for (const link of section.querySelectorAll("a")) {
+    if (link.href === focusedUrl) link.focus({ preventScroll: true });
   }
-  for (const [from, to] of runs(values, (one) => one !== null)) {
-    const points = values.slice(from, to).map((value, index) => `${x(from + index).toFixed(1)} ${y(value).toFixed(1)}`);
-    const line = `M${points.join("L")}`;
-    svg.append(draw("path", { class: "area", d: `${line}L${x(to - 1).toFixed(1)} ${height}L${x(from).toFixed(1)} ${height}Z` }));
-    svg.append(draw("path", { class: "curve", d: points.length > 1 ? line : `${line}h1` }));
-  }
-  if (shown) svg.append(draw("path", { class: "bound", d: `M0 ${y(bound).toFixed(1)}H${width}` }));
-  return [svg, most];
 }
 
-// Stretches `[from, to)` of values for which something holds.
-function runs(values, holds) {
-  const found = [];
-  values.forEach((value, index) => {
-    if (!holds(value)) return;
-    const open = found[found.length - 1];
-    if (open && open[1] === index) open[1] = index + 1;
-    else found.push([index, index + 1]);
+// Formatting
+
+function formatDuration(seconds) {
+  if (seconds < 1) return `${Number(Math.max(0, seconds).toFixed(2))} s`;
+  if (seconds < 10) return `${Number(seconds.toFixed(1))} s`;
+  if (seconds < 120) return `${seconds.toFixed(0)} s`;
+  const minutes = Math.floor(seconds / 60);
+  const hours = Math.floor(minutes / 60);
+  if (hours === 0) return `${minutes} min`;
+  if (hours < 24) return `${hours} h ${minutes % 60} min`;
+  return `${Math.floor(hours / 24)} d ${hours % 24} h`;
+}
+
+function formatTime(unixSeconds) {
+  return `${new Date(unixSeconds * 1000).toISOString().slice(11, 19)} UTC`;
+}
+
+function formatRate(perSecond) {
+  if (perSecond > 0 && perSecond < 0.1) return "<0.1/s";
+  return `${Number(perSecond.toFixed(perSecond < 10 ? 1 : 0))}/s`;
+}
+
+function formatSize(bytes) {
+  if (bytes >= 2 ** 30) return `${Number((bytes / 2 ** 30).toFixed(1))} GiB`;
+  return `${Number((bytes / 2 ** 20).toFixed(1))} MiB`;
+}
+
+/** Rounds down, so that 100% always means all. */
+function formatPercent(ratio) {
+  return `${Math.floor(ratio * 1000) / 10}%`;
+}
+
+function formatNumber(number) {
+  return number.toLocaleString("en-US");
+}
+
+function formatCount(count, singular, plural) {
+  return `${formatNumber(count)} ${count === 1 ? singular : plural}`;
+}
+
+/** Renders `backticks` as code, and keeps numbers on the same line as their units. */
+function richText(text) {
+  const parts = text.replace(/(\d) (s|min|h|d|UTC)\b/g, "$1\u00a0$2").split("`");
+  return parts.map((part, index) => (index % 2 === 1 ? element("code", "", part) : part));
+}
+
+// Components
+
+function note(text) {
+  return element("p", "small muted", text);
+}
+
+function badge(state) {
+  const level = LEVELS[state] ?? "warning";
+  return element("span", `badge ${level}`, `${ICONS[level]} ${state.replaceAll("_", " ")}`);
+}
+
+function heading(title, ...extras) {
+  return element("div", "panel-heading", element("h2", "", title), ...extras);
+}
+
+function tile(label, value, ...extras) {
+  return element("div", "", note(label), element("p", "value", value), ...extras);
+}
+
+function table(columns, rows) {
+  const row = (tag, cells) => element("tr", "", ...cells.map((cell) => element(tag, "", cell)));
+  const body = element("tbody", "", ...rows.map((cells) => row("td", cells)));
+  return element("table", "", element("thead", "", row("th", columns)), body);
+}
+
+function progressBar(ratio, label) {
+  const bar = element("progress");
+  bar.value = ratio;
+  bar.setAttribute("aria-label", label);
+  return bar;
+}
+
+/** Draws a history, with gaps for unknown values. The limit is drawn only if it was exceeded. */
+function sparkline(values, label, limit = null) {
+  const peak = Math.max(0, ...values);
+  const scale = (CHART_HEIGHT - 8) / Math.max(1, peak);
+  const step = CHART_WIDTH / (HISTORY_LENGTH - 1);
+  const toX = (index) => CHART_WIDTH - (values.length - 1 - index) * step;
+  const toY = (value) => CHART_HEIGHT - 2 - value * scale;
+
+  let line = "";
+  let area = "";
+  for (let index = 1; index < values.length; index++) {
+    if (values[index - 1] === null || values[index] === null) continue;
+    const left = toX(index - 1);
+    const segment = `M${left} ${toY(values[index - 1])}L${toX(index)} ${toY(values[index])}`;
+    line += segment;
+    area += `${segment}V${CHART_HEIGHT}H${left}Z`;
+  }
+
+  const chart = svgElement("svg", {
+    viewBox: `0 0 ${CHART_WIDTH} ${CHART_HEIGHT}`,
+    preserveAspectRatio: "none",
+    role: "img",
+    "aria-label": `${label} over the last 3 minutes`,
   });
-  return found;
-}
-
-// Parts of the page
-
-function showHead(now) {
-  const role = { metastore: "metastore", metastore_read_replica: "read replica", metastore_router: "router" }[now.role];
-  setText("who", now.node_id);
-  setText("facts", `${role} of cluster ${now.cluster_id} · metastore-proxy ${now.version} · up ${seconds(Math.max(0, now.time - now.started))}`);
-  const trouble = now.findings.length ? `${now.findings.length} ✕ ` : "";
-  const title = `${trouble}${now.node_id} · metastore-proxy`;
-  if (document.title !== title) document.title = title;
-}
-
-function showVerdict(now) {
-  const isOld = silentSince !== null;
-  const found = [...now.findings];
-  if (isOld) {
-    found.unshift({
-      id: "silent", severity: "error", since: silentSince / 1000,
-      text: "this node does not answer; what is shown below is what it last said",
-      advice: "it is asked again every second; see whether its process runs and what its log ends with",
-    });
+  chart.append(svgElement("path", { class: "area", d: area }));
+  chart.append(svgElement("path", { class: "line", d: line }));
+  if (limit !== null && peak > limit) {
+    chart.append(svgElement("path", { class: "limit", d: `M0 ${toY(limit)}H${CHART_WIDTH}` }));
   }
-  const errors = found.filter((one) => one.severity === "error").length;
-  const isOut = !now.is_ready && !now.is_draining;
-  const worst = errors || isOut ? "error" : found.length ? "warning" : "good";
-  const mark = { good: "● All is well. ", warning: "▲ ", error: "✕ " }[worst];
-  const title = isOld ? "✕ No answer from this node." : `${mark}${sentence(now.summary)}`;
-  byId("verdict").className = worst;
-  setText("verdict-title", title);
-  const time = isOld ? Date.now() / 1000 : now.time;
-  byId("findings").replaceChildren(
-    ...found.map((one, index) => finding(one, time, index > 0 && found[index - 1].advice === one.advice)));
-  const key = found.map((one) => `${one.severity}/${one.id}`).join(" ");
-  if (key !== announced) {
-    // Only what is new is read out, not each second of a lag.
-    announced = key;
-    setText("said", [title, ...found.map((one) => one.text)].join(". "));
+  return chart;
+}
+
+function banner(level, title, ...paragraphs) {
+  const headline = element("h2", "", `${ICONS[level]} `, ...richText(title));
+  return element("div", `banner ${level}`, headline, ...paragraphs);
+}
+
+// Diagnostics
+
+function diagnosticBanner(diagnostic, now) {
+  const severity = diagnostic.severity === "error" ? "Error" : "Warning";
+  const context = [`${severity} for ${formatDuration(now - diagnostic.since)}`];
+  if (diagnostic.nodes.length > 0) context.push(`Affected nodes: ${diagnostic.nodes.join(", ")}`);
+  return banner(
+    diagnostic.severity,
+    diagnostic.text,
+    element("p", "", ...richText(diagnostic.advice)),
+    note(context.join(" · ")),
+    ...diagnostic.details.map((detail) => element("p", "small muted", ...richText(detail))),
+  );
+}
+
+function diagnosticsSection(status) {
+  if (disconnectedSince !== null) {
+    const title = `This node has not responded since ${formatTime(disconnectedSince)}.`;
+    const advice = "The data below is outdated. Check that the process is running, and its log.";
+    return [banner("error", title, element("p", "", advice))];
   }
+  if (status.diagnostics.length === 0) {
+    return [banner("good", "No problems detected.", element("p", "", status.summary))];
+  }
+  return status.diagnostics.map((diagnostic) => diagnosticBanner(diagnostic, status.time));
 }
 
-function sentence(text) {
-  return text ? `${text[0].toUpperCase()}${text.slice(1)}.` : "";
+/** Tells screen readers about new diagnostics, but not about every change in lag. */
+function announce(status) {
+  const codes = status.diagnostics.map(({ severity, code }) => `${severity}/${code}`);
+  const key = `${disconnectedSince} ${codes}`;
+  if (key === announcedKey) return;
+  announcedKey = key;
+  const headlines = [...byId("diagnostics").querySelectorAll("h2")];
+  setText("announcement", headlines.map((headline) => headline.textContent).join(" "));
 }
 
-function finding(one, time, isSaid) {
-  const isError = one.severity === "error";
-  const what = make("p", "what", make("span", "mark", isError ? "✕ Error: " : "▲ Warning: "), ...withCode(one.text));
-  const since = one.since ? make("p", "small dim", `since ${clock(one.since)}, for ${seconds(Math.max(0, time - one.since))}`) : null;
-  const item = make("li", isError ? "error" : "warning", what);
-  if (one.advice && !isSaid) item.append(make("p", "do", ...withCode(one.advice)));
-  if (since) item.append(since);
-  return item;
+// Cache
+
+function hitRatioTile(cache) {
+  const misses = Object.entries(cache.misses)
+    .filter(([, count]) => count > 0)
+    .map(([reason, count]) => `${formatNumber(count)} ${reason}`);
+  const ratio = cache.hit_ratio === null ? "–" : formatPercent(cache.hit_ratio);
+  const summary = misses.length > 0 ? `Total misses: ${misses.join(", ")}` : "No misses";
+  return tile("Hit ratio, last minute", ratio, note(summary));
 }
 
-function showTopology(now) {
-  const groups = KINDS.map(([kind, one, many]) => [kind, one, many, now.nodes.filter((node) => node.kind === kind)]);
-  const sections = groups
-    .filter(([kind, , , nodes]) => nodes.length || kind === "primary" || kind === "replica")
-    .map(([kind, one, many, nodes]) => {
-      const title = make("h2", "", nodes.length === 1 ? one : `${many} (${nodes.length})`);
-      title.id = `group-${kind}`;
-      const list = make("ul", "cards", ...nodes.map((node) => card(node, now)));
-      const section = make("section", kind === "other" ? "whole" : "", title, nodes.length ? list : make("p", "dim", "none known"));
-      section.setAttribute("aria-labelledby", title.id);
-      return section;
-    });
-  if (now.nodes_left_out) sections.push(make("p", "whole dim", `and ${now.nodes_left_out} more`));
-  byId("topology").replaceChildren(...sections);
+function dataAgeTile(cache, maxLag) {
+  const age = cache.lag === null ? "unknown" : formatDuration(cache.lag);
+  if (maxLag === null) return tile("Data age", age, note("No limit"));
+  const isStale = cache.lag === null || cache.lag > maxLag;
+  const comparison = `${isStale ? "Stale: over" : "Within"} the ${formatDuration(maxLag)} limit`;
+  const result = tile("Data age", age, note(cache.lag === null ? "Treated as stale" : comparison));
+  result.classList.toggle("warning", isStale);
+  return result;
 }
 
-// The name leads to the node's own page. Its address is an IP address with a port, and nothing else.
-function nameOf(node) {
-  if (node.is_self || !node.rest_address) return node.name;
-  const link = make("a", "", node.name);
+function sizeTile(cache) {
+  const limit = cache.max_size_bytes;
+  const usage = limit
+    ? `${formatPercent(cache.size_bytes / limit)} of ${formatSize(limit)}`
+    : "No limit";
+  return tile("Size on disk", formatSize(cache.size_bytes), note(usage));
+}
+
+function reconciliationTile(cache, now) {
+  const finishedAt = cache.last_reconciliation;
+  const age = finishedAt === null ? "never" : `${formatDuration(Math.round(now - finishedAt))} ago`;
+  const repairs = `${formatCount(cache.repaired_rows, "row", "rows")} repaired`;
+  return tile("Last reconciliation", age, note(repairs));
+}
+
+function cacheTiles(cache, status) {
+  if (cache.state === "unavailable") return [hitRatioTile(cache), sizeTile(cache)];
+  if (cache.state === "loading") {
+    const bar = progressBar(cache.load_progress, "Cache load progress");
+    const progress = tile("Load progress", formatPercent(cache.load_progress), bar);
+    return [progress, hitRatioTile(cache), sizeTile(cache)];
+  }
+  const indexes = `In ${formatCount(cache.index_count, "index", "indexes")}`;
+  return [
+    hitRatioTile(cache),
+    dataAgeTile(cache, status.max_lag),
+    tile("Splits", formatNumber(cache.split_count), note(indexes)),
+    sizeTile(cache),
+    reconciliationTile(cache, status.time),
+  ];
+}
+
+function cacheSection(status) {
+  if (status.cache === null) return [];
+  const tiles = element("div", "tiles", ...cacheTiles(status.cache, status));
+  return [heading("Cache", badge(status.cache.state)), tiles];
+}
+
+// Nodes
+
+function nodeName(node) {
+  if (node.is_self) {
+    const marker = element("span", "small muted", " (this node)");
+    return element("span", "", element("b", "", node.name), marker);
+  }
+  if (node.rest_address === null) return node.name;
+  // The server has checked that the address is an IP address and a port.
+  const link = element("a", "", node.name);
   link.href = `${location.protocol}//${node.rest_address}/`;
   return link;
 }
 
-function card(node, now) {
-  const name = make("h3", "name", nameOf(node), node.is_self ? make("span", "dim small", " (this node)") : "");
-  const top = make("div", "top", name, make("span", "state", `${MARKS[node.level]}${node.state}`));
-  const item = make("li", `card ${node.level}`, top);
-  item.dataset.node = node.name;
-  if (node.detail) item.append(make("p", "detail small", sentence(node.detail)));
-  if (node.kind === "replica" && ["good", "warning"].includes(node.level)) item.append(...lag(node, now));
-  item.append(pairs(node));
-  return item;
+function nodeRequests(node) {
+  const cell = element("div");
+  if (node.request_rate !== null) {
+    const isApproximate = !node.is_self && node.request_rate >= 0.1;
+    cell.append(`${isApproximate ? "≈ " : ""}${formatRate(node.request_rate)}`);
+  }
+  if (node.forwarded_rate > 0 || node.in_flight > 0) {
+    cell.append(note(`${formatRate(node.forwarded_rate)} from here, ${node.in_flight} in flight`));
+  }
+  return cell;
 }
 
-function lag(node, now) {
-  const text = node.lag === null ? "unknown" : `${node.lag_is_coarse ? "up to " : ""}${seconds(node.lag)}`;
-  const head = make("p", "lag", make("span", "dim small", "replication lag"), make("b", "", unbroken(text)));
-  // Gossip tells steps. Their curve would look like a lag that is always the same.
-  if (node.lag_is_coarse) return [head];
-  const label = `lag of ${node.name} over the last three minutes, now ${text}`;
-  const [svg, most] = plot(node.lag_history, { samples: SAMPLES, bound: now.max_lag, label });
-  const scale = `top: ${seconds(most)}${now.max_lag === null ? "" : `, bound: ${seconds(now.max_lag)}`}`;
+function nodeRow(node, maxLag) {
+  let age = null;
+  let chart = null;
+  if (node.kind === "replica" && !["stopped", "unreachable"].includes(node.condition)) {
+    const prefix = node.lag_is_coarse ? "≤ " : "";
+    age = node.lag === null ? "unknown" : `${prefix}${formatDuration(node.lag)}`;
+    // Gossip reports lag in steps, so a chart of it would look misleadingly constant.
+    if (!node.lag_is_coarse) {
+      chart = sparkline(node.lag_history, `Data age of ${node.name}`, maxLag);
+    }
+  }
   return [
-    head,
-    svg,
-    make("p", "scale", make("span", "", "3 min ago"), make("span", "", scale), make("span", "", "now")),
+    nodeName(node),
+    node.kind === "other" ? node.services.join(", ") : node.kind,
+    badge(node.condition),
+    age,
+    chart,
+    nodeRequests(node),
+    note([node.grpc_address, node.zone].filter(Boolean).join(" · ")),
+    note(node.version),
   ];
 }
 
-function pairs(node) {
-  const list = make("p", "pairs");
-  const add = (name, value) => list.append(make("span", "", `${name} `, make("b", "", value)));
-  if (node.is_backend) {
-    add("calls", rate(node.calls_per_second));
-    add("in flight", String(node.in_flight));
+function nodesSection(status) {
+  const { members } = status;
+  const summary = members
+    ? `Gossip: ${members.live} live, ${members.ready} ready, ${members.dead} dead`
+    : "Gossip is disabled";
+  const columns = ["Node", "Role", "State", "Data age", "", "Requests", "gRPC address", "Version"];
+  const rows = status.nodes.map((node) => nodeRow(node, status.max_lag));
+  const omitted = status.omitted_nodes > 0 ? note(`and ${status.omitted_nodes} more`) : null;
+  return [
+    heading("Nodes", note(summary)),
+    element("div", "scrollable", table(columns, rows), omitted),
+  ];
+}
+
+// Requests
+
+function routeTile(route) {
+  const label = ROUTES[route.route];
+  const result = tile(label, formatRate(route.request_rate), sparkline(route.history, label));
+  if (route.failure_rate > 0) {
+    result.classList.add("error");
+    result.append(note(`${formatRate(route.failure_rate)} failing`));
+  } else if (route.route === "stale" && route.request_rate > 0) {
+    result.classList.add("warning");
   }
-  if (node.kind === "other" && node.services) add("services", node.services);
-  if (node.zone) add("zone", node.zone);
-  if (node.version) add("version", node.version);
-  if (node.grpc_address) add("gRPC", node.grpc_address);
-  if (node.rest_address) add("REST", node.rest_address);
-  return list;
+  return result;
 }
 
-function showCalls(now) {
-  // A node with a database serves calls itself: what it passes on shows when there is any.
-  const used = now.routes.filter((one) => now.role === "metastore_router" || one.route === "served" || one.history.some(Boolean));
-  byId("routes").replaceChildren(...used.map((one) => {
-    const name = ROUTES[one.route];
-    const failed = one.failed_per_second >= 0.05 ? make("span", "failed", ` ${rate(one.failed_per_second)} fail`) : null;
-    const head = make("p", "rate", make("span", "", name, failed), make("b", "", rate(one.calls_per_second)));
-    const label = `calls per second ${name} over the last three minutes`;
-    const [svg] = plot(one.history, { samples: SAMPLES, low: true, label });
-    const item = make("li", "", head, svg);
-    item.dataset.route = one.route;
-    return item;
-  }));
-  const limits = [];
-  const add = (name, ...value) => limits.push(make("dt", "", name), make("dd", "", ...value));
-  if (now.limits) {
-    const { fallbacks, fallback_limit: limit, serve_stale: isStale } = now.limits;
-    const bar = make("meter");
-    if (limit) Object.assign(bar, { max: limit, high: limit * 0.8, value: fallbacks });
-    bar.setAttribute("aria-label", "reads at the primary for want of a replica");
-    add("Replicas may lag by", ...withCode(now.max_lag === null ? "any time, as `proxy.max_lag` is `none`" : seconds(now.max_lag)));
-    if (now.max_lag !== null) add("Without a primary", isStale ? "replicas that lag more answer, too" : "reads fail that would be older");
-    add("Reads at the primary for want of a replica", limit ? bar : null, limit === null ? "no limit, for there is no replica" : ` ${fallbacks} of ${limit}`);
+/** Only routers forward routinely, so other nodes show those routes only when they are in use. */
+function isRelevant(route, role) {
+  if (role === "metastore_router" || route.route === "received") return true;
+  if (role === "metastore_read_replica" && route.route === "stale") return true;
+  return route.request_rate > 0 || route.history.some((rate) => rate > 0);
+}
+
+function routingPolicy(status) {
+  if (status.fallbacks === null) return [];
+  const policy = [];
+  if (status.max_lag === null) {
+    policy.push("No lag limit");
+  } else {
+    const handling = status.serve_stale ? "a last resort" : "never served";
+    policy.push(`Data older than ${formatDuration(status.max_lag)} is ${handling}`);
   }
-  byId("limits").replaceChildren(...limits);
+  const { in_flight: inFlight, limit } = status.fallbacks;
+  if (limit !== null && !status.search_only) {
+    policy.push(`${inFlight} of ${limit} fallback reads in flight`);
+  }
+  return policy;
 }
 
-function showSelf(now) {
-  const rows = [];
-  const add = (name, value, isBad = false) => rows.push(make("dt", "", name), make("dd", isBad ? "bad" : "", ...withCode(value)));
-  add("Ready", now.is_draining ? "no, it is shutting down" : now.is_ready ? "yes" : "no", !now.is_ready && !now.is_draining);
-  for (const one of now.conditions) add(one.name, one.problem || "yes", Boolean(one.problem) && !now.is_draining);
-  if (now.copy) add("Local copy", now.copy);
-  const members = now.members;
-  add("Gossip", members ? `${members.live} alive, ${members.ready} ready, ${members.dead} gone` : "off");
-  byId("conditions").replaceChildren(...rows);
-  setText("yaml", now.config);
+function ranking(title, keys) {
+  if (keys.length === 0) return null;
+  const rows = keys.map((key) => [key.name, formatRate(key.request_rate)]);
+  return table([title, "Last minute"], rows);
 }
 
-function isBeingCopied() {
-  const chosen = getSelection();
-  return chosen !== null && !chosen.isCollapsed && byId("topology").contains(chosen.anchorNode);
+function requestsSection(status) {
+  const routes = status.routes.filter((route) => isRelevant(route, status.role));
+  const indexes = ranking("Busiest indexes", status.busiest_indexes);
+  const callers = ranking("Busiest callers", status.busiest_callers);
+  return [
+    heading("Requests", note(["Charts cover 3 minutes", ...routingPolicy(status)].join(" · "))),
+    element("div", "tiles", ...routes.map(routeTile)),
+    element("div", "rankings", indexes, callers),
+  ];
 }
 
-function show() {
-  if (last === null) return;
+// Polling
+
+function render(status) {
+  const count = status.diagnostics.length;
+  document.title = `${count > 0 ? `(${count}) ` : ""}${status.node_id} · metastore-proxy`;
+  document.body.classList.toggle("disconnected", disconnectedSince !== null);
   byId("main").hidden = false;
-  document.body.classList.toggle("old", silentSince !== null);
-  showHead(last);
-  showVerdict(last);
-  if (silentSince !== null) return;
-  if (!isBeingCopied()) showTopology(last);
-  showCalls(last);
-  showSelf(last);
+  const info = [
+    `${ROLES[status.role]} in cluster ${status.cluster_id}`,
+    `metastore-proxy ${status.version}`,
+    `up ${formatDuration(status.time - status.started)}`,
+  ];
+  setText("node-id", status.node_id);
+  setText("node-info", info.join(" · "));
+  setText("config", status.config);
+  setContent("diagnostics", diagnosticsSection(status));
+  setContent("cache", cacheSection(status));
+  setContent("nodes", nodesSection(status));
+  setContent("requests", requestsSection(status));
+  announce(status);
 }
 
-// Asking
-
-async function ask() {
-  if (isAsking) return;
-  isAsking = true;
-  const giveUp = new AbortController();
-  const bound = setTimeout(() => giveUp.abort(), PATIENCE);
+async function poll() {
+  if (isPolling || document.hidden) return;
+  isPolling = true;
   try {
-    const answer = await fetch(WHERE, { signal: giveUp.signal, cache: "no-store" });
-    if (!answer.ok) throw new Error(`HTTP ${answer.status}`);
-    last = await answer.json();
-    silentSince = null;
-    setText("live", `live, ${clock(last.time)}`);
-  } catch (error) {
-    silentSince = silentSince || Date.now();
-    const since = clock(silentSince / 1000);
-    setText("live", last === null ? `no answer since ${since}` : `no answer since ${since}; last seen ${clock(last.time)}`);
-    document.body.classList.add("old");
+    const signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
+    const response = await fetch(STATUS_URL, { signal, cache: "no-store" });
+    if (!response.ok) throw new Error(`HTTP ${response.status}`);
+    latestStatus = await response.json();
+    disconnectedSince = null;
+    setText("connection", `Updated ${formatTime(latestStatus.time)}`);
+  } catch {
+    disconnectedSince ??= Date.now() / 1000;
+    setText("connection", "Reconnecting");
   } finally {
-    clearTimeout(bound);
-    isAsking = false;
+    isPolling = false;
   }
-  show();
+  if (latestStatus !== null) render(latestStatus);
 }
 
-function schedule() {
-  clearInterval(timer);
-  document.body.classList.toggle("paused", document.hidden);
-  if (document.hidden) {
-    setText("live", "paused while hidden");
-    return;
-  }
-  timer = setInterval(ask, EVERY);
-  ask();
-}
-
-document.addEventListener("visibilitychange", schedule);
-schedule();
+document.addEventListener("visibilitychange", poll);
+setInterval(poll, POLL_INTERVAL_MS);
+poll();

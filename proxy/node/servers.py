@@ -1,0 +1,116 @@
+"""The gRPC and HTTP servers in front of a node's components."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from proxy.config import NodeConfig
+from proxy.metastore import Metastore
+from proxy.node.components import Components
+from proxy.node.state_tracker import StateTracker
+from proxy.rpcs import SERVICE
+from proxy.server.cache_handler import CacheHandler
+from proxy.server.call import CallHandler
+from proxy.server.cluster_info import ClusterInfo
+from proxy.server.cluster_service import CLUSTER_SERVICE, ClusterService
+from proxy.server.database_handler import DatabaseHandler
+from proxy.server.forwarding_handler import ForwardingHandler
+from proxy.server.grpc_server import GrpcServer
+from proxy.server.handler_chain import HandlerChain
+from proxy.server.metastore_service import MetastoreService
+from proxy.server.proxy_service import PROXY_SERVICE, ProxyService
+from proxy.status.gauges import NodeGauges
+from proxy.status.http import HttpServer
+from proxy.status.reporter import StatusReporter
+
+
+@dataclass(frozen=True, slots=True)
+class Servers:
+    """A node's servers, with the services that take part in its lifecycle."""
+
+    grpc: GrpcServer
+    http: HttpServer
+    metastore_service: MetastoreService
+    status: StatusReporter
+
+
+def create_servers(config: NodeConfig, components: Components, tracker: StateTracker) -> Servers:
+    """Create a node's servers without binding their ports."""
+    status = StatusReporter(
+        config,
+        provider=tracker,
+        membership=components.membership,
+        metrics=components.metrics,
+        traffic=components.traffic,
+    )
+    cluster_info = ClusterInfo(config, components.membership, components.client)
+    handler = _create_handler(config, components, tracker)
+    metastore_service = MetastoreService(config, handler, components.metrics, cluster_info)
+    proxy_service = ProxyService(
+        config, components.monitor, cluster_info, tracker.get_freshness, components.cache
+    )
+    services = {
+        SERVICE: metastore_service.generic_handler(),
+        PROXY_SERVICE: proxy_service.generic_handler(),
+    }
+    if config.proxy.gossip:
+        services[CLUSTER_SERVICE] = ClusterService(config, components.membership).generic_handler()
+    return Servers(
+        grpc=GrpcServer(config, services, components.grpc_tls),
+        http=_create_http_server(config, components, tracker, status),
+        metastore_service=metastore_service,
+        status=status,
+    )
+
+
+def _create_handler(
+    config: NodeConfig, components: Components, tracker: StateTracker
+) -> CallHandler:
+    """Return the handler for the node's only source, or a chain if it has several."""
+    metrics = components.metrics
+    monitor = components.monitor
+    forwarding = None if components.client is None else ForwardingHandler(config, components.client)
+    if components.database is None or monitor is None:
+        if forwarding is None:
+            raise ValueError("a node needs a database or backends")
+        return forwarding
+
+    metastore = Metastore(
+        components.database,
+        max_message_size=config.grpc.max_message_size,
+        redact_secrets=config.proxy.search_only,
+    )
+    database = DatabaseHandler(config, metastore, monitor, metrics, tracker.get_state)
+    cache = None if components.cache is None else CacheHandler(config, components.cache, metrics)
+    if cache is None and forwarding is None:
+        return database
+    return HandlerChain(
+        config,
+        monitor,
+        metrics,
+        tracker.get_state,
+        cache=cache,
+        database=database,
+        forwarding=forwarding,
+    )
+
+
+def _create_http_server(
+    config: NodeConfig, components: Components, tracker: StateTracker, status: StatusReporter
+) -> HttpServer:
+    gauges = NodeGauges(
+        config=config,
+        get_state=tracker.refresh,
+        metrics=components.metrics,
+        membership=components.membership,
+        database=components.database,
+        tls_files=components.tls_files,
+    )
+    components.metrics.register(gauges)
+    return HttpServer(
+        config,
+        get_state=tracker.refresh,
+        get_status=status.read,
+        metrics=components.metrics,
+        tls=components.rest_tls,
+    )

@@ -1,0 +1,195 @@
+"""Keeps a node's `NodeState` current and publishes it to gossip, gRPC health and the log."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from proxy.config import NodeConfig
+from proxy.gossip.membership import Availability
+from proxy.gossip.reports import MemberReport
+from proxy.node.components import Components
+from proxy.problems import Problem, ProblemCode
+from proxy.roles import Role
+from proxy.routing.database_report import DatabaseReport
+from proxy.routing.freshness import Freshness, is_stale, lag_seconds
+from proxy.routing.node_state import NodeReport, NodeState, evaluate, served_freshness
+from proxy.rpcs import SERVICE
+from proxy.server import health
+
+log = logging.getLogger(__name__)
+
+# How long a starting node waits to discover a primary node before it serves without one.
+DISCOVERY_TIMEOUT_SECONDS: Final = 5.0
+# Lag grows and timeouts expire without any component reporting a change.
+REFRESH_INTERVAL_SECONDS: Final = 0.5
+
+# A starting node is not in an outage: it will shortly be able to serve, and callers should wait.
+_OUTAGES: Final = frozenset(
+    {ProblemCode.DATABASE_UNREACHABLE, ProblemCode.LOGIN_REJECTED, ProblemCode.PRIVILEGES_MISSING}
+)
+
+
+class StateTracker:
+    """Collects the components' reports, evaluates them and publishes the result.
+
+    Attributes:
+        problem_start_times: The Unix time at which each of the current problems began.
+        has_been_ready: Whether the node has ever announced that it is ready.
+    """
+
+    def __init__(self, config: NodeConfig, components: Components) -> None:
+        self.problem_start_times: Mapping[ProblemCode, float] = {}
+        self.has_been_ready = False
+        self._config = config
+        self._components = components
+        self._discovery_deadline = time.monotonic() + DISCOVERY_TIMEOUT_SECONDS
+        self._is_draining = False
+        self._logged_ready = False
+        self._logged_stale = False
+        self._changed = asyncio.Event()
+        self._state = NodeState()
+        self.refresh()
+
+    def get_state(self) -> NodeState:
+        """Return the latest state. This is cheap enough to call for every request."""
+        return self._state
+
+    def get_freshness(self) -> Freshness | None:
+        """Return the up-to-date freshness of the served data, without a full refresh."""
+        cache = self._components.cache
+        return served_freshness(self._database_report(), None if cache is None else cache.status)
+
+    def refresh(self) -> NodeState:
+        """Reevaluate the state, schedule its publication and return it."""
+        now = time.monotonic()
+        self._state = evaluate(self._collect_report(now), now)
+        self.problem_start_times = {
+            problem.code: self.problem_start_times.get(problem.code, time.time())
+            for problem in self._state.problems
+        }
+        self._changed.set()
+        return self._state
+
+    def start_draining(self) -> None:
+        """Mark the node as shutting down, and therefore as not ready."""
+        self._is_draining = True
+        self.refresh()
+
+    async def run(self, health_service: health.HealthService) -> None:
+        """Publish every change of state until canceled."""
+        while True:
+            if not self._changed.is_set():
+                self.refresh()
+            self._changed.clear()
+            state = self._state
+            if state.is_ready:
+                self.has_been_ready = True
+            await health_service.publish(health_statuses(state, self._config.role))
+            self._publish_to_gossip(state)
+            self._log_readiness(state)
+            self._log_staleness(state)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(REFRESH_INTERVAL_SECONDS):
+                    await self._changed.wait()
+
+    def _collect_report(self, now: float) -> NodeReport:
+        components = self._components
+        client = components.client
+        settings = self._config.proxy
+        warnings = [Problem(ProblemCode.CONFIG_WARNING, text) for text in self._config.warnings]
+        warnings += components.membership.problems
+        if components.traffic.problem is not None:
+            warnings.append(components.traffic.problem)
+        is_starting = not self.has_been_ready and now < self._discovery_deadline
+        return NodeReport(
+            database=self._database_report(),
+            cache=None if components.cache is None else components.cache.status,
+            backends=None if client is None else client.backends(),
+            fallbacks=0 if client is None else client.fallbacks,
+            fallback_limit=None if client is None else client.fallback_limit,
+            warnings=warnings,
+            is_discovering=is_starting and not settings.search_only,
+            is_draining=self._is_draining,
+            max_lag=settings.max_lag if self._config.role is Role.READ_REPLICA else None,
+            serve_stale=settings.serve_stale,
+        )
+
+    def _database_report(self) -> DatabaseReport | None:
+        monitor = self._components.monitor
+        # The report dates from the last probe, but a primary database is fresh as of now.
+        return None if monitor is None else replace(monitor.report, freshness=monitor.freshness)
+
+    def _publish_to_gossip(self, state: NodeState) -> None:
+        lag = lag_seconds(state.freshness, time.monotonic())
+        report = MemberReport(
+            problems=self.problem_start_times,
+            request_rate=self._components.traffic.coarse_request_rate,
+            is_cache_only=state.is_cache_only,
+            cache_timestamp=time.time() - lag if state.is_cache_only and lag is not None else None,
+        )
+        # The report goes first, so that other nodes already know why this one is not ready.
+        membership = self._components.membership
+        membership.publish_report(report)
+        membership.publish(gossip_availability(state, self._config.role), lag)
+
+    def _log_readiness(self, state: NodeState) -> None:
+        if state.is_ready == self._logged_ready:
+            return
+        self._logged_ready = state.is_ready
+        if state.is_ready:
+            log.info("node is ready")
+        elif state.failure is not None and not state.is_draining:
+            log.warning("node is not ready", extra={"reason": state.failure.detail})
+        else:
+            log.info("node is not ready", extra={"reason": "the node is shutting down"})
+
+    def _log_staleness(self, state: NodeState) -> None:
+        database = state.report.database
+        if database is None or database.freshness is None:
+            return
+        now = time.monotonic()
+        exceeds_limit = is_stale(database.freshness, state.report.max_lag, now)
+        if exceeds_limit == self._logged_stale:
+            return
+        self._logged_stale = exceeds_limit
+        fields = {"lag_seconds": round(database.freshness.lag(now), 1)}
+        if exceeds_limit:
+            log.warning("replica data is stale", extra=fields)
+        else:
+            log.info("replica data is fresh again", extra=fields)
+
+
+def health_statuses(state: NodeState, role: Role) -> dict[str, bool]:
+    """Return whether each service name of the gRPC health service is serving."""
+    if role is Role.ROUTER:
+        can_read = True
+        can_read_fresh = state.has_primary
+        can_write = state.has_primary
+    else:
+        # Forwarding does not count, because a request is forwarded at most once.
+        can_read = state.has_database or state.is_cache_only
+        can_read_fresh = can_read and not state.is_stale and state.freshness is not None
+        can_write = state.has_database and not role.is_read_only
+    return {
+        "": state.is_ready,
+        SERVICE: state.is_ready,
+        health.READ_STALE: state.is_ready and can_read,
+        health.READ_FRESH: state.is_ready and can_read_fresh,
+        health.WRITE: state.is_ready and can_write,
+    }
+
+
+def gossip_availability(state: NodeState, role: Role) -> Availability:
+    """Return the availability that the node announces through gossip."""
+    if state.is_ready:
+        return Availability.READY
+    is_outage = state.failure is not None and state.failure.code in _OUTAGES
+    if role is Role.METASTORE and is_outage and not state.is_draining:
+        return Availability.DATABASE_OUTAGE
+    return Availability.NOT_READY

@@ -1,0 +1,310 @@
+"""The wording and severity of each problem code, and which problems are symptoms of others."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from proxy.problems import ProblemCode
+from proxy.status.model import Severity
+
+
+@dataclass(frozen=True, slots=True)
+class Cause:
+    """How a problem is presented.
+
+    Attributes:
+        title: The headline. It may contain `{since}` ("08:55 UTC"), `{nodes_are}` ("2 nodes are")
+            and `{scope}` (" from 2 of 4 nodes", or nothing if all are affected).
+        advice: What the operator should check or change.
+        severity: The severity as long as the cluster still serves searches and writes.
+        is_disruptive: Whether the problem can change how searches or writes are served.
+        symptoms: Problems of the same node that this one explains.
+    """
+
+    title: str
+    advice: str
+    severity: Severity = Severity.WARNING
+    is_disruptive: bool = False
+    symptoms: frozenset[ProblemCode] = frozenset()
+
+
+STALENESS: Final = frozenset({ProblemCode.DATA_STALE, ProblemCode.LAG_UNKNOWN})
+# Problems that prevent a node from using its database at all.
+DATABASE_FAILURES: Final = frozenset(
+    {
+        ProblemCode.DATABASE_UNREACHABLE,
+        ProblemCode.LOGIN_REJECTED,
+        ProblemCode.PRIVILEGES_MISSING,
+        ProblemCode.SCHEMA_INCOMPLETE,
+    }
+)
+_DATABASE_SYMPTOMS: Final = STALENESS | {
+    ProblemCode.CACHE_LOADING,
+    ProblemCode.CACHE_SYNC_FAILED,
+    ProblemCode.HEARTBEAT_FAILED,
+    ProblemCode.LAG_UNVERIFIED,
+    ProblemCode.LOCK_WAIT,
+    ProblemCode.NEW_CONNECTIONS_REJECTED,
+    ProblemCode.PRIVILEGES_INCOMPLETE,
+    ProblemCode.SYNCHRONOUS_STANDBY_MISSING,
+}
+
+# Diagnostics of equal severity are displayed in this order.
+CAUSES: Final[Mapping[ProblemCode, Cause]] = {
+    # Database
+    ProblemCode.DATABASE_UNREACHABLE: Cause(
+        title="PostgreSQL has been unreachable{scope} since {since}.",
+        advice="Check that the server is running and reachable. Nodes reconnect automatically.",
+        severity=Severity.ERROR,
+        is_disruptive=True,
+        symptoms=_DATABASE_SYMPTOMS,
+    ),
+    ProblemCode.LOGIN_REJECTED: Cause(
+        title="PostgreSQL has been rejecting logins{scope} since {since}.",
+        advice="Check the user, password and database name in the URI, and `pg_hba.conf`.",
+        severity=Severity.ERROR,
+        is_disruptive=True,
+        symptoms=_DATABASE_SYMPTOMS,
+    ),
+    ProblemCode.PRIVILEGES_MISSING: Cause(
+        title="The database role lacks privileges on Quickwit's tables.",
+        advice="Run the `GRANT` statement shown on the affected node's status page.",
+        severity=Severity.ERROR,
+        is_disruptive=True,
+        symptoms=_DATABASE_SYMPTOMS,
+    ),
+    ProblemCode.SCHEMA_INCOMPLETE: Cause(
+        title="The database schema is missing or incomplete.",
+        advice="Run `metastore-proxy migrate --check` against the primary database.",
+        severity=Severity.ERROR,
+        is_disruptive=True,
+        symptoms=_DATABASE_SYMPTOMS,
+    ),
+    ProblemCode.DATABASE_READ_ONLY: Cause(
+        title="The primary database is read-only.",
+        advice="Check its free disk space and `default_transaction_read_only`.",
+        severity=Severity.ERROR,
+        is_disruptive=True,
+        symptoms=frozenset({ProblemCode.HEARTBEAT_FAILED}),
+    ),
+    ProblemCode.SYNCHRONOUS_STANDBY_MISSING: Cause(
+        title="Commits are waiting for a synchronous standby.",
+        advice="Start the standby, or remove it from `synchronous_standby_names`.",
+        severity=Severity.ERROR,
+        is_disruptive=True,
+        symptoms=frozenset({ProblemCode.HEARTBEAT_FAILED, ProblemCode.LOCK_WAIT}),
+    ),
+    ProblemCode.PRIMARY_IN_RECOVERY: Cause(
+        title="A primary node is connected to a standby.",
+        advice="Promote the standby, or point `metastore_uri` at the primary database.",
+        is_disruptive=True,
+    ),
+    ProblemCode.LOCK_WAIT: Cause(
+        title="Queries are waiting for a database lock.",
+        advice="Find the blocking session with `pg_blocking_pids()`.",
+        is_disruptive=True,
+        symptoms=STALENESS | {ProblemCode.CACHE_SYNC_FAILED},
+    ),
+    ProblemCode.NEW_CONNECTIONS_REJECTED: Cause(
+        title="PostgreSQL is rejecting new connections. Existing ones still work.",
+        advice=(
+            "Check the password, `pg_hba.conf` and `max_connections` before restarting any node."
+        ),
+    ),
+    ProblemCode.PRIVILEGES_INCOMPLETE: Cause(
+        title="Some requests will fail because the database role lacks privileges.",
+        advice="Run the `GRANT` statement shown on the affected node's status page.",
+    ),
+    ProblemCode.SCHEMA_CHANGED: Cause(
+        title="The database schema no longer matches the expected migrations.",
+        advice="Run `metastore-proxy migrate --check` before restarting any node.",
+    ),
+    ProblemCode.SYNC_INDEX_MISSING: Cause(
+        title="Cache sync is slow because a database index is missing or invalid.",
+        advice="Run `metastore-proxy migrate --check` to get the statement that creates it.",
+    ),
+    ProblemCode.DATABASE_CERTIFICATE_UNVERIFIED: Cause(
+        title="The database's TLS certificate is not verified.",
+        advice="Set `sslmode=verify-full` and `sslrootcert` in the database URI.",
+    ),
+    # Cluster membership
+    ProblemCode.DUPLICATE_NODE_ID: Cause(
+        title="Two nodes have the same node ID.",
+        advice="Give each node a unique `node_id`.",
+        severity=Severity.ERROR,
+        is_disruptive=True,
+        symptoms=frozenset({ProblemCode.NO_PEERS}),
+    ),
+    ProblemCode.CLUSTER_ID_MISMATCH: Cause(
+        title="Nodes disagree about the cluster ID.",
+        advice="Use the same `cluster_id` on all nodes.",
+        severity=Severity.ERROR,
+        is_disruptive=True,
+        symptoms=frozenset({ProblemCode.NO_PEERS}),
+    ),
+    ProblemCode.LOOPBACK_ADDRESS: Cause(
+        title="A node advertises a loopback address to other hosts.",
+        advice="Set its `listen_address` or `advertise_address`.",
+        severity=Severity.ERROR,
+        is_disruptive=True,
+        symptoms=frozenset({ProblemCode.NO_PEERS}),
+    ),
+    ProblemCode.PEER_NOT_DISCOVERED: Cause(
+        title="Nodes that share a database have not discovered each other.",
+        advice="Check `peer_seeds`, and allow UDP traffic in both directions.",
+        severity=Severity.ERROR,
+        is_disruptive=True,
+        symptoms=frozenset({ProblemCode.NO_PEERS}),
+    ),
+    ProblemCode.NO_PEERS: Cause(
+        title="No other cluster member was found.",
+        advice=(
+            "List a running node in `peer_seeds` (or QW_PEER_SEEDS), and allow UDP traffic in "
+            "both directions."
+        ),
+        is_disruptive=True,
+    ),
+    # Nodes
+    ProblemCode.NODE_UNREACHABLE: Cause(
+        title="{nodes_are} unreachable.",
+        advice=(
+            "Check that the process is running, the end of its log, and that its ports are "
+            "reachable."
+        ),
+        is_disruptive=True,
+    ),
+    ProblemCode.NODE_NOT_READY: Cause(
+        title="{nodes_are} not ready.",
+        advice="See the node's own status page or `/health/readyz?verbose` for the reason.",
+        is_disruptive=True,
+    ),
+    ProblemCode.NODE_EJECTED: Cause(
+        title="{nodes_are} ejected after repeated failures.",
+        advice="See the node's log for the errors. It will be retried automatically.",
+        is_disruptive=True,
+    ),
+    ProblemCode.STARTING: Cause(
+        title="{nodes_are} starting.",
+        advice="Wait for the database connection and any migrations to complete.",
+        is_disruptive=True,
+        symptoms=_DATABASE_SYMPTOMS,
+    ),
+    ProblemCode.DRAINING: Cause(
+        title="{nodes_are} shutting down.",
+        advice="No action is needed. Callers switch to other nodes automatically.",
+    ),
+    ProblemCode.CONFIG_WARNING: Cause(
+        title="The configuration needs attention.",
+        advice="Run `metastore-proxy check-config` on the affected node.",
+    ),
+    # Routing
+    ProblemCode.NO_PRIMARY: Cause(
+        title="No primary node is available.",
+        advice="Start a `metastore` node, and list it in `peer_seeds` or `proxy.primary`.",
+        is_disruptive=True,
+    ),
+    ProblemCode.NO_REPLICA: Cause(
+        title="No replica node is available.",
+        advice="Start one, and list it in `proxy.replicas` or set `proxy.discovery: gossip`.",
+        is_disruptive=True,
+    ),
+    ProblemCode.NO_BACKEND: Cause(
+        title="A router has no backend to forward to.",
+        advice="Check that it can reach the gRPC ports of the other nodes.",
+        is_disruptive=True,
+    ),
+    ProblemCode.SEARCHER_FALLBACK: Cause(
+        title="Searchers have fallen back to a primary node.",
+        advice="Start a replica node to take the load off the primary database.",
+        is_disruptive=True,
+    ),
+    ProblemCode.FALLBACK_LIMIT_REACHED: Cause(
+        title=(
+            "The limit on fallback reads was reached. Further reads wait, get stale data or fail."
+        ),
+        advice=(
+            "Restore a replica node, or raise `proxy.fallback_concurrency` if the primary "
+            "database has capacity."
+        ),
+        severity=Severity.ERROR,
+    ),
+    ProblemCode.REQUESTS_FAILING: Cause(
+        title="Some requests are failing.",
+        advice="See the affected node's log for the errors.",
+    ),
+    # Replication
+    ProblemCode.DATABASE_DIVERGED: Cause(
+        title="A replica node's database is not following the primary database.",
+        advice="Point `metastore_read_replica_uri` at the current primary or one of its standbys.",
+        severity=Severity.ERROR,
+        is_disruptive=True,
+        symptoms=STALENESS,
+    ),
+    ProblemCode.FOREIGN_DATABASE: Cause(
+        title="{nodes_are} connected to another cluster's database.",
+        advice="Check the node's database URI. It receives no requests until then.",
+        is_disruptive=True,
+        symptoms=STALENESS,
+    ),
+    ProblemCode.HEARTBEAT_FAILED: Cause(
+        title="Heartbeat writes are failing, so replica nodes may not know their lag.",
+        advice="Check that the primary node's database role can write to the `kv` table.",
+    ),
+    ProblemCode.DATA_STALE: Cause(
+        title="{nodes_are} lagging.",
+        advice=(
+            "If the node uses a standby, check `pg_stat_wal_receiver`, "
+            "`pg_is_wal_replay_paused()` and `pg_stat_activity` there for a lost connection, "
+            "paused replay or a long query."
+        ),
+        is_disruptive=True,
+    ),
+    ProblemCode.LAG_UNKNOWN: Cause(
+        title="{nodes_are} treated as stale because the lag is unknown.",
+        advice="Check that a primary node is running and, on a standby, `pg_stat_wal_receiver`.",
+        is_disruptive=True,
+    ),
+    ProblemCode.LAG_UNVERIFIED: Cause(
+        title="Data is served as fresh, but that cannot be confirmed.",
+        advice=(
+            "Check that `metastore_read_replica_uri` points to the database that Quickwit writes "
+            "to, or to one of its standbys."
+        ),
+    ),
+    ProblemCode.STANDBY_PROMOTED: Cause(
+        title="A standby was promoted, so replica nodes now read from a primary database.",
+        advice="Point `metastore_read_replica_uri` at a new standby when one is available.",
+    ),
+    ProblemCode.WAL_POSITION_UNAVAILABLE: Cause(
+        title="The WAL position is unavailable, so reads that must see a write go to the primary.",
+        advice="See the affected node's status page for the database's error.",
+    ),
+    ProblemCode.DATABASE_IDENTITY_UNAVAILABLE: Cause(
+        title="Routers cannot verify a node's lag because its database cannot be identified.",
+        advice=(
+            "Grant `EXECUTE` on `pg_control_system`, `pg_control_checkpoint` and "
+            "`pg_control_recovery`."
+        ),
+    ),
+    # Cache
+    ProblemCode.CACHE_DIRECTORY_UNUSABLE: Cause(
+        title="The cache directory is unusable, so searches depend on PostgreSQL.",
+        advice="Set `data_dir` to a writable directory with enough free space.",
+    ),
+    ProblemCode.CACHE_TOO_LARGE: Cause(
+        title="The cache exceeds its size limit, so searches depend on PostgreSQL.",
+        advice="Raise `proxy.cache.max_size`, and enlarge the volume if necessary.",
+    ),
+    ProblemCode.CACHE_SYNC_FAILED: Cause(
+        title="Cache sync is failing.",
+        advice="See the affected node's log for the error. Sync is retried automatically.",
+        is_disruptive=True,
+        symptoms=STALENESS,
+    ),
+    ProblemCode.CACHE_LOADING: Cause(
+        title="The cache is loading. Searches use PostgreSQL until it is complete.",
+        advice="No action is needed.",
+    ),
+}

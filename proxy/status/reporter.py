@@ -1,0 +1,225 @@
+"""Builds a node's `Status` on demand, and keeps the history that its charts need."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Final, Protocol
+
+from msgspec.structs import replace
+
+from proxy import __version__
+from proxy.config import NodeConfig, render
+from proxy.gossip import Membership
+from proxy.problems import Problem, ProblemCode
+from proxy.redaction import redact
+from proxy.routing.backends import BackendStatus
+from proxy.routing.cache_status import CacheStatus
+from proxy.routing.freshness import lag_seconds
+from proxy.routing.node_state import NodeState
+from proxy.status import peers
+from proxy.status.diagnostics import diagnose, summarize
+from proxy.status.model import (
+    CacheSummary,
+    FallbackUsage,
+    NodeKind,
+    NodeProblem,
+    NodeStatus,
+    Status,
+)
+from proxy.status.traffic import HISTORY_LENGTH, SAMPLE_INTERVAL_SECONDS, TrafficHistory
+from proxy.telemetry.metrics import Metrics
+
+log = logging.getLogger(__name__)
+
+MAX_NODES: Final = 100
+MAX_DETAIL_LENGTH: Final = 1000
+
+
+class StateProvider(Protocol):
+    """Provides a node's current state.
+
+    Attributes:
+        problem_start_times: The Unix time at which each of the current problems began.
+    """
+
+    problem_start_times: Mapping[ProblemCode, float]
+
+    def refresh(self) -> NodeState:
+        """Evaluate and return the node's state."""
+
+
+class StatusReporter:
+    """Describes a node and its cluster.
+
+    Attributes:
+        grpc_port: The gRPC port to report. The node updates it once the port is bound.
+    """
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        *,
+        provider: StateProvider,
+        membership: Membership,
+        metrics: Metrics,
+        traffic: TrafficHistory,
+        wall_clock: Callable[[], float] = time.time,
+        monotonic_clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.grpc_port = config.grpc_listen_port
+        self._config = config
+        self._provider = provider
+        self._membership = membership
+        self._metrics = metrics
+        self._traffic = traffic
+        self._wall_clock = wall_clock
+        self._monotonic_clock = monotonic_clock
+        self._started = wall_clock()
+        self._rendered_config = render(config)
+        # Both are keyed by node name.
+        self._previous_nodes: dict[str, NodeStatus] = {}
+        self._lag_samples: deque[dict[str, float | None]] = deque(maxlen=HISTORY_LENGTH)
+
+    async def run(self) -> None:
+        """Take samples until canceled."""
+        while True:
+            await asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
+            try:
+                self.sample()
+            except Exception:
+                # A bug in reporting must not stop a node that is serving requests.
+                log.exception("failed to sample the node's status")
+
+    def sample(self) -> None:
+        """Add the current request counts and lags to the history."""
+        self._traffic.sample(self._monotonic_clock())
+        replicas = self.read().nodes_of(NodeKind.REPLICA)
+        self._lag_samples.append({node.name: node.lag for node in replicas})
+
+    def read(self) -> Status:
+        """Return the current status."""
+        config = self._config
+        state = self._provider.refresh()
+        report = state.report
+        now = self._wall_clock()
+        nodes = self._describe_nodes(state, now)
+        listed = [
+            node for position, node in enumerate(nodes) if position < MAX_NODES or node.is_self
+        ]
+        fallbacks = None
+        if report.backends is not None:
+            fallbacks = FallbackUsage(report.fallbacks, report.fallback_limit)
+        status = Status(
+            cluster_id=config.cluster_id,
+            node_id=config.node_id,
+            role=config.role,
+            version=__version__,
+            time=now,
+            started=self._started,
+            is_ready=state.is_ready,
+            is_draining=state.is_draining,
+            grpc_port=self.grpc_port,
+            search_only=config.proxy.search_only,
+            max_lag=config.proxy.max_lag,
+            serve_stale=config.proxy.serve_stale,
+            cache=None if report.cache is None else self._describe_cache(report.cache),
+            nodes=listed,
+            omitted_nodes=len(nodes) - len(listed),
+            routes=self._traffic.routes(self._monotonic_clock()),
+            busiest_indexes=self._traffic.busiest_indexes(),
+            busiest_callers=self._traffic.busiest_callers(),
+            fallbacks=fallbacks,
+            members=self._membership.member_counts if config.proxy.gossip else None,
+            config=self._rendered_config,
+        )
+        return replace(status, summary=summarize(status), diagnostics=diagnose(status))
+
+    def _describe_cache(self, cache: CacheStatus) -> CacheSummary:
+        now = self._monotonic_clock()
+        return CacheSummary(
+            state=cache.state,
+            lag=cache.lag(now),
+            index_count=cache.index_count,
+            split_count=cache.split_count,
+            size_bytes=cache.size_bytes,
+            max_size_bytes=cache.max_size_bytes,
+            load_progress=cache.load_progress,
+            last_reconciliation=cache.last_reconciliation,
+            repaired_rows=cache.repaired_rows,
+            hit_ratio=self._traffic.hit_ratio(now),
+            hits=self._metrics.cache_hits,
+            misses={reason.value: count for reason, count in self._metrics.cache_misses.items()},
+        )
+
+    def _describe_nodes(self, state: NodeState, now: float) -> list[NodeStatus]:
+        view = self._membership.view
+        members = () if view is None else view.members
+        nodes = [self._add_observations(self._describe_self(state, now), None, now)]
+        for node, backend in peers.match_peers(members, state.report.backends or (), now):
+            nodes.append(self._add_observations(node, backend, now))
+        self._previous_nodes = {node.name: node for node in nodes}
+        kinds = list(NodeKind)
+        return sorted(nodes, key=lambda node: (kinds.index(node.kind), node.name))
+
+    def _describe_self(self, state: NodeState, now: float) -> NodeStatus:
+        start_times = self._provider.problem_start_times
+        condition = peers.running_condition(
+            start_times, is_ready=state.is_ready, is_cache_only=state.is_cache_only
+        )
+        if self._membership.view is None:
+            kind = peers.KIND_BY_ROLE[self._config.role]
+            node = NodeStatus(self._config.node_id, kind, condition)
+        else:
+            node = peers.describe_member(self._membership.view.me, now)
+        return replace(
+            node,
+            is_self=True,
+            condition=condition,
+            problems=[
+                self._describe_problem(problem, start_times[problem.code])
+                for problem in state.problems
+            ],
+            request_rate=self._traffic.request_rate(self._monotonic_clock()),
+            lag=lag_seconds(state.freshness, self._monotonic_clock()),
+            lag_is_coarse=False,
+        )
+
+    def _add_observations(
+        self, node: NodeStatus, backend: BackendStatus | None, now: float
+    ) -> NodeStatus:
+        """Add what this node has seen of `node` over time."""
+        previous = self._previous_nodes.get(node.name)
+        since = now
+        if previous is not None and previous.condition is node.condition:
+            since = previous.since
+
+        problems = list(node.problems)
+        observed = peers.observe_problem(node, backend, self._config.proxy.max_lag)
+        if observed is not None:
+            known = () if previous is None else previous.problems
+            start_times = [problem.since for problem in known if problem.code is observed.code]
+            problems.append(self._describe_problem(observed, min(start_times, default=now)))
+
+        forwarded_rate = None
+        if backend is not None:
+            forwarded_rate = self._traffic.forwarded_rate(backend.address, self._monotonic_clock())
+        return replace(
+            node,
+            since=since,
+            problems=problems,
+            forwarded_rate=forwarded_rate,
+            lag=None if node.lag is None else round(node.lag, 3),
+            lag_history=[lags[node.name] for lags in self._lag_samples if node.name in lags],
+        )
+
+    def _describe_problem(self, problem: Problem, since: float) -> NodeProblem:
+        """Redact and truncate a problem's detail, and replace its control characters."""
+        detail = redact(problem.detail, self._config.secrets)
+        if len(detail) > MAX_DETAIL_LENGTH:
+            detail = f"{detail[:MAX_DETAIL_LENGTH]}..."
+        detail = "".join(character if character.isprintable() else " " for character in detail)
+        return NodeProblem(problem.code, since, detail or None)

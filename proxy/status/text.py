@@ -1,0 +1,165 @@
+"""Plain-text rendering of a node's status, for `status.txt` and the `status` command."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime
+from typing import Final
+
+from proxy.routing.cache_status import CacheState
+from proxy.status.model import BusyKey, CacheSummary, NodeCondition, NodeKind, NodeStatus, Status
+
+_MINUTE_SECONDS: Final = 60
+_HOUR_SECONDS: Final = 3600
+_DAY_SECONDS: Final = 86_400
+
+
+def render_text(status: Status) -> str:
+    """Render everything in `status` except the histories and the configuration."""
+    sections = [
+        list(_overview_lines(status)),
+        list(_cache_lines(status.cache, status.time)) if status.cache else [],
+        list(_node_lines(status)),
+        list(_route_lines(status)),
+        _busiest_lines("busiest indexes", status.busiest_indexes),
+        _busiest_lines("busiest callers", status.busiest_callers),
+    ]
+    return "\n\n".join("\n".join(lines) for lines in sections if lines)
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration with a precision that suits its size.
+
+    >>> [format_duration(seconds) for seconds in (0.214, 4.04, 14.2, 125, 7200)]
+    ['0.21 s', '4 s', '14 s', '2 min 5 s', '2 h']
+    """
+    seconds = max(0.0, seconds)
+    if seconds < 1:
+        return f"{round(seconds, 2):g} s"
+    if seconds < 10:
+        return f"{round(seconds, 1):g} s"
+    if seconds < 2 * _MINUTE_SECONDS:
+        return f"{seconds:.0f} s"
+    days, remainder = divmod(int(seconds), _DAY_SECONDS)
+    hours, remainder = divmod(remainder, _HOUR_SECONDS)
+    minutes, remainder = divmod(remainder, _MINUTE_SECONDS)
+    if days:
+        parts = {"d": days, "h": hours}
+    elif hours:
+        parts = {"h": hours, "min": minutes}
+    else:
+        parts = {"min": minutes, "s": remainder}
+    return " ".join(f"{count} {unit}" for unit, count in parts.items() if count)
+
+
+def format_time(timestamp: float, now: float) -> str:
+    """Format a past Unix time, including the date if it is more than a day ago."""
+    moment = datetime.fromtimestamp(timestamp, UTC)
+    if now - timestamp < _DAY_SECONDS:
+        return f"{moment:%H:%M} UTC"
+    return f"{moment:%Y-%m-%d %H:%M} UTC"
+
+
+def format_lag(node: NodeStatus) -> str:
+    """Format the age of a replica node's data."""
+    if node.lag is None:
+        return "unknown"
+    duration = format_duration(node.lag)
+    return f"up to {duration}" if node.lag_is_coarse else duration
+
+
+def _overview_lines(status: Status) -> Iterator[str]:
+    uptime = format_duration(status.time - status.started)
+    yield (
+        f"{status.node_id} ({status.role.value} {status.version}) in cluster {status.cluster_id}, "
+        f"up {uptime}, at {datetime.fromtimestamp(status.time, UTC):%H:%M:%S} UTC"
+    )
+    yield status.summary
+    for diagnostic in status.diagnostics:
+        duration = format_duration(status.time - diagnostic.since)
+        yield f"{diagnostic.severity.upper()}: {diagnostic.text} (for {duration})"
+        if diagnostic.nodes:
+            yield f"  affected: {', '.join(diagnostic.nodes)}"
+        for detail in diagnostic.details:
+            yield f"  {detail}"
+        yield f"  -> {diagnostic.advice}"
+    if not status.diagnostics:
+        yield "No problems detected."
+
+
+def _cache_lines(cache: CacheSummary, now: float) -> Iterator[str]:
+    if cache.state is CacheState.LOADING:
+        yield f"cache: loading ({cache.load_progress:.0%})"
+    else:
+        yield f"cache: {cache.state}"
+    size = _format_size(cache.size_bytes)
+    if cache.max_size_bytes is not None:
+        size += f" of {_format_size(cache.max_size_bytes)}"
+    reconciled = "never"
+    if cache.last_reconciliation is not None:
+        reconciled = f"{format_duration(now - cache.last_reconciliation)} ago"
+    misses = [f"{count:,} {reason}" for reason, count in cache.misses.items() if count]
+    yield from _table(
+        [
+            ("  hit ratio", "-" if cache.hit_ratio is None else f"{cache.hit_ratio:.1%}"),
+            ("  misses", ", ".join(misses) or "none"),
+            ("  data age", "unknown" if cache.lag is None else format_duration(cache.lag)),
+            ("  size", size),
+            ("  splits", f"{cache.split_count:,}"),
+            ("  reconciled", reconciled),
+            ("  rows repaired", f"{cache.repaired_rows:,}"),
+        ]
+    )
+
+
+def _node_lines(status: Status) -> Iterator[str]:
+    rows = [("  node", "kind", "state", "data age", "requests/s", "gRPC address")]
+    for node in status.nodes:
+        marker = "*" if node.is_self else " "
+        has_data = node.kind is NodeKind.REPLICA and node.condition is not NodeCondition.STOPPED
+        rate = "-"
+        if node.request_rate is not None:
+            rate = f"{node.request_rate:.1f}"
+        elif node.forwarded_rate:
+            rate = f"{node.forwarded_rate:.1f} from here"
+        rows.append(
+            (
+                f"{marker} {node.name}",
+                node.kind,
+                node.condition.replace("_", " "),
+                format_lag(node) if has_data else "-",
+                rate,
+                node.grpc_address or "-",
+            )
+        )
+    yield from _table(rows)
+    if status.omitted_nodes:
+        yield f"  and {status.omitted_nodes} more"
+
+
+def _route_lines(status: Status) -> Iterator[str]:
+    rows = [
+        (f"  {route.route}", f"{route.request_rate:.1f}", f"{route.failure_rate:.1f}")
+        for route in status.routes
+    ]
+    yield from _table([("  route", "requests/s", "failed/s"), *rows])
+    if status.fallbacks is not None:
+        limit = "unlimited" if status.fallbacks.limit is None else status.fallbacks.limit
+        max_lag = "none" if status.max_lag is None else format_duration(status.max_lag)
+        yield f"  fallback reads: {status.fallbacks.in_flight} of {limit}; lag limit: {max_lag}"
+
+
+def _busiest_lines(title: str, keys: Iterable[BusyKey]) -> list[str]:
+    rows = [(f"  {key.name}", f"{key.request_rate:.2f}") for key in keys]
+    return _table([(f"  {title}", "requests/s"), *rows]) if rows else []
+
+
+def _format_size(size_bytes: int) -> str:
+    if size_bytes >= 2**30:
+        return f"{size_bytes / 2**30:.1f} GiB"
+    return f"{size_bytes / 2**20:.1f} MiB"
+
+
+def _table(rows: Sequence[Sequence[str]]) -> list[str]:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]

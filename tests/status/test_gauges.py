@@ -1,0 +1,195 @@
+"""Metrics that are read from a node's state at scrape time."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from proxy.errors import Code
+from proxy.gossip import MemberStatus
+from proxy.problems import Problem, ProblemCode
+from proxy.roles import Role
+from proxy.routing.cache_status import CacheStatus
+from proxy.routing.database_report import DatabaseReport
+from proxy.rpcs import RPCS
+from proxy.status import gauges
+from proxy.telemetry.metrics import SERIES, CacheMiss
+from tests.status.support import (
+    NOW,
+    UNREACHABLE,
+    ScriptedNode,
+    aged,
+    available_cache,
+    backend,
+    member,
+)
+from tests.telemetry.test_metrics import scrape
+
+LIST_SPLITS = RPCS["ListSplits"]
+PRIMARY = backend("primary")
+REPLICA = backend("replica", "too_old", lag=12.5, lsn=7, in_flight=2)
+CACHE = available_cache(
+    aged(0.5),
+    split_count=7,
+    size_bytes=100,
+    max_size_bytes=1000,
+    last_reconciliation=NOW,
+    repaired_rows=4,
+)
+BACKEND_REQUESTS = "metastore_proxy_backend_requests_total"
+
+
+@pytest.fixture(autouse=True)
+def frozen_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gauges, "time", SimpleNamespace(monotonic=lambda: NOW))
+
+
+def create_node(role: Role) -> ScriptedNode:
+    """Return a node with every component that its role can have."""
+    node = ScriptedNode(role, max_lag=None)
+    node.set_members(member("replica-1"), member("replica-2", MemberStatus.DEAD))
+    if role is not Role.METASTORE:
+        node.update(backends=[PRIMARY, REPLICA])
+    if role is Role.READ_REPLICA:
+        report = DatabaseReport(freshness=aged(0.25), lsn=99, is_promoted=True)
+        node.update(database=report, cache=CACHE)
+    pool_stats = SimpleNamespace(open=5, idle=2, max=10, waiting=1)
+    database: Any = SimpleNamespace(stats=lambda: pool_stats)
+    tls: Any = SimpleNamespace(reloads=2, failed_reloads=1, expiry=1.8e9)
+    collector = gauges.NodeGauges(
+        config=node.config,
+        get_state=node.refresh,
+        metrics=node.metrics,
+        membership=node.membership,
+        database=database if role.has_database else None,
+        tls_files={"grpc": tls},
+    )
+    node.metrics.register(collector)
+    return node
+
+
+async def test_exported_metrics_match_their_definitions() -> None:
+    exported = {}
+    for role in Role:
+        body, _ = await create_node(role).metrics.render()
+        exported[role] = {
+            (family.name, family.type)
+            for family in text_string_to_metric_families(body.decode())
+            if not family.name.startswith(("process_", "python_"))
+        }
+    defined = {(name.removesuffix("_total"), series.type) for name, series in SERIES.items()}
+    assert set().union(*exported.values()) == defined
+    migrations = ("quickwit_metastore_deferred_migrations_apply", "counter")
+    assert [role for role in Role if migrations in exported[role]] == [Role.METASTORE]
+    assert ("metastore_proxy_pool_wait_seconds", "histogram") not in exported[Role.ROUTER]
+
+
+async def test_gauges_reflect_the_current_state() -> None:
+    node = create_node(Role.READ_REPLICA)
+    # Two problems with the same code must not produce duplicate samples.
+    node.update(warnings=2 * [Problem(ProblemCode.CONFIG_WARNING)])
+    node.metrics.set_migrations({"applied": 27, "pending": 1})
+    node.metrics.cache_hit()
+    node.metrics.cache_miss(CacheMiss.STALE)
+    expected = {
+        "metastore_proxy_ready": 1,
+        "metastore_proxy_problem": 1,
+        "quickwit_metastore_active_connections": 5,
+        "quickwit_metastore_acquire_connections": 1,
+        "metastore_proxy_replica_lag_seconds": 0.25,
+        "metastore_proxy_lsn_bytes": 99,
+        "metastore_proxy_replica_not_in_recovery": 1,
+        "quickwit_cluster_ready_nodes": 2,
+        "quickwit_tls_cert_reloads_total": 3,
+        "metastore_proxy_tls_certificate_expiry_timestamp_seconds": 1.8e9,
+        "metastore_proxy_migrations": 28,
+        "metastore_proxy_fallbacks_limit": 32,
+        "metastore_proxy_max_lag_seconds": math.inf,
+        "metastore_proxy_cache_available": 1,
+        "metastore_proxy_cache_hits_total": 1,
+        "metastore_proxy_cache_misses_total": 1,
+        "metastore_proxy_cache_lag_seconds": 0.5,
+        "metastore_proxy_cache_splits": 7,
+        "metastore_proxy_cache_size_bytes": 100,
+        "metastore_proxy_cache_max_size_bytes": 1000,
+        "metastore_proxy_cache_last_reconciliation_timestamp_seconds": NOW,
+        "metastore_proxy_cache_repaired_rows_total": 4,
+    }
+    assert {name: await scrape(node.metrics, name) for name in expected} == expected
+    assert math.isnan(await scrape(node.metrics, "metastore_proxy_heartbeat_age_seconds") or 0)
+
+    node.update(fallback_limit=None, cache=CacheStatus(load_progress=0.4))
+    assert await scrape(node.metrics, "metastore_proxy_fallbacks_limit") == math.inf
+    assert await scrape(node.metrics, "metastore_proxy_cache_available") == 0
+    assert await scrape(node.metrics, "metastore_proxy_cache_load_progress_ratio") == 0.4
+    assert await scrape(node.metrics, "metastore_proxy_cache_lag_seconds") is None
+
+
+async def test_gossip_events_are_exported(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = create_node(Role.ROUTER)
+    monkeypatch.setattr(type(node.membership), "event_counts", {"sent": 8})
+    assert await scrape(node.metrics, "metastore_proxy_gossip_events_total", event="sent") == 8
+
+
+async def test_lag_is_not_nan_during_an_outage() -> None:
+    node = create_node(Role.READ_REPLICA)
+    node.update(database=UNREACHABLE, cache=replace(CACHE, freshness=aged(84)))
+    assert await scrape(node.metrics, "metastore_proxy_replica_lag_seconds") == 84
+    node.update(cache=None)
+    assert await scrape(node.metrics, "metastore_proxy_replica_lag_seconds") == math.inf
+
+
+async def test_attempts_are_counted_by_route_and_backend() -> None:
+    metrics = create_node(Role.ROUTER).metrics
+    routing = metrics.routing
+    for target, route, code in (
+        (REPLICA, "replica", Code.OK),
+        (REPLICA, "replica", Code.UNAVAILABLE),
+        (REPLICA, "replica", Code.CANCELLED),
+        (REPLICA, "stale", Code.OK),
+        (PRIMARY, "fallback", Code.OK),
+    ):
+        routing.attempt_finished(LIST_SPLITS, target.address, target.role, route=route, code=code)
+    routing.ejected(REPLICA.address, REPLICA.role)
+
+    replica = {"backend": REPLICA.address}
+    for status, count in (("success", 2), ("error", 1), ("cancelled", 1)):
+        assert await scrape(metrics, BACKEND_REQUESTS, status=status, **replica) == count
+    assert await scrape(metrics, "metastore_proxy_backend_ejections_total", **replica) == 1
+    routed = "metastore_proxy_routed_requests_total"
+    assert await scrape(metrics, routed, route="replica", code="unavailable") == 1
+    assert await scrape(metrics, "metastore_proxy_stale_responses_total", rpc="list_splits") == 1
+
+
+async def test_backend_series_start_at_zero_and_are_removed_with_the_backend() -> None:
+    node = create_node(Role.ROUTER)
+    assert await scrape(node.metrics, BACKEND_REQUESTS, backend=REPLICA.address) == 0
+    node.update(backends=[PRIMARY])
+    # An in-flight request finishes after its backend has left.
+    node.metrics.routing.attempt_finished(
+        LIST_SPLITS, REPLICA.address, REPLICA.role, route="replica", code=Code.OK
+    )
+    assert await scrape(node.metrics, BACKEND_REQUESTS, backend=REPLICA.address) is None
+    assert await scrape(node.metrics, BACKEND_REQUESTS, backend=PRIMARY.address) == 0
+    node.update(backends=[PRIMARY, REPLICA])
+    assert await scrape(node.metrics, BACKEND_REQUESTS, backend=REPLICA.address) == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "labels", "expected"),
+    [
+        ("eligibility", {"backend": REPLICA.address, "reason": "too_old"}, 1),
+        ("eligibility", {"backend": REPLICA.address, "reason": "eligible"}, 0),
+        ("eligibility", {"backend": PRIMARY.address, "reason": "eligible"}, 1),
+        ("lag_seconds", {"backend": REPLICA.address}, 12.5),
+        ("lag_seconds", {"backend": PRIMARY.address}, None),
+    ],
+)
+async def test_backend_gauges(name: str, labels: dict[str, str], expected: float | None) -> None:
+    metrics = create_node(Role.ROUTER).metrics
+    assert await scrape(metrics, f"metastore_proxy_backend_{name}", **labels) == expected
