@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import msgspec
+
 from proxy.config import NodeConfig
 from proxy.metastore import Metastore
 from proxy.node.components import Components
 from proxy.node.state_tracker import StateTracker
 from proxy.rpcs import SERVICE
+from proxy.server.access import WriteGuard
 from proxy.server.cache_handler import CacheHandler
 from proxy.server.call import CallHandler
 from proxy.server.cluster_info import ClusterInfo
@@ -47,7 +50,13 @@ def create_servers(config: NodeConfig, components: Components, tracker: StateTra
     handler = _create_handler(config, components, tracker)
     metastore_service = MetastoreService(config, handler, components.metrics, cluster_info)
     proxy_service = ProxyService(
-        config, components.monitor, cluster_info, tracker.get_freshness, components.cache
+        config,
+        components.monitor,
+        cluster_info,
+        tracker.get_freshness,
+        components.cache,
+        write_guard=WriteGuard(config.proxy.allowed_writers, components.metrics),
+        get_status_json=lambda: msgspec.json.encode(status.read()).decode(),
     )
     services = {
         SERVICE: metastore_service.generic_handler(),

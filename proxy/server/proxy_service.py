@@ -1,28 +1,41 @@
-"""This project's own gRPC service, which reports replication state and cluster membership."""
+"""This project's own gRPC service: replication state, membership, status and cache verification."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import aclosing
 from typing import Any, Final, cast
 
 import grpc
 
 from proxy import errors
 from proxy.cache import Cache
+from proxy.cache.events import DifferenceKind, VerifyEvent, VerifyProgress
 from proxy.config import NodeConfig
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.routing.consistency import format_lsn
 from proxy.routing.freshness import Freshness, is_stale
+from proxy.rpcs import Rpc
+from proxy.server.access import WriteGuard
+from proxy.server.call import ServerCall
+from proxy.server.caller import Caller
 from proxy.server.cluster_info import ClusterInfo
-from proxy.server.responses import Context, abort
+from proxy.server.responses import Context, ResponseWriter, abort
 
 PROXY_SERVICE: Final = "metastore.proxy.v1.ProxyService"
 
 # The fraction of the caller's timeout that the database may take to report its WAL position.
 _DATABASE_TIMEOUT_FRACTION: Final = 0.7
+
+_VERIFY_CACHE: Final = Rpc("VerifyCache", is_streaming=True)
+_DIFFERENCE_KINDS: Final = {
+    DifferenceKind.MISSING: pb.CacheDifference.KIND_MISSING,
+    DifferenceKind.EXTRA: pb.CacheDifference.KIND_EXTRA,
+    DifferenceKind.ALTERED: pb.CacheDifference.KIND_ALTERED,
+}
 
 
 class ProxyService:
@@ -35,6 +48,9 @@ class ProxyService:
         cluster_info: ClusterInfo,
         get_freshness: Callable[[], Freshness | None],
         cache: Cache | None,
+        *,
+        write_guard: WriteGuard,
+        get_status_json: Callable[[], str],
     ) -> None:
         """Create the service.
 
@@ -44,12 +60,16 @@ class ProxyService:
             cluster_info: The node's view of the cluster.
             get_freshness: Returns the freshness of the data that searches are served from.
             cache: The node's cache, if it has one.
+            write_guard: Authorizes and audits cache verification.
+            get_status_json: Returns the node's status document.
         """
         self._config = config
         self._monitor = monitor
         self._cluster_info = cluster_info
         self._get_freshness = get_freshness
         self._cache = cache
+        self._write_guard = write_guard
+        self._get_status_json = get_status_json
 
     def generic_handler(self) -> grpc.GenericRpcHandler:
         """Return the service's method handlers."""
@@ -67,6 +87,11 @@ class ProxyService:
                     request_deserializer=pb.GetClusterInfoRequest.FromString,
                     response_serializer=pb.GetClusterInfoResponse.SerializeToString,
                 ),
+                "GetStatus": grpc.unary_unary_rpc_method_handler(
+                    cast("Any", self.get_status),
+                    response_serializer=pb.GetStatusResponse.SerializeToString,
+                ),
+                "VerifyCache": grpc.unary_stream_rpc_method_handler(cast("Any", self.verify_cache)),
             },
         )
 
@@ -118,3 +143,42 @@ class ProxyService:
             return self._cluster_info.describe(without_primary=request.without_primary)
         except errors.MetastoreError as error:
             await abort(context, error)
+
+    async def get_status(self, _request: bytes, _context: Context) -> pb.GetStatusResponse:
+        """Return the same document as `/status.json`."""
+        return pb.GetStatusResponse(status_json=self._get_status_json())
+
+    async def verify_cache(self, _request: bytes, context: Context) -> None:
+        """Verify and repair the cache, streaming progress and differences to the caller."""
+        call = ServerCall(
+            rpc=_VERIFY_CACHE.name,
+            metadata=tuple(context.invocation_metadata() or ()),
+            method=_VERIFY_CACHE,
+            payload=b"",
+            peer=context.peer(),
+        )
+        # Without a stall timeout, a caller that stops reading would block all later runs.
+        writer = ResponseWriter(context, call, self._config.proxy.stalled_stream_timeout)
+        try:
+            with self._write_guard.authorize(call, Caller.from_context(context)):
+                if self._cache is None:
+                    raise errors.Unavailable(
+                        f"node {self._config.node_id} has no cache: only replica nodes with "
+                        "`proxy.cache.enabled` have one"
+                    )
+                async with aclosing(self._cache.verify()) as events:
+                    async for event in events:
+                        await writer.write(_to_response(event).SerializeToString())
+        except errors.MetastoreError as error:
+            await writer.flush()
+            await abort(context, error)
+
+
+def _to_response(event: VerifyEvent) -> pb.VerifyCacheResponse:
+    if isinstance(event, VerifyProgress):
+        progress = pb.CacheProgress(checked_rows=event.checked_rows, total_rows=event.total_rows)
+        return pb.VerifyCacheResponse(progress=progress)
+    difference = pb.CacheDifference(
+        kind=_DIFFERENCE_KINDS[event.kind], index_uid=event.index_uid, split_id=event.split_id
+    )
+    return pb.VerifyCacheResponse(difference=difference)

@@ -185,10 +185,8 @@ async def test_reader_is_denied_every_write_at_every_node(
                     ]
                     assert logged == [(name, "denied", READER) for name in WRITE_RPCS]
                 await reader.call("ListIndexTemplates")
-            assert (
-                b'denied_requests_total{rpc="delete_index"} 3.0'
-                in await node.components.metrics.render()
-            )
+            metrics, _content_type = await node.components.metrics.render()
+            assert b'denied_requests_total{rpc="delete_index"} 3.0' in metrics
 
     assert await dump_tables(cluster.database) == tables_before
 

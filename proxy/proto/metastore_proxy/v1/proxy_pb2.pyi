@@ -9,6 +9,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -287,3 +288,153 @@ class ClusterMember(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__version) -> _WhichOneofReturnType__version | None: ...
 
 Global___ClusterMember: _TypeAlias = ClusterMember  # noqa: Y015
+
+@_typing.final
+class GetStatusRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetStatusRequest: _TypeAlias = GetStatusRequest  # noqa: Y015
+
+@_typing.final
+class GetStatusResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATUS_JSON_FIELD_NUMBER: _builtins.int
+    status_json: _builtins.str
+    """The document that the HTTP port serves at `/status.json`."""
+    def __init__(
+        self,
+        *,
+        status_json: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["status_json", b"status_json"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetStatusResponse: _TypeAlias = GetStatusResponse  # noqa: Y015
+
+@_typing.final
+class VerifyCacheRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VerifyCacheRequest: _TypeAlias = VerifyCacheRequest  # noqa: Y015
+
+@_typing.final
+class VerifyCacheResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    DIFFERENCE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def progress(self) -> Global___CacheProgress: ...
+    @_builtins.property
+    def difference(self) -> Global___CacheDifference: ...
+    def __init__(
+        self,
+        *,
+        progress: Global___CacheProgress | None = ...,
+        difference: Global___CacheDifference | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "event", b"event", "progress", b"progress"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "event", b"event", "progress", b"progress"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["progress", "difference"]  # noqa: Y015
+    _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
+
+Global___VerifyCacheResponse: _TypeAlias = VerifyCacheResponse  # noqa: Y015
+
+@_typing.final
+class CacheProgress(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECKED_ROWS_FIELD_NUMBER: _builtins.int
+    TOTAL_ROWS_FIELD_NUMBER: _builtins.int
+    checked_rows: _builtins.int
+    total_rows: _builtins.int
+    """An estimate, because writes continue during verification."""
+    def __init__(
+        self,
+        *,
+        checked_rows: _builtins.int = ...,
+        total_rows: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked_rows", b"checked_rows", "total_rows", b"total_rows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CacheProgress: _TypeAlias = CacheProgress  # noqa: Y015
+
+@_typing.final
+class CacheDifference(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[CacheDifference._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_UNSPECIFIED: CacheDifference._Kind.ValueType  # 0
+        KIND_MISSING: CacheDifference._Kind.ValueType  # 1
+        """The row is in the database but not in the cache."""
+        KIND_EXTRA: CacheDifference._Kind.ValueType  # 2
+        """The row is in the cache but not in the database."""
+        KIND_ALTERED: CacheDifference._Kind.ValueType  # 3
+        """The row is in both, with different contents."""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_UNSPECIFIED: CacheDifference.Kind.ValueType  # 0
+    KIND_MISSING: CacheDifference.Kind.ValueType  # 1
+    """The row is in the database but not in the cache."""
+    KIND_EXTRA: CacheDifference.Kind.ValueType  # 2
+    """The row is in the cache but not in the database."""
+    KIND_ALTERED: CacheDifference.Kind.ValueType  # 3
+    """The row is in both, with different contents."""
+
+    KIND_FIELD_NUMBER: _builtins.int
+    INDEX_UID_FIELD_NUMBER: _builtins.int
+    SPLIT_ID_FIELD_NUMBER: _builtins.int
+    kind: Global___CacheDifference.Kind.ValueType
+    index_uid: _builtins.str
+    split_id: _builtins.str
+    """Absent if the difference is in the index metadata."""
+    def __init__(
+        self,
+        *,
+        kind: Global___CacheDifference.Kind.ValueType = ...,
+        index_uid: _builtins.str = ...,
+        split_id: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_split_id", b"_split_id", "split_id", b"split_id"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_split_id", b"_split_id", "index_uid", b"index_uid", "kind", b"kind", "split_id", b"split_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__split_id: _TypeAlias = _typing.Literal["split_id"]  # noqa: Y015
+    _WhichOneofArgType__split_id: _TypeAlias = _typing.Literal["_split_id", b"_split_id"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__split_id) -> _WhichOneofReturnType__split_id | None: ...
+
+Global___CacheDifference: _TypeAlias = CacheDifference  # noqa: Y015
