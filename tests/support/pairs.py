@@ -31,9 +31,9 @@ class ConfiguredPair(PostgresPair):
         """The copy of `config/postgres` that the servers can read."""
         return self.directory / "setup"
 
-    async def initialise(self) -> None:
+    async def initialize(self) -> None:
         """Create the data of the primary, and make the servers use the files."""
-        await super().initialise()
+        await super().initialize()
         self.configure()
 
     def configure(self) -> None:
@@ -81,14 +81,14 @@ class QuickPair(ConfiguredPair):
         super().__init__()
         self.password = _PASSWORD
 
-    async def initialise(self) -> None:
+    async def initialize(self) -> None:
         """Copy the data of the first such pair of this process."""
         template = _template()
         if template.exists():
             await _copy(template, self.primary.data)
             self.configure()
         else:
-            await super().initialise()
+            await super().initialize()
             await _copy(self.primary.data, template)
 
 

@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from proxy.cli.demo.postgres import IS_ROOT, is_open
+from proxy.cli.demo.postgres import IS_ROOT, is_world_accessible
 
 # Where `make test` installs them from conda-forge.
 INSTALLED: Final = Path(sys.prefix) / "programs" / "bin"
@@ -26,7 +26,7 @@ def find_postgresql() -> Path:
     """Return the programs of a PostgreSQL with TLS: from Debian, conda-forge or PATH."""
     debian = max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=None)
     binaries = (debian or find_program("postgres")).resolve().parent
-    if IS_ROOT and not is_open(binaries):
+    if IS_ROOT and not is_world_accessible(binaries):
         # Unlike the embedded one, it does not run from a copy.
         pytest.skip(f"PostgreSQL, as the user `nobody`, cannot enter {binaries}")
     return binaries

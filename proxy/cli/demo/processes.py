@@ -1,4 +1,4 @@
-"""Programs and directories that do not outlive this process, and nodes as such programs."""
+"""Child processes and temporary directories that never outlive this process."""
 
 from __future__ import annotations
 
@@ -17,18 +17,19 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import aiohttp
 
 from proxy.roles import Role
 
 HOST: Final = "127.0.0.1"
-# Each process begins elsewhere, so that two do not choose the same port at the same moment.
-_candidates: Final = itertools.count(os.getpid() * 997)
-# Reads names of directories until the pipe is closed, which happens however this process ends. Then
-# it ends its own process group, and removes the directories; again while somebody writes there.
-_CLEANER: Final = """
+_PORTS: Final = range(15_000, 32_000)
+# Start at a per-process offset, so that concurrent processes do not pick the same port.
+_port_offsets: Final = itertools.count(os.getpid() * 997)
+# Reads directory names until its pipe closes, which happens even if this process is killed. It then
+# terminates its process group and removes the directories, retrying while they are still in use.
+_CLEANUP_SCRIPT: Final = """
 trap "" HUP INT QUIT TERM
 while read -r directory; do set -- "$@" "$directory"; done
 kill -QUIT 0; kill -CONT 0
@@ -37,50 +38,57 @@ for _ in 1 2 3 4 5 6 7 8 9; do rm -rf "$@" && exit; sleep 0.3; done
 
 
 class ProcessError(OSError):
-    """A program did not do what it was started for. The text says why, by its log."""
+    """A child process failed. The message includes the cause from its log."""
 
 
 def free_port() -> int:
-    """Return a port that nobody listens on.
+    """Return an unused port.
 
-    Outgoing connections do not take it either, so that a server finds it free after a restart.
+    It is below the ephemeral range, so no outgoing connection can take it while a server restarts.
     """
-    for _ in range(17_000):
-        port = 15_000 + next(_candidates) % 17_000
+    for _ in _PORTS:
+        port = _PORTS[next(_port_offsets) % len(_PORTS)]
         with socket.socket() as probe, suppress(OSError):
             probe.bind((HOST, port))
             return port
-    raise ProcessError(f"no port of {HOST} between 15000 and 32000 is free")
+    raise ProcessError(f"no free port on {HOST} between {_PORTS.start} and {_PORTS.stop}")
+
+
+class _CleanupShell(NamedTuple):
+    process_group: int
+    pipe: int
 
 
 @cache
-def _cleaner() -> tuple[int, int]:
-    """Start the shell that cleans up after this process; return its process group and its pipe."""
-    # The signal that ends PostgreSQL would make other programs leave a file with their memory. What
-    # a shell runs in the background ignores it, and so would the programs started here.
+def _cleanup_shell() -> _CleanupShell:
+    """Start the cleanup shell on first use."""
+    # Cleanup uses SIGQUIT, PostgreSQL's immediate shutdown, which would make other programs dump
+    # core. Shells also start background jobs with SIGQUIT ignored, and children inherit that.
     resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
     signal.signal(signal.SIGQUIT, signal.SIG_DFL)
-    read, write = os.pipe()
-    files = ((os.POSIX_SPAWN_DUP2, read, 0), (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0))
-    command = ["/bin/sh", "-c", _CLEANER]
-    # Not by `subprocess`, which complains about a program that outlives this one.
+    read_end, write_end = os.pipe()
+    files = (
+        (os.POSIX_SPAWN_DUP2, read_end, 0),
+        (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0),
+    )
+    command = ["/bin/sh", "-c", _CLEANUP_SCRIPT]
+    # Avoid `subprocess`, which warns about children that are still running at exit.
     group = os.posix_spawn(command[0], command, os.environ, file_actions=files, setpgroup=0)
-    os.close(read)
-    return group, write
+    os.close(read_end)
+    return _CleanupShell(process_group=group, pipe=write_end)
 
 
 def scratch_directory() -> Path:
-    """Create a temporary directory, which is removed when this process has ended somehow."""
+    """Create a temporary directory that is removed when this process exits or is killed."""
     path = tempfile.mkdtemp(prefix="metastore-proxy-")
-    _, pipe = _cleaner()
-    os.write(pipe, f"{path}\n".encode())
+    os.write(_cleanup_shell().pipe, f"{path}\n".encode())
     return Path(path)
 
 
 class ChildProcess:
-    """A program that can be started again and again, and ends with this process.
+    """A restartable child process that is terminated when this process exits.
 
-    It logs to `<directory>/<name>.log`. Signals from the terminal do not reach it.
+    It logs to `<directory>/<name>.log` and does not receive signals from the terminal.
     """
 
     def __init__(self, name: str, directory: Path) -> None:
@@ -90,7 +98,7 @@ class ChildProcess:
 
     @property
     def pid(self) -> int | None:
-        """The process ID; None while the program does not run."""
+        """The process ID, or None if the process is not running."""
         process = self._process
         return None if process is None or process.poll() is not None else process.pid
 
@@ -100,13 +108,15 @@ class ChildProcess:
         return "\n".join(text.splitlines()[-lines:])
 
     def last_error(self) -> str:
-        """Return the last error in the log, else its last lines."""
+        """Return the last error in the log, or the end of the log if it has no errors."""
         errors = re.findall(r"(?:FATAL|ERROR|error):? .+", self.log_tail(1000))
         return errors[-1] if errors else self.log_tail()
 
     def launch(self, command: Sequence[str | Path], variables: Mapping[str, str]) -> None:
-        """Start a command. `variables` replace those that configure nodes and PostgreSQL here."""
-        inherited = {n: v for n, v in os.environ.items() if not n.startswith(("QW_", "PG"))}
+        """Start a command, replacing any inherited `QW_*` and `PG*` variables with `variables`."""
+        inherited = {
+            name: value for name, value in os.environ.items() if not name.startswith(("QW_", "PG"))
+        }
         with self.log_path.open("ab") as log:
             self._process = subprocess.Popen(
                 command,
@@ -114,18 +124,18 @@ class ChildProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                process_group=_cleaner()[0],
+                process_group=_cleanup_shell().process_group,
             )
 
     def send_signal(self, number: signal.Signals) -> None:
-        """Send a signal if the program runs."""
+        """Send a signal if the process is running."""
         if self._process is not None:
             self._process.send_signal(number)
 
     async def wait(self, timeout: float) -> int:
-        """Wait for the program's end; return its status, 0 when it was never started.
+        """Wait for the process to exit and return its status, or 0 if it was never started.
 
-        It is killed after `timeout` seconds, and when the wait is cancelled.
+        The process is killed after `timeout` seconds, or if the wait is canceled.
         """
         process = self._process
         if process is None:
@@ -139,9 +149,14 @@ class ChildProcess:
 
 
 class NodeProcess(ChildProcess):
-    """One `metastore-proxy run`, on ports that it keeps over restarts.
+    """A `metastore-proxy run` process that keeps its ports and `data_dir` across restarts.
 
-    `variables` are added to the environment; `rest_port` is by default a free port.
+    Args:
+        node_id: Node ID, also used to name the log file and the data directory.
+        role: The node's role.
+        directory: Parent of the log file and the data directory.
+        variables: Additional environment variables.
+        rest_port: HTTP and gossip port, or 0 to pick a free one.
     """
 
     def __init__(
@@ -155,7 +170,8 @@ class NodeProcess(ChildProcess):
         super().__init__(node_id, directory)
         self.node_id = node_id
         self.role = role
-        self.rest_port, self.grpc_port = rest_port or free_port(), free_port()
+        self.rest_port = rest_port or free_port()
+        self.grpc_port = free_port()
         self.address = f"{HOST}:{self.grpc_port}"
         self.gossip_address = f"{HOST}:{self.rest_port}"
         self.rest_url = f"http://{self.gossip_address}"
@@ -170,33 +186,36 @@ class NodeProcess(ChildProcess):
         }
 
     def start(self) -> None:
-        """Start the process; `wait_status` tells when it serves."""
+        """Start the process without waiting for it to become ready."""
         if self.pid is None:
             command = [sys.executable, "-m", "proxy", "run", "--service", self.role.value]
             self.launch(command, self._variables)
 
     async def wait_status(self, status: int, timeout: float = 30.0) -> str:
-        """Wait until `/health/readyz` answers with a status; return its body.
+        """Wait until `/health/readyz` returns an HTTP status, and return the response body.
 
-        `ProcessError` when the node ends, or after `timeout` seconds.
+        Raises:
+            ProcessError: The node exited, or `timeout` seconds elapsed.
         """
-        answer: tuple[int, str] | None = None
+        last_response = "no response"
         deadline = time.monotonic() + timeout
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(timeout)) as http:
-            while answer is None or answer[0] != status:
+            while time.monotonic() < deadline:
                 if self.pid is None:
-                    raise ProcessError(f"{self.name} has ended: {self.last_error()}")
-                if time.monotonic() > deadline:
-                    log = self.log_tail()
-                    raise ProcessError(f"{self.name} does not answer {status}: {answer}, {log}")
+                    raise ProcessError(f"{self.name} exited: {self.last_error()}")
                 await asyncio.sleep(0.05)
                 with suppress(aiohttp.ClientError, TimeoutError):
                     async with http.get(f"{self.rest_url}/health/readyz") as response:
-                        answer = response.status, await response.text()
-        return answer[1]
+                        body = await response.text()
+                    if response.status == status:
+                        return body
+                    last_response = f"{response.status} {body}"
+        raise ProcessError(
+            f"{self.name} did not return status {status} ({last_response}): {self.log_tail()}"
+        )
 
     def kill(self) -> None:
-        """End the process at once, as a crash does."""
+        """Kill the process immediately, simulating a crash."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()

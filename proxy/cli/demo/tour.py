@@ -1,4 +1,4 @@
-"""The guided tour: reads go on while nodes are killed, and then the databases."""
+"""The guided demo: reads keep succeeding while nodes and databases are killed."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
+import click
+
 from proxy.cli.demo.postgres import PostgresPair
 from proxy.cli.demo.processes import NodeProcess, ProcessError
 from proxy.client import MetastoreClient, MetastoreError, NotFound
@@ -22,9 +24,8 @@ from proxy.routing.consistency import CACHE
 
 DATABASE: Final = "quickwit"
 INDEX: Final = "hdfs-logs"
-SPLITS: Final = 1_000
-# Seconds that the nodes have to take over from each other.
-PATIENCE: Final = 30
+SPLIT_COUNT: Final = 1_000
+STEP_TIMEOUT_SECONDS: Final = 30
 _INDEX_CONFIG: Final = {
     "version": "0.9",
     "index_id": INDEX,
@@ -42,45 +43,54 @@ _INDEX_CONFIG: Final = {
 
 
 async def run_tour(*, leave_running: bool) -> int:
-    """Take the tour; return the exit status, 1 if a read failed.
+    """Run the demo and clean up afterward.
 
-    With `leave_running` the cluster goes on until Ctrl-C. Nothing of it is left at the end.
+    Args:
+        leave_running: Keep the cluster running after the tour, until Ctrl-C.
+
+    Returns:
+        The exit status, which is 1 if any read failed.
     """
     async with AsyncExitStack() as stack:
-        _say("1. Start PostgreSQL: a primary, and a standby that follows it")
+        click.echo("1. Start a PostgreSQL primary and a streaming standby")
         pair = await stack.enter_async_context(PostgresPair())
         await pair.primary.run("createdb", DATABASE, **pair.login)
-        _say("2. Start metastore-1 on the primary, two replica nodes on the standby, and a router")
+        click.echo("2. Start a primary node (metastore-1), two replica nodes and a router")
         cluster = DemoCluster(pair)
         for node in cluster.nodes:
             node.start()
             stack.callback(node.kill)
         for node in cluster.nodes:
             await node.wait_status(200)
-        _say(f"3. Create the index {INDEX}, and publish {SPLITS:,} splits")
+        click.echo(f"3. Create the index {INDEX} and publish {SPLIT_COUNT:,} splits")
         async with MetastoreClient(cluster.router.address, allow_writes=True) as metastore:
             await metastore.primary()
             await _publish(metastore)
             await _wait_for_splits(metastore)
-            _say(f"   both replica nodes list {SPLITS:,} splits")
-        _say("4. Read through the router all the time, and kill the nodes that answer\n")
+            click.echo(f"   both replica nodes list {SPLIT_COUNT:,} splits")
+        click.echo("4. Read continuously through the router while killing nodes and databases\n")
         client = MetastoreClient(primaries=[cluster.router.address])
-        load = ReadLoad(await stack.enter_async_context(client), cluster.nodes[:-1])
+        load = ReadLoad(
+            await stack.enter_async_context(client), [*cluster.replicas, cluster.metastore]
+        )
         stack.callback(asyncio.create_task(load.run(), name="reads").cancel)
         await _kill_replicas(cluster, load)
         await _kill_databases(cluster, pair, load)
         if leave_running:
-            _suggest(cluster)
+            click.echo("\n5. Start PostgreSQL again, so that you can explore the cluster")
+            for server in pair.servers:
+                await server.start()
+            _print_next_steps(cluster)
             await _wait_for_user()
     for failure in load.failures[:3]:
-        _say(f"   failed: {failure}")
+        click.echo(f"   failed: {failure}")
     result = "failed" if load.failures else "ok"
-    _say(f"\ndemo {result}: {load.reads} reads, {len(load.failures)} failed")
-    return int(bool(load.failures))
+    click.echo(f"\ndemo {result}: {load.reads} reads, {len(load.failures)} failed")
+    return 1 if load.failures else 0
 
 
 class DemoCluster:
-    """A node on the primary, two on the standby, and a router. They find each other by gossip."""
+    """A primary node, two replica nodes and a router that discover each other through gossip."""
 
     def __init__(self, pair: PostgresPair) -> None:
         variables = {
@@ -100,94 +110,99 @@ class DemoCluster:
 
 
 class ReadLoad:
-    """Reads one index again and again, and shows which of `nodes` answer."""
+    """Continuously reads an index's metadata, and counts the responses from each node."""
 
     def __init__(self, client: MetastoreClient, nodes: list[NodeProcess]) -> None:
         self.reads = 0
         self.failures: list[str] = []
         self._client = client
         self._served: Counter[str] = Counter({node.node_id: 0 for node in nodes})
-        self._with_copy: set[str] = set()
-        self._print("reads in a second, by", *self._served, "failed")
+        self._served_from_cache: set[str] = set()
+        self._print_row("reads per second", *self._served, "failed")
 
     async def run(self) -> None:
-        """Read until cancelled."""
+        """Send reads until canceled."""
         while True:
             try:
-                answer = await self._client.rpc.index_metadata(
+                response = await self._client.rpc.index_metadata(
                     pb.IndexMetadataRequest(index_id=INDEX)
                 )
-                self._served[answer.served_by] += 1
-                if (CACHE, "true") in answer.trailing_metadata:
-                    self._with_copy.add(answer.served_by)
+                self._served[response.served_by] += 1
+                if (CACHE, "true") in response.trailing_metadata:
+                    self._served_from_cache.add(response.served_by)
             except MetastoreError as error:
                 self.failures.append(str(error))
             self.reads += 1
             await asyncio.sleep(0.01)
 
-    async def wait_for_copies(self, nodes: Sequence[NodeProcess]) -> None:
-        """Wait until all `nodes` answer from their local copy."""
-        self._with_copy.clear()
-        for _ in range(10 * PATIENCE):
-            if self._with_copy >= {node.node_id for node in nodes}:
+    async def wait_for_caches(self, nodes: Sequence[NodeProcess]) -> None:
+        """Wait until each of `nodes` has served a read from its cache."""
+        self._served_from_cache.clear()
+        for _ in range(10 * STEP_TIMEOUT_SECONDS):
+            if self._served_from_cache >= {node.node_id for node in nodes}:
                 return
             await asyncio.sleep(0.1)
-        raise ProcessError(f"no local copies within {PATIENCE} s")
+        raise ProcessError(f"the caches did not load within {STEP_TIMEOUT_SECONDS} s")
 
     async def show(self, event: str, *expected: NodeProcess) -> None:
-        """Print a line every second, until all `expected` nodes answer and no other does."""
-        for _ in range(PATIENCE):
+        """Print a row every second until exactly the `expected` nodes are serving reads."""
+        for _ in range(STEP_TIMEOUT_SECONDS):
             self._served = Counter(dict.fromkeys(self._served, 0))
-            failures = len(self.failures)
             await asyncio.sleep(1)
-            self._print(event, *self._served.values(), len(self.failures) - failures)
-            if set(+self._served) == {node.node_id for node in expected}:
+            self._print_row(event, *self._served.values(), len(self.failures))
+            serving = {node_id for node_id, reads in self._served.items() if reads > 0}
+            if serving == {node.node_id for node in expected}:
                 return
             event = ""
         names = " and ".join(node.node_id for node in expected)
-        raise ProcessError(f"reads did not go to {names} within {PATIENCE} s")
+        raise ProcessError(f"reads did not go to {names} within {STEP_TIMEOUT_SECONDS} s")
 
-    def _print(self, event: str, *cells: object) -> None:
-        _say(f"   {event:<24}" + "".join(f"{cell:>13}" for cell in cells))
+    def _print_row(self, event: str, *cells: object) -> None:
+        click.echo(f"   {event:<26}" + "".join(f"{cell:>13}" for cell in cells))
 
 
 async def _kill_replicas(cluster: DemoCluster, load: ReadLoad) -> None:
-    (first, second), metastore = cluster.replicas, cluster.metastore
+    first, second = cluster.replicas
     await load.show("", first, second)
     first.kill()
-    await load.show("replica-1 is killed", second)
+    await load.show("kill replica-1", second)
     second.kill()
-    await load.show("replica-2 is killed", metastore)
+    await load.show("kill replica-2", cluster.metastore)
     for node in cluster.replicas:
         node.start()
-    await load.show("both start again", first, second)
+    await load.show("start both replica nodes", first, second)
 
 
 async def _kill_databases(cluster: DemoCluster, pair: PostgresPair, load: ReadLoad) -> None:
-    await load.wait_for_copies(cluster.replicas)
+    await load.wait_for_caches(cluster.replicas)
     for server in pair.servers:
         await server.abort()
-    await load.show("no PostgreSQL is left", *cluster.replicas)
-    for server in pair.servers:
-        await server.start()
-    await load.show("both servers are back", *cluster.replicas)
+    await load.show("stop both databases", *cluster.replicas)
+    for node in cluster.replicas:
+        node.kill()
+        node.start()
+        await node.wait_status(200)
+        await load.wait_for_caches([node])
+        await load.show(f"restart {node.node_id}", *cluster.replicas)
+    click.echo("\n   PostgreSQL is still down. Both nodes reopened their caches and kept serving.")
 
 
-def _suggest(cluster: DemoCluster) -> None:
+def _print_next_steps(cluster: DemoCluster) -> None:
     program = Path(sys.executable).with_name("metastore-proxy")
-    _say(f"""
-open {cluster.router.rest_url}
+    click.echo(f"""
+Status page: {cluster.router.rest_url}
 
 Try in another terminal:
-  {program} status --node {cluster.router.gossip_address}
+  {program} status --node {cluster.router.address}
   {program} call ListSplits --index {INDEX} --limit 10 --node {cluster.router.address}
-  kill -9 {cluster.replicas[0].pid}   # ends replica-1: watch the page
+  {program} cache verify --node {cluster.replicas[1].address}
+  kill -9 {cluster.replicas[0].pid}   # kill replica-1 and watch the status page
 
-Ctrl-C ends the demo, and removes everything.""")
+Press Ctrl-C to stop the demo and remove its files.""")
 
 
 async def _wait_for_user() -> None:
-    """Wait until Ctrl-C, or until the terminal is closed, which `make` does not pass on."""
+    """Wait for Ctrl-C, or for the terminal to close, since `make` does not forward SIGHUP."""
     stopped = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGINT, stopped.set)
     has_terminal = sys.stdout.isatty()
@@ -202,29 +217,31 @@ async def _publish(metastore: MetastoreClient) -> None:
     config = json.dumps(_INDEX_CONFIG)
     created = await metastore.rpc.create_index(pb.CreateIndexRequest(index_config_json=config))
     uid = created.message.index_uid
-    splits = [_split(number) for number in range(SPLITS)]
-    text = json.dumps(splits)
+    splits = [_split_metadata(number) for number in range(SPLIT_COUNT)]
+    splits_json = json.dumps(splits)
     await metastore.rpc.stage_splits(
-        pb.StageSplitsRequest(index_uid=uid, split_metadata_list_serialized_json=text)
+        pb.StageSplitsRequest(index_uid=uid, split_metadata_list_serialized_json=splits_json)
     )
-    ids = [split["split_id"] for split in splits]
-    await metastore.rpc.publish_splits(pb.PublishSplitsRequest(index_uid=uid, staged_split_ids=ids))
+    split_ids = [split["split_id"] for split in splits]
+    await metastore.rpc.publish_splits(
+        pb.PublishSplitsRequest(index_uid=uid, staged_split_ids=split_ids)
+    )
 
 
 async def _wait_for_splits(metastore: MetastoreClient) -> None:
     """Wait until both replica nodes list all splits."""
     complete: set[str] = set()
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(STEP_TIMEOUT_SECONDS):
         while not complete >= {"replica-1", "replica-2"}:
             with suppress(NotFound):
                 splits = metastore.list_splits(INDEX, states=["Published"])
-                if len([split async for split in splits]) == SPLITS and splits.info:
+                if len([split async for split in splits]) == SPLIT_COUNT and splits.info:
                     complete.add(splits.info.served_by)
             await asyncio.sleep(0.1)
 
 
-def _split(number: int) -> dict[str, Any]:
-    """Return the metadata of a split: five minutes of logs, from 2026 on."""
+def _split_metadata(number: int) -> dict[str, Any]:
+    """Return the metadata of a split that covers five minutes of logs in January 2026."""
     start = 1_767_225_600 + 300 * number
     return {
         "version": "0.9",
@@ -239,8 +256,3 @@ def _split(number: int) -> dict[str, Any]:
         "tags": [f"tenant_id:{number % 25}"],
         "footer_offsets": {"start": 12_000_000, "end": 12_050_000},
     }
-
-
-def _say(text: str) -> None:
-    sys.stdout.write(f"{text}\n")
-    sys.stdout.flush()
