@@ -1,61 +1,60 @@
-"""The program `metastore-proxy`."""
+"""Entry point of `metastore-proxy`."""
 
 from __future__ import annotations
 
 import os
 import signal
 
-# Ends the process at once. PID 1 of a container would lose the signal without a handler; the image
-# blocks it until here.
-signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
+# Exit immediately on SIGTERM until the node installs its own handler. PID 1 in a container ignores
+# signals that have no handler, so the image keeps SIGTERM blocked up to this point.
+signal.signal(signal.SIGTERM, lambda *_: os._exit(128 + signal.SIGTERM))
 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
-import asyncio
 import gc
 import sys
 from collections.abc import Sequence
-from importlib import import_module
 
-from proxy.cli.parser import parse
+import click
+
+from proxy.cli.commands import cli
+from proxy.redaction import redact
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one subcommand; return the process's exit status.
+    """Run a command and return its exit status. Errors are reported on standard error."""
+    _prepare_environment()
+    # Collecting garbage during imports only slows down startup. Commands enable it again.
+    gc.disable()
+    try:
+        exit_status: int = cli.main(arguments, prog_name="metastore-proxy", standalone_mode=False)
+    except click.Abort:
+        return 128 + signal.SIGINT
+    except click.exceptions.NoArgsIsHelpError as error:
+        error.show()
+        return error.exit_code
+    except Exception as error:
+        from proxy.cli.errors import describe_failure  # noqa: PLC0415 - keeps --help fast
 
-    An error is one line on standard error: what is wrong, and what to do.
-    """
-    # A supervisor may start the program without them.
+        failure = describe_failure(error)
+        if failure is None:
+            raise
+        click.echo(f"metastore-proxy: {redact(failure.message)}", err=True)
+        return failure.exit_status
+    finally:
+        gc.enable()
+    return exit_status
+
+
+def _prepare_environment() -> None:
+    # A supervisor may start the process with its standard streams closed.
     sys.stdout = sys.stdout or open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115
     sys.stderr = sys.stderr or open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115
-    # gRPC's core would write lines of its own to standard error.
+    # Keep gRPC's C core from writing unstructured lines to standard error.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    # The database driver looks for files in the home directory. One that is closed to this user, as
-    # root's in a container, counts as empty.
+    # asyncpg looks for files in the home directory, and fails if it is inaccessible. That is common
+    # in containers, where an unprivileged user may inherit root's HOME.
     if not os.access(os.path.expanduser("~"), os.X_OK):
         os.environ["HOME"] = "/"
-    options = parse(arguments)
-    try:
-        # Only what the subcommand needs is loaded, which takes longer than most of them run.
-        # Modules stay until the end, so the garbage collector need never look at them.
-        gc.disable()
-        command = import_module(f"proxy.cli.{options.command.replace('-', '_')}")
-        gc.freeze()
-        gc.enable()
-        status: int = asyncio.run(command.run(options))
-        sys.stdout.flush()
-    except KeyboardInterrupt:
-        return 130
-    except BrokenPipeError:
-        # The reader has seen enough, as with `| head`. What is buffered must not fail again.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return 1
-    except Exception as error:
-        problems = import_module("proxy.cli.problems")
-        if (problem := problems.explain(error)) is None:
-            raise
-        sys.stderr.write(f"metastore-proxy: {problem.text}\n")
-        return int(problem.status)
-    return status
 
 
 if __name__ == "__main__":

@@ -1,1 +1,1 @@
-"""The subcommands of `metastore-proxy`: a module for each, with a coroutine `run(options)`."""
+"""The `metastore-proxy` command line. `commands` declares the commands and their options."""

@@ -1,148 +1,153 @@
-"""The subcommand `call`: one call through the routing client, and who served it."""
+"""The `call` command: build one request, route it, and print the response."""
 
 from __future__ import annotations
 
-import time
-from argparse import Namespace
-from base64 import urlsafe_b64encode
-from contextlib import suppress
-from dataclasses import replace
-from datetime import UTC, datetime
-from difflib import get_close_matches
-from typing import Any, Final
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
 
+import click
 import msgspec
-from google.protobuf import json_format
-from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from proxy.addresses import join_address
-from proxy.cli.output import ULIDS, Printer, convert, holds_json
-from proxy.cli.problems import describe_origin
+from proxy.addresses import Target, join_address
+from proxy.cli.errors import describe_origin
+from proxy.cli.messages import JsonObject, message_from_json, message_to_json
+from proxy.cli.node_client import find_grpc_address
+from proxy.cli.output import ResponsePrinter
 from proxy.client import ClientOptions, MetastoreClient
 from proxy.client.arguments import split_query
-from proxy.config import ConfigError, config_path, load_config
-from proxy.config.values import parse_duration
-from proxy.ids import decode_ulid, index_uid_message
-from proxy.rpcs import RPCS, Rpc
+from proxy.config import NodeConfig, config_path, load_config
+from proxy.ids import index_uid_message
+from proxy.rpcs import Rpc
 
-# Seconds that a call waits for a node that cannot be reached.
-_PATIENCE: Final = 1.0
+_CONNECT_TIMEOUT_SECONDS: Final = 1.0
 
 
-async def run(options: Namespace) -> int:
-    """Make one call; print the answer, and on standard error who served it."""
-    rpc = _find_rpc(options.rpc)
-    if not (rpc.is_read or options.allow_writes):
-        raise ConfigError(f"{rpc.name} is a write: repeat the command with --allow-writes")
-    request, printer = _read_request(rpc, options), Printer(rpc.name, as_json=options.json)
-    async with _create_client(options) as client:
-        if options.index and "index_id_patterns" not in request.DESCRIPTOR.fields_by_name:
-            await _set_index(client, request, options.index)
+@dataclass(frozen=True)
+class SplitOptions:
+    """The command-line options that filter splits. Times are Unix timestamps."""
+
+    states: tuple[str, ...] = ()
+    since: int | None = None
+    until: int | None = None
+    tags: tuple[str, ...] = ()
+    limit: int | None = None
+
+
+def build_request(rpc: Rpc, request_json: str, index: str | None, splits: SplitOptions) -> Message:
+    """Build a request from the command line, except for the index UID, which may need a lookup.
+
+    Raises:
+        click.UsageError: The JSON is invalid, or an option does not apply to the RPC.
+    """
+    descriptor = rpc.request_type.DESCRIPTOR
+    fields = descriptor.fields_by_name
+    if index:
+        _validate_index(rpc, index)
+    if splits != SplitOptions() and "query_json" not in fields:
+        raise click.UsageError(f"{rpc.name} does not support split filters")
+    if splits.tags and "index_uid" in fields:
+        raise click.UsageError(f"{rpc.name} does not support --tag: set `query_json.tag_service`")
+    if "index_uid" in fields and request_json == "{}" and not index:
+        raise click.UsageError(f"{rpc.name} requires --index")
+
+    try:
+        document = msgspec.json.decode(request_json, type=JsonObject)
+        if "index_id_patterns" in fields:
+            document.setdefault("index_id_patterns", [index or "*"])
+        if "query_json" in fields:
+            document["query_json"] = _build_query(splits, document.get("query_json", {}))
+        return message_from_json(rpc.request_type, document)
+    except (ValueError, OverflowError, RecursionError) as error:
+        raise click.UsageError(f"invalid {descriptor.name}: {error}") from None
+
+
+def _validate_index(rpc: Rpc, index: str) -> None:
+    fields = set(rpc.request_type.DESCRIPTOR.fields_by_name)
+    if fields.isdisjoint({"index_id_patterns", "index_uid", "query_json"}):
+        raise click.UsageError(f"{rpc.name} does not support --index: pass the request as JSON")
+    if not index.isprintable():
+        raise click.UsageError("--index must contain only printable characters")
+    if ":" in index:
+        try:
+            index_uid_message(index)
+        except ValueError as error:
+            raise click.UsageError(f"--index must be an ID or `<ID>:<ULID>`: {error}") from None
+
+
+def _build_query(splits: SplitOptions, overrides: object) -> JsonObject:
+    """Combine the filter options with the request's own `query_json`, which takes precedence."""
+    if isinstance(overrides, str):
+        overrides = msgspec.json.decode(overrides)
+    if not isinstance(overrides, dict):
+        raise ValueError("field `query_json` must be an object")
+    query = split_query(
+        states=splits.states,
+        time_range=(splits.since, splits.until),
+        tags=splits.tags,
+        limit=splits.limit,
+    )
+    return query | overrides
+
+
+async def send_request(
+    rpc: Rpc,
+    request: Message,
+    *,
+    index: str | None,
+    nodes: Sequence[Target],
+    config_file: str | None,
+    timeout: float | None,
+    as_json: bool,
+) -> int:
+    """Send a request from `build_request` and print the response."""
+    config = load_config(config_path(config_file), is_node=False)
+    printer = ResponsePrinter(rpc.name, as_json=as_json)
+    async with MetastoreClient(
+        *await _seed_addresses(nodes, config),
+        allow_writes=not rpc.is_read,
+        options=replace(
+            ClientOptions.from_config(config), connect_timeout=_CONNECT_TIMEOUT_SECONDS
+        ),
+        tls=config.grpc.tls,
+    ) as client:
+        if index and "index_id_patterns" not in request.DESCRIPTOR.fields_by_name:
+            index_uid = index if ":" in index else (await client.get_index(index)).uid
+            request = _with_index_uid(request, index_uid)
         if rpc.is_streaming:
-            async with client.rpc.stream(rpc.name, request, timeout=options.timeout) as stream:
+            async with client.rpc.stream(rpc.name, request, timeout=timeout) as stream:
                 async for message in stream:
                     printer.print(message)
-                served = stream.info
+                info = stream.info
         else:
-            answer = await client.rpc.call(rpc.name, request, timeout=options.timeout)
-            printer.print(answer.message)
-            served = answer.info
-    if served is not None:
-        printer.finish(describe_origin(served))
+            response = await client.rpc.call(rpc.name, request, timeout=timeout)
+            printer.print(response.message)
+            info = response.info
+    if info is not None:
+        printer.print_summary(describe_origin(info))
     return 0
 
 
-def _find_rpc(text: str) -> Rpc:
-    """Return the RPC that a text names, also as `list_splits` or `list-splits`."""
-    known = {name.lower(): rpc for name, rpc in RPCS.items()}
-    name = text.replace("-", "").replace("_", "").lower()
-    if name in known:
-        return known[name]
-    like = [one for one in known if one.startswith(name)] or get_close_matches(name, known)
-    names = " or ".join(known[one].name for one in like)
-    hint = f"did you mean {names}?" if like else f"there are {', '.join(RPCS)}"
-    raise ConfigError(f"{text!r} is no RPC: {hint}")
+async def _seed_addresses(nodes: Sequence[Target], config: NodeConfig) -> list[str]:
+    """Return the gRPC addresses through which to discover the cluster."""
+    if nodes:
+        targets = await asyncio.gather(*(find_grpc_address(node, config) for node in nodes))
+        return [str(target) for target in targets]
+    if backends := [*config.proxy.primary, *config.proxy.replicas]:
+        return backends
+    if config.grpc_listen_port == 0:
+        raise click.UsageError("--node is required when `grpc_listen_port` is 0")
+    return [join_address(config.local_address, config.grpc_listen_port)]
 
 
-def _create_client(options: Namespace) -> MetastoreClient:
-    """Return a client for the nodes that are named, else for the one on this host."""
-    config = load_config(config_path(options.config), is_node=False)
-    own = join_address(config.local_address, config.grpc_listen_port)
-    try:
-        return MetastoreClient(
-            *(options.node or (*config.proxy.primary, *config.proxy.replicas) or (own,)),
-            allow_writes=bool(options.allow_writes),
-            options=replace(ClientOptions.from_config(config), connect_timeout=_PATIENCE),
-            tls=config.grpc.tls,
-        )
-    except ValueError as error:
-        raise ConfigError(f"--node: {error}") from None
-
-
-def _read_request(rpc: Rpc, options: Namespace) -> Message:
-    """Return the request of the JSON document and the options, but for the UID of an index."""
-    request = rpc.request_type()
-    fields = set(request.DESCRIPTOR.fields_by_name)
-    times = _seconds(options.since), _seconds(options.until)
-    conditions = split_query(options.state, times, options.tag, limit=options.limit)
-    if options.index and not fields & {"index_id_patterns", "index_uid", "query_json"}:
-        raise ConfigError(f"{rpc.name} takes no --index: write it into the JSON document")
-    if conditions != split_query() and "query_json" not in fields:
-        raise ConfigError(f"{rpc.name} lists no splits: it takes --index alone")
-    if options.tag and "index_uid" in fields:
-        raise ConfigError(f"{rpc.name} takes no --tag: write `tag_service` into `query_json`")
-    if "index_uid" in fields and options.request == "{}" and not options.index:
-        raise ConfigError(f"{rpc.name} needs an index: name it with --index")
-    try:
-        document = msgspec.json.decode(options.request, type=dict[str, Any])
-        if "index_id_patterns" in fields:
-            document.setdefault("index_id_patterns", [options.index or "*"])
-        if "query_json" in fields:
-            given = document.get("query_json", {})
-            given = msgspec.json.decode(given) if isinstance(given, str) else given
-            document["query_json"] = conditions | given
-        document = convert(request.DESCRIPTOR, document, _write_value)
-        return json_format.ParseDict(document, request)
-    except (ValueError, TypeError, AttributeError, json_format.ParseError) as error:
-        reason = " ".join(str(error).split())
-        raise ConfigError(f"the request is no {request.DESCRIPTOR.name}: {reason}") from None
-
-
-def _write_value(field: FieldDescriptor, value: Any) -> Any:
-    """Return a value as protobuf's JSON has it."""
-    if field.message_type is not None:
-        return json_format.MessageToDict(index_uid_message(value))
-    if holds_json(field) and not isinstance(value, str):
-        return msgspec.json.encode(value).decode()
-    if field.type != field.TYPE_BYTES:
-        return value
-    raw = decode_ulid(value) if field.name in ULIDS else value.encode()
-    return urlsafe_b64encode(raw).decode()
-
-
-async def _set_index(client: MetastoreClient, request: Any, index: str) -> None:
-    """Set the UID in a request, for an index given by that or by its ID."""
-    uid = index if ":" in index else (await client.get_index(index)).uid
+def _with_index_uid(request: Message, index_uid: str) -> Message:
     fields = request.DESCRIPTOR.fields_by_name
+    document = message_to_json(request)
     if "index_uid" in fields:
-        request.index_uid.CopyFrom(index_uid_message(uid))
+        document["index_uid"] = index_uid
     if "query_json" in fields:
-        query = msgspec.json.decode(request.query_json)
-        # Queries for splits name a list of indexes, those for metrics splits one.
-        query |= {"index_uids": [uid], "index_uid": uid}
-        request.query_json = msgspec.json.encode(query).decode()
-
-
-def _seconds(text: str | None) -> int | None:
-    """Return the Unix seconds of a time: given as such, as a date, or as how long ago it was."""
-    if text is None or text.isdecimal():
-        return None if text is None else int(text)
-    with suppress(ValueError):
-        return int(time.time() - parse_duration(text))
-    try:
-        moment = datetime.fromisoformat(text)
-    except ValueError:
-        forms = "2026-12-31, 2026-12-31T23:59, or 2h for two hours ago"
-        raise ConfigError(f"{text!r} is no time: write it as {forms}") from None
-    return int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp())
+        # Split queries take a list of indexes, while metrics and sketch queries take one.
+        document["query_json"] |= {"index_uids": [index_uid], "index_uid": index_uid}
+    return message_from_json(type(request), document)

@@ -1,21 +1,21 @@
-"""The subcommand `check-config`: the configuration that `run` would use, or why it is refused."""
+"""The `check-config` command."""
 
 from __future__ import annotations
 
-import sys
-from argparse import Namespace
+from collections.abc import Sequence
+
+import click
 
 from proxy.config import config_path, load_config, render
 from proxy.tls import TlsFiles
 
 
-async def run(options: Namespace) -> int:
-    """Print all settings; warnings go to standard error."""
-    config = load_config(config_path(options.config), services=options.service)
+def print_config(config_file: str | None, services: Sequence[str]) -> None:
+    """Validate the configuration and its TLS files, then print the effective settings."""
+    config = load_config(config_path(config_file), services=services)
     for warning in config.warnings:
-        sys.stderr.write(f"warning: {warning}\n")
+        click.echo(f"warning: {warning}", err=True)
     for section, tls in (("grpc.tls", config.grpc.tls), ("rest.tls", config.rest_tls)):
         if tls is not None:
             TlsFiles(tls, section).load()
-    sys.stdout.write(render(config))
-    return 0
+    click.echo(render(config), nl=False)

@@ -1,43 +1,61 @@
-"""The subcommand `migrate`: create or complete the schema, or report what it lacks."""
+"""The `migrate` command."""
 
 from __future__ import annotations
 
-import sys
-from argparse import Namespace
+from functools import partial
 
+import click
+
+from proxy.cli.progress import ProgressDisplay
 from proxy.config import config_path, load_config
 from proxy.postgres import Database, migrations
-from proxy.postgres.migrations import DeferredOutcome
-from proxy.postgres.schema import MigrationState, inspect_schema
+from proxy.postgres.migrations import DeferredOutcome, MigrationProgress
+from proxy.postgres.schema import IndexState, inspect_schema
 from proxy.telemetry.logs import configure_logs
 
 
-async def run(options: Namespace) -> int:
-    """Apply the migrations, or with `--check` only report on them."""
-    config = load_config(config_path(options.config), services=["metastore"])
+async def apply_migrations(config_file: str | None, *, from_0_8: bool) -> int:
+    """Apply the required migrations, then the deferred ones. Return 1 if the latter fail."""
+    config = load_config(config_path(config_file), services=["metastore"])
+    database = Database(config.database_uri, config.pool, read_only=False, needs_primary=True)
+    with ProgressDisplay() as display:
+        # The display wraps standard error, so that log lines appear above the progress bar.
+        configure_logs(config.proxy.log_format, config.proxy.log_level, config.secrets)
+        on_progress = partial(_show_progress, display)
+        applied = await migrations.apply(
+            database,
+            lock=not config.postgres.skip_migration_locking,
+            from_0_8=from_0_8,
+            on_progress=on_progress,
+        )
+        display.print(f"required migrations: {len(applied)} applied")
+        outcome = await migrations.apply_deferred(database, on_progress=on_progress)
+        display.print(f"deferred migrations: {outcome.value}")
+    return 1 if outcome is DeferredOutcome.FAILED else 0
+
+
+def _show_progress(display: ProgressDisplay, progress: MigrationProgress) -> None:
+    step = f"{progress.step}: {progress.phase}" if progress.phase else progress.step
+    display.update(step, progress.completed, progress.total)
+
+
+async def check_schema(config_file: str | None) -> int:
+    """Print the state of each migration and sync index. Return 1 if the schema is incomplete."""
+    config = load_config(config_path(config_file), services=["metastore"])
     configure_logs(config.proxy.log_format, config.proxy.log_level, config.secrets)
-    is_check = options.check
-    database = Database(
-        config.database_uri, config.pool, read_only=is_check, needs_primary=not is_check
-    )
-    if is_check:
-        return await _report(database)
-    lock = not config.postgres.skip_migration_locking
-    applied = await migrations.apply(database, lock=lock, from_0_8=options.from_0_8)
-    sys.stdout.write(f"required migrations: {len(applied)} applied\n")
-    outcome = await migrations.apply_deferred(database)
-    sys.stdout.write(f"deferred migrations: {outcome.value}\n")
-    return int(outcome is DeferredOutcome.FAILED)
+    database = Database(config.database_uri, config.pool, read_only=True, needs_primary=False)
+    schema = await inspect_schema(database)
 
+    for migration in schema.migrations:
+        kind = "required" if migration.is_required else "deferred"
+        state = migration.state.value
+        click.echo(f"{migration.version:>4}  {state:<8}  {kind}  {migration.description}")
+    for index in schema.indexes:
+        detail = index.create_statement if index.state is IndexState.MISSING else index.name
+        click.echo(f"{'-':>4}  {index.state.value:<8}  {'index':<8}  {detail}")
 
-async def _report(database: Database) -> int:
-    states = (await inspect_schema(database)).migrations
-    lacks_required = False
-    for one in states:
-        is_deferred = not one.is_required
-        lacks_required |= not is_deferred and one.state is not MigrationState.APPLIED
-        track = "deferred" if is_deferred else "required"
-        sys.stdout.write(f"{one.version:>4}  {one.state.value:<8}  {track}  {one.description}\n")
-    if lacks_required:
-        sys.stderr.write("the schema is not complete: run `metastore-proxy migrate`\n")
-    return int(lacks_required)
+    problem = schema.problem or schema.index_problem
+    if problem is None:
+        return 0
+    click.echo(problem.detail, err=True)
+    return 1

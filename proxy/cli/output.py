@@ -1,148 +1,109 @@
-"""How `call` prints answers: protobuf's JSON form, in words that people can read.
-
-A document is JSON itself instead of JSON in a text, also where it travels compressed, and an ID is
-its text. The items of a list are a line each; on a terminal indexes and splits are a table.
-"""
+"""Output of the `call` command: tables on a terminal, and JSON everywhere else."""
 
 from __future__ import annotations
 
 import sys
-from base64 import b64decode
-from collections.abc import Callable
-from functools import partial
-from time import gmtime, strftime
-from typing import Any, Final
+from datetime import UTC, datetime
+from typing import Final, TypeAlias
 
+import click
 import msgspec
-from google.protobuf import json_format
-from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
+from rich.console import Console
+from rich.table import Table
 
-from proxy.client.models import decompress
-from proxy.ids import encode_ulid, index_uid_text
-from proxy.proto.quickwit.common_pb2 import IndexUid
+from proxy.cli.messages import JsonObject, message_to_json
 
-# Binary fields that hold a ULID; all others hold text.
-ULIDS: Final = ("doc_mapping_uid",)
+# Cell values by column header.
+_TableRow: TypeAlias = dict[str, str | int]
 
-Document = dict[str, Any]
+# Wide enough that rich never truncates an ID. The terminal wraps long lines instead.
+_MAX_TABLE_WIDTH: Final = 2000
+_MIN_NUMBER_WIDTH: Final = 11
 
 
-def _index_row(index: Document) -> dict[str, object]:
+def _index_row(index: JsonObject) -> _TableRow:
     return {
         "INDEX": index["index_uid"].partition(":")[0],
         "SOURCES": len(index["sources"]),
-        "CREATED (UTC)": _time(index["create_timestamp"]),
+        "CREATED (UTC)": _format_time(index["create_timestamp"]),
         "URI": index["index_config"]["index_uri"],
     }
 
 
-def _split_row(split: Document) -> dict[str, object]:
-    times = split.get("time_range") or {}
+def _split_row(split: JsonObject) -> _TableRow:
+    time_range = split.get("time_range") or {}
     return {
         "SPLIT": split["split_id"],
         "STATE": split["split_state"],
         "DOCS": split["num_docs"],
         "BYTES": split["footer_offsets"]["end"],
-        "FROM (UTC)": _time(times.get("start")),
-        "TO (UTC)": _time(times.get("end")),
+        "FROM (UTC)": _format_time(time_range.get("start")),
+        "TO (UTC)": _format_time(time_range.get("end")),
         "INDEX": split["index_uid"].partition(":")[0],
     }
 
 
-def _time(seconds: int | None) -> str:
-    return "-" if seconds is None else strftime("%Y-%m-%d %H:%M", gmtime(seconds))
+def _format_time(timestamp: int | None) -> str:
+    if timestamp is None:
+        return "-"
+    try:
+        return f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%d %H:%M}"
+    except (OverflowError, OSError, ValueError):
+        return str(timestamp)
 
 
-_ROWS: Final = {
+_ROW_BUILDERS: Final = {
     "ListIndexesMetadata": _index_row,
     "ListSplits": _split_row,
     "ListStaleSplits": _split_row,
 }
 
 
-class Printer:
-    """Prints the answer of one RPC to standard output, and counts the items of a list."""
+class ResponsePrinter:
+    """Prints the response messages of one call as they arrive."""
 
     def __init__(self, rpc_name: str, *, as_json: bool) -> None:
-        self.count: int | None = 0 if rpc_name.startswith("List") else None
-        self._row = None if as_json or not sys.stdout.isatty() else _ROWS.get(rpc_name)
-        self._widths: list[int] = []
+        use_table = sys.stdout.isatty() and not as_json
+        self._build_row = _ROW_BUILDERS.get(rpc_name) if use_table else None
+        self._is_list = rpc_name.startswith("List")
+        self._item_count = 0
+        self._column_widths: dict[str, int] = {}
 
     def print(self, message: Message) -> None:
-        """Print the answer, or the next message of one."""
-        document = json_format.MessageToDict(message, preserving_proto_field_name=True)
-        document = convert(message.DESCRIPTOR, document, _read_value)
-        if self.count is None:
-            if [type(value) for value in document.values()] == [dict]:
-                # The document of one index or template.
-                (document,) = document.values()
-            sys.stdout.write(f"{msgspec.json.format(msgspec.json.encode(document)).decode()}\n")
-            return
-        # Every list has one field.
-        items: list[Document] = next(iter(document.values()), [])
-        if self._row is None:
-            sys.stdout.writelines(f"{msgspec.json.encode(item).decode()}\n" for item in items)
-        else:
-            self._print_table([self._row(item) for item in items])
-        self.count += len(items)
+        """Print a unary response, or the next message of a stream."""
+        document = message_to_json(message)
+        # A list, index or template is wrapped in a message with a single field.
+        content = next(iter(document.values()), None)
+        if not self._is_list:
+            if len(document) == 1 and isinstance(content, dict):
+                document = content
+            click.echo(msgspec.json.format(msgspec.json.encode(document)).decode())
+        elif content:
+            if self._build_row is None:
+                click.echo(msgspec.json.Encoder().encode_lines(content).decode(), nl=False)
+            else:
+                self._print_table([self._build_row(item) for item in content])
+            self._item_count += len(content)
 
-    def finish(self, origin: str) -> None:
-        """Say on standard error how many items there were, and where they came from."""
-        count = "" if self.count is None else f"{self.count:,} found, "
-        sys.stderr.write(f"{count}{origin}\n")
+    def print_summary(self, origin: str) -> None:
+        """Print the number of items and the origin of the response to standard error."""
+        click.echo(f"{self._item_count:,} found, {origin}" if self._is_list else origin, err=True)
 
-    def _print_table(self, rows: list[dict[str, object]]) -> None:
-        """Print rows; those of later messages below the same header."""
-        are_numbers = [isinstance(value, int) for row in rows[:1] for value in row.values()]
-        texts = [[f"{v:11,}" if isinstance(v, int) else str(v) for v in r.values()] for r in rows]
-        if rows and not self.count:
-            texts.insert(0, [*rows[0]])
-        widths = [max(map(len, column)) for column in zip(*texts, strict=True)]
-        self._widths = [*map(max, widths, self._widths or widths)]
-        for row in texts:
-            cells = [
-                text.rjust(width) if is_number else text.ljust(width)
-                for text, width, is_number in zip(row, self._widths, are_numbers, strict=True)
-            ]
-            sys.stdout.write(f"{'  '.join(cells).rstrip()}\n")
+    def _print_table(self, rows: list[_TableRow]) -> None:
+        """Print a batch of rows. Columns never shrink, so batches line up under one header."""
+        table = Table(box=None, pad_edge=False, show_header=self._item_count == 0)
+        for header, sample in rows[0].items():
+            is_number = isinstance(sample, int)
+            width = self._column_widths.get(header, _MIN_NUMBER_WIDTH if is_number else len(header))
+            width = max(width, *(len(_format_cell(row[header])) for row in rows))
+            self._column_widths[header] = width
+            table.add_column(header, justify="right" if is_number else "left", min_width=width)
+        for row in rows:
+            table.add_row(*map(_format_cell, row.values()))
+        # rich ignores the width on dumb terminals unless the height is set as well.
+        Console(width=_MAX_TABLE_WIDTH, height=25, markup=False, emoji=False).print(table)
 
 
-def convert(
-    descriptor: Any, document: Document, convert_value: Callable[[FieldDescriptor, Any], Any]
-) -> Document:
-    """Return the JSON form of a message with `convert_value` applied to its fields.
-
-    The UID of an index counts as one value. `ValueError` for an unknown field.
-    """
-    found = dict(document)
-    for name, value in document.items():
-        field = descriptor.fields_by_name.get(name)
-        if field is None:
-            names = ", ".join(descriptor.fields_by_name) or "none"
-            raise ValueError(f"there is no field `{name}` in it, only {names}")
-        convert_item: Callable[[Any], Any] = partial(convert_value, field)
-        if field.message_type is not None and field.message_type.name != "IndexUid":
-            convert_item = partial(convert, field.message_type, convert_value=convert_value)
-        found[name] = list(map(convert_item, value)) if field.is_repeated else convert_item(value)
-    return found
-
-
-def holds_json(field: FieldDescriptor) -> bool:
-    """Return whether a text of a message is a JSON document."""
-    return field.type == field.TYPE_STRING and ("_json" in field.name or field.name == "query_ast")
-
-
-def _read_value(field: FieldDescriptor, value: Any) -> Any:
-    if field.message_type is not None:
-        return index_uid_text(json_format.ParseDict(value, IndexUid()))
-    if holds_json(field):
-        return msgspec.json.decode(value)
-    if field.cpp_type in (field.CPPTYPE_INT64, field.CPPTYPE_UINT64):
-        return int(value)
-    if field.type != field.TYPE_BYTES:
-        return value
-    raw = b64decode(value)
-    if field.name.endswith("_json_zstd"):
-        return msgspec.json.decode(decompress(raw))
-    return encode_ulid(raw) if field.name in ULIDS else raw.decode("utf-8", "replace")
+def _format_cell(value: str | int) -> str:
+    return f"{value:,}" if isinstance(value, int) else str(value)

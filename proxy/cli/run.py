@@ -1,8 +1,8 @@
-"""The subcommand `run`: a node until a signal ends it."""
+"""The `run` command."""
 
 from __future__ import annotations
 
-from argparse import Namespace
+from collections.abc import Sequence
 from contextlib import nullcontext
 
 from proxy.config import config_path, load_config
@@ -11,9 +11,9 @@ from proxy.telemetry.logs import configure_logs
 from proxy.telemetry.traces import export_spans
 
 
-async def run(options: Namespace) -> int:
-    """Run a node, and export the spans of its calls if the configuration says so."""
-    config = load_config(config_path(options.config), services=options.service)
+async def serve(config_file: str | None, services: Sequence[str]) -> int:
+    """Set up logging and tracing, then run a node until it receives a shutdown signal."""
+    config = load_config(config_path(config_file), services=services)
     configure_logs(config.proxy.log_format, config.proxy.log_level, config.secrets)
     async with export_spans(config) if config.tracing.enabled else nullcontext():
         return await run_node(config)

@@ -1,4 +1,4 @@
-"""Running subcommands in the process of the tests, as `main` does."""
+"""Fixtures that run commands inside the test process."""
 
 from __future__ import annotations
 
@@ -6,23 +6,32 @@ import asyncio
 import logging
 import os
 from collections.abc import Awaitable, Callable, Iterator
+from typing import NamedTuple
 
 import pytest
 
 from proxy.__main__ import main
 
-Run = Callable[..., Awaitable[tuple[int, str, str]]]
+
+class CommandResult(NamedTuple):
+    status: int
+    out: str
+    err: str
+
+
+Run = Callable[..., Awaitable[CommandResult]]
 
 
 @pytest.fixture(autouse=True)
 def clean_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Let no variable of the caller's reach a command, and none of its logging the next test."""
+    """Hide inherited `QW_*` variables, and undo a command's logging setup afterward."""
     for name in [name for name in os.environ if name.startswith("QW_")]:
         monkeypatch.delenv(name)
-    # What is frozen is never collected, so its leaks would not show.
+    # Frozen objects are never collected, which would hide resource warnings.
     monkeypatch.setattr("gc.freeze", lambda: None)
     root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
+    handlers = root.handlers[:]
+    level = root.level
     yield
     root.handlers[:] = handlers
     root.setLevel(level)
@@ -30,16 +39,17 @@ def clean_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.fixture
 def run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
-    """Run a command line; return its status and what it wrote to standard output and error."""
+    """Return a function that runs a command and captures its exit status and output."""
 
-    async def run_command(*arguments: str) -> tuple[int, str, str]:
-        # One event loop for all of gRPC in this process, as the library wants it.
+    async def run_command(*arguments: str) -> CommandResult:
+        # grpc.aio supports only one event loop per process.
         loop = asyncio.get_running_loop()
         monkeypatch.setattr(
-            asyncio, "run", lambda main: asyncio.run_coroutine_threadsafe(main, loop).result()
+            "proxy.event_loop.run",
+            lambda main: asyncio.run_coroutine_threadsafe(main, loop).result(),
         )
         capsys.readouterr()
         status = await asyncio.to_thread(main, arguments)
-        return status, *capsys.readouterr()
+        return CommandResult(status, *capsys.readouterr())
 
     return run_command

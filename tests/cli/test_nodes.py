@@ -1,4 +1,4 @@
-"""`metastore-proxy call` and `status` against nodes."""
+"""Tests for the `call` and `status` commands against running nodes."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from tests.support.certificates import Authority, tls_settings
 from tests.support.documents import index_config
 from tests.support.local import local_config, running
 from tests.support.postgres import Scratch
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -29,7 +30,7 @@ async def metastore(migrated_database: Scratch) -> AsyncIterator[Node]:
         yield node
 
 
-async def test_a_call_is_made_and_answered_in_words_for_people(metastore: Node, run: Run) -> None:
+async def test_call_accepts_and_prints_readable_json(metastore: Node, run: Run) -> None:
     target = ("--node", f"127.0.0.1:{metastore.grpc.port}")
     request = json.dumps({"index_config_json": index_config("hdfs-logs")})
     status, out, err = await run("call", "CreateIndex", request, *target, "--allow-writes")
@@ -40,7 +41,7 @@ async def test_a_call_is_made_and_answered_in_words_for_people(metastore: Node, 
     uid = created["index_uid"]
     assert uid == created["index_metadata_json"]["index_uid"]
 
-    # Compressed documents are shown as well.
+    # Compressed documents are decompressed.
     _, out, _ = await run("call", "ListIndexesMetadata", *target)
     assert json.loads(out)["index_config"]["index_id"] == "hdfs-logs"
 
@@ -51,55 +52,94 @@ async def test_a_call_is_made_and_answered_in_words_for_people(metastore: Node, 
     assert status == 0, err
     assert json.loads(out)["delete_query"]["query_ast"] == {"type": "match_all"}
 
-    # What is shown can be given back.
+    # IDs from the output are valid input.
     deleted = await run(
         "call", "DeleteIndex", json.dumps({"index_uid": uid}), *target, "--allow-writes"
     )
-    assert deleted[0] == 0, deleted
+    assert deleted.status == 0, deleted
     status, out, err = await run("call", "IndexMetadata", "--index", "hdfs-logs", *target)
     assert (status, out) == (1, "")
     assert err.startswith("metastore-proxy: index `hdfs-logs` not found; served by metastore-1, ")
 
 
-async def test_a_wrong_port_ends_in_one_line_that_says_what_to_do(
-    metastore: Node, run: Run
+@pytest.mark.parametrize("tls_sections", [(), ("grpc",), ("grpc", "rest")], ids=str)
+async def test_every_command_accepts_either_port(
+    migrated_database: Scratch, tmp_path: Path, run: Run, tls_sections: tuple[str, ...]
 ) -> None:
-    for command, port, words in (
-        (("call", "ListSplits"), metastore.http.port, "this is its HTTP port; name the gRPC port"),
-        (("call", "ListSplits"), 1, "connection refused; see that a node runs there, and that"),
-        (("status",), metastore.grpc.port, "the answer is not HTTP; see that a node runs there"),
-    ):
-        status, out, err = await run(*command, "--node", f"127.0.0.1:{port}")
-        assert (status, out, err.count("\n")) == (1, "", 1)
-        assert words in err
+    authority = Authority(tmp_path)
+    tls = tls_settings(authority.issue("node"), authority.ca)
+    config = local_config("metastore-1", Role.METASTORE, migrated_database)
+    if "grpc" in tls_sections:
+        config = replace(config, grpc=replace(config.grpc, tls=tls))
+    if "rest" in tls_sections:
+        config = replace(config, rest_tls=tls)
+    section = {"tls": {**asdict(tls), "cert_poll_interval": "5m"}}
+    config_file = tmp_path / "client.json"
+    config_file.write_text(json.dumps({"version": 0.8, **dict.fromkeys(tls_sections, section)}))
+
+    async with running(config) as node:
+        # The operating system picks both ports, so one cannot be derived from the other.
+        for port in (node.grpc.port, node.http.port):
+            options = ("--node", f"127.0.0.1:{port}", "--config", str(config_file))
+            result = await run("status", "--json", *options)
+            assert json.loads(result.out)["node_id"] == "metastore-1"
+            result = await run("call", "ListIndexTemplates", *options)
+            assert result.status == 0, result.err
+            result = await run("cache", "verify", *options)
+            assert result.status == 1
+            assert "metastore-1 has no cache" in result.err
 
 
-async def test_the_configuration_names_the_node_and_who_speaks_tls(
-    tmp_path: Path, run: Run
-) -> None:
-    """Ask a router whose backends are not there, with TLS on one side or on both."""
+async def test_http_address_never_leads_to_another_node(metastore: Node, run: Run) -> None:
+    config = local_config("router-1", Role.ROUTER, primary=("127.0.0.1:1",), gossip=False)
+    async with running(config, is_ready=False) as router:
+        # Simulate port forwarding, where the reported port belongs to a different node.
+        router.status.grpc_port = metastore.grpc.port
+
+        async def is_rejected() -> bool:
+            result = await run("call", "ListSplits", "--node", f"127.0.0.1:{router.http.port}")
+            return result.status == 1 and "leads to metastore-1" in result.err
+
+        await until(is_rejected)
+
+
+@pytest.mark.parametrize("command", ["call ListSplits", "status", "cache verify"])
+async def test_unreachable_node_is_a_one_line_error(run: Run, command: str) -> None:
+    status, out, err = await run(*command.split(), "--node", "127.0.0.1:1")
+    assert (status, out, err.count("\n")) == (1, "", 1)
+    assert "connection refused" in err
+
+
+async def test_tls_settings_come_from_the_config_file(tmp_path: Path, run: Run) -> None:
+    """Query a router that has no backends, with TLS enabled on one or both sides."""
     authority = Authority(tmp_path)
     tls = tls_settings(authority.issue("node"), authority.ca)
     section = {"tls": {**asdict(tls), "cert_poll_interval": "5m"}}
     plain = local_config("router-1", Role.ROUTER, primary=("127.0.0.1:1",), gossip=False)
     encrypted = replace(plain, rest_tls=tls, grpc=replace(plain.grpc, tls=tls))
-    for config, asked, words in (
-        (plain, section, "it speaks no TLS, and "),
-        (encrypted, {}, "it closed the connection; if it speaks TLS, set"),
+    for config, client_section, expected_error in (
+        (plain, section, "does not use TLS"),
+        (encrypted, {}, "requires TLS, set"),
         (encrypted, section, ""),
     ):
         async with running(config, is_ready=False) as node:
-            rest, port = {"listen_port": node.http.port, **asked}, node.grpc.port
-            document = {"version": 0.8, "rest": rest, "grpc": asked, "grpc_listen_port": port}
+            rest = {"listen_port": node.http.port, **client_section}
+            port = node.grpc.port
+            document = {
+                "version": 0.8,
+                "rest": rest,
+                "grpc": client_section,
+                "grpc_listen_port": port,
+            }
             (tmp_path / "node.json").write_text(json.dumps(document))
             for command in (["status"], ["call", "ListIndexTemplates"]):
                 status, out, err = await run(*command, "--config", f"{tmp_path}/node.json")
-                assert (status, words in err) == (1, True), err
+                assert (status, expected_error in err) == (1, True), err
                 shows_page = out.startswith("router-1 (metastore_router ") and "127.0.0.1:1" in out
-                assert shows_page is (command == ["status"] and not words)
+                assert shows_page is (command == ["status"] and not expected_error)
 
 
-async def test_a_watch_goes_on_while_the_node_is_away() -> None:
+async def test_watch_continues_while_the_node_is_unreachable() -> None:
     command = [sys.executable, "-m", "proxy", "status", "--watch", "--node", "127.0.0.1:1"]
     process = await asyncio.create_subprocess_exec(
         *command, stdout=subprocess.PIPE, env=os.environ | {"PYTHONUNBUFFERED": "1"}
@@ -107,7 +147,7 @@ async def test_a_watch_goes_on_while_the_node_is_away() -> None:
     assert process.stdout is not None
     try:
         line = await asyncio.wait_for(process.stdout.readline(), 30)
-        assert b"no status from 127.0.0.1:1: " in line
+        assert b"cannot connect to 127.0.0.1:1: " in line
         assert process.returncode is None
     finally:
         with suppress(ProcessLookupError):

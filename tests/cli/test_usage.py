@@ -1,4 +1,4 @@
-"""What the command line teaches, and how it refuses: in one line that says what to do."""
+"""Tests for usage errors, exit statuses and shell completion."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from proxy import errors
 from proxy.__main__ import main
-from proxy.cli.problems import explain
+from proxy.cli.errors import describe_failure
 from proxy.config import ConfigError
 from proxy.tls import TlsError
 
@@ -21,88 +21,99 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        ([], "metastore-proxy: the following arguments are required: COMMAND; see"),
-        (["staus"], "invalid choice: 'staus'"),
-        (["run", "--conifg", "x"], "unrecognized arguments: --conifg x; see"),
-        (["call"], "arguments are required: RPC; see `metastore-proxy call --help`"),
-        (["run", "pg://u:hunter2@h/d"], "unrecognized arguments: pg://u:***redacted***@h/d"),
+        (["staus"], "No such command 'staus'"),
+        (["run", "--conifg", "x"], "--config"),
+        (["call"], "Missing argument 'RPC' (see `metastore-proxy call --help`)"),
+        (["run", "pg://u:hunter2@h/d"], "unexpected extra argument (pg://u:***redacted***@h/d"),
         (["run", "--config", "missing.yaml"], "`missing.yaml`: No such file or directory"),
-        (["run", "--service", "searcher"], "has no service that runs here: run this node"),
+        (["run", "--service", "searcher"], "contains no supported service: run this node"),
         (["migrate"], "requires `metastore_uri` to be set, such as"),
-        (["call", "Nope"], "'Nope' is no RPC: "),
-        (["call", "ListSplit"], "'ListSplit' is no RPC: did you mean ListSplits?"),
+        (["call", "Nope"], "unknown RPC 'Nope': "),
+        (["call", "ListSplit"], "unknown RPC 'ListSplit': did you mean ListSplits?"),
         (["call", "list-indexes"], "did you mean ListIndexesMetadata?"),
-        (["call", "list-delete-tasks"], "ListDeleteTasks needs an index: name it with --index"),
-        (["call", "DeleteIndex"], "is a write: repeat the command with --allow-writes"),
-        (["call", "IndexMetadata", "{"], "the request is no IndexMetadataRequest: Input data was"),
-        (["call", "IndexMetadata", "--tag", "a:1"], "IndexMetadata lists no splits: it takes"),
-        (["call", "ListIndexTemplates", "--index", "a"], "ListIndexTemplates takes no --index"),
-        (["call", "IndexMetadata", "--json", '{"nope": 1}'], "no field `nope` in it, only inde"),
-        (["call", "IndexMetadata", "[]", "--json", '{"b": 1}'], 'unrecognized arguments: {"b"'),
-        (["call", "ListMetricsSplits", "--tag", "a:1"], "takes no --tag: write `tag_service` into"),
-        (["call", "ListSplits", "--since", "noon"], "'noon' is no time: write it as 2026-12-31, "),
-        (["call", "ListSplits", "--node", "nonsense"], "--node: 'nonsense' is not an address"),
-        (["status", "--node", "nonsense"], "--node: 'nonsense' is not an address"),
+        (["call", "list-delete-tasks"], "ListDeleteTasks requires --index"),
+        (["call", "DeleteIndex"], "is a write RPC and requires --allow-writes"),
+        (["call", "IndexMetadata", "{"], "invalid IndexMetadataRequest: Input data was"),
+        (["call", "IndexMetadata", "--tag", "a:1"], "IndexMetadata does not support split filters"),
+        (
+            ["call", "IndexMetadata", "--index", "logs:123"],
+            "--index must be an ID or `<ID>:<ULID>`",
+        ),
+        (["call", "IndexMetadata", "--index", "\udcff"], "only printable characters"),
+        (["call", "IndexMetadata", '{"index_uid": 1}'], "field `index_uid` must be a string"),
+        (["call", "ListIndexTemplates", "--index", "a"], "does not support --index"),
+        (["call", "IndexMetadata", "--json", '{"nope": 1}'], "unknown field `nope` (valid fields"),
+        (["call", "IndexMetadata", "[]", "--json", '{"b": 1}'], 'unexpected extra argument ({"b"'),
+        (["call", "ListShards", '{"subrequests": 1}'], "field `subrequests` must be an array"),
+        (["call", "ListMetricsSplits", "--tag", "a:1"], "set `query_json.tag_service`"),
+        (["call", "ListSplits", '{"query_json": []}'], "field `query_json` must be an object"),
+        (["call", "ListSplits", "--since", "noon"], "'--since': expected a time such as"),
+        (["call", "ListSplits", "--limit", "-1"], "Invalid value for '--limit'"),
+        (["call", "ListSplits", "--timeout", "nan"], "'--timeout': expected a positive number"),
+        (["call", "ListSplits", "--timeout", "1e99"], "'--timeout': expected a positive number"),
+        (["call", "ListSplits", "--node", "nonsense"], "'--node': invalid address 'nonsense'"),
+        (["status", "--node", "nonsense"], "'--node': invalid address 'nonsense'"),
+        (["cache", "verify", "--node", "a:99999"], "'--node': invalid address 'a:99999'"),
     ],
 )
-def test_a_wrong_use_is_refused_in_one_line(
+def test_invalid_usage_is_a_one_line_error(
     arguments: list[str], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    try:
-        status = main(arguments)
-    except SystemExit as error:
-        status = int(error.code or 0)
-    said = capsys.readouterr().err
+    status = main(arguments)
+    message = capsys.readouterr().err
     assert status == 2
-    assert said.startswith("metastore-proxy")
-    assert expected in said
-    assert said.count("\n") == 1
+    assert message.startswith("metastore-proxy")
+    assert expected in message
+    assert message.count("\n") == 1
 
 
 @pytest.mark.parametrize(
-    ("error", "status", "advice"),
+    ("error", "status", "hint"),
     [
         (ConfigError("a", "b"), 2, "2 problems\n  - a\n  - b"),
         (TlsError("cannot read x"), 2, "cannot read x"),
-        (errors.Connection("cannot connect"), 1, "see that the database runs"),
-        (errors.Timeout("no answer"), 1, "a longer --timeout"),
+        (errors.Connection("cannot connect"), 1, "check that the database is running"),
+        (errors.Timeout("no response"), 1, "a longer --timeout"),
         (errors.InvalidArgument("bad"), 1, "`metastore-proxy call --help`"),
         (errors.Internal("a", "b"), 1, "a"),
         (OSError("address in use"), 1, "address in use"),
     ],
 )
-def test_an_error_ends_with_what_to_do(error: Exception, status: int, advice: str) -> None:
-    problem = explain(error)
-    assert problem is not None
-    assert (problem.status, advice in problem.text) == (status, True)
-    # A defect of the program is no problem of its user.
-    assert explain(KeyError("x")) is None
+def test_error_message_and_exit_status(error: Exception, status: int, hint: str) -> None:
+    failure = describe_failure(error)
+    assert failure is not None
+    assert failure.exit_status == status
+    assert hint in failure.message
 
 
-def test_as_a_process_it_prints_the_configuration_and_nothing_after_a_closed_pipe() -> None:
+def test_bugs_are_not_reported_as_user_errors() -> None:
+    assert describe_failure(KeyError("x")) is None
+
+
+def test_check_config_redacts_passwords_and_handles_a_closed_pipe() -> None:
     command = [sys.executable, "-m", "proxy", "check-config", "--service", "metastore"]
     environ = os.environ | {"QW_METASTORE_URI": "postgresql://u:hunter2@db/quickwit"}
-    shown = subprocess.run(command, env=environ, capture_output=True, text=True, check=True)
-    assert 'metastore_uri: "postgresql://u:***redacted***@db/quickwit"' in shown.stdout
-    assert "hunter2" not in shown.stdout + shown.stderr
+    result = subprocess.run(command, env=environ, capture_output=True, text=True, check=True)
+    assert 'metastore_uri: "postgresql://u:***redacted***@db/quickwit"' in result.stdout
+    assert "hunter2" not in result.stdout + result.stderr
     reader, writer = os.pipe()
     os.close(reader)
     try:
-        cut = subprocess.run(
+        closed_pipe = subprocess.run(
             command, env=environ, stdout=writer, stderr=subprocess.PIPE, check=False
         )
     finally:
         os.close(writer)
-    assert (cut.returncode, cut.stderr) == (1, b"")
+    assert (closed_pipe.returncode, closed_pipe.stderr) == (1, b"")
 
 
-def test_an_old_python_is_refused_in_one_line_before_anything_is_installed(tmp_path: Path) -> None:
-    old = tmp_path / "python3"
+def test_unsupported_python_is_rejected_before_installing(tmp_path: Path) -> None:
+    old_python = tmp_path / "python3"
     code = "import sys; sys.version_info = (3, 10, 0); "
-    old.write_text(f'#!/bin/sh\nexec {sys.executable} -c "{code}$2"\n')
-    old.chmod(0o755)
+    old_python.write_text(f'#!/bin/sh\nexec {sys.executable} -c "{code}$2"\n')
+    old_python.chmod(0o755)
     commands = [
-        ["make", "--no-print-directory", name, f"PYTHON={old}", f"VENV={tmp_path}/venv"]
+        ["make", "--no-print-directory", name, f"PYTHON={old_python}", f"VENV={tmp_path}/venv"]
         for name in ("demo", "test")
     ]
     for command in commands:
@@ -110,3 +121,34 @@ def test_an_old_python_is_refused_in_one_line_before_anything_is_installed(tmp_p
         assert "needs Python 3.11 or newer" in run.stderr
         assert (run.returncode > 0, run.stdout, run.stderr.count("\n")) == (True, "", 1)
     assert not (tmp_path / "venv").exists()
+
+
+def test_missing_command_prints_help(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([]) == 2
+    assert "Commands:" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("line", "completion"),
+    [
+        ("cache v", "verify"),
+        ("call ListSp", "ListSplits"),
+        ("run --service metastore_ro", "metastore_router"),
+    ],
+)
+def test_shell_completion(
+    line: str, completion: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("_METASTORE_PROXY_COMPLETE", "bash_complete")
+    monkeypatch.setenv("COMP_WORDS", f"metastore-proxy {line}")
+    monkeypatch.setenv("COMP_CWORD", str(len(line.split())))
+    with pytest.raises(SystemExit):
+        main([])
+    assert capsys.readouterr().out == f"plain,{completion}\n"
+
+
+@pytest.mark.slow
+def test_run_command_does_not_import_rich_or_cryptography() -> None:
+    code = "import sys, proxy.__main__, proxy.cli.run; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert {"rich", "cryptography"}.isdisjoint(modules)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.cli.parser import create_parser
+from proxy.cli.commands import cli
 from proxy.config.keys import leaf_keys
 from proxy.routing import consistency
 from proxy.telemetry.metrics import SERIES
@@ -19,7 +19,6 @@ from tests.docs.pages import PAGES, ROOT, anchors, links
 KEYS = list(leaf_keys())
 PATHS = {key.path for key in KEYS}
 TARGETS = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
-HELP = create_parser().format_help()
 
 # What a page may name, by the form of the name: first the keys of the configuration.
 NAMES: dict[str, Collection[str]] = {
@@ -34,7 +33,7 @@ NAMES: dict[str, Collection[str]] = {
     r"\bx-metastore-[a-z-]+": set(map(str, vars(consistency).values())),
     # Metrics, and an index of earlier versions that may be dropped.
     r"\bmetastore_proxy_\w+": {*SERIES, "metastore_proxy_splits_time_range_idx"},
-    r"`metastore-proxy ([a-z-]+)": re.findall(r"^    ([a-z-]+) ", HELP, re.MULTILINE),
+    r"`metastore-proxy ([a-z-]+)": cli.commands,
     r"(?:^|`)make ([a-z-]+)": TARGETS,
 }
 

@@ -1,0 +1,321 @@
+"""Command-line syntax and help text.
+
+Each command imports its implementation on demand, because importing everything takes longer than
+most commands run. In docstrings, a backspace escape stops click from rewrapping a paragraph.
+"""
+
+# ruff: noqa: PLC0415
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING
+
+import click
+
+from proxy import __version__, event_loop
+from proxy.cli import parameters
+
+if TYPE_CHECKING:
+    from proxy.addresses import Target
+    from proxy.rpcs import Rpc
+
+_config_option = click.option(
+    "--config",
+    "config_file",
+    type=click.Path(readable=False),
+    metavar="FILE",
+    help="Node config file (YAML, JSON or TOML). Defaults to $QW_CONFIG.",
+)
+_service_option = click.option(
+    "--service",
+    "services",
+    multiple=True,
+    metavar="ROLE",
+    shell_complete=parameters.complete_role,
+    help="metastore, metastore_read_replica or metastore_router. Overrides `enabled_services`.",
+)
+_node_option = click.option(
+    "--node",
+    type=parameters.parse_node,
+    metavar="HOST:PORT",
+    help="gRPC or HTTP address of the node. Defaults to the node on this host.",
+)
+
+
+def _execute(command: Coroutine[None, None, int]) -> int:
+    """Run a command whose imports are complete, and return its exit status."""
+    # Imported modules live until exit, so the garbage collector never needs to scan them.
+    gc.freeze()
+    gc.enable()
+    return event_loop.run(command)
+
+
+@click.group(context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
+@click.version_option(__version__, message="metastore-proxy %(version)s")
+def cli() -> None:
+    """A read-replica routing proxy for Quickwit's metastore, with a local cache.
+
+    \b
+    Examples:
+      metastore-proxy demo
+      metastore-proxy check-config --config node.yaml
+      metastore-proxy migrate --check --config node.yaml
+      metastore-proxy run --config node.yaml
+      metastore-proxy status
+      metastore-proxy call ListIndexesMetadata
+      metastore-proxy cache verify --node replica-1:7281
+
+    \b
+    Shell completion (also zsh_source and fish_source):
+      eval "$(_METASTORE_PROXY_COMPLETE=bash_source metastore-proxy)"
+
+    Exits with 0 on success, 1 on failure, and 2 for invalid usage or configuration.
+    """
+
+
+@cli.command()
+@_config_option
+@_service_option
+def run(config_file: str | None, services: tuple[str, ...]) -> int:
+    """Run a node.
+
+    While the node is not ready, /health/readyz explains why. On SIGTERM, the node reports that it
+    is not ready, finishes in-flight requests and exits with 0.
+
+    \b
+    Examples:
+      metastore-proxy run --config node.yaml
+      metastore-proxy run --config node.yaml --service metastore_read_replica
+      QW_METASTORE_URI=postgresql://user:password@primary/quickwit metastore-proxy run
+    """
+    from proxy.cli.run import serve
+
+    return _execute(serve(config_file, services))
+
+
+@cli.command()
+@_config_option
+@click.option("--check", is_flag=True, help="Report what is missing without changing anything.")
+@click.option(
+    "--upgrade-from-0.8",
+    "from_0_8",
+    is_flag=True,
+    help="Allow upgrading a schema from Quickwit 0.8 or earlier. This is irreversible.",
+)
+def migrate(config_file: str | None, check: bool, from_0_8: bool) -> int:
+    """Create or upgrade the database schema.
+
+    Primary nodes do the same at startup. The command uses `metastore_uri`, is idempotent, and can
+    run while nodes are serving. Upgrading a schema from Quickwit 0.8 or earlier requires an
+    explicit flag, because those versions cannot use the database afterward.
+
+    \b
+    Examples:
+      metastore-proxy migrate --config node.yaml --check
+      metastore-proxy migrate --config node.yaml
+      QW_METASTORE_URI=postgresql://owner:password@primary/quickwit metastore-proxy migrate
+
+    With --check, exits with 1 if a required migration or a cache sync index is missing.
+    """
+    from proxy.cli.migrate import apply_migrations, check_schema
+
+    if check:
+        return _execute(check_schema(config_file))
+    return _execute(apply_migrations(config_file, from_0_8=from_0_8))
+
+
+@cli.command()
+@_config_option
+@_service_option
+def check_config(config_file: str | None, services: tuple[str, ...]) -> int:
+    """Validate and print a node's configuration.
+
+    Shows every setting and where it comes from, with passwords redacted.
+
+    \b
+    Examples:
+      metastore-proxy check-config --config node.yaml
+      QW_CONFIG=node.yaml metastore-proxy check-config --service metastore_router > /dev/null
+
+    Exits with 2 if `run` would reject the configuration.
+    """
+    from proxy.cli.check_config import print_config
+
+    print_config(config_file, services)
+    return 0
+
+
+@cli.command()
+@click.argument("rpc", type=parameters.parse_rpc, shell_complete=parameters.complete_rpc)
+@click.argument("request_json", metavar="[JSON]", default="{}")
+@click.option(
+    "--node",
+    "nodes",
+    multiple=True,
+    type=parameters.parse_node,
+    metavar="HOST:PORT",
+    help="gRPC or HTTP address of any node. Defaults to the configured backends, or this host.",
+)
+@click.option("--index", metavar="ID", help="Index ID or UID, or a pattern when listing indexes.")
+@click.option(
+    "--state",
+    "states",
+    multiple=True,
+    type=click.Choice(["Staged", "Published", "MarkedForDeletion"]),
+    help="Only splits in this state. Can be repeated.",
+)
+@click.option(
+    "--since",
+    type=parameters.parse_time,
+    metavar="TIME",
+    help="Only splits with documents at or after TIME: 2026-12-31T23:59 (UTC), or 2h (ago).",
+)
+@click.option(
+    "--until",
+    type=parameters.parse_time,
+    metavar="TIME",
+    help="Only splits with documents before TIME.",
+)
+@click.option(
+    "--tag", "tags", multiple=True, metavar="TAG", help="Only splits with this tag, e.g. tenant:7."
+)
+@click.option(
+    "--limit", type=click.IntRange(min=0), metavar="COUNT", help="Maximum number of splits."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON even on a terminal.")
+@click.option(
+    "--timeout",
+    type=parameters.parse_timeout,
+    metavar="SECONDS",
+    help="Deadline for the call. Defaults to 10, or 60 for streaming RPCs.",
+)
+@click.option("--allow-writes", is_flag=True, help="Allow RPCs that modify the metastore.")
+@_config_option
+def call(
+    *,
+    rpc: Rpc,
+    request_json: str,
+    nodes: tuple[Target, ...],
+    index: str | None,
+    states: tuple[str, ...],
+    since: int | None,
+    until: int | None,
+    tags: tuple[str, ...],
+    limit: int | None,
+    as_json: bool,
+    timeout: float | None,
+    allow_writes: bool,
+    config_file: str | None,
+) -> int:
+    """Call a metastore RPC.
+
+    The cluster is discovered through any node. Reads that tolerate lag go to a replica node, and
+    all other calls go to a primary node. The serving node is reported on standard error.
+
+    Lists are printed as JSON Lines. On a terminal, indexes and splits are shown as a table.
+
+    \b
+    Examples:
+      metastore-proxy call ListIndexesMetadata
+      metastore-proxy call ListIndexesMetadata --index 'hdfs-*' --node replica-1:7281
+      metastore-proxy call ListSplits --index hdfs-logs --state Published --since 2h
+      metastore-proxy call ListSplits --index hdfs-logs | jq .num_docs
+      metastore-proxy call IndexMetadata --index hdfs-logs
+      metastore-proxy call ListDeleteTasks --index hdfs-logs
+
+    Pass any other request fields as JSON, using the names in metastore.proto. Embedded documents
+    need no escaping, and IDs have the same format as in the output:
+
+    \b
+      metastore-proxy call ListSplits '{"query_json": {"node_id": "indexer-1"}}'
+      metastore-proxy call DeleteIndexTemplates '{"template_ids": ["hdfs"]}' --allow-writes
+    """
+    if not rpc.is_read and not allow_writes:
+        raise click.UsageError(f"{rpc.name} is a write RPC and requires --allow-writes")
+
+    from proxy.cli.call import SplitOptions, build_request, send_request
+
+    split_options = SplitOptions(states=states, since=since, until=until, tags=tags, limit=limit)
+    request = build_request(rpc, request_json, index, split_options)
+    return _execute(
+        send_request(
+            rpc,
+            request,
+            index=index,
+            nodes=nodes,
+            config_file=config_file,
+            timeout=timeout,
+            as_json=as_json,
+        )
+    )
+
+
+@cli.command()
+@_node_option
+@click.option("--json", "as_json", is_flag=True, help="Print the full status as JSON.")
+@click.option("--watch", is_flag=True, help="Refresh every 2 seconds until interrupted.")
+@_config_option
+def status(node: Target | None, as_json: bool, watch: bool, config_file: str | None) -> int:
+    """Show cluster health, routing and diagnostics.
+
+    Works with any node in the cluster, and shows the same information as its status page.
+
+    \b
+    Examples:
+      metastore-proxy status
+      metastore-proxy status --node replica-1:7281
+      metastore-proxy status --watch
+      metastore-proxy status --json | jq -r '.diagnostics[].text'
+
+    Exits with 1 if the node is unreachable, is not ready, or reports an error.
+    """
+    from proxy.cli.status import show_status, watch_status
+
+    command = watch_status if watch else show_status
+    return _execute(command(node, config_file, as_json=as_json))
+
+
+@cli.group()
+def cache() -> None:
+    """Manage a replica node's cache."""
+
+
+@cache.command()
+@_node_option
+@_config_option
+def verify(node: Target | None, config_file: str | None) -> int:
+    """Compare the cache with the database and repair it.
+
+    The running node compares every row, which is safe during writes but reads all published splits
+    from the database. Each difference is printed and repaired. If the node sets
+    `proxy.allowed_writers`, this command requires a writer's certificate in `grpc.tls`.
+
+    \b
+    Example:
+      metastore-proxy cache verify --node replica-1:7281
+
+    Exits with 0 only if there were no differences.
+    """
+    from proxy.cli.cache import verify_cache
+
+    return _execute(verify_cache(node, config_file))
+
+
+@cli.command()
+@click.option("--exit", "exit_after_tour", is_flag=True, help="Exit as soon as the tour is over.")
+def demo(exit_after_tour: bool) -> int:
+    """Run a failover demo on embedded PostgreSQL.
+
+    Starts a primary database, a standby and four nodes, then kills nodes and databases while reads
+    continue. The cluster keeps running until you press Ctrl-C, and all its files are then removed.
+
+    \b
+    Examples:
+      metastore-proxy demo
+      metastore-proxy demo --exit
+    """
+    from proxy.cli.demo.tour import run_tour
+
+    return _execute(run_tour(leave_running=not exit_after_tour))

@@ -1,0 +1,58 @@
+"""Conversion of exceptions into error messages and exit statuses."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from proxy import errors
+from proxy.config import ConfigError
+from proxy.tls import TlsError
+
+if TYPE_CHECKING:
+    from proxy.client import ResponseInfo
+
+_EXIT_FAILURE: Final = 1
+_EXIT_USAGE: Final = 2
+
+_HINTS: Final[dict[type[errors.MetastoreError], str]] = {
+    errors.Connection: "check that the database is running and that its URI is correct",
+    errors.TooManyRequests: "try again in a moment",
+    errors.Timeout: "try again (`call` accepts a longer --timeout)",
+    errors.InvalidArgument: "see the examples in `metastore-proxy call --help`",
+}
+
+
+@dataclass(frozen=True)
+class CommandFailure:
+    """The message to print for a failed command, and the status to exit with."""
+
+    message: str
+    exit_status: int
+
+
+def describe_origin(response: ResponseInfo | errors.MetastoreError) -> str:
+    """Describe which node served a request, why it was chosen, and its lag."""
+    lag = "unknown" if response.lag is None else f"{response.lag:.3f} s"
+    return f"served by {response.served_by}, route {response.route}, lag {lag}"
+
+
+def describe_failure(error: Exception) -> CommandFailure | None:
+    """Describe an error for the user, or return None if it is a bug in this program."""
+    if isinstance(error, click.UsageError):
+        command = error.ctx.command_path if error.ctx else "metastore-proxy"
+        reason = error.format_message().removesuffix(".")
+        return CommandFailure(f"{reason} (see `{command} --help`)", _EXIT_USAGE)
+    if isinstance(error, ConfigError | TlsError):
+        return CommandFailure(str(error), _EXIT_USAGE)
+    if isinstance(error, OSError):
+        return CommandFailure(str(error), _EXIT_FAILURE)
+    if not isinstance(error, errors.MetastoreError):
+        return None
+    parts = [error.message if isinstance(error, errors.Unavailable) else str(error)]
+    if error.served_by:
+        parts.append(describe_origin(error))
+    parts += [hint for error_type, hint in _HINTS.items() if isinstance(error, error_type)]
+    return CommandFailure("; ".join(parts), _EXIT_FAILURE)

@@ -1,0 +1,73 @@
+"""Fetch a node's status from its HTTP port."""
+
+from __future__ import annotations
+
+import http.client
+import ssl
+from contextlib import closing
+from typing import Final
+
+import msgspec
+
+from proxy.addresses import Target
+from proxy.config import NodeConfig
+from proxy.status.model import Status
+from proxy.tls import TlsFiles, TlsSettings
+
+TIMEOUT_SECONDS: Final = 5.0
+
+
+def fetch_http_status(node: Target, config: NodeConfig, timeout: float = TIMEOUT_SECONDS) -> Status:
+    """Fetch `/status.json` with blocking I/O, using TLS if `rest.tls` is configured.
+
+    Raises:
+        ConnectionError: The request failed, or the response is not a node's status.
+        TlsError: The files in `rest.tls` are invalid.
+    """
+    if config.rest_tls is None:
+        connection = http.client.HTTPConnection(node.host, node.port, timeout=timeout)
+    else:
+        connection = http.client.HTTPSConnection(
+            node.host, node.port, timeout=timeout, context=_client_context(config.rest_tls)
+        )
+    try:
+        with closing(connection):
+            connection.request("GET", "/status.json")
+            return decode_status(connection.getresponse().read())
+    except (OSError, UnicodeError, http.client.HTTPException) as error:
+        raise ConnectionError(f"HTTP request to {node} failed: {_describe(error)}") from error
+
+
+def decode_status(document: bytes | str) -> Status:
+    """Decode a status document, raising `ConnectionError` if it is anything else."""
+    try:
+        return msgspec.json.decode(document, type=Status)
+    except msgspec.MsgspecError as error:
+        raise ConnectionError(f"the response is not a metastore-proxy status ({error})") from None
+
+
+def _client_context(tls: TlsSettings) -> ssl.SSLContext:
+    try:
+        context = ssl.create_default_context(cafile=tls.ca_path or None)
+        if tls.verify_client_cert:
+            context.load_cert_chain(tls.cert_path, tls.key_path)
+    except OSError:
+        # Errors from `ssl` do not name the file. This raises one that does.
+        TlsFiles(tls, "rest.tls").load()
+        raise
+    # Nodes are often reached through localhost, which their certificates do not cover.
+    context.check_hostname = False
+    if not tls.ca_path:
+        context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, http.client.RemoteDisconnected):
+        return "connection closed; if the node requires TLS, set `rest.tls`"
+    if isinstance(error, http.client.BadStatusLine):
+        # Do not quote the status line, which may be binary.
+        return "the response is not HTTP"
+    if isinstance(error, ssl.SSLError) and error.reason == "WRONG_VERSION_NUMBER":
+        return "`rest.tls` is set, but the node does not use TLS"
+    return str(error) or type(error).__name__

@@ -1,0 +1,103 @@
+"""gRPC calls to one specific node, bypassing request routing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+import grpc
+
+from proxy import errors
+from proxy.addresses import Target
+from proxy.cli.http_status import TIMEOUT_SECONDS, decode_status, fetch_http_status
+from proxy.client import ClientOptions
+from proxy.client.channel import create_channel
+from proxy.client.failures import describe_connection_error
+from proxy.config import NodeConfig
+from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
+from proxy.status.model import Status
+from proxy.tls import TlsFiles
+
+_SERVICE_PATH: Final = "/metastore.proxy.v1.ProxyService"
+_PROBE_TIMEOUT_SECONDS: Final = 2.0
+
+
+class NodeClient:
+    """A client for one node's `ProxyService`.
+
+    Methods raise `ConnectionError` if the service cannot be reached, and `MetastoreError` if the
+    node rejects the call.
+    """
+
+    def __init__(self, node: Target, config: NodeConfig) -> None:
+        self._address = node.address
+        self._config = config
+
+    async def get_status(self, timeout: float = TIMEOUT_SECONDS) -> Status:
+        """Return the node's status."""
+        async with self._connect() as channel:
+            method = channel.unary_unary(
+                f"{_SERVICE_PATH}/GetStatus",
+                request_serializer=pb.GetStatusRequest.SerializeToString,
+                response_deserializer=pb.GetStatusResponse.FromString,
+            )
+            response = await method(pb.GetStatusRequest(), timeout=timeout)
+        return decode_status(response.status_json)
+
+    async def verify_cache(self) -> AsyncIterator[pb.VerifyCacheResponse]:
+        """Start a cache verification and yield its events."""
+        async with self._connect() as channel:
+            method = channel.unary_stream(
+                f"{_SERVICE_PATH}/VerifyCache",
+                request_serializer=pb.VerifyCacheRequest.SerializeToString,
+                response_deserializer=pb.VerifyCacheResponse.FromString,
+            )
+            async for event in method(pb.VerifyCacheRequest()):
+                yield event
+
+    @asynccontextmanager
+    async def _connect(self) -> AsyncIterator[grpc.aio.Channel]:
+        tls = None
+        if self._config.grpc.tls is not None:
+            tls = TlsFiles(self._config.grpc.tls, "grpc.tls")
+            tls.load()
+        options = ClientOptions.from_config(self._config)
+        try:
+            async with create_channel(self._address, options, tls=tls) as channel:
+                yield channel
+        except grpc.aio.AioRpcError as error:
+            if encoded_error := error.trailing_metadata().get(errors.ERROR_METADATA_KEY):
+                raise errors.decode(encoded_error) from None
+            raise ConnectionError(
+                f"gRPC call to {self._address} failed: {describe_connection_error(error)}"
+            ) from None
+
+
+async def find_grpc_address(node: Target, config: NodeConfig) -> Target:
+    """Return a node's gRPC address, given either its gRPC or its HTTP address.
+
+    If neither protocol gets a response, `node` is returned unchanged. It may be one of Quickwit's
+    own nodes, and otherwise the caller's request reports the connection error.
+
+    Raises:
+        ConnectionError: `node` is an HTTP address, and that node's gRPC port is unreachable.
+    """
+    with suppress(ConnectionError):
+        await NodeClient(node, config).get_status(_PROBE_TIMEOUT_SECONDS)
+        return node
+    try:
+        expected = await asyncio.to_thread(fetch_http_status, node, config, _PROBE_TIMEOUT_SECONDS)
+    except ConnectionError:
+        return node
+
+    candidate = Target(node.host, expected.grpc_port, node.is_name)
+    actual = await NodeClient(candidate, config).get_status()
+    # Behind port forwarding, the port that the node reports can lead to an unrelated node.
+    if (actual.cluster_id, actual.node_id) != (expected.cluster_id, expected.node_id):
+        raise ConnectionError(
+            f"{node} is the HTTP address of {expected.node_id}, but {candidate} leads to "
+            f"{actual.node_id}: pass a gRPC address to --node"
+        )
+    return candidate

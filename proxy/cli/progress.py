@@ -1,0 +1,64 @@
+"""Progress reporting for long-running commands."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import Final, Self
+
+import click
+from rich import progress
+from rich.console import Console
+from rich.table import Column
+
+_PLAIN_INTERVAL_SECONDS: Final = 5.0
+
+
+class ProgressDisplay:
+    """A context manager that shows progress on standard error.
+
+    A terminal gets a progress bar. Redirected output gets a plain line for each step, repeated
+    every few seconds during a long step.
+    """
+
+    def __init__(self) -> None:
+        self._is_terminal = sys.stderr.isatty()
+        self._bar = progress.Progress(
+            progress.TextColumn("{task.description}", markup=False, table_column=Column()),
+            progress.BarColumn(bar_width=25),
+            progress.TaskProgressColumn(),
+            progress.TimeElapsedColumn(),
+            console=Console(stderr=True),
+            transient=True,
+            # rich prints redirected output above the bar, which would take it out of a pipe.
+            redirect_stdout=sys.stdout.isatty(),
+        )
+        self._step: str | None = None
+        self._task = self._bar.add_task("starting", total=None)
+        self._next_line_at = 0.0
+
+    def __enter__(self) -> Self:
+        if self._is_terminal:
+            self._bar.start()
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        if self._is_terminal:
+            self._bar.stop()
+
+    def update(self, step: str, completed: int, total: int | None) -> None:
+        """Report the progress of the current step. `total` is None if it is unknown."""
+        if step != self._step:
+            self._step = step
+            self._next_line_at = 0.0
+            self._bar.remove_task(self._task)
+            self._task = self._bar.add_task(step, completed=completed, total=total)
+        if self._is_terminal:
+            self._bar.update(self._task, completed=completed, total=total)
+        elif time.monotonic() >= self._next_line_at:
+            self._next_line_at = time.monotonic() + _PLAIN_INTERVAL_SECONDS
+            click.echo(f"{step} ({completed:,} of {total:,})" if total else step, err=True)
+
+    def print(self, line: str) -> None:
+        """Print a line to standard output without disturbing the progress bar."""
+        click.echo(line, file=sys.stdout)
