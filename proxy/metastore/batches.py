@@ -97,7 +97,8 @@ async def fetch_all(
 
 
 def _without_padding(rows: list[asyncpg.Record]) -> list[asyncpg.Record]:
-    return [row for row in rows if row["document"] is not None]
+    # The document is the last column. Indexing by position is faster than by name.
+    return [row for row in rows if row[-1] is not None]
 
 
 async def _prefetch(batches: Batches) -> Batches:

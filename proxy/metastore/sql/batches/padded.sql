@@ -2,8 +2,15 @@
 -- With generate_series, the planner would assume 1,000 rows per document and JIT-compile the query.
 SELECT
     {columns},
-    unnest(
-        {document}::text
-        || array_fill(NULL::text, ARRAY[octet_length({document}) / {bytes_per_row}])
-    ) AS document
-FROM ({query}) AS unpadded
+    CASE WHEN NOT is_padding THEN {document} END AS document
+FROM (
+    SELECT
+        *,
+        unnest(
+            CASE
+                WHEN octet_length({document}) < {bytes_per_row} THEN ARRAY[false]
+                ELSE false || array_fill(true, ARRAY[octet_length({document}) / {bytes_per_row}])
+            END
+        ) AS is_padding
+    FROM ({query}) AS unpadded
+) AS padded

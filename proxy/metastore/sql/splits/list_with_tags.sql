@@ -4,3 +4,5 @@ SELECT *, to_json(tags)::text || chr(10) || split_metadata_json AS tags_and_meta
 FROM splits
 WHERE {conditions}
 {order_by}
+-- Prevents the expression above from being inlined and evaluated repeatedly.
+OFFSET 0
