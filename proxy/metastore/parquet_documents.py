@@ -8,7 +8,14 @@ import msgspec
 
 from proxy.metastore import documents
 from proxy.metastore.documents import U64, Count, Integer, SmallCount
-from proxy.metastore.split_query import Bound, FilterRange, FiniteBound, SplitState, Unsigned
+from proxy.metastore.split_query import (
+    Bound,
+    FilterRange,
+    FiniteBound,
+    NameList,
+    StateList,
+    Unsigned,
+)
 from proxy.metastore.split_sql import INTEGER_COMPARISON, IS_IMMATURE, IS_MATURE, add_range
 from proxy.metastore.splits import Immature, Mature, maturity_timestamp
 from proxy.metastore.statements import WhereClause
@@ -101,8 +108,8 @@ class ListParquetSplitsQuery(msgspec.Struct, kw_only=True):
     update_timestamp: FilterRange
     create_timestamp: FilterRange
     mature: Bound
-    split_states: list[SplitState] = []
-    metric_names: list[str] = []
+    split_states: StateList = []
+    metric_names: NameList = []
     tag_service: str | None = None
     tag_env: str | None = None
     tag_datacenter: str | None = None

@@ -16,6 +16,11 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 Unsigned = Annotated[int, msgspec.Meta(ge=0)]
 SplitState = Literal["Staged", "Published", "MarkedForDeletion"]
 
+# These lists become statement parameters, which asyncpg encodes on the event loop.
+StateList = Annotated[list[SplitState], msgspec.Meta(max_length=1000)]
+NameList = Annotated[list[str], msgspec.Meta(max_length=100_000)]
+SplitIdList = Annotated[list[str], msgspec.Meta(max_length=500_000)]
+
 # Year, day of year, hour, minute, second, nanosecond, and UTC offset in hours, minutes and seconds.
 _DatetimeTuple = tuple[int, int, int, int, int, int, int, int, int]
 
@@ -88,20 +93,20 @@ class ListSplitsQuery(msgspec.Struct, kw_only=True):
         offset: Number of splits to skip. Adds `split_id` to the sort order.
     """
 
-    split_states: list[SplitState]
+    split_states: StateList
     time_range: FilterRange
     delete_opstamp: FilterRange
     update_timestamp: FilterRange
     create_timestamp: FilterRange
     mature: Bound
     sort_by: Literal["None", "Staleness", "IndexUid", "MaturityTimestamp"]
-    index_uids: list[str] | None = None
+    index_uids: NameList | None = None
     node_id: str | None = None
     tags: TagFilterAst | None = None
     max_time_range_end: int | None = None
     after_split: tuple[str, str] | None = None
-    included_split_ids: list[str] = []
-    excluded_split_ids: list[str] = []
+    included_split_ids: SplitIdList = []
+    excluded_split_ids: SplitIdList = []
     limit: Unsigned | None = None
     offset: Unsigned | None = None
 

@@ -9,13 +9,15 @@ from typing import Any, Final
 import grpc
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import FileDescriptor
-from grpc_health.v1 import health, health_pb2_grpc
+from grpc_health.v1 import health
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from proxy import errors
 from proxy.addresses import join_address
 from proxy.config import GrpcSettings, NodeConfig
+from proxy.rpcs import SERVICE
 from proxy.server.health import HealthService
+from proxy.server.large_requests import SmallRequestsOnly
 from proxy.tls import TlsFiles
 
 REFLECTION_V1: Final = "grpc.reflection.v1.ServerReflection"
@@ -37,6 +39,8 @@ def server_options(settings: GrpcSettings) -> list[tuple[str, Any]]:
         "grpc.max_send_message_length": min(settings.max_message_size + 1024, _INT32_MAX),
         "grpc.max_metadata_size": _MAX_METADATA_BYTES,
         "grpc.absolute_max_metadata_size": 2 * _MAX_METADATA_BYTES,
+        # `large_requests` decompresses requests, within a memory budget.
+        "grpc.per_message_decompression": 0,
         "grpc.so_reuseport": 0,
         "grpc.keepalive_permit_without_calls": 1,
         "grpc.http2.min_recv_ping_interval_without_data_ms": 100,
@@ -87,8 +91,11 @@ class GrpcServer:
         if self._server is not None:
             return
         server = grpc.aio.server(options=server_options(self._settings))
-        server.add_generic_rpc_handlers(tuple(self._services.values()))
-        health_pb2_grpc.add_HealthServicer_to_server(self.health, server)
+        services = {**self._services, health.SERVICE_NAME: self.health.generic_handler()}
+        for name, service in services.items():
+            # The metastore service accepts large requests, and enforces its own limits on them.
+            limited = service if name == SERVICE else SmallRequestsOnly(service)
+            server.add_generic_rpc_handlers((limited,))
         _add_reflection(server, tuple(self._services))
         try:
             if self._tls is None:
@@ -154,4 +161,4 @@ def _add_reflection(server: grpc.aio.Server, services: tuple[str, ...]) -> None:
     # grpcio registers only v1alpha. v1 is the same protocol under another name.
     for name in (REFLECTION_V1, reflection.SERVICE_NAME):
         service = grpc.method_handlers_generic_handler(name, {"ServerReflectionInfo": handler})
-        server.add_generic_rpc_handlers((service,))
+        server.add_generic_rpc_handlers((SmallRequestsOnly(service),))

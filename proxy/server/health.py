@@ -36,6 +36,16 @@ class HealthService(health.aio.HealthServicer):
         self._drained = asyncio.Event()
         self._published: Mapping[str, bool] = {}
 
+    def generic_handler(self) -> grpc.GenericRpcHandler:
+        """Return the service's method handlers."""
+        decode = health_pb2.HealthCheckRequest.FromString
+        encode = health_pb2.HealthCheckResponse.SerializeToString
+        methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
+            "Check": grpc.unary_unary_rpc_method_handler(self.Check, decode, encode),
+            "Watch": grpc.unary_stream_rpc_method_handler(self.Watch, decode, encode),
+        }
+        return grpc.method_handlers_generic_handler(health.SERVICE_NAME, methods)
+
     async def publish(self, services: Mapping[str, bool]) -> None:
         """Set whether each service is serving, and notify watchers of changes."""
         for service, is_serving in services.items() - self._published.items():

@@ -21,8 +21,10 @@ from proxy.server.access import WriteGuard
 from proxy.server.call import QUICKWIT_TIMEOUT_SECONDS, CallHandler, ServerCall
 from proxy.server.caller import Caller
 from proxy.server.cluster_info import ClusterInfo
+from proxy.server.large_requests import LargeRequestAdmission
+from proxy.server.request_limits import is_small
 from proxy.server.request_summary import summarize_request, target_index
-from proxy.server.responses import Context, ResponseWriter, abort, abort_if_relayed
+from proxy.server.responses import Context, ReleaseOnAbort, ResponseWriter, abort, abort_if_relayed
 from proxy.telemetry import traces
 from proxy.telemetry.calls import REQUEST_ID, current_call
 from proxy.telemetry.metrics import Metrics
@@ -51,6 +53,7 @@ class MetastoreService:
         self._write_guard = WriteGuard(config.proxy.allowed_writers, metrics)
         self._cluster_info = cluster_info
         self._max_message_size = config.grpc.max_message_size
+        self._large_requests = LargeRequestAdmission(config.grpc.max_message_size)
         self._slow_threshold = config.proxy.slow_query_threshold or math.inf
         self._stall_timeout = config.proxy.stalled_stream_timeout
 
@@ -80,7 +83,9 @@ class MetastoreService:
         except errors.MetastoreError as error:
             # This waits for the caller to read what was sent, but the call's resources are free.
             await writer.flush()
-            await self._abort(call, context, error)
+            with ReleaseOnAbort():
+                await self._abort(call, context, error)
+        return None
 
     async def _respond_and_record(
         self, call: ServerCall, context: Context, writer: ResponseWriter
@@ -93,11 +98,12 @@ class MetastoreService:
         span = traces.start_server_span(call)
         code = Code.CANCELLED
         try:
-            if call.method.is_read:
-                response = await self._respond(call, context, writer)
+            if is_small(call.payload):
+                response = await self._authorize_and_respond(call, context, writer)
             else:
-                with self._write_guard.authorize(call, Caller.from_context(context)):
-                    response = await self._respond(call, context, writer)
+                async with self._large_requests.admit(call.method, call.payload) as payload:
+                    call.payload = payload
+                    response = await self._authorize_and_respond(call, context, writer)
             code = Code.OK
         except errors.MetastoreError as error:
             code = error.code
@@ -117,15 +123,18 @@ class MetastoreService:
             current_call.reset(token)
         return response
 
+    async def _authorize_and_respond(
+        self, call: ServerCall, context: Context, writer: ResponseWriter
+    ) -> bytes | None:
+        if call.method.is_read:
+            return await self._respond(call, context, writer)
+        with self._write_guard.authorize(call, Caller.from_context(context)):
+            return await self._respond(call, context, writer)
+
     async def _respond(
         self, call: ServerCall, context: Context, writer: ResponseWriter
     ) -> bytes | None:
         """Write the messages of a streaming response, or return a unary response."""
-        if len(call.payload) > self._max_message_size:
-            raise errors.InvalidArgument(
-                f"the request is {len(call.payload)} bytes, which exceeds "
-                f"`grpc.max_message_size` ({self._max_message_size})"
-            )
         response = None
         # `aclosing` makes a canceled call release its database connection immediately.
         async with aclosing(self._handler.handle(call)) as messages:

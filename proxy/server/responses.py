@@ -91,6 +91,25 @@ async def abort(
     await context.abort(_STATUS_CODES[error.code], errors.status_message(error), trailers)
 
 
+class ReleaseOnAbort:
+    """Catches the exception from `abort`, so that the failed request is freed immediately.
+
+    grpcio stores the exception in the call, forming a reference cycle through the handler's frames.
+    That keeps the request in memory until a garbage collection, which large byte strings do not
+    trigger. grpcio raises the exception again itself when the handler returns.
+    """
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
+        if not isinstance(error, grpc.aio.AbortError):
+            return False
+        error.__traceback__ = None
+        error.__context__ = None
+        return True
+
+
 async def abort_if_relayed(context: Context, error: errors.MetastoreError) -> None:
     """If an error came from another node, fail the call with it exactly as it was received.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -177,6 +178,12 @@ def split_query(**filters: Any) -> Document:
 def tag(text: str, is_present: bool = True) -> Document:
     """Return the filter for splits that have a tag, or have it not."""
     return {"Tag": {"is_present": is_present, "tag": text}}
+
+
+def terms_filter(field: str, values: Iterable[object], operator: str = "Or") -> Document:
+    """Return the tag filter that Quickwit derives from a query for several terms of one field."""
+    is_untagged = tag(f"{field}!", is_present=False)
+    return {operator: [{"Or": [is_untagged, tag(f"{field}:{value}")]} for value in values]}
 
 
 def delta(

@@ -1,0 +1,151 @@
+"""Admission control for large gRPC requests.
+
+Large metastore requests share a memory budget. No other service needs large requests, so those
+services reject them. Requests are decompressed here rather than by grpcio, which would decompress
+any number of them concurrently before the first handler runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from typing import Any, Final
+
+import grpc
+from google.protobuf.message import DecodeError
+
+from proxy import errors
+from proxy.rpcs import Rpc
+from proxy.server.request_limits import SMALL_REQUEST_BYTES, check_structure, decompress
+from proxy.server.responses import Context, ReleaseOnAbort, abort
+
+# A request's weight is its size plus a surcharge for each element, up to a maximum. Serving it
+# takes roughly ten times that much memory. The budget leaves room next to the heaviest request,
+# so that one blocked write cannot hold up searches.
+_BYTES_PER_ELEMENT: Final = 24
+_MAX_WEIGHT_BYTES: Final = 20 * 1024 * 1024
+_BUDGET_BYTES: Final = 28 * 1024 * 1024
+
+_MAX_QUEUED_BYTES: Final = 64 * 1024 * 1024
+_QUEUE_TIMEOUT_SECONDS: Final = 10.0
+
+
+class LargeRequestAdmission:
+    """Checks large metastore requests, and limits their combined weight while they are served."""
+
+    def __init__(self, max_message_size: int) -> None:
+        self._max_message_size = max_message_size
+        self._available_bytes = _BUDGET_BYTES
+        self._queued_bytes = 0
+        self._released = asyncio.Event()
+
+    @asynccontextmanager
+    async def admit(self, rpc: Rpc, payload: bytes) -> AsyncIterator[bytes]:
+        """Check a request, and reserve its share of the budget until the block exits.
+
+        Yields:
+            The uncompressed request.
+
+        Raises:
+            InvalidArgument: The request exceeds a limit.
+            TooManyRequests: The queue is full, or the budget did not become available in time.
+        """
+        # A compressed request has the maximum weight until its real size is known.
+        request = decompress(payload, max(len(payload), SMALL_REQUEST_BYTES))
+        weight = _MAX_WEIGHT_BYTES if request is None else len(request)
+        async with self._reserve(weight, len(payload)):
+            # Yield while holding the reservation, so that a burst is not checked in one long step.
+            await asyncio.sleep(0)
+            request = decompress(payload, self._max_message_size)
+            if request is None:
+                raise errors.InvalidArgument(
+                    f"the request exceeds `grpc.max_message_size` ({self._max_message_size} bytes)"
+                )
+            element_count = await check_structure(rpc, request)
+        async with self._reserve(len(request) + _BYTES_PER_ELEMENT * element_count, len(request)):
+            await asyncio.sleep(0)
+            yield request
+
+    @asynccontextmanager
+    async def _reserve(self, weight: int, request_bytes: int) -> AsyncIterator[None]:
+        weight = min(weight, _MAX_WEIGHT_BYTES)
+        if weight > self._available_bytes:
+            await self._wait_for_budget(weight, request_bytes)
+        self._available_bytes -= weight
+        try:
+            yield
+        finally:
+            self._available_bytes += weight
+            self._released.set()
+
+    async def _wait_for_budget(self, weight: int, request_bytes: int) -> None:
+        """Wait until `weight` is available. Lighter requests may overtake heavier ones."""
+        if self._queued_bytes + request_bytes > _MAX_QUEUED_BYTES:
+            raise errors.TooManyRequests
+        self._queued_bytes += request_bytes
+        try:
+            async with asyncio.timeout(_QUEUE_TIMEOUT_SECONDS):
+                while weight > self._available_bytes:
+                    self._released.clear()
+                    await self._released.wait()
+        except TimeoutError:
+            raise errors.TooManyRequests from None
+        finally:
+            self._queued_bytes -= request_bytes
+
+
+class SmallRequestsOnly(grpc.GenericRpcHandler):
+    """Wraps a service so that it rejects any request larger than `SMALL_REQUEST_BYTES`."""
+
+    def __init__(self, service: grpc.GenericRpcHandler) -> None:
+        self._service = service
+
+    def service(
+        self, handler_call_details: grpc.HandlerCallDetails
+    ) -> grpc.RpcMethodHandler[Any, Any] | None:
+        """Return the handler for a call, or None if the method belongs to another service."""
+        method = self._service.service(handler_call_details)
+        return None if method is None else _with_size_check(method)
+
+
+def _with_size_check(method: Any) -> grpc.RpcMethodHandler[Any, Any]:
+    """Move deserialization into a method's handler, where it can fail with a proper status."""
+
+    async def serve(received: Any, context: Context) -> object:
+        with ReleaseOnAbort():
+            if method.request_streaming:
+                requests = (
+                    await _decode_small(method, payload, context) async for payload in received
+                )
+                result = method.stream_stream(requests, context)
+            else:
+                behavior = method.unary_unary or method.unary_stream
+                result = behavior(await _decode_small(method, received, context), context)
+            if not inspect.isasyncgen(result):
+                return await result
+            async with aclosing(result) as responses:
+                async for response in responses:
+                    await context.write(response)
+        return None
+
+    if method.request_streaming:
+        return grpc.stream_stream_rpc_method_handler(serve, None, method.response_serializer)
+    if method.response_streaming:
+        return grpc.unary_stream_rpc_method_handler(serve, None, method.response_serializer)
+    return grpc.unary_unary_rpc_method_handler(serve, None, method.response_serializer)
+
+
+async def _decode_small(method: Any, payload: bytes, context: Context) -> object:
+    try:
+        request = decompress(payload, SMALL_REQUEST_BYTES)
+        if request is None:
+            raise errors.InvalidArgument(
+                f"the request exceeds this service's limit of {SMALL_REQUEST_BYTES} bytes"
+            )
+        return method.request_deserializer(request) if method.request_deserializer else request
+    except DecodeError as error:
+        await abort(context, errors.InvalidArgument(f"malformed request: {error}"))
+    except errors.InvalidArgument as error:
+        await abort(context, error)

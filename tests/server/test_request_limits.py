@@ -1,0 +1,86 @@
+"""Structural limits on serialized requests."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import zlib
+
+import pytest
+
+from proxy.errors import InvalidArgument
+from proxy.rpcs import RPCS
+from proxy.server import request_limits
+from proxy.server.request_limits import MAX_JSON_DEPTH, check_structure, decompress, is_small
+from tests.support.documents import ULID_TEXT, compact, split_query, terms_filter, unknown_uid
+
+
+async def check(rpc_name: str, **fields: object) -> None:
+    rpc = RPCS[rpc_name]
+    payload = rpc.request_type(**fields).SerializeToString()
+    if not is_small(payload):
+        await check_structure(rpc, payload)
+
+
+async def test_largest_quickwit_requests_are_accepted() -> None:
+    await check("DeleteSplits", split_ids=[ULID_TEXT] * 250_000)
+    await check("IndexesMetadata", subrequests=[{"index_uid": unknown_uid()}] * 10_000)
+    tags = terms_filter("tenant", range(65_536))
+    query = split_query(index_uids=[f"logs:{ULID_TEXT}"] * 10_000, tags=tags)
+    await check("ListSplits", query_json=compact(query))
+
+
+@pytest.mark.parametrize("text", ["", "]]}", "[{[", '"]', "\\", '\\"[', ","])
+async def test_depth_limit_ignores_brackets_in_strings(text: str) -> None:
+    def nested(depth: int) -> str:
+        return f"[{json.dumps(text)}," * depth + "0" + "]" * depth
+
+    await check("AddSource", source_config_json=nested(MAX_JSON_DEPTH))
+    with pytest.raises(InvalidArgument, match=r"`source_config_json`.* 127 levels"):
+        await check("AddSource", source_config_json=nested(MAX_JSON_DEPTH + 1))
+
+
+async def test_repeated_documents_share_one_limit() -> None:
+    with pytest.raises(InvalidArgument, match=r"`source_configs_json`.* 250000 JSON"):
+        await check("CreateIndex", source_configs_json=[compact([0] * 1000)] * 251)
+
+
+@pytest.mark.parametrize(
+    "unknown_field",
+    [b"\x48\xff\x01", b"\x49" + bytes(8), b"\x4a\x01a", b"\x4b\x4c", b"\x4d" + bytes(4)],
+    ids=["varint", "fixed64", "bytes", "group", "fixed32"],
+)
+async def test_unknown_fields_do_not_bypass_limits(unknown_field: bytes) -> None:
+    rpc = RPCS["IndexesMetadata"]
+    with pytest.raises(InvalidArgument, match="`subrequests` exceeds"):
+        await check_structure(rpc, unknown_field + b"\x0a\x00" * 50_001)
+    with pytest.raises(InvalidArgument, match=r"unknown.* exceeds"):
+        await check_structure(rpc, unknown_field * 50_001)
+
+
+@pytest.mark.parametrize(
+    "payload", [gzip.compress(bytes(100)), zlib.compress(bytes(100))], ids=["gzip", "deflate"]
+)
+def test_decompression_is_limited_and_verified(payload: bytes) -> None:
+    assert decompress(payload, 100) == bytes(100)
+    assert decompress(payload, 99) is None
+    for corrupt in (payload[:-1], payload + b"x", payload[:2] + b"\xff" * 20):
+        with pytest.raises(InvalidArgument, match="cannot decompress"):
+            decompress(corrupt, 100)
+
+
+def test_small_requests_cannot_exceed_element_limits() -> None:
+    min_element_bytes = 2
+    lowest_limit = min(request_limits.MAX_ELEMENTS.values())
+    assert lowest_limit * min_element_bytes >= request_limits.SMALL_REQUEST_BYTES
+
+
+def test_scanning_top_level_fields_is_sufficient() -> None:
+    fields = [field for rpc in RPCS.values() for field in rpc.request_type.DESCRIPTOR.fields]
+    assert all(field.number != 15 and not field.is_packed for field in fields)
+    while fields:
+        message_type = fields.pop().message_type
+        for nested in message_type.fields if message_type else ():
+            assert not nested.is_repeated
+            assert "json" not in nested.name
+            fields.append(nested)
