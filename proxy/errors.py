@@ -1,7 +1,7 @@
-"""The metastore's errors, their gRPC status and their wire form.
+"""Metastore errors, with their gRPC status codes and wire format.
 
-A failed call carries the gRPC code and message of the table below, and the compact JSON of the
-error in the binary trailing metadata key `qw-error-bin`.
+A failed call carries one of the status codes below. Quickwit reads the full, JSON-encoded
+error from the binary trailing metadata key `qw-error-bin`.
 
     MetastoreError
     ├── AlreadyExists(entity)                 ALREADY_EXISTS
@@ -20,8 +20,8 @@ error in the binary trailing metadata key `qw-error-bin`.
     ├── TooManyRequests()                     RESOURCE_EXHAUSTED
     └── Unavailable(message)                  UNAVAILABLE         retryable, outcome unknown
 
-"Outcome unknown" means that a write may have happened. Retries are decided by `is_retryable`, never
-by the text of a message.
+"Outcome unknown" means that a write may have been committed. Base retries on `is_retryable`, never
+on the message text.
 
 Source: `MetastoreError` in Quickwit's `quickwit-proto/src/metastore/mod.rs`.
 """
@@ -39,8 +39,8 @@ import msgspec
 
 ERROR_METADATA_KEY: Final = "qw-error-bin"
 
-# gRPC's core drops trailing metadata above 8 KiB. Texts and lists of IDs are cut so that an error
-# always arrives: it travels twice, as base64 JSON and as percent-encoded status message.
+# gRPC drops trailing metadata above 8 KiB, so long strings and ID lists are truncated. Each error
+# is sent twice: as base64-encoded JSON and as a percent-encoded status message.
 MAX_TEXT_BYTES: Final = 1024
 MAX_IDS_BYTES: Final = 1024
 MAX_STATUS_BYTES: Final = 2560
@@ -48,7 +48,7 @@ _PRINTABLE: Final = "".join(map(chr, range(0x20, 0x7F)))
 
 
 class Code(IntEnum):
-    """gRPC status codes by number, so that pure modules need not import grpc."""
+    """gRPC status codes, defined here so that I/O-free modules need not import grpc."""
 
     OK = 0
     CANCELLED = 1
@@ -69,72 +69,72 @@ class Code(IntEnum):
     UNAUTHENTICATED = 16
 
 
-# What an error is about, in Quickwit's form: `{"index": {"index_id": "web-logs"}}`. The functions
-# below make one.
+# The subject of an error in Quickwit's format, such as `{"index": {"index_id": "web-logs"}}`.
+# Use the functions below to create one.
 Entity: TypeAlias = Annotated[dict[str, dict[str, Any]], msgspec.Meta(min_length=1, max_length=1)]
 
 
 def index(index_id: str) -> Entity:
-    """Name one index by its ID."""
+    """Return the entity for an index."""
     return {"index": {"index_id": index_id}}
 
 
 def source(index_id: str, source_id: str) -> Entity:
-    """Name one source of an index."""
+    """Return the entity for a source."""
     return {"source": {"index_id": index_id, "source_id": source_id}}
 
 
 def shard(queue_id: str) -> Entity:
-    """Name one shard by its queue ID (`<index_uid>/<source_id>/<shard_id>`)."""
+    """Return the entity for a shard, whose queue ID is `<index_uid>/<source_id>/<shard_id>`."""
     return {"shard": {"queue_id": queue_id}}
 
 
 def splits(split_ids: Sequence[str]) -> Entity:
-    """Name several splits."""
+    """Return the entity for a list of splits."""
     return {"splits": {"split_ids": list(split_ids)}}
 
 
 def index_template(template_id: str) -> Entity:
-    """Name one index template."""
+    """Return the entity for an index template."""
     return {"index_template": {"template_id": template_id}}
 
 
 def checkpoint_delta(index_id: str, source_id: str) -> Entity:
-    """Name the checkpoint delta that a publish request carries for a source."""
+    """Return the entity for the checkpoint delta in a publish request."""
     return {"checkpoint_delta": {"index_id": index_id, "source_id": source_id}}
 
 
-def _cut(value: Any) -> Any:
-    """Return a text, a list of IDs or an entity, cut to what can be sent."""
+def _truncate(value: Any) -> Any:
+    """Truncate a string, an ID list or an entity so that it fits in the trailing metadata."""
     if isinstance(value, dict):
-        return {key: _cut(item) for key, item in value.items()}
-    return _cut_ids(value) if isinstance(value, list) else _cut_text(str(value))
+        return {key: _truncate(item) for key, item in value.items()}
+    return _truncate_ids(value) if isinstance(value, list) else _truncate_text(str(value))
 
 
-def _cut_text(text: str) -> str:
+def _truncate_text(text: str) -> str:
     raw = text.encode("utf-8", "replace")
-    kept = raw[:MAX_TEXT_BYTES].decode("utf-8", "ignore")
+    prefix = raw[:MAX_TEXT_BYTES].decode("utf-8", "ignore")
     # A control character takes six bytes in JSON.
-    while len(msgspec.json.encode(kept)) > 1.25 * MAX_TEXT_BYTES:
-        kept = kept[: len(kept) // 2]
-    size = len(kept.encode())
-    return kept if size == len(raw) else f"{kept}... ({len(raw)} bytes)"
+    while len(msgspec.json.encode(prefix)) > 1.25 * MAX_TEXT_BYTES:
+        prefix = prefix[: len(prefix) // 2]
+    size = len(prefix.encode())
+    return prefix if size == len(raw) else f"{prefix}... ({len(raw)} bytes)"
 
 
-def _cut_ids(ids: Sequence[str]) -> list[str]:
+def _truncate_ids(ids: Sequence[str]) -> list[str]:
     for count, size in enumerate(accumulate(len(msgspec.json.encode(item)) for item in ids)):
         if size > MAX_IDS_BYTES:
             return [*ids[:count], f"... and {len(ids) - count} more"]
     return list(ids)
 
 
-def _describe(value: str | Entity) -> str:
-    """Return a text as it is, and an entity like `source `web-logs/kafka``."""
+def _format_field(value: str | Entity) -> str:
+    """Format an error field for display. An entity becomes "source `web-logs/kafka`"."""
     if isinstance(value, str):
         return value
     ((kind, names),) = value.items()
-    texts = [", ".join(name) if isinstance(name, list) else name for name in names.values()]
-    return f"{kind.replace('_', ' ')} `{'/'.join(texts)}`"
+    parts = [", ".join(name) if isinstance(name, list) else name for name in names.values()]
+    return f"{kind.replace('_', ' ')} `{'/'.join(parts)}`"
 
 
 # The public subclasses of `MetastoreError` by name.
@@ -142,21 +142,24 @@ _VARIANTS: Final[dict[str, Any]] = {}
 
 
 class MetastoreError(Exception):
-    """Base of all errors that reach a caller of the metastore. Not raised itself.
+    """Base class of all errors that are returned to callers.
 
-    Each variant is a dataclass with the fields of Quickwit's; `text` is its message, with the names
-    of fields in braces. A variant that `is_bare` has the value of its only field for JSON.
+    Each subclass is a dataclass that mirrors one variant of Quickwit's error enum. The client sets
+    `served_by`, `route` and `lag` on the errors that it receives.
 
-    The routing client says who answered with the error, as it does for answers:
-
-    served_by   the node's ID, or its address when it does not say; "" when no node answered
-    route       why that node was chosen: `replica`, `primary`, `fallback` or `stale`
-    lag         upper bound of the age of its data in seconds; None when unknown
+    Attributes:
+        code: The gRPC status code.
+        template: The format string for the error message.
+        is_newtype: Whether the JSON content is the only field's value, rather than an object.
+        is_retryable: Whether a retry may succeed.
+        served_by: The responding node's ID or address. Empty if no node responded.
+        route: Why that node was selected: `replica`, `primary`, `fallback` or `stale`.
+        lag: An upper bound on that node's replication lag in seconds, if known.
     """
 
     code: ClassVar[Code]
-    text: ClassVar[str]
-    is_bare: ClassVar[bool] = False
+    template: ClassVar[str]
+    is_newtype: ClassVar[bool] = False
     is_retryable: ClassVar[bool] = False
     served_by = ""
     route = ""
@@ -167,7 +170,7 @@ class MetastoreError(Exception):
             _VARIANTS[cls.__name__] = cls
 
     def __post_init__(self) -> None:
-        self._content = {name: _cut(value) for name, value in vars(self).items()}
+        self._content = {name: _truncate(value) for name, value in vars(self).items()}
         vars(self).update(self._content)
         super().__init__(*self._content.values())
 
@@ -177,12 +180,14 @@ class MetastoreError(Exception):
         return type(self).__name__
 
     def to_json(self) -> bytes:
-        """Return the value of the metadata key `qw-error-bin`."""
-        content = self.args[0] if self.is_bare else self._content
+        """Encode the error for the `qw-error-bin` metadata key."""
+        content = self.args[0] if self.is_newtype else self._content
         return msgspec.json.encode({self.variant: content} if self.args else self.variant)
 
     def __str__(self) -> str:
-        return self.text.format_map({key: _describe(each) for key, each in self._content.items()})
+        return self.template.format_map(
+            {key: _format_field(value) for key, value in self._content.items()}
+        )
 
 
 class _UnknownOutcome(MetastoreError):
@@ -192,21 +197,21 @@ class _UnknownOutcome(MetastoreError):
 @dataclass(eq=False)
 class _EntityError(MetastoreError):
     entity: Entity
-    is_bare = True
+    is_newtype = True
 
 
 class AlreadyExists(_EntityError):
-    """The entity to create exists already."""
+    """The entity being created already exists."""
 
     code = Code.ALREADY_EXISTS
-    text = "{entity} already exist(s)"
+    template = "{entity} already exist(s)"
 
 
 class NotFound(_EntityError):
-    """The entity does not exist, or only another incarnation of it does."""
+    """The entity, or the requested incarnation of it, does not exist."""
 
     code = Code.NOT_FOUND
-    text = "{entity} not found"
+    template = "{entity} not found"
 
 
 @dataclass(eq=False)
@@ -216,7 +221,7 @@ class FailedPrecondition(MetastoreError):
     entity: Entity
     message: str
     code = Code.INVALID_ARGUMENT
-    text = "precondition failed for {entity}: {message}"
+    template = "precondition failed for {entity}: {message}"
 
 
 @dataclass(eq=False)
@@ -225,57 +230,57 @@ class _MessageError(MetastoreError):
 
 
 class Connection(_MessageError, _UnknownOutcome):
-    """No connection to the database could be opened."""
+    """The node could not connect to the database."""
 
     code = Code.INTERNAL
-    text = "connection error: {message}"
+    template = "connection error: {message}"
 
 
 class Db(_MessageError, _UnknownOutcome):
-    """The database answered with an error that has no variant of its own."""
+    """The database returned an error that has no more specific variant."""
 
     code = Code.INTERNAL
-    text = "database error: {message}"
+    template = "database error: {message}"
 
 
 class Forbidden(_MessageError):
-    """A write was sent to a node that only reads."""
+    """The node is read-only, or the caller is not allowed to write."""
 
     code = Code.PERMISSION_DENIED
-    text = "access forbidden: {message}"
+    template = "access forbidden: {message}"
 
 
 class InvalidArgument(_MessageError):
-    """The request is invalid; sending it again cannot help."""
+    """The request is invalid and should not be retried."""
 
     code = Code.INVALID_ARGUMENT
-    text = "invalid argument: {message}"
+    template = "invalid argument: {message}"
 
 
 class Io(_MessageError, _UnknownOutcome):
-    """An input or output operation failed."""
+    """An I/O operation failed."""
 
     code = Code.INTERNAL
-    text = "IO error: {message}"
+    template = "IO error: {message}"
 
 
 @dataclass(eq=False)
 class Internal(_UnknownOutcome):
-    """The server failed for a reason that is not the caller's."""
+    """The server encountered an internal error."""
 
     message: str
     cause: str = ""
     code = Code.INTERNAL
-    text = "internal error: {message}; cause: `{cause}`"
+    template = "internal error: {message}; cause: `{cause}`"
 
 
 @dataclass(eq=False)
 class InvalidPublishToken(MetastoreError):
-    """The publish token of the request does not own the shard."""
+    """The shard is owned by a different publish token."""
 
     queue_id: str
     code = Code.INVALID_ARGUMENT
-    text = "invalid publish token for shard `{queue_id}`"
+    template = "invalid publish token for shard `{queue_id}`"
 
 
 @dataclass(eq=False)
@@ -286,66 +291,69 @@ class _JsonError(MetastoreError):
 
 
 class JsonDeserializeError(_JsonError):
-    """A JSON document of a request or of the database does not have the expected form."""
+    """A JSON document in the request or the database is malformed."""
 
-    text = "failed to deserialize `{struct_name}` from JSON: {message}"
+    template = "failed to deserialize `{struct_name}` from JSON: {message}"
 
 
 class JsonSerializeError(_JsonError):
-    """A document could not be written as JSON."""
+    """A value could not be serialized as JSON."""
 
-    text = "failed to serialize `{struct_name}` to JSON: {message}"
+    template = "failed to serialize `{struct_name}` to JSON: {message}"
 
 
 class Timeout(_MessageError, _UnknownOutcome):
     """The call did not finish in time."""
 
     code = Code.DEADLINE_EXCEEDED
-    text = "request timed out: {message}"
-    is_bare = True
+    template = "request timed out: {message}"
+    is_newtype = True
 
 
 class Unavailable(_MessageError, _UnknownOutcome):
-    """No node or database can serve the call now."""
+    """No node or database is currently able to serve the request."""
 
     code = Code.UNAVAILABLE
-    text = "service unavailable: {message}"
-    is_bare = True
+    template = "service unavailable: {message}"
+    is_newtype = True
 
 
 @dataclass(eq=False)
 class TooManyRequests(MetastoreError):
-    """The server refused the call before it did any work for it."""
+    """The server is overloaded, and rejected the request without processing it."""
 
     code = Code.RESOURCE_EXHAUSTED
-    text = "too many requests"
+    template = "too many requests"
 
 
 def status_message(error: MetastoreError) -> str:
-    """Return the gRPC status message of an error, cut to `MAX_STATUS_BYTES` once encoded."""
+    """Return an error's gRPC status message, truncated to `MAX_STATUS_BYTES` when encoded."""
     text = str(error)
-    # The library percent-encodes every byte outside printable ASCII: three bytes for one.
+    # gRPC percent-encodes everything except printable ASCII, which can triple the size.
     while len(quote(text, safe=_PRINTABLE)) > MAX_STATUS_BYTES:
         text = f"{text[: len(text) * 3 // 4]}..."
     return text
 
 
 def decode(raw: bytes | str) -> MetastoreError:
-    """Return the error that a `qw-error-bin` value holds.
+    """Decode a `qw-error-bin` value.
 
-    A value that this version does not know becomes `Internal`, as in Quickwit's client, so that
-    errors of newer servers stay retryable.
+    As in Quickwit's client, unrecognized values become `Internal`, so that errors from newer
+    servers remain retryable.
     """
     try:
         value = msgspec.json.decode(raw, type=str | dict[str, Any])
-        ((name, content),) = {value: {}}.items() if isinstance(value, str) else value.items()
+        if isinstance(value, str):
+            # A variant without fields is serialized as just its name.
+            value = {value: {}}
+        ((name, content),) = value.items()
         variant = _VARIANTS[name]
-        if variant.is_bare:
+        if variant.is_newtype:
             content = {fields(variant)[0].name: content}
         error: MetastoreError = msgspec.convert(content, variant)
-    except (ValueError, KeyError, RecursionError) as problem:
+    except (ValueError, KeyError, RecursionError) as cause:
         return Internal(
             "failed to deserialize error returned from server "
-            f"(this can happen during rolling upgrades): {problem!r}"
+            f"(this can happen during rolling upgrades): {cause!r}"
         )
     return error

@@ -1,4 +1,4 @@
-"""The errors of the metastore on the wire."""
+"""The wire format of metastore errors."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from proxy import errors
 from proxy.errors import MetastoreError
 
-ALL = (
+EXAMPLES = (
     errors.AlreadyExists(errors.index("web-logs")),
     errors.Connection("no route"),
     errors.Db("deadlock detected"),
@@ -26,8 +26,8 @@ ALL = (
 )
 
 
-@pytest.mark.parametrize("error", ALL, ids=lambda error: error.variant)
-def test_an_error_survives_the_wire(error: MetastoreError) -> None:
+@pytest.mark.parametrize("error", EXAMPLES, ids=lambda error: error.variant)
+def test_error_round_trips(error: MetastoreError) -> None:
     decoded = errors.decode(error.to_json())
     assert type(decoded) is type(error)
     assert str(decoded) == str(error)
@@ -37,19 +37,19 @@ def test_an_error_survives_the_wire(error: MetastoreError) -> None:
 @pytest.mark.parametrize(
     ("error", "text"),
     [
-        (ALL[0], '{"AlreadyExists":{"index":{"index_id":"web-logs"}}}'),
+        (EXAMPLES[0], '{"AlreadyExists":{"index":{"index_id":"web-logs"}}}'),
         (
-            ALL[3],
+            EXAMPLES[3],
             (
                 '{"FailedPrecondition":{"entity":{"splits":{"split_ids":["s1","s2"]}},'
                 '"message":"splits are not staged"}}'
             ),
         ),
-        (ALL[12], '{"Timeout":"client"}'),
-        (ALL[13], '"TooManyRequests"'),
+        (EXAMPLES[12], '{"Timeout":"client"}'),
+        (EXAMPLES[13], '"TooManyRequests"'),
     ],
 )
-def test_the_json_is_that_of_quickwit(error: MetastoreError, text: str) -> None:
+def test_json_matches_quickwit(error: MetastoreError, text: str) -> None:
     assert error.to_json().decode() == text
 
 
@@ -68,16 +68,16 @@ def test_the_json_is_that_of_quickwit(error: MetastoreError, text: str) -> None:
         b'{"Internal":{"message":"m"}}',
     ],
 )
-def test_an_unknown_error_can_be_retried(raw: bytes) -> None:
+def test_unrecognized_error_is_retryable(raw: bytes) -> None:
     decoded = errors.decode(raw)
     assert isinstance(decoded, errors.Internal)
     assert decoded.is_retryable
 
 
 @pytest.mark.parametrize("text", ["x" * 100_000, "é" * 50_000, "\x01" * 50_000, "s" * 30_000])
-def test_the_largest_errors_fit_into_trailing_metadata(text: str) -> None:
-    many = errors.splits([text[:50]] * 10_000)
-    for error in (errors.FailedPrecondition(many, text), errors.Internal(text, text)):
-        sent = len(error.to_json()) * 4 / 3 + errors.MAX_STATUS_BYTES
-        assert sent < 8 * 1024 - 512
+def test_large_errors_fit_in_trailing_metadata(text: str) -> None:
+    entity = errors.splits([text[:50]] * 10_000)
+    for error in (errors.FailedPrecondition(entity, text), errors.Internal(text, text)):
+        wire_bytes = len(error.to_json()) * 4 / 3 + errors.MAX_STATUS_BYTES
+        assert wire_bytes < 8 * 1024 - 512
         assert len(errors.status_message(error)) <= errors.MAX_STATUS_BYTES

@@ -1,11 +1,10 @@
-"""The metastore under test: nodes that are there already, or two that are started here.
+"""Fixtures for the contract tests, which start two nodes or use an external metastore.
 
     pytest tests/contract
     pytest tests/contract --metastore HOST:PORT --database URI
 
-The suite knows nothing of a node but its gRPC address and its database. With `--metastore` it can
-test any other: `--ignore tests/contract/test_unknown_keys.py` where unknown keys are refused, as
-Quickwit's own metastore does.
+The suite needs only a gRPC address and a database, so it can test any implementation. Quickwit's
+own metastore rejects unknown keys and needs `--ignore tests/contract/test_unknown_keys.py`.
 """
 
 from __future__ import annotations
@@ -19,24 +18,24 @@ import grpc
 import pytest
 
 from proxy.roles import Role
-from tests.support.metastore import CHANNEL_OPTIONS, Metastore, empty_tables
+from tests.support.metastore import CHANNEL_OPTIONS, MetastoreDriver, empty_tables
 from tests.support.postgres import Scratch
 from tests.support.processes import NodeProcess
 
-# No heartbeat: the tables hold only what a test wrote.
-ALONE = {"QW_PROXY_HEARTBEAT_INTERVAL": "0s", "QW_PROXY_GOSSIP": "false"}
+# The heartbeat is disabled so that the tables contain only what the tests write.
+STANDALONE_ENVIRONMENT = {"QW_PROXY_HEARTBEAT_INTERVAL": "0s", "QW_PROXY_GOSSIP": "false"}
 
-pytest.register_assert_rewrite("tests.contract.twin", "tests.support.model")
+pytest.register_assert_rewrite("tests.contract.checker", "tests.support.model")
 
 
 @pytest.fixture(scope="session")
 def database_uri(request: pytest.FixtureRequest) -> str:
-    """The database behind the metastore: the run's own unless one is given."""
-    given: str | None = request.config.getoption("--database")
-    if (given is None) is not (request.config.getoption("--metastore") is None):
-        pytest.exit("--metastore and --database need each other", returncode=4)
-    if given is not None:
-        return given
+    """The URI from `--database`, or that of the shared test database."""
+    external_uri: str | None = request.config.getoption("--database")
+    if (external_uri is None) is not (request.config.getoption("--metastore") is None):
+        pytest.exit("--metastore and --database must be used together", returncode=4)
+    if external_uri is not None:
+        return external_uri
     scratch: Scratch = request.getfixturevalue("shared_scratch")
     return scratch.primary_uri
 
@@ -49,25 +48,28 @@ async def sql(
     connection = await asyncpg.connect(database_uri, server_settings={"timezone": "UTC"})
     has_indexes = await connection.fetchval("SELECT EXISTS (SELECT FROM indexes)")
     if has_indexes and request.config.getoption("--database"):
-        pytest.exit("--database holds indexes, which the tests would delete", returncode=4)
+        pytest.exit("--database contains indexes, which the tests would delete", returncode=4)
     yield connection
     await empty_tables(connection)
     await connection.close()
 
 
-# For this suite only: other tests count connections to the database.
+# Package scope stops the nodes before other tests count database connections.
 @pytest.fixture(scope="package")
 async def channels(
     request: pytest.FixtureRequest, database_uri: str, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[list[grpc.aio.Channel]]:
-    """A channel to each of two nodes on the database; to the same one where only one is given."""
+    """Channels to two nodes. With a single `--metastore`, both connect to that node."""
     async with AsyncExitStack() as stack:
         addresses = request.config.getoption("--metastore")
         if addresses is None:
             directory = tmp_path_factory.mktemp("nodes")
             nodes = [
                 NodeProcess(
-                    name, Role.METASTORE, directory, {"QW_METASTORE_URI": database_uri, **ALONE}
+                    name,
+                    Role.METASTORE,
+                    directory,
+                    {"QW_METASTORE_URI": database_uri, **STANDALONE_ENVIRONMENT},
                 )
                 for name in ("node-1", "node-2")
             ]
@@ -88,13 +90,13 @@ async def channels(
 @pytest.fixture
 async def metastores(
     channels: list[grpc.aio.Channel], sql: asyncpg.Connection[Any]
-) -> list[Metastore]:
-    """Two nodes on one database, whose tables are empty."""
+) -> list[MetastoreDriver]:
+    """Drivers for two nodes that share an empty database."""
     await empty_tables(sql)
-    return [Metastore(channel, sql) for channel in channels]
+    return [MetastoreDriver(channel, sql) for channel in channels]
 
 
 @pytest.fixture
-def metastore(metastores: list[Metastore]) -> Metastore:
-    """One node, its tables empty."""
+def metastore(metastores: list[MetastoreDriver]) -> MetastoreDriver:
+    """A driver for one node with an empty database."""
     return metastores[0]

@@ -1,4 +1,4 @@
-"""How errors arrive: gRPC code, status message, and Quickwit's own form in `qw-error-bin`."""
+"""Error reporting: the gRPC code, the status message and the JSON in `qw-error-bin`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from tests.support.documents import INGEST, VOID, compact, delta, index_config
-from tests.support.metastore import CODES, CallError, Metastore
+from tests.support.metastore import CODES, CallError, MetastoreDriver
 
 
 @pytest.mark.parametrize(
@@ -46,8 +46,8 @@ from tests.support.metastore import CODES, CallError, Metastore
         ),
     ],
 )
-async def test_an_error_in_both_forms(
-    metastore: Metastore, rpc: str, fields: dict[str, Any], expected: object, text: str
+async def test_error_has_status_and_json(
+    metastore: MetastoreDriver, rpc: str, fields: dict[str, Any], expected: object, text: str
 ) -> None:
     await metastore.create_index()
     with pytest.raises(CallError) as caught:
@@ -58,7 +58,7 @@ async def test_an_error_in_both_forms(
     assert error.code == CODES[error.variant]
 
 
-async def test_errors_of_a_publish(metastore: Metastore) -> None:
+async def test_publish_errors(metastore: MetastoreDriver) -> None:
     uid = await metastore.create_index("web-logs", INGEST)
     with pytest.raises(CallError) as caught:
         await metastore.publish(uid, "s1", "s2")
@@ -68,7 +68,7 @@ async def test_errors_of_a_publish(metastore: Metastore) -> None:
     with pytest.raises(CallError) as caught:
         await metastore.publish(uid, "s1", "s2")
     assert caught.value.text == "precondition failed for splits `s1, s2`: splits are not staged"
-    # Not the code of that name.
+    # Quickwit does not use gRPC's FAILED_PRECONDITION for this variant.
     assert caught.value.code == grpc.StatusCode.INVALID_ARGUMENT
 
     with pytest.raises(CallError) as caught:
@@ -78,21 +78,21 @@ async def test_errors_of_a_publish(metastore: Metastore) -> None:
     assert caught.value.text == f"invalid argument: {message}"
 
 
-async def test_a_delta_that_does_not_fit_names_its_partition(metastore: Metastore) -> None:
+async def test_conflicting_delta_names_its_partition(metastore: MetastoreDriver) -> None:
     uid = await metastore.create_index("web-logs", VOID)
-    reached = {"99": "Offset(99)", "~": "Eof", "~9": "Eof(9)"}
-    for stored, text in reached.items():
-        moved = delta("source", {stored: ("~99", stored)})
-        await metastore.publish(uid, checkpoint=moved)
+    positions = {"99": "Offset(99)", "~": "Eof", "~9": "Eof(9)"}
+    for stored, text in positions.items():
+        checkpoint = delta("source", {stored: ("~99", stored)})
+        await metastore.publish(uid, checkpoint=checkpoint)
         message = (
             f"incompatible checkpoint delta at partition `{stored}`: end position is "
             f"`Position::{text}` (inclusive), whereas delta starts at `Position::Beginning` (exclu"
         )
-        async with metastore.refuses("FailedPrecondition", message=message):
+        async with metastore.assert_rejected("FailedPrecondition", message=message):
             await metastore.publish(uid, checkpoint=delta("source", {stored: ("", "1")}))
 
 
-async def test_a_stream_ends_with_the_same_errors(metastore: Metastore) -> None:
+async def test_stream_errors_use_the_same_format(metastore: MetastoreDriver) -> None:
     with pytest.raises(CallError) as caught:
         await anext(metastore.stream("{"))
     assert caught.value.variant == "JsonDeserializeError"

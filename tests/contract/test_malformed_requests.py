@@ -1,7 +1,8 @@
-"""Malformed values in every field of every request: a clear refusal or a sane success.
+"""Sends malformed values in every field of every request.
 
-The fields come from the protobuf descriptors, so that a new one cannot be forgotten. Whatever is
-sent, a refused call changes no table, the error is short, and all that can be read stays readable.
+Fields are discovered from the protobuf descriptors, so new ones are covered automatically. A
+rejected request must return a short error and change nothing. An accepted one must leave all data
+readable.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from tests.support.documents import (
     compact,
     parquet_query,
 )
-from tests.support.metastore import METHODS, UNCERTAIN, CallError, Metastore
+from tests.support.metastore import METHODS, UNCERTAIN, CallError, MetastoreDriver
 from tests.support.model import FAMILIES
 from tests.support.requests import fill
 
@@ -37,81 +38,92 @@ MAX_ERROR_BYTES = 4096
 
 
 @dataclass(frozen=True)
-class Case:
-    """A request with one malformed field; `is_refused` where no other outcome is right.
+class MalformedRequest:
+    """A serialized request with one malformed field.
 
-    With a `variant` no other error is.
+    Attributes:
+        must_fail: Whether accepting the request is a test failure.
+        variant: The required error variant, or empty if any is acceptable.
     """
 
     field: str
-    what: str
+    description: str
     raw: bytes
-    is_refused: bool = False
+    must_fail: bool = False
     variant: str = ""
 
 
 def varint(value: int) -> bytes:
-    raw, value = b"", value % 2**64
+    raw = b""
+    value = value % 2**64
     while value > 0x7F:
-        raw, value = raw + bytes([value & 0x7F | 0x80]), value >> 7
+        raw = raw + bytes([value & 0x7F | 0x80])
+        value = value >> 7
     return raw + bytes([value])
 
 
-def encoded(field: FieldDescriptor, value: int | bytes) -> bytes:
+def encode_field(field: FieldDescriptor, value: int | bytes) -> bytes:
     if isinstance(value, int):
         return varint(field.number << 3) + varint(value)
     return varint(field.number << 3 | 2) + varint(len(value)) + value
 
 
-Path = tuple[FieldDescriptor, ...]
+FieldPath = tuple[FieldDescriptor, ...]
 
 
-def paths(descriptor: Any, before: Path = ()) -> Iterator[Path]:
-    """Yield the way to each field of a message, those of nested messages included."""
+def field_paths(descriptor: Any, prefix: FieldPath = ()) -> Iterator[FieldPath]:
+    """Yield the path to every field of a message, including nested fields."""
     for field in descriptor.fields:
-        yield (*before, field)
+        yield (*prefix, field)
         if field.message_type is not None:
-            yield from paths(field.message_type, (*before, field))
+            yield from field_paths(field.message_type, (*prefix, field))
 
 
-def value_at(message: Any, path: Path) -> Any:
+def value_at(message: Any, path: FieldPath) -> Any:
     for field in path:
         message = getattr(message, field.name)
         message = message[0] if field.is_repeated else message
     return message
 
 
-def replaced(message: Message, path: Path, raw: bytes) -> bytes:
-    """Return the bytes of a message with those of one field replaced."""
+def replace_field(message: Message, path: FieldPath, raw: bytes) -> bytes:
+    """Serialize a message, substituting `raw` for the field at `path`."""
     field, *inner = path
     if inner:
-        raw = encoded(field, replaced(value_at(message, (field,)), tuple(inner), raw))
+        raw = encode_field(field, replace_field(value_at(message, (field,)), tuple(inner), raw))
     rest = type(message)()
     rest.CopyFrom(message)
     rest.ClearField(field.name)
     return rest.SerializeToString() + raw
 
 
-def cases(rpc: str, request: Message) -> Iterator[Case]:
+def cases(rpc: str, request: Message) -> Iterator[MalformedRequest]:
     """Yield the malformed variants of a request, field by field."""
-    for path in paths(request.DESCRIPTOR):
+    for path in field_paths(request.DESCRIPTOR):
         field = path[-1]
-        name = ".".join(each.name for each in path)
-        # Reads of metadata take an ID instead.
-        is_needed = field.name in ("index_uid", "shard_id") and "esMetadata" not in rpc
-        is_needed = is_needed and rpc != "IndexMetadata" and field.message_type is not None
-        yield Case(name, "missing", replaced(request, path, b""), is_needed)
-        for what, value, *expected in variants(field, value_at(request, path), "Split" in rpc):
-            yield Case(name, what, replaced(request, path, encoded(field, value)), *expected)
+        name = ".".join(step.name for step in path)
+        # The metadata reads accept an index ID instead of a UID.
+        is_required = field.name in ("index_uid", "shard_id") and field.message_type is not None
+        is_required = is_required and rpc not in ("IndexMetadata", "IndexesMetadata")
+        yield MalformedRequest(name, "missing", replace_field(request, path, b""), is_required)
+        for description, value, *expected in variants(
+            field, value_at(request, path), "Split" in rpc
+        ):
+            yield MalformedRequest(
+                name,
+                description,
+                replace_field(request, path, encode_field(field, value)),
+                *expected,
+            )
 
 
-def variants(field: FieldDescriptor, value: Any, is_deep: bool) -> Iterator[tuple[Any, ...]]:
-    """Yield a name, the value, and the last fields of `Case`.
+def variants(field: FieldDescriptor, value: Any, mutate_nested: bool) -> Iterator[tuple[Any, ...]]:
+    """Yield `(description, value, must_fail[, variant])` for each malformed value of a field.
 
-    `is_deep` is whether the metastore knows more of a document than the keys at its top.
+    `mutate_nested` also covers nested JSON keys, for documents that the metastore fully validates.
     """
     if field.message_type is not None:
-        yield "no message", b"\xff\xff", True
+        yield "invalid message", b"\xff\xff", True
     elif field.name in ("incarnation_id", "doc_mapping_uid"):
         for length in (1, 15, 17, 100_000):
             yield f"{length} bytes", b"\x01" * length, True
@@ -122,14 +134,14 @@ def variants(field: FieldDescriptor, value: Any, is_deep: bool) -> Iterator[tupl
         yield "NUL", text + b"\0", "json" in field.name
         yield "100 KB", b"a" * 100_000, "json" in field.name
         if "json" in field.name:
-            yield from json_variants(text.decode(), is_deep)
+            yield from json_variants(text.decode(), mutate_nested)
     else:
         for number in (-1, 2**63, 2**32 - 1):
             yield str(number), number, False
 
 
-# The keys without which Quickwit cannot read a split, or a metrics split.
-NEEDED = {
+# Keys that Quickwit requires in order to deserialize a split or a metrics split.
+REQUIRED_SPLIT_KEYS = {
     *("version", "split_id", "index_uid", "num_docs", "uncompressed_docs_size_in_bytes"),
     *("footer_offsets", "start", "end", "type", "maturation_period_millis"),
     *("start_secs", "end_secs", "num_rows", "size_bytes", "metric_names", "low_cardinality_tags"),
@@ -137,59 +149,64 @@ NEEDED = {
 }
 
 
-def members(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]:
-    """Yield the way to each member of a JSON value, at any depth."""
+def member_paths(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]:
+    """Yield the path to every member of a JSON value, recursively."""
     if isinstance(value, dict | list):
         for key in value if isinstance(value, dict) else range(len(value)):
             yield (*path, key)
-            yield from members(value[key], (*path, key))
+            yield from member_paths(value[key], (*path, key))
 
 
-def changed(value: Any, path: tuple[Any, ...], new: Any) -> str:
-    """Return a JSON value with another member; without that member for `...`."""
-    whole = json.loads(compact(value))
+def replace_member(value: Any, path: tuple[Any, ...], new: Any) -> str:
+    """Serialize a value with the member at `path` replaced, or removed if `new` is `...`."""
+    document = json.loads(compact(value))
     *outer, key = path
-    inner = functools.reduce(operator.getitem, outer, whole)
+    inner = functools.reduce(operator.getitem, outer, document)
     inner[key] = new
     if new is ...:
         del inner[key]
-    return compact(whole)
+    return compact(document)
 
 
-def json_variants(text: str, is_deep: bool) -> Iterator[tuple[Any, ...]]:
+def json_variants(text: str, mutate_nested: bool) -> Iterator[tuple[Any, ...]]:
     for bad in (text + "x", text.replace('"', "'"), "3", '"x"', "null", "true", "NaN", "[" * 10**5):
         yield f"JSON {bad[:20]}", bad.encode(), True
     value = json.loads(text)
     is_split = '"split_id"' in text
-    for path in members(value):
-        if len(path) > 1 and not is_deep:
+    for path in member_paths(value):
+        if len(path) > 1 and not mutate_nested:
             continue
         name = ".".join(map(str, path))
         current = functools.reduce(operator.getitem, path, value)
         if is_split or len(path) == 1:
-            needed = is_split and path[-1] in NEEDED
-            yield f"{name}: missing", changed(value, path, ...).encode(), needed
-            yield f"{name}: an object", changed(value, path, {"zz": 1}).encode(), is_split
-            for wrong in (None, "\u00e9 is no such thing", -1)[: 3 if is_deep else 1]:
-                yield f"{name}: {wrong}", changed(value, path, wrong).encode(), False
+            is_required = is_split and path[-1] in REQUIRED_SPLIT_KEYS
+            yield f"{name}: missing", replace_member(value, path, ...).encode(), is_required
+            yield f"{name}: an object", replace_member(value, path, {"zz": 1}).encode(), is_split
+            for wrong in (None, "\u00e9 is invalid", -1)[: 3 if mutate_nested else 1]:
+                yield f"{name}: {wrong}", replace_member(value, path, wrong).encode(), False
         if type(current) is int:
             for number in (2**31, 2**40, 2**63, 2**64, -(2**63) - 1):
                 variant = "InvalidArgument" if number > 0 else ""
-                yield f"{name}: {number}", changed(value, path, number).encode(), False, variant
+                yield (
+                    f"{name}: {number}",
+                    replace_member(value, path, number).encode(),
+                    False,
+                    variant,
+                )
 
 
-# Where the protocol itself has an error that leaves the outcome open.
-OPEN_OUTCOMES = {
+# Cases in which Quickwit itself reports bad input with a retryable error.
+EXPECTED_UNCERTAIN_ERRORS = {
     ("ListIndexesMetadata", "Internal"),
     ("ListIndexStats", "Internal"),
     ("OpenShards", "Db"),
 }
 
 
-class Tables:
-    """The tables as they were when this was opened, to be put back."""
+class TableBackup:
+    """A copy of the tables, for resetting the database between cases."""
 
-    def __init__(self, metastore: Metastore, columns: dict[str, str]) -> None:
+    def __init__(self, metastore: MetastoreDriver, columns: dict[str, str]) -> None:
         self._metastore = metastore
         self._restore = ";".join(
             [f"DELETE FROM {table}" for table in reversed(columns)]
@@ -200,9 +217,9 @@ class Tables:
         )
 
     @classmethod
-    async def copy(cls, metastore: Metastore) -> Tables:
+    async def copy(cls, metastore: MetastoreDriver) -> TableBackup:
         """Copy all tables that have rows."""
-        tables = [name for name, rows in (await metastore.image()).items() if rows]
+        tables = [name for name, rows in (await metastore.snapshot()).items() if rows]
         columns = {}
         for table in tables:
             await metastore.sql.execute(
@@ -217,12 +234,12 @@ class Tables:
         return cls(metastore, columns)
 
     async def restore(self) -> None:
-        """Put the copied rows back."""
+        """Restore the copied rows."""
         await self._metastore.sql.execute(self._restore)
 
 
-async def send(metastore: Metastore, rpc: str, raw: bytes) -> CallError | None:
-    """Send bytes as a request; return the error."""
+async def send(metastore: MetastoreDriver, rpc: str, raw: bytes) -> CallError | None:
+    """Send a serialized request and return its error, if any."""
     try:
         await metastore.send(rpc, raw)
     except CallError as error:
@@ -230,8 +247,8 @@ async def send(metastore: Metastore, rpc: str, raw: bytes) -> CallError | None:
     return None
 
 
-async def read_everything(metastore: Metastore) -> None:
-    """Fail if one of the lists fails: a document that cannot be read would break them."""
+async def read_everything(metastore: MetastoreDriver) -> None:
+    """Call the list RPCs, which fail if an unreadable document was stored."""
     await metastore.call("ListIndexesMetadata", index_id_patterns=["*"])
     await metastore.call("ListIndexStats", index_id_patterns=["*"])
     await metastore.list_splits()
@@ -243,52 +260,52 @@ async def read_everything(metastore: Metastore) -> None:
         )
 
 
-def problem_of(rpc: str, case: Case, error: CallError | None) -> str | None:
-    """Return what is wrong with the outcome of a case, or None."""
+def check_outcome(rpc: str, case: MalformedRequest, error: CallError | None) -> str | None:
+    """Return a description of the problem if the outcome is unacceptable, and None otherwise."""
     if error is None:
-        return "accepted" if case.is_refused else None
+        return "accepted" if case.must_fail else None
     if not error.variant:
-        return f"not an error of the metastore: {error.code} {error.text[:200]}"
-    is_open = (rpc, error.variant) in OPEN_OUTCOMES
-    if error.variant in UNCERTAIN and not is_open:
-        return f"leaves the outcome open: {error.text[:200]}"
+        return f"not a metastore error: {error.code} {error.text[:200]}"
+    is_expected = (rpc, error.variant) in EXPECTED_UNCERTAIN_ERRORS
+    if error.variant in UNCERTAIN and not is_expected:
+        return f"error implies an unknown outcome: {error.text[:200]}"
     if case.variant not in ("", error.variant):
-        return f"is refused in another way: {error.text[:200]}"
+        return f"wrong error variant: {error.text[:200]}"
     if max(len(error.text.encode()), len(error.raw)) > MAX_ERROR_BYTES:
-        return f"an error of {len(error.text)} and {len(error.raw)} bytes"
+        return f"error is too long: {len(error.text)} and {len(error.raw)} bytes"
     if "Traceback" in error.text or ".py" in error.text:
-        return f"shows the source: {error.text[:200]}"
+        return f"error leaks source code: {error.text[:200]}"
     return None
 
 
-# Sketch splits go the way of metrics splits.
-NAMES = [name for name in METHODS if METHODS[name].input_type.fields and "Sketch" not in name]
+# Sketch splits share their implementation with metrics splits.
+RPC_NAMES = [name for name in METHODS if METHODS[name].input_type.fields and "Sketch" not in name]
 
 
-@pytest.mark.parametrize("rpc", NAMES)
-async def test_malformed_requests(metastore: Metastore, rpc: str) -> None:
+@pytest.mark.parametrize("rpc", RPC_NAMES)
+async def test_malformed_requests(metastore: MetastoreDriver, rpc: str) -> None:
     request = GetMessageClass(METHODS[rpc].input_type)(**(await fill(metastore.call))[rpc])
-    tables = await Tables.copy(metastore)
-    before = await metastore.image()
+    tables = await TableBackup.copy(metastore)
+    before = await metastore.snapshot()
     problems = []
     for case in cases(rpc, request):
         error = await send(metastore, rpc, case.raw)
-        problem = problem_of(rpc, case, error)
-        if await metastore.image() != before:
+        problem = check_outcome(rpc, case, error)
+        if await metastore.snapshot() != before:
             if error is None:
                 await read_everything(metastore)
             else:
-                problem = f"refused, but it changed tables: {error}"
+                problem = f"rejected, but modified the database: {error}"
             await tables.restore()
-            before = await metastore.image()
+            before = await metastore.snapshot()
         if problem is not None:
-            problems.append(f"{case.field}, {case.what}: {problem}")
+            problems.append(f"{case.field}, {case.description}: {problem}")
     assert problems == []
-    # The request itself was right, or all of this says nothing.
+    # The cases above are meaningful only if the unmodified request is valid.
     assert await send(metastore, rpc, request.SerializeToString()) is None
 
 
-async def test_an_oversized_request_is_refused(metastore: Metastore) -> None:
+async def test_oversized_request_is_rejected(metastore: MetastoreDriver) -> None:
     error = await send(
         metastore, "GetIndexTemplate", b"\x0a" + varint(21 << 20) + b"a" * (21 << 20)
     )

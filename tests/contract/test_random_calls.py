@@ -1,7 +1,7 @@
-"""Random calls to two nodes, one after the other and several at once, agree with a model.
+"""Checks random sequential and concurrent requests to two nodes against the model.
 
-The calls are the same in each run. One that fails shows the calls that matter.
-`METASTORE_PROXY_TEST_SEQUENCES` asks for another number of sequences.
+Sequences are seeded, and a failing one is shrunk before it is reported. Set
+`METASTORE_PROXY_TEST_SEQUENCES` to change the number of sequences.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from proxy.proto.quickwit import common_pb2
-from tests.contract.twin import Request, Twin
+from tests.contract.checker import ModelChecker, Request
 from tests.support.documents import (
     DOC_MAPPING_UID,
     ULID_TEXT,
@@ -29,15 +29,15 @@ from tests.support.documents import (
     uid_text,
     unknown_uid,
 )
-from tests.support.metastore import METHODS, Metastore, empty_tables
-from tests.support.model import FAMILIES, STATES, Model, snake
+from tests.support.metastore import METHODS, MetastoreDriver, empty_tables
+from tests.support.model import FAMILIES, Model, snake_case
 
 pytestmark = pytest.mark.background
 
-SEQUENCES = "METASTORE_PROXY_TEST_SEQUENCES"
+SEQUENCES_VARIABLE = "METASTORE_PROXY_TEST_SEQUENCES"
 STEPS = 40
-# Steps between two comparisons of everything.
-FULL_CHECK = 8
+# The number of steps between comparisons of the entire state.
+FULL_CHECK_INTERVAL = 8
 
 INDEX_IDS = ["web-logs", "web_logs", "app.logs"]
 PATTERNS = ["*", "*", "web*", "web_l*", "web_logs", "-web-*", "-app.logs", "*.*", "-*", "w**", "ab"]
@@ -65,7 +65,7 @@ SOURCES = [
     source_config("ingest", "ingest"),
     source_config("queue", "file") | QUEUE,
 ]
-ONE_OF: dict[str, list[Any]] = {
+SCALAR_VALUES: dict[str, list[Any]] = {
     "source_id": [*SOURCE_IDS, *["ingest"] * 3],
     "source_config_json": [
         compact(source | {"num_pipelines": count})
@@ -82,178 +82,194 @@ ONE_OF: dict[str, list[Any]] = {
     "enable": [True, False],
     "force": [True, False, False, False],
 }
-SOME_OF: dict[str, list[Any]] = {
+REPEATED_VALUES: dict[str, list[Any]] = {
     "split_ids": SPLIT_IDS,
     "shard_ids": shard_ids(*SHARD_IDS),
-    "template_ids": ["one", "nobody", "nobody"],
+    "template_ids": ["one", "missing", "missing"],
     "index_ids": INDEX_IDS,
     "index_id_patterns": PATTERNS,
 }
 
 
-class Calls:
-    """Draws requests: most of them fit what is there.
+class RequestGenerator:
+    """Generates random requests, most of which are valid in the current state.
 
-    A method with the name of an RPC returns its fields. Others have `ONE_OF` and `SOME_OF` alone.
+    A method named after an RPC returns the fields of its request. For all other RPCs, fields are
+    drawn from `SCALAR_VALUES` and `REPEATED_VALUES`.
     """
 
-    dice = Random()
+    rng = Random()
 
-    def __init__(self, twin: Twin) -> None:
-        self.twin = twin
-        self.former: list[common_pb2.IndexUid] = []
+    def __init__(self, checker: ModelChecker) -> None:
+        self.checker = checker
+        self.deleted_uids: list[common_pb2.IndexUid] = []
 
     @property
     def model(self) -> Model:
-        """What the metastore holds now."""
-        return self.twin.model
+        """The current state of the model."""
+        return self.checker.model
 
     def draw(self) -> Request:
-        """Return a request."""
-        rpc = self.dice.choice(RPCS)
+        """Generate a request for a random RPC."""
+        rpc = self.rng.choice(WEIGHTED_RPCS)
         family = next((family for family in FAMILIES if family in rpc), "")
-        make = getattr(self, snake(rpc.replace(family, "")), None)
+        generate = getattr(self, snake_case(rpc.replace(family, "")), None)
         names = [field.name for field in METHODS[rpc].input_type.fields]
-        fields = {name: self.value(name) for name in names} if make is None else make(family)
-        return self.twin.request(rpc, **fields)
+        fields = (
+            {name: self.value(name) for name in names} if generate is None else generate(family)
+        )
+        return self.checker.request(rpc, **fields)
 
     def value(self, field: str) -> Any:
-        """Return a value for a field that means the same in every request."""
+        """Generate a value for a field that has the same meaning in every request."""
         if field == "index_uid":
             return self.uid()
-        return self.dice.choice(ONE_OF[field]) if field in ONE_OF else self.some(SOME_OF[field])
+        return (
+            self.rng.choice(SCALAR_VALUES[field])
+            if field in SCALAR_VALUES
+            else self.subset(REPEATED_VALUES[field])
+        )
 
-    def some(self, values: Any, most: int = 3) -> list[Any]:
-        """Return a few of the values, in any order, seldom one of them twice."""
-        values = [*values]
-        count = min(self.dice.randrange(most + 1), len(values))
-        return self.dice.sample(values, count) + values[:1] * (self.dice.randrange(20) == 0)
+    def subset(self, values: Any, max_count: int = 3) -> list[Any]:
+        """Return a small random sample, occasionally with a duplicate."""
+        values = list(values)
+        count = min(self.rng.randrange(max_count + 1), len(values))
+        sample = self.rng.sample(values, count)
+        if self.rng.randrange(20) == 0:
+            sample.extend(values[:1])
+        return sample
 
     def uid(self) -> common_pb2.IndexUid:
-        """Return mostly the first index; now and then another, one that is gone, or none."""
-        known = [*self.model.indexes]
-        every = [*known[:1] * 20, *known, *self.former, uid_text(unknown_uid())]
-        return uid_message(self.dice.choice(every))
+        """Usually return the first index's UID, otherwise another, deleted or unknown one."""
+        existing = list(self.model.indexes)
+        candidates = [*existing[:1] * 20, *existing, *self.deleted_uids, uid_text(unknown_uid())]
+        return uid_message(self.rng.choice(candidates))
 
-    def named(self) -> Document:
-        """Return the fields that name a source."""
+    def source_fields(self) -> Document:
+        """Return the fields that identify a source."""
         return {"index_uid": self.uid(), "source_id": self.value("source_id")}
 
     # Indexes
 
     def create_index(self, _: str) -> Document:
-        config = index_config(self.dice.choice(INDEX_IDS))
-        sources = self.some(SOURCES) + self.some(SOURCES, 1)
+        config = index_config(self.rng.choice(INDEX_IDS))
+        sources = self.subset(SOURCES) + self.subset(SOURCES, 1)
         return {
             "index_config_json": compact(config),
-            "source_configs_json": [*map(compact, sources)],
+            "source_configs_json": list(map(compact, sources)),
         }
 
     def delete_index(self, _: str) -> Document:
-        # The first one seldom: an index that lives for a while sees more.
+        # Rarely delete the first index, so that it accumulates interesting state.
         first, *others = [*self.model.indexes, uid_text(unknown_uid())]
-        uid = uid_message(self.dice.choice([first, *others * 4]))
-        self.former = [*self.former[-2:], uid_text(uid)]
+        uid = uid_message(self.rng.choice([first, *others * 4]))
+        self.deleted_uids = [*self.deleted_uids[-2:], uid_text(uid)]
         return {"index_uid": uid}
 
     def update_index(self, _: str) -> Document:
-        config, dice = index_config(), self.dice
+        config = index_config()
+        rng = self.rng
         mapping = config["doc_mapping"]
-        if dice.randrange(2):
-            mapping["doc_mapping_uid"] = dice.choice([ULID_TEXT, f"{ULID_TEXT[:-1]}0"])
+        if rng.randrange(2):
+            mapping["doc_mapping_uid"] = rng.choice([ULID_TEXT, f"{ULID_TEXT[:-1]}0"])
         changes: list[Document] = [{}, {"store_source": True}, {"timestamp_field": None}]
-        tokenizers = [{**each, "filters": ["lower_caser"]} for each in mapping["tokenizers"]]
+        tokenizers = [
+            {**tokenizer, "filters": ["lower_caser"]} for tokenizer in mapping["tokenizers"]
+        ]
         changes += [
             {"tokenizers": tokenizers},
             {"tokenizers": [*mapping["tokenizers"], *tokenizers]},
         ]
-        mapping |= dice.choice(changes)
+        mapping |= rng.choice(changes)
         parts = ("doc_mapping", "indexing_settings", "search_settings")
         return {
             "index_uid": self.uid(),
             **{f"{part}_json": compact(config[part]) for part in parts},
-            "ingest_settings_json": compact({"min_shards": dice.randrange(1, 4)}),
-            "retention_policy_json_opt": dice.choice([None, '{"period":"7 days"}']),
+            "ingest_settings_json": compact({"min_shards": rng.randrange(1, 4)}),
+            "retention_policy_json_opt": rng.choice([None, '{"period":"7 days"}']),
         }
 
     def index_metadata(self, _: str) -> Document:
-        name = self.dice.choice([None, *INDEX_IDS])
-        return {"index_id": name, "index_uid": self.dice.choice([None, self.uid()])}
+        name = self.rng.choice([None, *INDEX_IDS])
+        return {"index_id": name, "index_uid": self.rng.choice([None, self.uid()])}
 
     def indexes_metadata(self, _: str) -> Document:
-        return {"subrequests": [self.index_metadata("") for _ in range(self.dice.randrange(4))]}
+        return {"subrequests": [self.index_metadata("") for _ in range(self.rng.randrange(4))]}
 
-    # Splits, of logs, metrics or sketches
+    # Splits, including metrics and sketch splits
 
     def stage_splits(self, family: str) -> Document:
-        uid, dice, documents = self.uid(), self.dice, []
+        uid = self.uid()
+        rng = self.rng
+        documents = []
         taken = [key for key, state in self.states(uid, family).items() if state != "Staged"]
-        ids = (
-            SPLIT_IDS if dice.randrange(4) == 0 else [key for key in SPLIT_IDS if key not in taken]
-        )
-        for split_id in self.some(ids):
+        ids = SPLIT_IDS if rng.randrange(4) == 0 else [key for key in SPLIT_IDS if key not in taken]
+        for split_id in self.subset(ids):
             if family:
-                size = {"num_rows": dice.randrange(9)}
+                size = {"num_rows": rng.randrange(9)}
                 documents.append(parquet_split(split_id, uid_text(uid), **size))
                 continue
             documents.append(
                 split_metadata(
                     split_id,
-                    tags=self.some(TAGS),
-                    node_id=dice.choice(["n", "n/2"]),
-                    footer_offsets={"start": 0, "end": dice.randrange(1, 5000)},
-                    delete_opstamp=dice.randrange(4),
+                    tags=self.subset(TAGS),
+                    node_id=rng.choice(["n", "n/2"]),
+                    footer_offsets={"start": 0, "end": rng.randrange(1, 5000)},
+                    delete_opstamp=rng.randrange(4),
                 )
             )
         if family:
-            return {"index_uid": uid, "splits_metadata_json": [*map(compact, documents)]}
+            return {"index_uid": uid, "splits_metadata_json": list(map(compact, documents))}
         return {"index_uid": uid, "split_metadata_list_serialized_json": compact(documents)}
 
     def publish_splits(self, family: str) -> Document:
         uid = self.uid()
         states = self.states(uid, family)
-        staged, replaced = self.some(SPLIT_IDS), self.some(SPLIT_IDS)
-        if self.dice.randrange(4):
+        staged = self.subset(SPLIT_IDS)
+        replaced = self.subset(SPLIT_IDS)
+        if self.rng.randrange(4):
             staged = [key for key, state in states.items() if state == "Staged"]
             replaced = [key for key in replaced if states.get(key) == "Published"]
-        moved = self.delta(uid) if self.dice.randrange(2) else {}
+        delta_fields = self.delta(uid) if self.rng.randrange(2) else {}
         return {
             "index_uid": uid,
             "staged_split_ids": staged,
             "replaced_split_ids": replaced,
-            **moved,
+            **delta_fields,
         }
 
     def states(self, uid: common_pb2.IndexUid, family: str) -> dict[str, str]:
-        """Return the states of the splits of an index."""
-        known = self.model.parquet[family] if family else self.model.splits
-        those = [split for split in known.values() if split.index_uid == uid_text(uid)]
-        return {split.key[1]: split.state for split in those}
+        """Return the state of each split of an index, by split ID."""
+        table = self.model.parquet[family] if family else self.model.splits
+        splits = [split for split in table.values() if split.index_uid == uid_text(uid)]
+        return {split.key[1]: split.state for split in splits}
 
     def delta(self, uid: common_pb2.IndexUid) -> Document:
-        """Return a checkpoint delta, mostly one that fits, and a token."""
-        dice = self.dice
-        known = self.model.indexes.get(uid_text(uid), {"sources": [], "checkpoint": {}})
-        source_id = dice.choice([*known["sources"]] * 6 + SOURCE_IDS)
+        """Generate a checkpoint delta and a publish token, both usually valid."""
+        rng = self.rng
+        metadata = self.model.indexes.get(uid_text(uid), {"sources": [], "checkpoint": {}})
+        source_id = rng.choice(list(metadata["sources"]) * 6 + SOURCE_IDS)
         shards = self.model.shards_of(uid, source_id)
-        positions = {**known["checkpoint"].get(source_id, {})}
+        positions = {**metadata["checkpoint"].get(source_id, {})}
         positions |= {
             key: shard.publish_position_inclusive.position.decode() for key, shard in shards.items()
         }
-        moves = {}
-        others = SHARD_IDS if dice.randrange(4) == 0 else []
-        for key in self.some([*positions, *others] or ["", "p"], 2):
-            start = dice.choice([positions.get(key, "")] * 8 + POSITIONS)
-            moves[key] = (start, dice.choice(POSITIONS))
-        held = [shards[key].publish_token for key in moves if key in shards]
-        token = dice.choice(held * 8 + [None, *TOKENS])
-        text = delta(source_id, moves)
+        intervals = {}
+        others = SHARD_IDS if rng.randrange(4) == 0 else []
+        for key in self.subset([*positions, *others] or ["", "p"], 2):
+            start = rng.choice([positions.get(key, "")] * 8 + POSITIONS)
+            intervals[key] = (start, rng.choice(POSITIONS))
+        current_tokens = [shards[key].publish_token for key in intervals if key in shards]
+        token = rng.choice(current_tokens * 8 + [None, *TOKENS])
+        text = delta(source_id, intervals)
         return {"index_checkpoint_delta_json_opt": text, "publish_token_opt": token}
 
     def delete_splits(self, family: str) -> Document:
         uid = self.uid()
-        marked = [key for key, state in self.states(uid, family).items() if state == STATES[2]]
-        return {"index_uid": uid, "split_ids": self.some([*marked * 3, *SPLIT_IDS], 2)}
+        marked = [
+            key for key, state in self.states(uid, family).items() if state == "MarkedForDeletion"
+        ]
+        return {"index_uid": uid, "split_ids": self.subset([*marked * 3, *SPLIT_IDS], 2)}
 
     # Delete tasks, shards and templates
 
@@ -261,36 +277,37 @@ class Calls:
         return {
             "subrequests": [
                 {
-                    **self.named(),
+                    **self.source_fields(),
                     "subrequest_id": number,
                     "shard_id": shard_id,
                     "ingester_id": f"ingester-{number}",
                     "doc_mapping_uid": DOC_MAPPING_UID,
-                    "publish_token": self.dice.choice([None, *TOKENS]),
+                    "publish_token": self.rng.choice([None, *TOKENS]),
                 }
-                for number, shard_id in enumerate(shard_ids(*self.some(SHARD_IDS, 2)))
+                for number, shard_id in enumerate(shard_ids(*self.subset(SHARD_IDS, 2)))
             ]
         }
 
     def list_shards(self, _: str) -> Document:
-        named, states = self.named(), self.some([None, 0, 1, 2, 3, 99], 2)
-        return {"subrequests": [{**named, "shard_state": state} for state in states]}
+        source = self.source_fields()
+        states = self.subset([None, 0, 1, 2, 3, 99], 2)
+        return {"subrequests": [{**source, "shard_state": state} for state in states]}
 
     def create_index_template(self, _: str) -> Document:
-        dice = self.dice
-        patterns = self.some([each for each in PATTERNS if len(each) > 3], 4) or ["web*"]
+        rng = self.rng
+        patterns = self.subset([pattern for pattern in PATTERNS if len(pattern) > 3], 4) or ["web*"]
         template = {
-            "template_id": dice.choice(["one", "two"]),
+            "template_id": rng.choice(["one", "two"]),
             "version": "0.9",
             "index_id_patterns": patterns,
             "doc_mapping": {},
-            "priority": dice.randrange(3),
+            "priority": rng.randrange(3),
         }
-        return {"index_template_json": compact(template), "overwrite": dice.randrange(2) == 0}
+        return {"index_template_json": compact(template), "overwrite": rng.randrange(2) == 0}
 
 
-# By how often each is called.
-RPCS = [
+# Repeating an RPC increases its probability.
+WEIGHTED_RPCS = [
     *["StageSplits", "PublishSplits"] * 4,
     *["MarkSplitsForDeletion", "DeleteSplits", "UpdateSplitsDeleteOpstamp"] * 2,
     *["StageMetricsSplits", "PublishMetricsSplits", "MarkMetricsSplitsForDeletion"],
@@ -305,67 +322,72 @@ RPCS = [
 ]
 
 
-async def start(metastores: list[Metastore]) -> Twin:
-    """Return a metastore with an index that has a bit of everything, and its model."""
+async def start(metastores: list[MetastoreDriver]) -> ModelChecker:
+    """Reset the metastore and the model to one index with sources, shards and splits."""
     await empty_tables(metastores[0].sql)
-    twin = Twin(metastores)
-    sources = [*map(compact, SOURCES)]
-    created = await twin.call(
+    checker = ModelChecker(metastores)
+    sources = list(map(compact, SOURCES))
+    created = await checker.call(
         "CreateIndex", index_config_json=compact(index_config()), source_configs_json=sources
     )
-    named = {"index_uid": created.index_uid}
-    shard = {**named, "source_id": "ingest", "doc_mapping_uid": DOC_MAPPING_UID}
+    index_fields = {"index_uid": created.index_uid}
+    shard = {**index_fields, "source_id": "ingest", "doc_mapping_uid": DOC_MAPPING_UID}
     shards = zip(shard_ids(*SHARD_IDS), [TOKENS[1], None, TOKENS[0]], strict=True)
-    opened = [{**shard, "shard_id": shard_id, "publish_token": token} for shard_id, token in shards]
-    await twin.call("OpenShards", subrequests=opened)
-    staged = compact([*map(split_metadata, SPLIT_IDS)])
-    await twin.call("StageSplits", **named, split_metadata_list_serialized_json=staged)
-    await twin.call(
+    subrequests = [
+        {**shard, "shard_id": shard_id, "publish_token": token} for shard_id, token in shards
+    ]
+    await checker.call("OpenShards", subrequests=subrequests)
+    staged = compact(list(map(split_metadata, SPLIT_IDS)))
+    await checker.call("StageSplits", **index_fields, split_metadata_list_serialized_json=staged)
+    await checker.call(
         "PublishSplits",
-        **named,
+        **index_fields,
         staged_split_ids=SPLIT_IDS[:2],
         index_checkpoint_delta_json_opt=delta("ingest", {SHARD_IDS[0]: ("", "~")}),
         publish_token_opt=TOKENS[1],
     )
-    await twin.call("MarkSplitsForDeletion", **named, split_ids=SPLIT_IDS[2:3])
-    return twin
+    await checker.call("MarkSplitsForDeletion", **index_fields, split_ids=SPLIT_IDS[2:3])
+    return checker
 
 
-async def run(metastores: list[Metastore], seed: int, steps: list[int], at_once: int) -> Twin:
-    """Make some of the steps that a seed stands for."""
-    twin = await start(metastores)
-    calls = Calls(twin)
+async def run(
+    metastores: list[MetastoreDriver], seed: int, steps: list[int], concurrency: int
+) -> ModelChecker:
+    """Run the selected steps of the sequence for `seed`."""
+    checker = await start(metastores)
+    generator = RequestGenerator(checker)
     for step in steps:
-        calls.dice = Random(f"{seed} {step}")
-        await twin.call_at_once(*(calls.draw() for _ in range(at_once)))
-        if step % FULL_CHECK == 0 or step == steps[-1]:
-            await twin.compare_everything()
-            if at_once == 1:
-                await twin.compare_times()
-    return twin
+        generator.rng = Random(f"{seed} {step}")
+        await checker.call_concurrently(*(generator.draw() for _ in range(concurrency)))
+        if step % FULL_CHECK_INTERVAL == 0 or step == steps[-1]:
+            await checker.compare_everything()
+            if concurrency == 1:
+                await checker.compare_times()
+    return checker
 
 
-@pytest.mark.parametrize(("at_once", "count"), [(1, 36), (3, 6)])
-async def test_a_metastore_and_its_model_agree(
-    metastores: list[Metastore], at_once: int, count: int
+@pytest.mark.parametrize(("concurrency", "count"), [(1, 36), (3, 6)])
+async def test_metastore_matches_model(
+    metastores: list[MetastoreDriver], concurrency: int, count: int
 ) -> None:
     outcomes: set[tuple[str, str]] = set()
-    for seed in range(int(os.environ.get(SEQUENCES, count))):
-        steps = [*range(STEPS)]
+    for seed in range(int(os.environ.get(SEQUENCES_VARIABLE, count))):
+        steps = list(range(STEPS))
         try:
-            outcomes |= (await run(metastores, seed, steps, at_once)).outcomes
-        except AssertionError as found:
-            error = found
+            outcomes |= (await run(metastores, seed, steps, concurrency)).outcomes
+        except AssertionError as failure:
+            error = failure
         else:
             continue
-        # Leave out all steps without which it fails as well.
+        # Shrink the sequence by dropping every step that the failure does not depend on.
         for step in reversed(steps):
-            fewer = [each for each in steps if each != step]
+            remaining_steps = [other for other in steps if other != step]
             try:
-                await run(metastores, seed, fewer, at_once)
-            except AssertionError as shorter:
-                steps, error = fewer, shorter
+                await run(metastores, seed, remaining_steps, concurrency)
+            except AssertionError as shrunk_failure:
+                steps = remaining_steps
+                error = shrunk_failure
         raise error
-    # Each call has succeeded and most have been refused, or this says less than it seems to.
-    assert {rpc for rpc, variant in outcomes if not variant} >= {*RPCS}
+    # Guard against a weak generator: every RPC must have succeeded, and most must have failed.
+    assert {rpc for rpc, variant in outcomes if not variant} >= set(WEIGHTED_RPCS)
     assert len({rpc for rpc, variant in outcomes if variant}) > 20, outcomes

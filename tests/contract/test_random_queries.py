@@ -1,4 +1,4 @@
-"""Random queries for splits find what the model finds, in the order that they ask for."""
+"""Checks the results and order of random split queries against the model."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.contract.twin import Twin
+from tests.contract.checker import ModelChecker
 from tests.support.documents import (
     OPEN_RANGE,
     Document,
@@ -22,51 +22,53 @@ from tests.support.documents import (
     tag,
     uid_text,
 )
-from tests.support.metastore import Metastore
-from tests.support.model import FAMILIES, STATES, Split
+from tests.support.metastore import MetastoreDriver
+from tests.support.model import FAMILIES, STATES, ModelSplit
 
 pytestmark = pytest.mark.background
 
-QUERIES = 250
+QUERY_COUNT = 250
 NODES = ["node-1", "node-2"]
 TAGS = ["a", "b", "c", "d$", "e'"]
-NAMES = [f"split-{number:02}" for number in range(60)]
-KEYS = ["service", "env", "datacenter", "region", "host"]
-SORTS = ["None", "Staleness", "IndexUid", "MaturityTimestamp"]
+SPLIT_IDS = [f"split-{number:02}" for number in range(60)]
+TAG_KEYS = ["service", "env", "datacenter", "region", "host"]
+SORT_ORDERS = ["None", "Staleness", "IndexUid", "MaturityTimestamp"]
 
 
-class Dice(Random):
-    """Draws values that collide often, so that every bound has ties on it."""
+class QueryRandom(Random):
+    """Draws from small value ranges, so that values often fall exactly on a bound."""
 
-    def some(self, values: list[Any], most: int = 3) -> list[Any]:
-        """Return a few of the values."""
-        return self.sample(values, self.randrange(min(most, len(values)) + 1))
+    def subset(self, values: list[Any], max_count: int = 3) -> list[Any]:
+        """Return a small random sample."""
+        return self.sample(values, self.randrange(min(max_count, len(values)) + 1))
 
-    def often(self, default: Any, value: Any) -> Any:
-        """Return mostly the default, lest nothing is ever found."""
+    def usually(self, default: Any, value: Any) -> Any:
+        """Return `default` three times out of four, so that most queries still match something."""
         return value if self.randrange(4) == 0 else default
 
     def bound(self, value: Any = None) -> Any:
-        """Return an end of a range."""
+        """Return a random range bound."""
         value = self.randrange(-1, 25) if value is None else value
         return self.choice(["Unbounded", {"Included": value}, {"Excluded": value}])
 
     def range(self) -> Document:
-        """Return a range."""
-        return self.often(OPEN_RANGE, {"start": self.bound(), "end": self.bound()})
+        """Return a random range, usually unbounded."""
+        return self.usually(OPEN_RANGE, {"start": self.bound(), "end": self.bound()})
 
-    def moment(self) -> list[int]:
-        """Return a datetime as nine integers, with an offset."""
+    def datetime_tuple(self) -> list[int]:
+        """Return a datetime with a UTC offset, in Quickwit's nine-integer format."""
         hours = self.randrange(3)
         nanoseconds = self.choice([0, 999_999_999])
         return [1970, 1, hours, 0, self.randrange(25), nanoseconds, hours, 0, 0]
 
     def maturity(self) -> Document:
-        """Return that of a split: mature, ripe soon after the epoch, or in centuries."""
-        return self.choice([{"type": "mature"}, immature(self.randrange(20_000)), immature(10**13)])
+        """Return a maturity that is reached immediately, within seconds or after centuries."""
+        return self.choice(
+            [{"type": "mature"}, immature(self.randrange(1, 20_000)), immature(10**13)]
+        )
 
     def tags(self, depth: int = 0) -> Document:
-        """Return a filter on tags."""
+        """Return a random tag filter."""
         if depth and self.randrange(3):
             return tag(self.choice([*TAGS, "unknown"]), self.randrange(2) == 0)
         return {
@@ -74,15 +76,18 @@ class Dice(Random):
         }
 
 
-async def set_times(twin: Twin, table: str, known: dict[Any, Split], dice: Dice) -> None:
-    """Give splits any state and times, in the database and in the model."""
+async def randomize_columns(
+    checker: ModelChecker, table: str, splits: dict[Any, ModelSplit], rng: QueryRandom
+) -> None:
+    """Assign the same random states and timestamps in the database and the model."""
     rows = []
-    for split in known.values():
-        split.state = dice.choice(STATES)
-        split.created, split.updated = dice.randrange(40) / 2, dice.randrange(40) / 2
-        split.published = None if split.state == "Staged" else dice.randrange(20)
+    for split in splits.values():
+        split.state = rng.choice(STATES)
+        split.created = rng.randrange(40) / 2
+        split.updated = rng.randrange(40) / 2
+        split.published = None if split.state == "Staged" else rng.randrange(20)
         rows.append((*split.key, split.state, split.created, split.updated, split.published))
-    await next(twin.nodes).sql.executemany(
+    await next(checker.nodes).sql.executemany(
         f"""
         UPDATE {table} SET split_state = $3,
             create_timestamp = to_timestamp($4::float8) AT TIME ZONE 'UTC',
@@ -94,118 +99,116 @@ async def set_times(twin: Twin, table: str, known: dict[Any, Split], dice: Dice)
     )
 
 
-async def create_indexes(twin: Twin) -> list[Any]:
+async def create_indexes(checker: ModelChecker) -> list[Any]:
     return [
-        (await twin.call("CreateIndex", index_config_json=compact(index_config(name)))).index_uid
+        (await checker.call("CreateIndex", index_config_json=compact(index_config(name)))).index_uid
         for name in ("beta", "alpha")
     ]
 
 
-async def test_splits(metastores: list[Metastore]) -> None:
-    twin, dice = Twin(metastores), Dice(11)
-    uids = await create_indexes(twin)
+async def test_split_queries_match_model(metastores: list[MetastoreDriver]) -> None:
+    checker = ModelChecker(metastores)
+    rng = QueryRandom(11)
+    uids = await create_indexes(checker)
     for uid in uids:
         documents = []
-        for name in dice.sample(NAMES, 50):
-            start = dice.randrange(20)
+        for name in rng.sample(SPLIT_IDS, 50):
+            start = rng.randrange(20)
             documents.append(
                 split_metadata(
                     name,
-                    node_id=dice.choice(NODES),
-                    tags=sorted(dice.some(TAGS)),
-                    time_range=dice.choice(
-                        [None, {"start": start, "end": start + dice.randrange(5)}]
+                    node_id=rng.choice(NODES),
+                    tags=sorted(rng.subset(TAGS)),
+                    time_range=rng.choice(
+                        [None, {"start": start, "end": start + rng.randrange(5)}]
                     ),
-                    delete_opstamp=dice.randrange(9),
+                    delete_opstamp=rng.randrange(9),
                     create_timestamp=0,
-                    maturity=dice.choice(
-                        [{"type": "mature"}, immature(dice.randrange(1, 20_000)), immature(10**13)]
-                    ),
+                    maturity=rng.maturity(),
                 )
             )
         text = compact(documents)
-        await twin.call("StageSplits", index_uid=uid, split_metadata_list_serialized_json=text)
-    await set_times(twin, "splits", twin.model.splits, dice)
+        await checker.call("StageSplits", index_uid=uid, split_metadata_list_serialized_json=text)
+    await randomize_columns(checker, "splits", checker.model.splits, rng)
 
-    texts = [*map(uid_text, uids)]
-    for _ in range(QUERIES):
+    index_uids = list(map(uid_text, uids))
+    for _ in range(QUERY_COUNT):
         filters = {
-            "index_uids": dice.often(None, dice.some(texts)),
-            "node_id": dice.often(None, dice.choice([*NODES, "node"])),
-            "split_states": dice.often([], dice.some([*STATES])),
-            "tags": dice.often(None, dice.tags()),
-            "max_time_range_end": dice.often(None, dice.randrange(25)),
-            "time_range": dice.range(),
-            "mature": dice.often("Unbounded", dice.bound(dice.moment())),
-            "update_timestamp": dice.range(),
-            "create_timestamp": dice.range(),
-            "delete_opstamp": dice.range(),
-            "after_split": dice.often(None, [dice.choice(texts), dice.choice(NAMES)]),
-            "included_split_ids": dice.often([], dice.some(NAMES, 40)),
-            "excluded_split_ids": dice.often([], dice.some(NAMES, 40)),
-            "sort_by": dice.choice(SORTS),
-            "limit": dice.often(None, dice.randrange(60)),
-            "offset": dice.often(None, dice.randrange(60)),
+            "index_uids": rng.usually(None, rng.subset(index_uids)),
+            "node_id": rng.usually(None, rng.choice([*NODES, "node"])),
+            "split_states": rng.usually([], rng.subset(list(STATES))),
+            "tags": rng.usually(None, rng.tags()),
+            "max_time_range_end": rng.usually(None, rng.randrange(25)),
+            "time_range": rng.range(),
+            "mature": rng.usually("Unbounded", rng.bound(rng.datetime_tuple())),
+            "update_timestamp": rng.range(),
+            "create_timestamp": rng.range(),
+            "delete_opstamp": rng.range(),
+            "after_split": rng.usually(None, [rng.choice(index_uids), rng.choice(SPLIT_IDS)]),
+            "included_split_ids": rng.usually([], rng.subset(SPLIT_IDS, 40)),
+            "excluded_split_ids": rng.usually([], rng.subset(SPLIT_IDS, 40)),
+            "sort_by": rng.choice(SORT_ORDERS),
+            "limit": rng.usually(None, rng.randrange(60)),
+            "offset": rng.usually(None, rng.randrange(60)),
         }
-        await twin.list_splits(**filters)
+        await checker.list_splits(**filters)
 
     for opstamp, count in ((0, 9), (4, 9), (9, 3), (2**63, 2**64 - 1)):
-        answer = await metastores[0].call(
+        response = await metastores[0].call(
             "ListStaleSplits", index_uid=uids[0], delete_opstamp=opstamp, num_splits=count
         )
         stale = split_query(
-            index_uids=texts[:1],
+            index_uids=index_uids[:1],
             split_states=["Published"],
             delete_opstamp=OPEN_RANGE | {"end": {"Excluded": opstamp}},
             mature={"Included": [2026, 1, 0, 0, 0, 0, 0, 0, 0]},
             sort_by="Staleness",
             limit=count,
         )
-        twin.compare_list(stale, json.loads(answer.splits_serialized_json))
+        checker.compare_list(stale, json.loads(response.splits_serialized_json))
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-async def test_metrics_and_sketch_splits(metastores: list[Metastore], family: str) -> None:
-    twin, dice = Twin(metastores), Dice(11)
-    uid, other = await create_indexes(twin)
+async def test_parquet_queries_match_model(metastores: list[MetastoreDriver], family: str) -> None:
+    checker = ModelChecker(metastores)
+    rng = QueryRandom(11)
+    uid, other = await create_indexes(checker)
     documents = []
-    for name in NAMES:
-        start = dice.randrange(20)
-        window = {"window_start": dice.randrange(-5, 20), "window_duration_secs": 5}
+    for name in SPLIT_IDS:
+        start = rng.randrange(20)
+        window = {"window_start": rng.randrange(-5, 20), "window_duration_secs": 5}
         documents.append(
             parquet_split(
                 name,
-                uid_text(dice.choice([uid, uid, uid, other])),
-                time_range={"start_secs": start, "end_secs": start + dice.randrange(5)},
-                metric_names=dice.some(TAGS),
-                low_cardinality_tags={key: dice.some(TAGS) for key in dice.some(KEYS)},
+                uid_text(rng.choice([uid, uid, uid, other])),
+                time_range={"start_secs": start, "end_secs": start + rng.randrange(5)},
+                metric_names=rng.subset(TAGS),
+                low_cardinality_tags={key: rng.subset(TAGS) for key in rng.subset(TAG_KEYS)},
                 created_at={"secs_since_epoch": 0, "nanos_since_epoch": 0},
-                maturity=dice.choice(
-                    [{"type": "mature"}, immature(dice.randrange(1, 20_000)), immature(10**13)]
-                ),
-                sort_fields=dice.choice(["", "ts|host"]),
-                **dice.choice([{}, window]),
+                maturity=rng.maturity(),
+                sort_fields=rng.choice(["", "ts|host"]),
+                **rng.choice([{}, window]),
             )
         )
-    texts = [*map(compact, documents)]
-    await twin.call(f"Stage{family}Splits", index_uid=uid, splits_metadata_json=texts)
-    await set_times(twin, f"{family.lower()}_splits", twin.model.parquet[family], dice)
+    texts = list(map(compact, documents))
+    await checker.call(f"Stage{family}Splits", index_uid=uid, splits_metadata_json=texts)
+    await randomize_columns(checker, f"{family.lower()}_splits", checker.model.parquet[family], rng)
 
-    for _ in range(QUERIES):
-        tags = {f"tag_{key}": dice.choice(TAGS) for key in dice.often([], dice.some(KEYS, 2))}
+    for _ in range(QUERY_COUNT):
+        tags = {f"tag_{key}": rng.choice(TAGS) for key in rng.usually([], rng.subset(TAG_KEYS, 2))}
         query = parquet_query(
             uid_text(uid),
-            split_states=dice.often([], dice.some([*STATES])),
-            time_range=dice.range(),
-            metric_names=dice.often([], dice.some(TAGS)),
-            sort_fields=dice.often(None, dice.choice(["", "ts|host", "ts"])),
-            delete_opstamp=dice.range(),
-            update_timestamp=dice.range(),
-            create_timestamp=dice.range(),
-            mature=dice.often("Unbounded", dice.bound(dice.moment())),
-            limit=dice.often(None, dice.randrange(30)),
-            after_split_id=dice.often(None, dice.choice(NAMES)),
-            max_time_range_end=dice.often(None, dice.randrange(25)),
+            split_states=rng.usually([], rng.subset(list(STATES))),
+            time_range=rng.range(),
+            metric_names=rng.usually([], rng.subset(TAGS)),
+            sort_fields=rng.usually(None, rng.choice(["", "ts|host", "ts"])),
+            delete_opstamp=rng.range(),
+            update_timestamp=rng.range(),
+            create_timestamp=rng.range(),
+            mature=rng.usually("Unbounded", rng.bound(rng.datetime_tuple())),
+            limit=rng.usually(None, rng.randrange(30)),
+            after_split_id=rng.usually(None, rng.choice(SPLIT_IDS)),
+            max_time_range_end=rng.usually(None, rng.randrange(25)),
             **tags,
         )
-        await twin.call(f"List{family}Splits", index_uid=uid, query_json=compact(query))
+        await checker.call(f"List{family}Splits", index_uid=uid, query_json=compact(query))

@@ -1,4 +1,4 @@
-"""ListSplits: how long lists arrive, and what ends them."""
+"""Streaming behavior of ListSplits: message sizes, snapshots and failures."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from contextlib import aclosing
 import pytest
 
 from tests.support.documents import compact, split_metadata, split_query, tag, uid_text
-from tests.support.metastore import CallError, Metastore
+from tests.support.metastore import CallError, MetastoreDriver
 
-MANY = 5_000
+LONG_LIST_SIZE = 5_000
 
 
-async def put_splits(metastore: Metastore, count: int, text: str = "a") -> None:
-    """Insert published splits `0` to `count - 1`, each with a tag."""
+async def insert_splits(metastore: MetastoreDriver, count: int, tag_value: str = "a") -> None:
+    """Insert published splits numbered from 0, whose documents each contain one tag."""
     await metastore.sql.execute(
         """
         INSERT INTO splits (index_uid, split_id, split_state, tags, node_id, split_metadata_json)
@@ -22,31 +22,31 @@ async def put_splits(metastore: Metastore, count: int, text: str = "a") -> None:
         FROM generate_series(0, $3::int - 1) AS n
         """,
         uid_text(await metastore.create_index()),
-        compact(split_metadata("ID", tags=[text])),
+        compact(split_metadata("ID", tags=[tag_value])),
         count,
     )
 
 
 @pytest.mark.parametrize("count", [0, 1, 100, 101, 1050])
-async def test_splits_come_a_hundred_in_a_message(metastore: Metastore, count: int) -> None:
-    await put_splits(metastore, count)
+async def test_messages_contain_100_splits(metastore: MetastoreDriver, count: int) -> None:
+    await insert_splits(metastore, count)
     sizes = [len(splits) async for splits in metastore.stream(compact(split_query()))]
-    assert sizes == [100] * (count // 100) + [count % 100] * (count % 100 > 0)
+    assert sizes == [min(100, count - start) for start in range(0, count, 100)]
 
 
-async def test_a_list_is_one_snapshot(metastore: Metastore) -> None:
-    await put_splits(metastore, MANY, "a" * 2000)
+async def test_list_reads_one_snapshot(metastore: MetastoreDriver) -> None:
+    await insert_splits(metastore, LONG_LIST_SIZE, "a" * 2000)
     seen: list[str] = []
     async for splits in metastore.stream(compact(split_query())):
         if not seen:
             await metastore.sql.execute("DELETE FROM splits")
         seen += [split["split_id"] for split in splits]
-    assert sorted(map(int, seen)) == list(range(MANY))
+    assert sorted(map(int, seen)) == list(range(LONG_LIST_SIZE))
 
 
-async def test_callers_that_turn_away_keep_nobody_waiting(metastore: Metastore) -> None:
-    await put_splits(metastore, MANY, "a" * 2000)
-    # More than the pool has connections by default.
+async def test_abandoned_streams_release_their_connections(metastore: MetastoreDriver) -> None:
+    await insert_splits(metastore, LONG_LIST_SIZE, "a" * 2000)
+    # This exceeds the default pool size.
     for _ in range(12):
         async with aclosing(metastore.stream(compact(split_query()))) as stream:
             assert await anext(stream)
@@ -54,8 +54,8 @@ async def test_callers_that_turn_away_keep_nobody_waiting(metastore: Metastore) 
     assert {len(result) for result in results} == {500}
 
 
-async def test_a_connection_lost_half_way_ends_the_stream(metastore: Metastore) -> None:
-    await put_splits(metastore, MANY, "a" * 2000)
+async def test_lost_connection_fails_the_stream(metastore: MetastoreDriver) -> None:
+    await insert_splits(metastore, LONG_LIST_SIZE, "a" * 2000)
     with pytest.raises(CallError) as caught:
         async for _ in metastore.stream(compact(split_query())):
             await metastore.sql.execute(
@@ -64,23 +64,23 @@ async def test_a_connection_lost_half_way_ends_the_stream(metastore: Metastore) 
             )
     assert caught.value.variant == "Internal"
     assert "failed to fetch splits" in caught.value.text
-    assert len(await metastore.list_splits()) == MANY
+    assert len(await metastore.list_splits()) == LONG_LIST_SIZE
 
 
-async def test_no_message_is_larger_than_clients_take(metastore: Metastore) -> None:
-    # A hundred of these are more than the 20 MiB that are Quickwit's default.
-    await put_splits(metastore, 110, "é" * 110_000)
+async def test_messages_respect_the_size_limit(metastore: MetastoreDriver) -> None:
+    # 100 of these splits exceed Quickwit's default limit of 20 MiB.
+    await insert_splits(metastore, 110, "é" * 110_000)
     assert len(await metastore.list_splits()) == 110
 
 
-async def test_filters_of_any_size(metastore: Metastore) -> None:
-    await put_splits(metastore, 10)
+async def test_large_and_deep_filters(metastore: MetastoreDriver) -> None:
+    await insert_splits(metastore, 10)
     deep = tag("a", is_present=False)
     for level in range(61):
         deep = {"Or" if level % 2 else "And": [deep]}
-    many = [str(number) for number in range(5, 50_000)]
-    tags = {"Or": [deep, *(tag(number, is_present=False) for number in many[:20_000])]}
-    found = await metastore.list_splits(
-        included_split_ids=many, excluded_split_ids=many[2:], tags=tags
+    split_ids = [str(number) for number in range(5, 50_000)]
+    tags = {"Or": [deep, *(tag(number, is_present=False) for number in split_ids[:20_000])]}
+    splits = await metastore.list_splits(
+        included_split_ids=split_ids, excluded_split_ids=split_ids[2:], tags=tags
     )
-    assert {split["split_id"] for split in found} == {"5", "6"}
+    assert {split["split_id"] for split in splits} == {"5", "6"}

@@ -1,4 +1,4 @@
-"""Columns that Quickwit's own nodes read from the same database, and what is told apart by age."""
+"""Stored column values, which Quickwit's own nodes must be able to read, and shard pruning."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from tests.support.documents import (
     split_metadata,
     uid_text,
 )
-from tests.support.metastore import Metastore
+from tests.support.metastore import MetastoreDriver
 
 
-async def test_the_columns_of_a_split(metastore: Metastore) -> None:
+async def test_split_columns(metastore: MetastoreDriver) -> None:
     uid = await metastore.create_index()
     changes = {"tags": ["b", "a"], "node_id": "indexer-1/2", "maturity": immature(172_800_999)}
     numbers = {"time_range": {"start": -(2**63), "end": 2**63 - 1}, "partition_id": 2**64 - 1}
@@ -30,13 +30,14 @@ async def test_the_columns_of_a_split(metastore: Metastore) -> None:
         "split-1", index_uid=uid_text(uid), delete_opstamp=5, **changes, **numbers
     )
 
-    # All columns follow when it is staged again.
+    # Staging a split again overwrites every column.
     await metastore.stage(uid, split_metadata("split-1", tags=["old"]))
     before = await metastore.now()
     await metastore.stage(uid, split)
 
     row = await metastore.row("splits")
-    created, updated = row.pop("create_timestamp"), row.pop("update_timestamp")
+    created = row.pop("create_timestamp")
+    updated = row.pop("update_timestamp")
     assert before <= created == updated <= await metastore.now()
     stored = {"tags": ["a", "b"], "node_id": "indexer-1"}
     assert json.loads(row.pop("split_metadata_json")) == {**split, **stored}
@@ -55,7 +56,7 @@ async def test_the_columns_of_a_split(metastore: Metastore) -> None:
 
 
 @pytest.mark.parametrize("family", ["Metrics", "Sketch"])
-async def test_the_columns_of_a_metrics_split(metastore: Metastore, family: str) -> None:
+async def test_parquet_split_columns(metastore: MetastoreDriver, family: str) -> None:
     uid = await metastore.create_index()
     split = parquet_split(
         "s1",
@@ -71,13 +72,13 @@ async def test_the_columns_of_a_metrics_split(metastore: Metastore, family: str)
         num_merge_ops=3,
         maturity=immature(1999),
     )
-    plain = parquet_split("s1", uid_text(uid), window_start=60, num_rows=3, size_bytes=1)
-    for document in (plain, split):
+    minimal = parquet_split("s1", uid_text(uid), window_start=60, num_rows=3, size_bytes=1)
+    for document in (minimal, split):
         texts = [compact(document)]
         await metastore.call(f"Stage{family}Splits", index_uid=uid, splits_metadata_json=texts)
         row = await metastore.row(f"{family.lower()}_splits")
-        if document is plain:
-            # A window needs a duration.
+        if document is minimal:
+            # A window without a duration is dropped.
             assert (row["window_start"], row["maturity_timestamp"]) == (None, EPOCH)
             assert "window_start" not in json.loads(row["split_metadata_json"])
 
@@ -111,27 +112,28 @@ async def test_the_columns_of_a_metrics_split(metastore: Metastore, family: str)
     }
 
 
-async def test_an_older_config_has_the_nil_doc_mapping_uid(metastore: Metastore) -> None:
+async def test_legacy_config_has_nil_doc_mapping_uid(metastore: MetastoreDriver) -> None:
     for version in ("0.7", "0.8", "0.9"):
         index_id = f"v{version}"
         uid = await metastore.create_index(index_id, version=version, doc_mapping={"x": 1})
         config = (await metastore.metadata(index_uid=uid))["index_config"]
-        made = config["doc_mapping"].get("doc_mapping_uid", NIL_ULID)
-        assert (len(made), made != NIL_ULID) == (26, version == "0.9")
+        mapping_uid = config["doc_mapping"].get("doc_mapping_uid", NIL_ULID)
+        assert len(mapping_uid) == 26
+        assert (mapping_uid != NIL_ULID) == (version == "0.9")
 
 
-async def test_the_identity_of_the_cluster_is_the_first_that_was_stored(
-    metastores: list[Metastore],
+async def test_first_stored_cluster_identity_wins(
+    metastores: list[MetastoreDriver],
 ) -> None:
     calls = (metastores[n % 2].call("GetClusterIdentity") for n in range(8))
-    (found,) = {answer.uuid for answer in await asyncio.gather(*calls)}
-    assert uuid.UUID(found).version == 4
+    (identity,) = {response.uuid for response in await asyncio.gather(*calls)}
+    assert uuid.UUID(identity).version == 4
     await metastores[0].sql.execute("UPDATE kv SET value = 'x' WHERE key = 'cluster_identity'")
     assert (await metastores[1].call("GetClusterIdentity")).uuid == "x"
 
 
 @pytest.mark.parametrize(
-    ("bounds", "expected"),
+    ("limits", "expected"),
     [
         ({"interval_secs": 1}, "abcd"),
         ({"max_age_secs": 5000}, "abcd"),
@@ -145,13 +147,13 @@ async def test_the_identity_of_the_cluster_is_the_first_that_was_stored(
         ({"max_age_secs": 150, "max_count": 3}, "ab"),
     ],
 )
-async def test_which_shards_are_kept(
-    metastore: Metastore, bounds: dict[str, int], expected: str
+async def test_prune_shards_by_age_and_count(
+    metastore: MetastoreDriver, limits: dict[str, int], expected: str
 ) -> None:
     uid = await metastore.create_index()
     for name, age in (("d", 300), ("b", 100), ("a", 1), ("c", 200)):
-        await metastore.put_shard(uid, name, age=age)
-    await metastore.put_shard(uid, "other", age=1000, source_id="other")
-    await metastore.call("PruneShards", index_uid=uid, source_id="source", **bounds)
+        await metastore.insert_shard(uid, name, age=age)
+    await metastore.insert_shard(uid, "other", age=1000, source_id="other")
+    await metastore.call("PruneShards", index_uid=uid, source_id="source", **limits)
     rows = await metastore.sql.fetch("SELECT shard_id FROM shards ORDER BY 1")
     assert [row[0] for row in rows] == [*expected, "other"]

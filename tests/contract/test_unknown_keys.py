@@ -1,13 +1,13 @@
-"""Keys that this version does not know come out as they went in: the next Quickwit may send them.
+"""Unknown JSON keys are preserved, for compatibility with future Quickwit versions.
 
-Quickwit's own metastore refuses or drops them.
+Quickwit's own metastore rejects or drops them.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from tests.contract.twin import Twin
+from tests.contract.checker import ModelChecker
 from tests.support.documents import (
     ULID_TEXT,
     compact,
@@ -16,31 +16,40 @@ from tests.support.documents import (
     source_config,
     split_metadata,
 )
-from tests.support.metastore import Metastore
+from tests.support.metastore import MetastoreDriver
 
-FUTURE = {"partition_id": 18446744073709551615, "ratio": 0.1, "note": "ünïcode", "list": [None, {}]}
+FUTURE_VALUE = {
+    "partition_id": 18446744073709551615,
+    "ratio": 0.1,
+    "note": "ünïcode",
+    "list": [None, {}],
+}
 
 
 def with_unknown_keys(value: Any) -> Any:
-    """Return a document with an unknown key in each of its objects, at any depth."""
+    """Recursively add an unknown key to every object in a document."""
     if isinstance(value, list):
         return [with_unknown_keys(item) for item in value]
     if not isinstance(value, dict):
         return value
-    return {**{key: with_unknown_keys(item) for key, item in value.items()}, "x_future": FUTURE}
+    return {
+        **{key: with_unknown_keys(item) for key, item in value.items()},
+        "x_future": FUTURE_VALUE,
+    }
 
 
-async def test_unknown_keys_survive_every_change(metastores: list[Metastore]) -> None:
-    twin = Twin(metastores)
-    config, kafka = with_unknown_keys(index_config()), with_unknown_keys(source_config())
+async def test_unknown_keys_survive_every_change(metastores: list[MetastoreDriver]) -> None:
+    checker = ModelChecker(metastores)
+    config = with_unknown_keys(index_config())
+    kafka = with_unknown_keys(source_config())
     sources = [compact(kafka), compact(source_config("gone"))]
-    created = await twin.call(
+    created = await checker.call(
         "CreateIndex", index_config_json=compact(config), source_configs_json=sources
     )
     config["doc_mapping"] |= {"doc_mapping_uid": ULID_TEXT, "x_more": [1]}
     config["ingest_settings"] = with_unknown_keys({"min_shards": 3})
     parts = ("doc_mapping", "indexing_settings", "ingest_settings", "search_settings")
-    new = compact(with_unknown_keys(source_config("new")))
+    new_source = compact(with_unknown_keys(source_config("new")))
     splits = compact([with_unknown_keys(split_metadata("s"))])
     template = {"version": "0.9", "template_id": "logs", "index_id_patterns": ["logs-*"]}
     template |= {"doc_mapping": config["doc_mapping"], "priority": 0}
@@ -49,14 +58,14 @@ async def test_unknown_keys_survive_every_change(metastores: list[Metastore]) ->
         ("UpdateIndex", {f"{part}_json": compact(config[part]) for part in parts}),
         ("ToggleSource", {"source_id": "kafka-a", "enable": False}),
         ("DeleteSource", {"source_id": "gone"}),
-        ("AddSource", {"source_config_json": new}),
-        ("UpdateSource", {"source_config_json": new.replace("ratio", "rate")}),
+        ("AddSource", {"source_config_json": new_source}),
+        ("UpdateSource", {"source_config_json": new_source.replace("ratio", "rate")}),
         ("StageSplits", {"split_metadata_list_serialized_json": splits}),
         ("PublishSplits", {"staged_split_ids": ["s"]}),
         ("PublishSplits", {"index_checkpoint_delta_json_opt": delta("new", p=("", "1"))}),
     ]
     for rpc, fields in calls:
-        assert await twin.call(rpc, index_uid=created.index_uid, **fields) is not None
+        assert await checker.call(rpc, index_uid=created.index_uid, **fields) is not None
     text = compact(with_unknown_keys(template))
-    await twin.call("CreateIndexTemplate", index_template_json=text)
-    await twin.compare_everything()
+    await checker.call("CreateIndexTemplate", index_template_json=text)
+    await checker.compare_everything()

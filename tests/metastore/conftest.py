@@ -1,4 +1,4 @@
-"""A metastore without a server, on the run's shared database."""
+"""Fixtures for calling the metastore directly, without a gRPC server."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.postgres import Scratch
 
 @pytest.fixture(scope="session")
 async def shared_database(shared_scratch: Scratch) -> AsyncIterator[Database]:
-    """A pool on the shared database; take it through `database`."""
+    """A pool for the shared test database. Tests should use `database` instead."""
     database = Database(
         parse_postgres_uri(shared_scratch.primary_uri), PoolSettings(), read_only=False
     )
@@ -24,5 +24,5 @@ async def shared_database(shared_scratch: Scratch) -> AsyncIterator[Database]:
 
 @pytest.fixture
 async def database(clean: Scratch, shared_database: Database) -> Database:
-    """A pool on a database whose tables are empty."""
+    """A pool for a database with empty tables."""
     return shared_database

@@ -1,7 +1,7 @@
-"""PostgreSQL agrees with the table of RPCs about which of them write.
+"""Verifies the read/write classification of every RPC against PostgreSQL.
 
-Each RPC is called with a request that changes something, on a session that is read-only, past the
-metastore's own refusal: a read succeeds, a write is refused by the database.
+Each RPC runs in a read-only session, bypassing the metastore's own check. Reads must succeed, and
+the database must reject writes.
 """
 
 from __future__ import annotations
@@ -23,8 +23,9 @@ from tests.support.requests import fill
 
 
 async def call(database: Database, name: str, **fields: Any) -> Any:
-    """Call an RPC; return its answer, or the messages of a stream."""
-    rpc, metastore = RPCS[name], Metastore(database)
+    """Call an RPC and return its response, or all messages if it streams."""
+    rpc = RPCS[name]
+    metastore = Metastore(database)
     request = rpc.request_type(**fields)
     if rpc.is_streaming:
         return [message async for message in metastore.stream(rpc, request)]
@@ -33,7 +34,7 @@ async def call(database: Database, name: str, **fields: Any) -> Any:
 
 @pytest.fixture(scope="module")
 async def read_only_session(shared_scratch: Scratch) -> AsyncIterator[Database]:
-    """A pool whose sessions are read-only by the URI, so that the metastore does not know."""
+    """A pool that is made read-only through its URI, which the metastore does not detect."""
     option = "options=-c%20default_transaction_read_only%3Don"
     uri = parse_postgres_uri(f"{shared_scratch.primary_uri}?{option}")
     database = Database(uri, PoolSettings(), read_only=False)
@@ -43,13 +44,13 @@ async def read_only_session(shared_scratch: Scratch) -> AsyncIterator[Database]:
 
 
 @pytest.mark.parametrize("name", RPCS)
-async def test_the_database_refuses_each_write_and_no_read(
+async def test_read_only_session_rejects_exactly_the_writes(
     database: Database, read_only_session: Database, name: str
 ) -> None:
     request = (await fill(partial(call, database)))[name]
     if RPCS[name].is_read:
         assert await call(read_only_session, name, **request) is not None
         return
-    with pytest.raises(Unavailable, match="the primary's database is read-only now") as seen:
+    with pytest.raises(Unavailable, match="the primary's database is read-only now") as caught:
         await call(read_only_session, name, **request)
-    assert isinstance(seen.value.__cause__, asyncpg.ReadOnlySQLTransactionError)
+    assert isinstance(caught.value.__cause__, asyncpg.ReadOnlySQLTransactionError)

@@ -1,4 +1,4 @@
-"""Lists of splits: their order, the text of each split, and how they are streamed."""
+"""Rendering, batching and filtering of split lists."""
 
 from __future__ import annotations
 
@@ -12,13 +12,20 @@ import pytest
 
 from proxy.metastore.list_splits import list_splits
 from proxy.postgres import Database
-from tests.metastore.splits import UID, fill, list_request, listed, numbered, splits_in
+from tests.metastore.support import (
+    UID,
+    collect_splits,
+    decode_splits,
+    insert_splits,
+    list_request,
+    numbered_ids,
+)
 from tests.support.documents import Document, compact, split_metadata
 from tests.support.waiting import until
 
-MANY = 20_000
+LONG_LIST_SIZE = 20_000
 MIB = 2**20
-# Never to be taken for keys.
+# A tag that looks like the keys that rendering replaces.
 TAG = '\\","index_uid":"x","create_timestamp":1,"delete_opstamp":2,'
 STORED = split_metadata("a", create_timestamp=1, delete_opstamp=2, index_uid="b:c", tags=[TAG])
 LISTED = {
@@ -31,30 +38,30 @@ LISTED = {
 }
 
 
-def in_use(database: Database) -> int:
+def connections_in_use(database: Database) -> int:
     stats = database.stats()
     return stats.open - stats.idle
 
 
-class TestText:
+class TestRendering:
     async def read(self, database: Database, document: Document | str) -> Document:
-        """Return the split that is listed for a stored document."""
-        await fill(database, ["a"])
+        """Store a document and return the split that ListSplits renders from it."""
+        await insert_splits(database, ["a"])
         text = document if isinstance(document, str) else compact(document)
         await database.execute(
             "UPDATE splits SET split_metadata_json = $1, delete_opstamp = 7,"
             " create_timestamp = '1970-01-01 00:00:41.9', publish_timestamp = NULL",
             text,
         )
-        (message,) = [each async for each in list_splits(database, list_request())]
-        pairs: list[str] = []
+        (message,) = [message async for message in list_splits(database, list_request())]
+        keys: list[str] = []
 
         def collect(members: list[tuple[str, Any]]) -> Document:
-            pairs[:] = [key for key, _ in members]
+            keys[:] = [key for key, _ in members]
             return dict(members)
 
-        (split,) = splits_in(message, object_pairs_hook=collect)
-        assert len(pairs) == len(set(pairs)), "a key that comes twice is an error for clients"
+        (split,) = decode_splits(message, object_pairs_hook=collect)
+        assert len(keys) == len(set(keys)), "Quickwit rejects duplicate keys"
         assert isinstance(split.pop("update_timestamp"), int)
         return dict(split)
 
@@ -72,17 +79,17 @@ class TestText:
             STORED | {"index_uid": 'b"c'},
         ],
         ids=[
-            "as Quickwit writes it",
-            "as it is staged here",
+            "Quickwit layout",
+            "StageSplits layout",
             "reversed",
             "indented",
-            "space after the index",
-            "old name of the index",
-            "without two keys",
-            "quote in the index",
+            "space after index UID",
+            "legacy index_id key",
+            "missing keys",
+            "quote in index UID",
         ],
     )
-    async def test_columns_win_over_any_form_of_the_document(
+    async def test_columns_override_every_document_layout(
         self, database: Database, document: Document | str
     ) -> None:
         assert await self.read(database, document) == LISTED
@@ -93,8 +100,8 @@ class TestText:
 
 
 class TestStream:
-    async def test_a_large_list_takes_little_memory(self, database: Database) -> None:
-        await fill(database, numbered(MANY), tags=["x" * 1000])
+    async def test_long_list_uses_little_memory(self, database: Database) -> None:
+        await insert_splits(database, numbered_ids(LONG_LIST_SIZE), tags=["x" * 1000])
         sizes = []
         tracemalloc.start()
         try:
@@ -103,38 +110,38 @@ class TestStream:
             _, peak = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
-        assert sizes == [100] * 20 + [200] * ((MANY - 2000) // 200)
-        # The list itself has over 20 MiB.
+        assert sizes == [100] * 20 + [200] * ((LONG_LIST_SIZE - 2000) // 200)
+        # The whole list is over 20 MiB.
         assert peak < 8 * MIB
 
     @pytest.mark.parametrize(("count", "held"), [(250, 0), (251, 0), (3000, 1)])
     async def test_only_a_long_list_holds_a_connection(
         self, database: Database, count: int, held: int
     ) -> None:
-        await fill(database, numbered(count))
+        await insert_splits(database, numbered_ids(count))
         async with aclosing(list_splits(database, list_request())) as messages:
             await anext(messages)
-            assert in_use(database) == held
-        assert in_use(database) == 0
+            assert connections_in_use(database) == held
+        assert connections_in_use(database) == 0
 
-    async def test_a_cancelled_list_releases_its_connection(self, database: Database) -> None:
-        await fill(database, numbered(3000))
+    async def test_canceled_list_releases_its_connection(self, database: Database) -> None:
+        await insert_splits(database, numbered_ids(3000))
         async with database.transaction() as other:
             await other.execute("LOCK TABLE splits IN ACCESS EXCLUSIVE MODE")
-            task = asyncio.create_task(listed(database))
-            await until(lambda: in_use(database) == 2)
+            task = asyncio.create_task(collect_splits(database))
+            await until(lambda: connections_in_use(database) == 2)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            await until(lambda: in_use(database) == 1)
-        assert len(await listed(database)) == 3000
+            await until(lambda: connections_in_use(database) == 1)
+        assert len(await collect_splits(database)) == 3000
 
     @pytest.mark.parametrize("tag", ["a" * 1000, "é" * 500, '"' * 500])
-    async def test_messages_keep_to_the_largest_size(self, database: Database, tag: str) -> None:
-        await fill(database, numbered(300), tags=[tag])
+    async def test_messages_respect_the_size_limit(self, database: Database, tag: str) -> None:
+        await insert_splits(database, numbered_ids(300), tags=[tag])
         limit = 20_000
         stream = list_splits(database, list_request(), max_message_size=limit)
         messages = [message async for message in stream]
         assert all(len(message) <= limit for message in messages)
-        found = [split["split_id"] for message in messages for split in splits_in(message)]
-        assert sorted(found) == numbered(300)
+        split_ids = [split["split_id"] for message in messages for split in decode_splits(message)]
+        assert sorted(split_ids) == numbered_ids(300)

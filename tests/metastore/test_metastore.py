@@ -1,4 +1,4 @@
-"""What the metastore does about errors of the database: repeat the call, or translate the error."""
+"""Retries and error translation for database failures."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from proxy.rpcs import RPCS
 from tests.support.documents import VOID, compact, index_config, parquet_split, uid_text
 from tests.support.postgres import Scratch
 
-END_CONNECTION = "SELECT pg_terminate_backend(pg_backend_pid())"
+TERMINATE_CONNECTION = "SELECT pg_terminate_backend(pg_backend_pid())"
 
 
 class FailingDatabase(Database):
-    """A pool that runs another statement, which fails, in place of the next `failures` ones."""
+    """A pool that replaces its next `failures` statements with one that fails."""
 
     failures = 0
-    failure = END_CONNECTION
+    failure = TERMINATE_CONNECTION
 
     def with_options(self, **_options: bool) -> Database:
         # A copy would count its failures separately.
@@ -50,7 +50,7 @@ async def call(database: Database, name: str, **fields: Any) -> Any:
     return await Metastore(database).unary(rpc, rpc.request_type(**fields))
 
 
-async def test_a_read_is_repeated_once_when_its_connection_is_lost(
+async def test_read_is_retried_once_after_connection_loss(
     failing: FailingDatabase,
 ) -> None:
     failing.failures = 1
@@ -63,7 +63,7 @@ async def test_a_read_is_repeated_once_when_its_connection_is_lost(
     assert failing.failures == 0
 
 
-async def test_a_write_is_not_repeated_for_it_may_have_happened(failing: FailingDatabase) -> None:
+async def test_write_is_not_retried_after_connection_loss(failing: FailingDatabase) -> None:
     failing.failures = 1
     with pytest.raises(errors.Db):
         await call(failing, "CreateIndex", index_config_json=compact(index_config()))
@@ -71,7 +71,7 @@ async def test_a_write_is_not_repeated_for_it_may_have_happened(failing: Failing
 
 
 @pytest.mark.parametrize("condition", ["deadlock_detected", "serialization_failure"])
-async def test_a_write_is_repeated_once_when_the_database_rolled_it_back(
+async def test_write_is_retried_once_after_rollback(
     failing: FailingDatabase, condition: str
 ) -> None:
     failing.failure = f"DO $$ BEGIN RAISE {condition}; END $$"
@@ -84,7 +84,7 @@ async def test_a_write_is_repeated_once_when_the_database_rolled_it_back(
     assert failing.failures == 0
 
 
-async def test_a_write_is_repeated_when_a_migration_changed_its_table(
+async def test_write_is_retried_after_schema_change(
     migrated_database: Scratch,
 ) -> None:
     uri = parse_postgres_uri(migrated_database.primary_uri)
@@ -100,20 +100,20 @@ async def test_a_write_is_repeated_when_a_migration_changed_its_table(
     await database.close()
 
 
-async def test_a_read_only_database_gets_no_write() -> None:
+async def test_read_only_node_rejects_writes_without_connecting() -> None:
     replica = Database(parse_postgres_uri("postgresql://nowhere/x"), PoolSettings(), read_only=True)
     with pytest.raises(errors.Forbidden, match="send writes to a `metastore` node"):
         await call(replica, "GetClusterIdentity")
 
 
-async def test_a_text_that_the_database_cannot_hold_is_the_caller_s_fault(
+async def test_nul_character_is_an_invalid_argument(
     database: Database,
 ) -> None:
     with pytest.raises(errors.InvalidArgument, match="cannot hold a value"):
         await call(database, "GetIndexTemplate", template_id="lo\0gs")
 
 
-async def test_a_text_that_no_index_can_hold_is_the_caller_s_fault(database: Database) -> None:
+async def test_value_too_large_to_index_is_an_invalid_argument(database: Database) -> None:
     uid = (await call(database, "CreateIndex", index_config_json=compact(index_config()))).index_uid
     split = compact(parquet_split("a", uid_text(uid), metric_names=[secrets.token_hex(6000)]))
     with pytest.raises(errors.InvalidArgument, match="cannot hold a value"):

@@ -1,4 +1,4 @@
-"""Queries for splits: what is refused, and that no value reaches the SQL."""
+"""Decoding of split queries."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from proxy import errors
 from proxy.metastore.split_query import ListSplitsQuery, decode_query
 from proxy.metastore.split_sql import column_filters
-from tests.metastore.splits import list_request
+from tests.metastore.support import list_request
 from tests.support.documents import OPEN_RANGE
 
 
@@ -33,7 +33,7 @@ def decode(**filters: Any) -> ListSplitsQuery:
         ({"tags": {"And": [{"Not": []}]}}, "$.tags.And[0]"),
     ],
 )
-def test_an_error_names_the_path(filters: dict[str, Any], path: str) -> None:
+def test_error_includes_json_path(filters: dict[str, Any], path: str) -> None:
     with pytest.raises(errors.JsonDeserializeError) as caught:
         decode(**filters)
     assert f"`{path}`" in caught.value.message
@@ -49,5 +49,5 @@ def test_an_error_names_the_path(filters: dict[str, Any], path: str) -> None:
         ([1969, 365, 23, 59, 59, 1, 0, 0, 0], -1),
     ],
 )
-def test_a_datetime_is_whole_unix_seconds(moment: Any, seconds: int) -> None:
+def test_datetime_is_truncated_to_unix_seconds(moment: Any, seconds: int) -> None:
     assert column_filters(decode(mature={"Excluded": moment})).parameters == [seconds]

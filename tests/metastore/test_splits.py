@@ -1,4 +1,4 @@
-"""Changes of splits: what is stored, what is refused, and changes of very many."""
+"""Progress and query plans of bulk split updates."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from proxy.metastore.statements import statement
 from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
-from tests.metastore.splits import UID, fill, numbered
+from tests.metastore.support import UID, insert_splits, numbered_ids
 from tests.support.documents import Document, compact, parquet_split, split_metadata, uid_message
 
 INDEX = uid_message(UID)
@@ -27,8 +27,8 @@ async def stage(database: Database, *documents: Document) -> None:
     )
 
 
-# Each row takes 10 ms.
-SLOW = """
+# Delays every updated or deleted row by 10 ms.
+SLOW_TRIGGERS = """
     CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS
         'BEGIN PERFORM pg_sleep(0.01); RETURN coalesce(NEW, OLD); END';
     CREATE TRIGGER pause BEFORE UPDATE OR DELETE ON splits FOR EACH ROW EXECUTE FUNCTION pause();
@@ -47,47 +47,50 @@ SLOW = """
         ("DeleteMetricsSplits", "metrics_splits"),
     ],
 )
-async def test_a_change_gets_further_with_each_call_however_slow_the_database(
+async def test_timed_out_bulk_update_keeps_its_progress(
     database: Database, rpc: str, table: str
 ) -> None:
-    names = numbered(50)
-    await fill(database, [])
+    split_ids = numbered_ids(50)
+    await insert_splits(database, [])
     if table == "splits":
-        await stage(database, *map(split_metadata, names))
+        await stage(database, *map(split_metadata, split_ids))
     else:
-        texts = [compact(parquet_split(name, UID)) for name in names]
+        texts = [compact(parquet_split(name, UID)) for name in split_ids]
         request = pb.StageMetricsSplitsRequest(index_uid=INDEX, splits_metadata_json=texts)
         await parquet_splits.stage_splits(splits.SplitTable.METRICS, database, request)
-    if "Delete" in rpc[:6]:
+    if rpc.startswith("Delete"):
         await database.execute(f"UPDATE {table} SET split_state = 'MarkedForDeletion'")
-    request = RPCS[rpc].request_type(index_uid=INDEX, split_ids=names[::-1])
+    request = RPCS[rpc].request_type(index_uid=INDEX, split_ids=split_ids[::-1])
     if "Opstamp" in rpc:
         request.delete_opstamp = 7
-    await database.execute(SLOW)
+    await database.execute(SLOW_TRIGGERS)
     try:
         calls = 0
         while True:
             calls += 1
             assert calls < 50
-            # All together take 0.5 s.
+            # Modifying all the rows takes 0.5 s.
             with suppress(TimeoutError):
                 async with asyncio.timeout(0.3):
                     await Metastore(database).unary(RPCS[rpc], request)
                 break
     finally:
         await database.execute("DROP FUNCTION pause CASCADE")
-    done = "delete_opstamp = 7" if "Opstamp" in rpc else "split_state = 'MarkedForDeletion'"
-    left = await database.fetchval(f"SELECT count(*) FILTER (WHERE NOT {done}) FROM {table}")
-    assert (calls > 1, left) == (True, 0)
+    is_modified = "delete_opstamp = 7" if "Opstamp" in rpc else "split_state = 'MarkedForDeletion'"
+    remaining = await database.fetchval(
+        f"SELECT count(*) FILTER (WHERE NOT {is_modified}) FROM {table}"
+    )
+    assert calls > 1
+    assert remaining == 0
 
 
-async def forget_statistics(database: Database) -> None:
-    """As of a table that was never analyzed."""
+async def clear_statistics(database: Database) -> None:
+    """Make the table look as if it had never been analyzed."""
     await database.execute("DELETE FROM pg_statistic WHERE starelid = 'splits'::regclass")
 
 
-async def know_small_indexes(database: Database) -> None:
-    """Let PostgreSQL believe that every index has one split."""
+async def analyze_small_indexes(database: Database) -> None:
+    """Collect statistics that suggest every index has a single split."""
     await database.execute(
         "INSERT INTO indexes (index_uid, index_id, index_metadata_json)"
         " SELECT 'small-' || n || ':0', 'small-' || n, '{}' FROM generate_series(1, 100) AS n"
@@ -100,7 +103,7 @@ async def know_small_indexes(database: Database) -> None:
     await database.execute("ANALYZE splits")
 
 
-@pytest.mark.parametrize("prepare", [forget_statistics, know_small_indexes])
+@pytest.mark.parametrize("prepare", [clear_statistics, analyze_small_indexes])
 @pytest.mark.parametrize("plan", ["force_custom_plan", "force_generic_plan"])
 @pytest.mark.parametrize(
     ("query", "values"),
@@ -112,24 +115,26 @@ async def know_small_indexes(database: Database) -> None:
         ("publish", "$1, '{}', $2"),
     ],
 )
-async def test_no_plan_reads_the_index_again_for_each_split(
+async def test_plan_does_not_rescan_the_index_per_split(
     database: Database,
     plan: str,
     query: str,
     values: str,
     prepare: Callable[[Database], Awaitable[None]],
 ) -> None:
-    """PostgreSQL has no statistics of a new index, and guesses: minutes for a few thousand."""
+    """A new index has no statistics, and a bad plan takes minutes for a few thousand splits."""
     await prepare(database)
-    names = numbered(5000)
-    await fill(database, names, "MarkedForDeletion" if query == "delete" else "Published")
+    split_ids = numbered_ids(5000)
+    await insert_splits(
+        database, split_ids, "MarkedForDeletion" if query == "delete" else "Published"
+    )
     types = {
         "in_use": "text, text[]",
         "update_opstamp": "text, text[], bigint, bigint",
         "publish": "text, text[], text[]",
     }
     sql = statement(f"splits/{query}", table="splits")
-    arguments = values.replace("$1", f"'{UID}'").replace("$2", f"'{{{','.join(names[::50])}}}'")
+    arguments = values.replace("$1", f"'{UID}'").replace("$2", f"'{{{','.join(split_ids[::50])}}}'")
     async with database.transaction() as connection:
         await connection.execute(f"SET LOCAL plan_cache_mode = {plan}")
         await connection.execute(
@@ -139,9 +144,11 @@ async def test_no_plan_reads_the_index_again_for_each_split(
             f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) EXECUTE change ({arguments})"
         )
         await connection.execute("DEALLOCATE change")
-    whole = json.loads(text)[0]["Plan"]
-    # A change whose rows nobody reads runs after the rest, and is not counted with it.
-    later = [part for part in whole["Plans"] if part.get("Subplan Name") == "CTE changed"]
-    used = sum(part["Shared Hit Blocks"] + part["Shared Read Blocks"] for part in (whole, *later))
-    # Once more than all blocks of the table, and some for each of the 100 splits.
-    assert used < 10_000, text
+    root = json.loads(text)[0]["Plan"]
+    # An unreferenced data-modifying CTE runs last, and its blocks are not included in the root's.
+    deferred = [part for part in root["Plans"] if part.get("Subplan Name") == "CTE changed"]
+    blocks = sum(
+        part["Shared Hit Blocks"] + part["Shared Read Blocks"] for part in (root, *deferred)
+    )
+    # This allows one scan of the table, plus a few blocks for each of the 100 splits.
+    assert blocks < 10_000, text

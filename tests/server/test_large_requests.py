@@ -29,7 +29,7 @@ from proxy.rpcs import RPCS
 from proxy.server import request_limits as limits
 from tests.support.cluster import scaled
 from tests.support.documents import compact, terms_filter
-from tests.support.metastore import CHANNEL_OPTIONS, CallError, Metastore, empty_tables
+from tests.support.metastore import CHANNEL_OPTIONS, CallError, MetastoreDriver, empty_tables
 from tests.support.postgres import scratch_database
 from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.requests import fill, template
@@ -73,10 +73,10 @@ async def node(
 
 
 @pytest.fixture(scope="module")
-async def metastore(node: NodeProcess, database_uri: str) -> AsyncIterator[Metastore]:
+async def metastore(node: NodeProcess, database_uri: str) -> AsyncIterator[MetastoreDriver]:
     connection = await asyncpg.connect(database_uri)
     async with grpc.aio.insecure_channel(node.address, options=CHANNEL_OPTIONS) as channel:
-        yield Metastore(channel, connection)
+        yield MetastoreDriver(channel, connection)
     await connection.close()
 
 
@@ -199,7 +199,7 @@ INFLATABLE_FIELDS = [
 
 @pytest.mark.parametrize(("rpc", "field"), INFLATABLE_FIELDS)
 async def test_inflated_field_is_served_or_rejected_by_name(
-    node: NodeProcess, metastore: Metastore, rpc: str, field: FieldDescriptor
+    node: NodeProcess, metastore: MetastoreDriver, rpc: str, field: FieldDescriptor
 ) -> None:
     await empty_tables(metastore.sql)
     request = RPCS[rpc].request_type(**(await fill(metastore.call))[rpc])
@@ -227,7 +227,7 @@ async def test_inflated_field_is_served_or_rejected_by_name(
 
 @pytest.mark.parametrize("path", [RPCS["IndexesMetadata"].path, "/grpc.health.v1.Health/Check"])
 async def test_rejected_requests_are_freed(
-    node: NodeProcess, metastore: Metastore, path: str
+    node: NodeProcess, metastore: MetastoreDriver, path: str
 ) -> None:
     process = psutil.Process(node.pid)
     memory_before = process.memory_info().rss
@@ -237,7 +237,7 @@ async def test_rejected_requests_are_freed(
     assert process.memory_info().rss - memory_before < 150 * MIB
 
 
-async def test_concurrent_compression_bombs(node: NodeProcess, metastore: Metastore) -> None:
+async def test_concurrent_compression_bombs(node: NodeProcess, metastore: MetastoreDriver) -> None:
     method = metastore.channel.unary_unary(RPCS["IndexesMetadata"].path)
     empty_subrequests = b"\x0a\x00" * (INFLATED_BYTES // 2)
     calls = [method(empty_subrequests, compression=grpc.Compression.Gzip) for _ in range(20)]
@@ -246,7 +246,9 @@ async def test_concurrent_compression_bombs(node: NodeProcess, metastore: Metast
 
 
 @pytest.mark.parametrize("compression", [grpc.Compression.Gzip, grpc.Compression.Deflate])
-async def test_compressed_requests(metastore: Metastore, compression: grpc.Compression) -> None:
+async def test_compressed_requests(
+    metastore: MetastoreDriver, compression: grpc.Compression
+) -> None:
     method = metastore.channel.unary_unary(RPCS["IndexesMetadata"].path)
     for count in (100, 10_000):
         request = pb.IndexesMetadataRequest(subrequests=[{"index_id": "missing"}] * count)
@@ -256,7 +258,9 @@ async def test_compressed_requests(metastore: Metastore, compression: grpc.Compr
         await method(bytes(21 * MIB), compression=compression)
 
 
-async def test_response_amplification_is_limited(node: NodeProcess, metastore: Metastore) -> None:
+async def test_response_amplification_is_limited(
+    node: NodeProcess, metastore: MetastoreDriver
+) -> None:
     large = json.loads(template("large")) | {"description": "x" * MIB, "priority": 9}
     await metastore.call("CreateIndexTemplate", index_template_json=compact(large))
     index_ids = [f"logs-{number}" for number in range(10_000)]
@@ -277,7 +281,7 @@ async def test_response_amplification_is_limited(node: NodeProcess, metastore: M
     ],
 )
 async def test_other_services_reject_large_requests(
-    metastore: Metastore, path: str, compression: grpc.Compression
+    metastore: MetastoreDriver, path: str, compression: grpc.Compression
 ) -> None:
     with pytest.raises(grpc.aio.AioRpcError, match="limit of 16384 bytes"):
         await metastore.channel.unary_unary(path)(b"\x0a\x00" * 10_000, compression=compression)

@@ -1,4 +1,4 @@
-"""Identifiers and JSON documents of Quickwit's metastore, as its callers send them."""
+"""Builders for the identifiers and JSON documents that Quickwit sends to its metastore."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ ULID_TEXT = "01K33Z58DJRFAEBXG730MKMJTW"
 ULID = bytes.fromhex("0198c7f2a1b2c3d4e5f60718293a4b5c")
 DOC_MAPPING_UID = common_pb2.DocMappingUid(doc_mapping_uid=ULID)
 CREATED = 1_700_000_000
-EPOCH = datetime.fromisoformat("1970-01-01 00:00:00")  # columns have no zone
+EPOCH = datetime.fromisoformat("1970-01-01 00:00:00")  # Timestamp columns have no time zone.
 
 
 def compact(value: object) -> str:
-    """Return compact JSON, as Quickwit writes it."""
+    """Serialize a value as JSON without whitespace, like Quickwit."""
     return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
 
@@ -32,13 +32,14 @@ def compact(value: object) -> str:
 
 
 def uid_text(uid: common_pb2.IndexUid) -> str:
-    """Return `<index_id>:<ULID>`; an absent incarnation is the nil ULID."""
+    """Convert a UID message to `<index_id>:<ULID>`, independently of the code under test."""
     number = int.from_bytes(uid.incarnation_id, "big")
-    return f"{uid.index_id}:{''.join(_ALPHABET[number >> 5 * n & 31] for n in range(25, -1, -1))}"
+    digits = [_ALPHABET[(number >> shift) % 32] for shift in range(125, -1, -5)]
+    return f"{uid.index_id}:{''.join(digits)}"
 
 
 def uid_message(text: str) -> common_pb2.IndexUid:
-    """Return the wire form of `<index_id>:<ULID>`."""
+    """Convert `<index_id>:<ULID>` to a UID message."""
     index_id, _, ulid = text.partition(":")
     number = 0
     for character in ulid:
@@ -47,12 +48,12 @@ def uid_message(text: str) -> common_pb2.IndexUid:
 
 
 def unknown_uid(index_id: str = "web-logs") -> common_pb2.IndexUid:
-    """Return a UID that no index has, also where there is one of that ID."""
+    """Return a UID that does not exist, even if an index with this ID does."""
     return common_pb2.IndexUid(index_id=index_id, incarnation_id=ULID)
 
 
 def shard_ids(*texts: str) -> list[ingest_pb2.ShardId]:
-    """Return shard IDs."""
+    """Convert strings to shard ID messages."""
     return [ingest_pb2.ShardId(shard_id=text.encode()) for text in texts]
 
 
@@ -65,7 +66,7 @@ def index_config(index_id: str = "web-logs", **changes: Any) -> Document:
     return {**config, "index_id": index_id, **changes}
 
 
-# The index of `old_metadata`.
+# The index UID in the documents that `old_metadata` returns.
 OLD_LOGS_UID = "old-logs:01HQ2W3E4R5T6Y7Q8A9S0D1F2G"
 
 
@@ -79,7 +80,7 @@ def old_metadata(version: str) -> Document:
 def source_config(
     source_id: str = "kafka-a", source_type: str = "kafka", **changes: Any
 ) -> Document:
-    """Return a complete source config; only `ingest` keeps its positions in shards."""
+    """Return a complete source config."""
     params: Document = {
         "kafka": {"params": {"topic": "orders", "client_params": {"bootstrap.servers": "k:9092"}}},
         "file": {"params": {"filepath": "s3://acme/logs.json"}},
@@ -98,7 +99,7 @@ def source_config(
     }
 
 
-# A source that keeps its positions in the index, and one that keeps them in shards.
+# VOID stores its positions in the index metadata, and INGEST in the `shards` table.
 VOID = source_config("source", "void")
 INGEST = source_config("source", "ingest")
 
@@ -107,7 +108,7 @@ INGEST = source_config("source", "ingest")
 
 
 def split_metadata(split_id: str, **changes: Any) -> Document:
-    """Return the complete metadata of a split. Its index is that of the request."""
+    """Return complete split metadata. StageSplits overrides the index UID."""
     return {
         "version": "0.9",
         "split_id": split_id,
@@ -133,20 +134,22 @@ _ALIASES = {"size_in_bytes": "uncompressed_docs_size_in_bytes", "index_id": "ind
 _DEFAULTS = {"source_id": "unknown", "node_id": "unknown", "doc_mapping_uid": NIL_ULID}
 
 
-def as_clients_read(listed: Document) -> Document:
-    """Return a listed split as Quickwit's clients read it, whatever version wrote it.
+def deserialize_like_quickwit(listed: Document) -> Document:
+    """Normalize a listed split the way Quickwit does when deserializing it.
 
-    Keys by their present names, with defaults for those that are missing, without unknown ones.
+    Legacy keys are renamed, missing keys get their defaults, and unknown keys are dropped.
     """
     renamed = {_ALIASES.get(key, key): value for key, value in listed.items()}
-    assert len(renamed) == len(listed), "a key and its alias are an error for clients"
-    known = {**split_metadata(""), **_DEFAULTS, "version": "", "split_state": ""}
-    known |= {"update_timestamp": None, "publish_timestamp": None}
-    return {key: renamed.get(key, default) for key, default in known.items()} | {"version": "0.9"}
+    assert len(renamed) == len(listed), "Quickwit rejects a key combined with its alias"
+    defaults = {**split_metadata(""), **_DEFAULTS, "version": "", "split_state": ""}
+    defaults |= {"update_timestamp": None, "publish_timestamp": None}
+    return {key: renamed.get(key, default) for key, default in defaults.items()} | {
+        "version": "0.9"
+    }
 
 
 def immature(milliseconds: int) -> Document:
-    """Return the maturity of a split that matures so long after its creation."""
+    """Return the maturity of a split with the given maturation period."""
     return {"type": "immature", "maturation_period_millis": milliseconds}
 
 
@@ -154,7 +157,7 @@ OPEN_RANGE = {"start": "Unbounded", "end": "Unbounded"}
 
 
 def split_query(**filters: Any) -> Document:
-    """Return a `ListSplitsQuery`, complete as clients send it."""
+    """Return a complete `ListSplitsQuery` that applies only the given filters."""
     return {
         "index_uids": None,
         "node_id": None,
@@ -176,7 +179,7 @@ def split_query(**filters: Any) -> Document:
 
 
 def tag(text: str, is_present: bool = True) -> Document:
-    """Return the filter for splits that have a tag, or have it not."""
+    """Return a filter that requires a tag to be present or absent."""
     return {"Tag": {"is_present": is_present, "tag": text}}
 
 
@@ -187,16 +190,18 @@ def terms_filter(field: str, values: Iterable[object], operator: str = "Or") -> 
 
 
 def delta(
-    source_id: str, positions: dict[str, tuple[str, str]] | None = None, **more: tuple[str, str]
+    source_id: str,
+    positions: dict[str, tuple[str, str]] | None = None,
+    **named_positions: tuple[str, str],
 ) -> str:
-    """Return a checkpoint delta as JSON: partition -> (from, to)."""
-    moved = {**(positions or {}), **more}
-    partitions = {key: {"from": start, "to": end} for key, (start, end) in moved.items()}
+    """Return checkpoint delta JSON, given a `(from, to)` pair for each partition."""
+    ranges = {**(positions or {}), **named_positions}
+    partitions = {key: {"from": start, "to": end} for key, (start, end) in ranges.items()}
     return compact({"source_id": source_id, "source_delta": {"per_partition": partitions}})
 
 
 def offset(number: int) -> str:
-    """Return a position as sources with numeric offsets write it."""
+    """Format a numeric offset as a checkpoint position."""
     return f"{number:020}"
 
 
@@ -227,7 +232,7 @@ def parquet_split(split_id: str, index_uid: str, **changes: Any) -> Document:
 
 
 def parquet_query(index_uid: str, **filters: Any) -> Document:
-    """Return a `ListParquetSplitsQuery`, complete as clients send it."""
+    """Return a complete `ListParquetSplitsQuery` that applies only the given filters."""
     return {
         "index_uid": index_uid,
         "split_states": [],

@@ -1,6 +1,6 @@
-"""A metastore as its callers see it: gRPC calls to an address, and SQL to look behind them.
+"""A black-box test driver that calls a metastore over gRPC and inspects its database with SQL.
 
-Nothing here is code of `proxy` but the protobuf messages, so that any metastore can be called.
+It imports only the protobuf messages from `proxy`, so it works with any implementation.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ METHODS = pb.DESCRIPTOR.services_by_name["MetastoreService"].methods_by_name
 CHANNEL_OPTIONS = (
     ("grpc.max_receive_message_length", 20 * 1024 * 1024),
     ("grpc.max_send_message_length", -1),
-    # A node that was restarted is called again as soon as it listens.
+    # Reconnect quickly after a node restarts.
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 200),
 )
@@ -61,14 +61,14 @@ CODES = {
     "TooManyRequests": grpc.StatusCode.RESOURCE_EXHAUSTED,
     "Unavailable": grpc.StatusCode.UNAVAILABLE,
 }
-# After these a caller cannot know whether a write has happened.
+# Errors after which the caller cannot tell whether a write was committed.
 UNCERTAIN = {"Connection", "Db", "Internal", "Io", "Timeout", "Unavailable"}
 
 
 class CallError(Exception):
-    """The error of a call, decoded from `qw-error-bin` as Quickwit's clients do.
+    """A failed call, decoded from `qw-error-bin` as in Quickwit's client.
 
-    `variant` is empty for an error without that metadata: one of the gRPC library.
+    `variant` is empty for errors that gRPC itself generated, which lack that metadata.
     """
 
     def __init__(self, error: grpc.aio.AioRpcError) -> None:
@@ -87,7 +87,7 @@ class CallError(Exception):
 
     @property
     def entity(self) -> Any:
-        """What the error is about, as on the wire; the IDs of splits in ascending order."""
+        """The error's entity in wire format, with split IDs sorted."""
         if self.variant == "FailedPrecondition":
             entity = self.content["entity"]
         elif self.variant in ("AlreadyExists", "NotFound", "InvalidPublishToken"):
@@ -113,14 +113,14 @@ def checkpoint_delta(source_id: str, index_id: str = "web-logs") -> Document:
 
 
 def splits(*split_ids: str) -> Document:
-    """Return the entity of splits, whose order and repetition have no meaning."""
-    return {"splits": {"split_ids": sorted({*split_ids})}}
+    """Return the entity of a set of splits, sorted and deduplicated for comparison."""
+    return {"splits": {"split_ids": sorted(set(split_ids))}}
 
 
-def _object(pairs: list[tuple[str, Any]]) -> Document:
-    found = dict(pairs)
-    assert len(found) == len(pairs), "a key twice is an error for clients"
-    return found
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> Document:
+    document = dict(pairs)
+    assert len(document) == len(pairs), "Quickwit rejects duplicate keys"
+    return document
 
 
 _TABLES = [
@@ -133,23 +133,23 @@ _TABLES = [
     "sketch_splits",
     "kv",
 ]
-# Place and writer of each row version as well, so that rewriting a row with the same is seen.
-_IMAGE = " UNION ALL ".join(
+# Including ctid and xmin reveals updates that leave a row's content unchanged.
+_SNAPSHOT_SQL = " UNION ALL ".join(
     f"SELECT '{table}', string_agg(concat_ws(' ', t.ctid, t.xmin, t), E'\\n' ORDER BY t.ctid)"
     f" FROM {table} AS t {'WHERE key = $1' if table == 'kv' else ''}"
     for table in _TABLES
 )
 
 
-class Metastore:
-    """One node by gRPC, and its database by SQL."""
+class MetastoreDriver:
+    """A gRPC channel to one node, paired with a connection to its database."""
 
     def __init__(self, channel: grpc.aio.Channel, sql: asyncpg.Connection[Any]) -> None:
         self.channel = channel
         self.sql = sql
 
     async def call(self, rpc: str, request: Message | None = None, /, **fields: Any) -> Any:
-        """Make a unary call, with a message or with the fields of one. `CallError` on an error."""
+        """Make a unary call with a request message or its fields. Failures raise `CallError`."""
         method = METHODS[rpc]
         message = request or GetMessageClass(method.input_type)(**fields)
         try:
@@ -162,7 +162,7 @@ class Metastore:
             raise CallError(error) from error
 
     async def send(self, rpc: str, request: bytes) -> None:
-        """Make any call with the bytes of a request, and read the answer to its end."""
+        """Send a serialized request to any RPC and discard the response."""
         path = f"/{SERVICE}/{rpc}"
         try:
             if METHODS[rpc].server_streaming:
@@ -174,7 +174,7 @@ class Metastore:
             raise CallError(error) from error
 
     async def stream(self, query: str) -> AsyncGenerator[list[Document], None]:
-        """Call ListSplits; yield the splits of each message."""
+        """Call ListSplits and yield the splits in each message."""
         call = self.channel.unary_stream(
             f"/{SERVICE}/ListSplits",
             request_serializer=pb.ListSplitsRequest.SerializeToString,
@@ -182,27 +182,29 @@ class Metastore:
         )(pb.ListSplitsRequest(query_json=query), timeout=60)
         try:
             async for message in call:
-                yield json.loads(message.splits_serialized_json, object_pairs_hook=_object)
+                yield json.loads(
+                    message.splits_serialized_json, object_pairs_hook=_reject_duplicate_keys
+                )
         except grpc.aio.AioRpcError as error:
             raise CallError(error) from error
         finally:
             call.cancel()
 
-    # What calls do to the database
+    # Database assertions
 
-    async def image(self) -> dict[str, str]:
-        """Return all rows of all tables as text, with the version of each."""
-        return {row[0]: row[1] for row in await self.sql.fetch(_IMAGE, "cluster_identity")}
+    async def snapshot(self) -> dict[str, str]:
+        """Return the content and row versions of every table as text."""
+        return {row[0]: row[1] for row in await self.sql.fetch(_SNAPSHOT_SQL, "cluster_identity")}
 
     @asynccontextmanager
-    async def writes_nothing(self) -> AsyncIterator[None]:
-        """Check that the calls within write no row, not even with the same content."""
-        before = await self.image()
+    async def assert_no_writes(self) -> AsyncIterator[None]:
+        """Assert that the block writes no rows, not even with identical content."""
+        before = await self.snapshot()
         yield
-        assert await self.image() == before
+        assert await self.snapshot() == before
 
     @asynccontextmanager
-    async def refuses(
+    async def assert_rejected(
         self,
         variant: str | None,
         entity: Document | None = None,
@@ -210,12 +212,15 @@ class Metastore:
         *,
         writes: bool = False,
     ) -> AsyncIterator[None]:
-        """Check that the call within fails as it should, and unless `writes` changes no table.
+        """Assert that the block raises a matching `CallError`.
 
-        Without a variant any will do that tells the caller that nothing was written. `message` is a
-        part of the status message, which holds all that the error says.
+        Args:
+            variant: The expected variant, or None for any that guarantees nothing was written.
+            entity: The expected entity, if it should be checked.
+            message: A substring of the status message.
+            writes: Whether the failed call is allowed to modify the database.
         """
-        before = await self.image()
+        before = await self.snapshot()
         with pytest.raises(CallError) as caught:
             yield
         error = caught.value
@@ -224,16 +229,16 @@ class Metastore:
         if entity is not None:
             assert error.entity == entity
         assert message in error.text, error
-        assert writes or await self.image() == before
+        assert writes or await self.snapshot() == before
 
     async def wait_for_locks(self, count: int = 1) -> None:
-        """Wait until so many statements wait for a lock."""
+        """Wait until exactly `count` statements are blocked on locks."""
         query = (
             "SELECT count(*) FROM pg_stat_activity"
             " WHERE datname = current_database() AND wait_event_type = 'Lock'"
         )
         async with asyncio.timeout(10):
-            while count != await self.sql.fetchval(query):  # noqa: ASYNC110 - of another process
+            while count != await self.sql.fetchval(query):  # noqa: ASYNC110 - no event to await
                 await asyncio.sleep(0.01)
 
     # Indexes
@@ -250,16 +255,16 @@ class Metastore:
         uid: common_pb2.IndexUid = response.index_uid
         return uid
 
-    async def metadata(self, **name: Any) -> Document:
+    async def metadata(self, **key: Any) -> Document:
         """Return an index's metadata, by `index_id` or `index_uid`."""
-        response = await self.call("IndexMetadata", **(name or {"index_id": "web-logs"}))
+        response = await self.call("IndexMetadata", **(key or {"index_id": "web-logs"}))
         document: Document = json.loads(response.index_metadata_serialized_json)
         return document
 
-    async def put_index(
+    async def insert_index(
         self, metadata: Document | str, uid: str = OLD_LOGS_UID, *, created: int = 42
     ) -> common_pb2.IndexUid:
-        """Insert the row of an index as another version may have left it."""
+        """Insert an index row directly, for example in an older format."""
         await self.sql.execute(
             "INSERT INTO indexes (index_uid, index_id, index_metadata_json, create_timestamp)"
             " VALUES ($1, $2, $3, to_timestamp($4::bigint) + interval '0.9 s')",
@@ -294,7 +299,7 @@ class Metastore:
         checkpoint: str | None = None,
         token: str | None = None,
     ) -> None:
-        """Publish splits, with a checkpoint delta where one is given."""
+        """Publish splits, optionally with a checkpoint delta."""
         await self.call(
             "PublishSplits",
             index_uid=uid,
@@ -307,7 +312,9 @@ class Metastore:
     async def stage_and_publish(self, uid: common_pb2.IndexUid, *items: str | Document) -> None:
         """Stage and publish splits given by ID or by document."""
         await self.stage(uid, *items)
-        await self.publish(uid, *(x if isinstance(x, str) else x["split_id"] for x in items))
+        await self.publish(
+            uid, *(split if isinstance(split, str) else split["split_id"] for split in items)
+        )
 
     async def mark(self, uid: common_pb2.IndexUid, *split_ids: str) -> None:
         """Mark splits for deletion."""
@@ -324,24 +331,24 @@ class Metastore:
         )
 
     async def list_splits(self, **filters: Any) -> list[Document]:
-        """Return the splits that a query finds, in the order of the answer."""
+        """Return the matching splits in response order."""
         return [
-            item async for items in self.stream(compact(split_query(**filters))) for item in items
+            split async for batch in self.stream(compact(split_query(**filters))) for split in batch
         ]
 
     async def split_ids(self, **filters: Any) -> list[str]:
-        """Return the IDs that a query finds, in the order of the answer."""
-        return [item["split_id"] for item in await self.list_splits(**filters)]
+        """Return the IDs of the matching splits in response order."""
+        return [split["split_id"] for split in await self.list_splits(**filters)]
 
     async def now(self) -> datetime:
-        """Return the time of the database, in UTC without a zone, as its columns have it."""
+        """Return the database's current time as naive UTC, like its timestamp columns."""
         now = await self.sql.fetchval("SELECT clock_timestamp() AT TIME ZONE 'UTC'")
         assert isinstance(now, datetime)
         return now
 
     # Shards
 
-    async def put_shard(
+    async def insert_shard(
         self,
         uid: common_pb2.IndexUid,
         shard_id: str,
@@ -371,7 +378,7 @@ class Metastore:
         )
 
     async def shards(self) -> dict[str, tuple[str, str]]:
-        """Return position and state of every shard in the database."""
+        """Return the position and state of every shard, by shard ID."""
         rows = await self.sql.fetch(
             "SELECT shard_id, publish_position_inclusive, shard_state::text FROM shards ORDER BY 1"
         )
@@ -385,14 +392,14 @@ class Metastore:
         return {row[0]: row[1] for row in rows}
 
     async def row(self, table: str, **key: str) -> Document:
-        """Return all columns of the one row with a value in a column, or of the only row."""
+        """Return the only row of a table, optionally filtered by one column."""
         where = "".join(f" WHERE {column} = $1" for column in key)
         (row,) = await self.sql.fetch(f"SELECT * FROM {table}{where}", *key.values())
         return dict(row)
 
 
 def unpack(blob: bytes) -> list[Document]:
-    """Return the index metadata in a compressed answer, by UID."""
+    """Decompress a list of index metadata and sort it by UID."""
     text = zstandard.ZstdDecompressor().decompressobj().decompress(blob)
     documents: list[Document] = json.loads(text)
     return sorted(documents, key=lambda document: str(document["index_uid"]))
@@ -404,26 +411,26 @@ DECLARE
     tables regclass[] := ARRAY(
         SELECT format('%I.%I', schemaname, tablename)::regclass
         FROM pg_tables WHERE schemaname = 'public' AND tablename <> '_sqlx_migrations'
-        -- Other tables refer to the indexes, and one of them does not cascade.
+        -- Empty `indexes` last, because one foreign key to it does not cascade.
         ORDER BY tablename = 'indexes'
     );
-    named regclass;
+    relation regclass;
 BEGIN
-    FOREACH named IN ARRAY tables LOOP
-        -- Deleting a few rows is many times faster than making new files; many rows it is not.
-        IF pg_total_relation_size(named) > 4000000 THEN
-            EXECUTE format('TRUNCATE %s CASCADE', named);
+    FOREACH relation IN ARRAY tables LOOP
+        -- DELETE is much faster than TRUNCATE, except on large tables.
+        IF pg_total_relation_size(relation) > 4000000 THEN
+            EXECUTE format('TRUNCATE %s CASCADE', relation);
         ELSE
-            EXECUTE format('DELETE FROM %s', named);
+            EXECUTE format('DELETE FROM %s', relation);
         END IF;
     END LOOP;
-    FOR named IN SELECT format('%I.%I', schemaname, sequencename) FROM pg_sequences LOOP
-        PERFORM setval(named, 1, false);
+    FOR relation IN SELECT format('%I.%I', schemaname, sequencename) FROM pg_sequences LOOP
+        PERFORM setval(relation, 1, false);
     END LOOP;
 END $$
 """
 
 
 async def empty_tables(connection: asyncpg.Connection[Any]) -> None:
-    """Empty all tables but the record of migrations, and restart the sequences."""
+    """Empty all tables except the migration history, and reset the sequences."""
     await connection.execute(_EMPTY_TABLES)

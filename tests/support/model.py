@@ -1,6 +1,6 @@
-"""A metastore in a few plain structures: what a real one must answer to any calls.
+"""An in-memory reference model of the metastore, used as a test oracle.
 
-It says what happens, not how. Times are the numbers of the calls that set them.
+Timestamps are logical: each one is the sequence number of the call that set it.
 """
 
 from __future__ import annotations
@@ -23,14 +23,16 @@ from tests.support.metastore import checkpoint_delta, index, source, splits
 
 STATES = ("Staged", "Published", "MarkedForDeletion")
 FAMILIES = ("Metrics", "Sketch")
-DONE = pb.EmptyResponse()
+EMPTY_RESPONSE = pb.EmptyResponse()
 
 
-class Refusal(Exception):
-    """An error that the metastore must answer with: its variant, and what it may be about.
+class ExpectedError(Exception):
+    """An error that the metastore is expected to return.
 
-    There are several entities where the order of evaluation is left open, and none for variants
-    without an entity.
+    Attributes:
+        variant: The name of the error variant.
+        entities: The acceptable entities. There are several if the evaluation order is unspecified,
+            and none if the variant has no entity.
     """
 
     def __init__(self, variant: str, *entities: Document) -> None:
@@ -40,8 +42,8 @@ class Refusal(Exception):
 
 
 @dataclass
-class Split:
-    """A split of any kind: its document as staged, its state, and the times of its changes."""
+class ModelSplit:
+    """A split of any kind, with its staged document, state and timestamps."""
 
     index_uid: str
     document: Document
@@ -52,59 +54,65 @@ class Split:
 
     @property
     def key(self) -> tuple[str, str]:
-        """What splits are sorted by."""
+        """The primary key: index UID and split ID."""
         return self.index_uid, self.document["split_id"]
 
 
-def rank(position: str) -> tuple[int, str]:
-    """Return the key by which positions are ordered."""
+def position_key(position: str) -> tuple[int, str]:
+    """Return the sort key of a checkpoint position."""
+    if position == "":
+        return 0, position
     if not position.startswith("~"):
-        return int(position != ""), position
-    return 2 + (position != "~"), position
+        return 1, position
+    if position == "~":
+        return 2, position
+    return 3, position
 
 
-def snake(rpc: str) -> str:
-    """Return the name of the method for an RPC."""
+def snake_case(rpc: str) -> str:
+    """Convert an RPC name to snake_case case."""
     return re.sub("(?<!^)(?=[A-Z])", "_", rpc).lower()
 
 
 def is_like(text: str, pattern: str) -> bool:
-    """Whether a text matches a pattern: `*` stands for any characters, and `_` for any one."""
+    """Match a pattern in which `*` is any sequence of characters and `_` any single one."""
     return bool(
         re.fullmatch(pattern.replace(".", "[.]").replace("*", ".*").replace("_", "."), text)
     )
 
 
 def tokenizers(mapping: Document) -> list[Document]:
-    """Return the tokenizers of a doc mapping with all their options."""
-    return [{"filters": [], "prefix_only": False, **each} for each in mapping["tokenizers"]]
+    """Return a doc mapping's tokenizers with their defaults filled in."""
+    return [
+        {"filters": [], "prefix_only": False, **tokenizer} for tokenizer in mapping["tokenizers"]
+    ]
 
 
 class Model:
-    """What a metastore holds. The method of an RPC has its name, and returns the answer."""
+    """The state of a metastore, with one method per RPC that returns the expected response."""
 
     def __init__(self) -> None:
         self.now = 0
-        # The metadata of each index by UID; its sources by ID.
+        # Index metadata by UID. Unlike on the wire, `sources` is keyed by source ID.
         self.indexes: dict[str, Document] = {}
-        self.splits: dict[tuple[str, str], Split] = {}
-        self.parquet: dict[str, dict[str, Split]] = {family: {} for family in FAMILIES}
-        # By index, source and shard.
+        self.splits: dict[tuple[str, str], ModelSplit] = {}
+        self.parquet: dict[str, dict[str, ModelSplit]] = {family: {} for family in FAMILIES}
+        # Keyed by index UID, source ID and shard ID.
         self.shards: dict[tuple[str, str, str], ingest_pb2.Shard] = {}
         self.tasks: dict[int, pb.DeleteQuery] = {}
         self.templates: dict[str, Document] = {}
         self._family = ""
 
-    def call(self, rpc: str, request: Any, answer: Any) -> Message:
-        """Return what a call must answer, and keep what it changes.
+    def call(self, rpc: str, request: Any, response: Any) -> Message:
+        """Apply a request and return the expected response.
 
-        What a metastore is free to choose is that of the `answer`: UIDs and opstamps.
+        Server-generated values, namely UIDs and opstamps, are copied from the actual `response`.
         """
         self.now += 1
-        self._answer = answer
+        self._actual_response = response
         self._family = next((family for family in FAMILIES if family in rpc), "")
         name = rpc.replace(self._family, "Parquet") if self._family else rpc
-        result: Message = getattr(self, snake(name))(request)
+        result: Message = getattr(self, snake_case(name))(request)
         return result
 
     # Indexes
@@ -112,26 +120,28 @@ class Model:
     def index(self, uid: common_pb2.IndexUid) -> Document:
         """Return the metadata of an index."""
         if uid_text(uid) not in self.indexes:
-            raise Refusal("NotFound", index(uid.index_id))
+            raise ExpectedError("NotFound", index(uid.index_id))
         return self.indexes[uid_text(uid)]
 
     def _uid_of(self, index_id: str) -> str | None:
         return next((uid for uid in self.indexes if uid.partition(":")[0] == index_id), None)
 
     def _metadata(self, uid: str) -> Document:
-        known = self.indexes[uid]
-        return {**known, "sources": [*known["sources"].values()]}
+        metadata = self.indexes[uid]
+        return {**metadata, "sources": list(metadata["sources"].values())}
 
     def create_index(self, request: pb.CreateIndexRequest) -> Message:
         config = json.loads(request.index_config_json)
         sources: dict[str, Document] = {}
-        for each in map(json.loads, request.source_configs_json):
-            if each["source_id"] in sources:
-                raise Refusal("AlreadyExists", source(each["source_id"], config["index_id"]))
-            sources[each["source_id"]] = each
+        for source_config in map(json.loads, request.source_configs_json):
+            if source_config["source_id"] in sources:
+                raise ExpectedError(
+                    "AlreadyExists", source(source_config["source_id"], config["index_id"])
+                )
+            sources[source_config["source_id"]] = source_config
         if self._uid_of(config["index_id"]):
-            raise Refusal("AlreadyExists", index(config["index_id"]))
-        uid = uid_text(self._answer.index_uid)
+            raise ExpectedError("AlreadyExists", index(config["index_id"]))
+        uid = uid_text(self._actual_response.index_uid)
         self.indexes[uid] = {
             "version": "0.9",
             "index_uid": uid,
@@ -144,147 +154,165 @@ class Model:
 
     def update_index(self, request: pb.UpdateIndexRequest) -> Message:
         config = self.index(request.index_uid)["index_config"]
-        new, current = json.loads(request.doc_mapping_json), config["doc_mapping"]
+        new = json.loads(request.doc_mapping_json)
+        current = config["doc_mapping"]
         if new | {"doc_mapping_uid": ""} != current | {"doc_mapping_uid": ""}:
-            kept = tokenizers(new)
+            new_tokenizers = tokenizers(new)
             if (
                 new["doc_mapping_uid"] == current["doc_mapping_uid"]
                 or new["timestamp_field"] != current["timestamp_field"]
-                or any(each not in kept for each in tokenizers(current))
+                or any(tokenizer not in new_tokenizers for tokenizer in tokenizers(current))
             ):
-                raise Refusal("InvalidArgument")
+                raise ExpectedError("InvalidArgument")
             config["doc_mapping"] = new
         for part in ("indexing_settings", "ingest_settings", "search_settings"):
             config[part] = json.loads(getattr(request, f"{part}_json"))
         config["retention"] = json.loads(request.retention_policy_json_opt or "null")
-        return self._found(uid_text(request.index_uid))
+        return self._metadata_response(uid_text(request.index_uid))
 
-    def _found(self, uid: str) -> Message:
+    def _metadata_response(self, uid: str) -> Message:
         text = compact(self._metadata(uid))
         return pb.IndexMetadataResponse(index_metadata_serialized_json=text)
 
     def delete_index(self, request: pb.DeleteIndexRequest) -> Message:
         uid = self.index(request.index_uid)["index_uid"]
         if any(split.index_uid == uid for split in self.parquet["Metrics"].values()):
-            raise Refusal("Db")
+            raise ExpectedError("Db")
         del self.indexes[uid]
         self.splits = {key: split for key, split in self.splits.items() if key[0] != uid}
         self.shards = {key: shard for key, shard in self.shards.items() if key[0] != uid}
-        self.tasks = {n: task for n, task in self.tasks.items() if uid_text(task.index_uid) != uid}
+        self.tasks = {
+            opstamp: task for opstamp, task in self.tasks.items() if uid_text(task.index_uid) != uid
+        }
         sketches = self.parquet["Sketch"].items()
         self.parquet["Sketch"] = {key: split for key, split in sketches if split.index_uid != uid}
-        return DONE
+        return EMPTY_RESPONSE
 
     def index_metadata(self, request: pb.IndexMetadataRequest) -> Message:
         if request.HasField("index_uid"):
-            return self._found(self.index(request.index_uid)["index_uid"])
+            return self._metadata_response(self.index(request.index_uid)["index_uid"])
         if not request.HasField("index_id"):
-            raise Refusal("Internal")
+            raise ExpectedError("Internal")
         uid = self._uid_of(request.index_id)
         if uid is None:
-            raise Refusal("NotFound", index(request.index_id))
-        return self._found(uid)
+            raise ExpectedError("NotFound", index(request.index_id))
+        return self._metadata_response(uid)
 
     def indexes_metadata(self, request: pb.IndexesMetadataRequest) -> Message:
-        answer = pb.IndexesMetadataResponse()
-        found = set()
-        for each in request.subrequests:
-            if each.HasField("index_id"):
-                uid = self._uid_of(each.index_id)
-                failure = pb.IndexMetadataFailure(index_id=each.index_id, reason=1)
-            elif each.HasField("index_uid"):
-                uid = uid_text(each.index_uid)
-                failure = pb.IndexMetadataFailure(index_uid=each.index_uid, reason=1)
+        response = pb.IndexesMetadataResponse()
+        uids = set()
+        for subrequest in request.subrequests:
+            if subrequest.HasField("index_id"):
+                uid = self._uid_of(subrequest.index_id)
+                failure = pb.IndexMetadataFailure(index_id=subrequest.index_id, reason=1)
+            elif subrequest.HasField("index_uid"):
+                uid = uid_text(subrequest.index_uid)
+                failure = pb.IndexMetadataFailure(index_uid=subrequest.index_uid, reason=1)
             else:
-                uid, failure = None, pb.IndexMetadataFailure(reason=2)
+                uid = None
+                failure = pb.IndexMetadataFailure(reason=2)
             if uid in self.indexes:
-                found.add(uid)
+                uids.add(uid)
             else:
-                answer.failures.append(failure)
+                response.failures.append(failure)
         if request.subrequests:
-            answer.indexes_metadata_json_zstd = self._metadata_of(found)
-        return answer
+            response.indexes_metadata_json_zstd = self._metadata_of(uids)
+        return response
 
     def _metadata_of(self, uids: Iterable[Any]) -> bytes:
-        # Not compressed: whoever compares the answers does not care.
+        # Left uncompressed, because the comparison accepts both forms.
         return compact([self._metadata(uid) for uid in uids]).encode()
 
-    def _selected(self, patterns: Iterable[str]) -> list[str]:
-        wanted = [each for each in patterns if each[:1] != "-"]
-        unwanted = [each[1:] for each in patterns if each[:1] == "-"]
-        if "*" in wanted and not unwanted:
-            return [*self.indexes]
-        for each in [*wanted, *unwanted]:
-            is_valid = re.fullmatch(r"[a-zA-Z*][a-zA-Z0-9\-_.*]{0,254}", each) and "**" not in each
-            if not is_valid or ("*" not in each and len(each) < 3):
-                raise Refusal("Internal")
-        if not wanted:
-            raise Refusal("Internal")
+    def _matching_uids(self, patterns: Iterable[str]) -> list[str]:
+        included = [pattern for pattern in patterns if pattern[:1] != "-"]
+        excluded = [pattern[1:] for pattern in patterns if pattern[:1] == "-"]
+        if "*" in included and not excluded:
+            return list(self.indexes)
+        for pattern in [*included, *excluded]:
+            is_valid = (
+                re.fullmatch(r"[a-zA-Z*][a-zA-Z0-9\-_.*]{0,254}", pattern) and "**" not in pattern
+            )
+            if not is_valid or ("*" not in pattern and len(pattern) < 3):
+                raise ExpectedError("Internal")
+        if not included:
+            raise ExpectedError("Internal")
 
-        def has(index_id: str, those: list[str]) -> bool:
-            # Without a star a pattern is an ID.
+        def matches_any(index_id: str, candidates: list[str]) -> bool:
+            # A pattern without a wildcard must match exactly.
             return any(
-                index_id == each or ("*" in each and is_like(index_id, each)) for each in those
+                index_id == pattern or ("*" in pattern and is_like(index_id, pattern))
+                for pattern in candidates
             )
 
         ids = {uid: uid.partition(":")[0] for uid in self.indexes}
-        return [uid for uid, name in ids.items() if has(name, wanted) and not has(name, unwanted)]
+        return [
+            uid
+            for uid, name in ids.items()
+            if matches_any(name, included) and not matches_any(name, excluded)
+        ]
 
     def list_indexes_metadata(self, request: pb.ListIndexesMetadataRequest) -> Message:
-        found = self._metadata_of(self._selected(request.index_id_patterns))
-        return pb.ListIndexesMetadataResponse(indexes_metadata_json_zstd=found)
+        metadata_json = self._metadata_of(self._matching_uids(request.index_id_patterns))
+        return pb.ListIndexesMetadataResponse(indexes_metadata_json_zstd=metadata_json)
 
     def list_index_stats(self, request: pb.ListIndexStatsRequest) -> Message:
-        answer = pb.ListIndexStatsResponse()
-        for uid in self._selected(request.index_id_patterns):
-            stats = answer.index_stats.add(index_uid=uid_message(uid))
-            for state, part in zip(
+        response = pb.ListIndexStatsResponse()
+        for uid in self._matching_uids(request.index_id_patterns):
+            stats = response.index_stats.add(index_uid=uid_message(uid))
+            for state, field in zip(
                 STATES, ("staged", "published", "marked_for_deletion"), strict=True
             ):
-                those = [s for s in self.splits.values() if (s.index_uid, s.state) == (uid, state)]
-                size = sum(split.document["footer_offsets"]["end"] for split in those)
-                counts = pb.SplitStats(num_splits=len(those), total_size_bytes=size)
-                getattr(stats, part).CopyFrom(counts)
-        return answer
+                in_state = [
+                    split
+                    for split in self.splits.values()
+                    if (split.index_uid, split.state) == (uid, state)
+                ]
+                size = sum(split.document["footer_offsets"]["end"] for split in in_state)
+                counts = pb.SplitStats(num_splits=len(in_state), total_size_bytes=size)
+                getattr(stats, field).CopyFrom(counts)
+        return response
 
     # Sources
 
-    def _source(self, uid: common_pb2.IndexUid, source_id: str) -> Document:
-        known = self.index(uid)
-        if source_id not in known["sources"]:
-            raise Refusal("NotFound", source(source_id, uid.index_id))
-        return known
+    def _index_with_source(self, uid: common_pb2.IndexUid, source_id: str) -> Document:
+        metadata = self.index(uid)
+        if source_id not in metadata["sources"]:
+            raise ExpectedError("NotFound", source(source_id, uid.index_id))
+        return metadata
 
     def add_source(self, request: pb.AddSourceRequest) -> Message:
-        known, config = self.index(request.index_uid), json.loads(request.source_config_json)
-        if config["source_id"] in known["sources"]:
-            raise Refusal("AlreadyExists", source(config["source_id"], request.index_uid.index_id))
-        known["sources"][config["source_id"]] = config
-        known["checkpoint"].setdefault(config["source_id"], {})
-        return DONE
+        metadata = self.index(request.index_uid)
+        config = json.loads(request.source_config_json)
+        if config["source_id"] in metadata["sources"]:
+            raise ExpectedError(
+                "AlreadyExists", source(config["source_id"], request.index_uid.index_id)
+            )
+        metadata["sources"][config["source_id"]] = config
+        metadata["checkpoint"].setdefault(config["source_id"], {})
+        return EMPTY_RESPONSE
 
     def update_source(self, request: pb.UpdateSourceRequest) -> Message:
         config = json.loads(request.source_config_json)
-        known = self._source(request.index_uid, config["source_id"])
-        known["sources"][config["source_id"]] = config
-        return DONE
+        metadata = self._index_with_source(request.index_uid, config["source_id"])
+        metadata["sources"][config["source_id"]] = config
+        return EMPTY_RESPONSE
 
     def toggle_source(self, request: pb.ToggleSourceRequest) -> Message:
-        known = self._source(request.index_uid, request.source_id)
-        known["sources"][request.source_id]["enabled"] = request.enable
-        return DONE
+        metadata = self._index_with_source(request.index_uid, request.source_id)
+        metadata["sources"][request.source_id]["enabled"] = request.enable
+        return EMPTY_RESPONSE
 
     def delete_source(self, request: pb.DeleteSourceRequest) -> Message:
-        known = self._source(request.index_uid, request.source_id)
-        del known["sources"][request.source_id]
-        known["checkpoint"].pop(request.source_id, None)
-        gone = (known["index_uid"], request.source_id)
-        self.shards = {key: shard for key, shard in self.shards.items() if key[:2] != gone}
-        return DONE
+        metadata = self._index_with_source(request.index_uid, request.source_id)
+        del metadata["sources"][request.source_id]
+        metadata["checkpoint"].pop(request.source_id, None)
+        source_key = (metadata["index_uid"], request.source_id)
+        self.shards = {key: shard for key, shard in self.shards.items() if key[:2] != source_key}
+        return EMPTY_RESPONSE
 
     def reset_source_checkpoint(self, request: pb.ResetSourceCheckpointRequest) -> Message:
         self.index(request.index_uid)["checkpoint"].pop(request.source_id, None)
-        return DONE
+        return EMPTY_RESPONSE
 
     # Splits
 
@@ -292,196 +320,222 @@ class Model:
         documents = json.loads(request.split_metadata_list_serialized_json)
         uid = uid_text(request.index_uid)
         ids = [document["split_id"] for document in documents]
-        staged = self._staged({key: self.splits.get((uid, key)) for key in ids}, ids)
+        staged = self._stageable_ids({key: self.splits.get((uid, key)) for key in ids}, ids)
         if ids:
             self.index(request.index_uid)
         if len(staged) < len(ids):
-            raise Refusal("FailedPrecondition", splits(*{*ids} - {*staged}))
+            raise ExpectedError("FailedPrecondition", splits(*set(ids) - set(staged)))
         for document in documents:
             document["node_id"] = document["node_id"].partition("/")[0]
-            document["tags"] = sorted({*document["tags"]})
-            split = Split(uid, document | {"index_uid": uid}, self.now, self.now)
+            document["tags"] = sorted(set(document["tags"]))
+            split = ModelSplit(uid, document | {"index_uid": uid}, self.now, self.now)
             self.splits[split.key] = split
-        return DONE
+        return EMPTY_RESPONSE
 
     @staticmethod
-    def _staged(known: dict[str, Split | None], ids: list[str]) -> list[str]:
-        """Return those of the splits that can be staged."""
-        found = [key for key in ids if (split := known[key]) is None or split.state == "Staged"]
-        if len({*found}) < len(found):
-            raise Refusal("Db")
-        return found
+    def _stageable_ids(existing: dict[str, ModelSplit | None], ids: list[str]) -> list[str]:
+        """Return the IDs that are new or still staged."""
+        stageable = [
+            key for key in ids if (split := existing[key]) is None or split.state == "Staged"
+        ]
+        if len(set(stageable)) < len(stageable):
+            raise ExpectedError("Db")
+        return stageable
 
     def publish_splits(self, request: pb.PublishSplitsRequest) -> Message:
         uid = uid_text(request.index_uid)
-        advance = self._advance(request)
-        staged, replaced = {*request.staged_split_ids}, {*request.replaced_split_ids}
-        found = {key: self.splits.get((uid, key)) for key in staged | replaced}
-        missing = [key for key, split in found.items() if split is None]
+        advance = self._prepare_delta(request)
+        staged = set(request.staged_split_ids)
+        replaced = set(request.replaced_split_ids)
+        requested = {key: self.splits.get((uid, key)) for key in staged | replaced}
+        missing = [key for key, split in requested.items() if split is None]
         if missing:
-            raise Refusal("NotFound", splits(*missing))
-        those = {key: split for key, split in found.items() if split is not None}
+            raise ExpectedError("NotFound", splits(*missing))
+        existing = {key: split for key, split in requested.items() if split is not None}
         for ids, state in ((staged, "Staged"), (replaced, "Published")):
-            wrong = [key for key in ids if those[key].state != state]
-            if wrong:
-                raise Refusal("FailedPrecondition", splits(*wrong))
+            in_wrong_state = [key for key in ids if existing[key].state != state]
+            if in_wrong_state:
+                raise ExpectedError("FailedPrecondition", splits(*in_wrong_state))
         advance()
-        for split in those.values():
+        for split in existing.values():
             split.state = "Published" if split.state == "Staged" else "MarkedForDeletion"
-            split.updated = split.published = self.now
-        return DONE
+            split.updated = self.now
+            split.published = self.now
+        return EMPTY_RESPONSE
 
-    def _advance(self, request: Any) -> Callable[[], object]:
-        """Check the checkpoint delta of a publish; return what applies it."""
-        known = self.index(request.index_uid)
+    def _prepare_delta(self, request: Any) -> Callable[[], object]:
+        """Validate a publish request's checkpoint delta, and return a function that applies it."""
+        metadata = self.index(request.index_uid)
         if not request.HasField("index_checkpoint_delta_json_opt"):
             return lambda: None
         delta = json.loads(request.index_checkpoint_delta_json_opt)
-        source_id, moves = delta["source_id"], delta["source_delta"]["per_partition"]
-        config = self._source(request.index_uid, source_id)["sources"][source_id]
+        source_id = delta["source_id"]
+        intervals = delta["source_delta"]["per_partition"]
+        config = self._index_with_source(request.index_uid, source_id)["sources"][source_id]
         if config["source_type"] == "ingest" or "notifications" in (config.get("params") or ()):
-            return self._advance_shards(request, source_id, moves)
-        positions = known["checkpoint"].get(source_id, {})
-        if any(rank(positions.get(key, "")) > rank(move["from"]) for key, move in moves.items()):
+            return self._prepare_shard_delta(request, source_id, intervals)
+        positions = metadata["checkpoint"].get(source_id, {})
+        if any(
+            position_key(positions.get(key, "")) > position_key(interval["from"])
+            for key, interval in intervals.items()
+        ):
             entity = checkpoint_delta(source_id, request.index_uid.index_id)
-            raise Refusal("FailedPrecondition", entity)
-        moved = positions | {key: move["to"] for key, move in moves.items()}
-        return lambda: known["checkpoint"].update({source_id: moved} if moves else {})
+            raise ExpectedError("FailedPrecondition", entity)
+        new_positions = positions | {key: interval["to"] for key, interval in intervals.items()}
+        return lambda: metadata["checkpoint"].update(
+            {source_id: new_positions} if intervals else {}
+        )
 
-    def _advance_shards(
-        self, request: Any, source_id: str, moves: dict[str, dict[str, str]]
+    def _prepare_shard_delta(
+        self, request: Any, source_id: str, intervals: dict[str, dict[str, str]]
     ) -> Callable[[], None]:
         if not request.HasField("publish_token_opt"):
-            raise Refusal("InvalidArgument")
+            raise ExpectedError("InvalidArgument")
         queue = f"{uid_text(request.index_uid)}/{source_id}"
         shards = self.shards_of(request.index_uid, source_id)
-        if not shards.keys() >= moves.keys():
-            raise Refusal("NotFound", {"shard": {"queue_id": queue}})
-        named = {key: shards[key] for key in moves}
+        if not shards.keys() >= intervals.keys():
+            raise ExpectedError("NotFound", {"shard": {"queue_id": queue}})
+        affected = {key: shards[key] for key in intervals}
         token = request.publish_token_opt
-        owned = [key for key, shard in named.items() if shard.HasField("publish_token")]
-        foreign = {key for key in named if key not in owned or named[key].publish_token != token}
-        if foreign:
-            entities = [{"queue_id": f"{queue}/{key}"} for key in foreign]
-            raise Refusal("InvalidPublishToken", *entities)
-        for key, shard in named.items():
-            if rank(shard.publish_position_inclusive.position.decode()) > rank(moves[key]["from"]):
-                raise Refusal("InvalidArgument")
+        with_token = [key for key, shard in affected.items() if shard.HasField("publish_token")]
+        not_owned = {
+            key for key in affected if key not in with_token or affected[key].publish_token != token
+        }
+        if not_owned:
+            entities = [{"queue_id": f"{queue}/{key}"} for key in not_owned]
+            raise ExpectedError("InvalidPublishToken", *entities)
+        for key, shard in affected.items():
+            if position_key(shard.publish_position_inclusive.position.decode()) > position_key(
+                intervals[key]["from"]
+            ):
+                raise ExpectedError("InvalidArgument")
 
         def apply() -> None:
-            for key, shard in named.items():
-                shard.publish_position_inclusive.position = moves[key]["to"].encode()
-                if moves[key]["to"][:1] == "~":
+            for key, shard in affected.items():
+                shard.publish_position_inclusive.position = intervals[key]["to"].encode()
+                if intervals[key]["to"][:1] == "~":
                     shard.shard_state = ingest_pb2.SHARD_STATE_CLOSED
 
         return apply
 
-    def _existing(self, request: Any, *, is_any_incarnation: bool = False) -> list[Split]:
-        """Return the named splits that exist. `NotFound` without any, if the index is missing."""
+    def _existing_splits(
+        self, request: Any, *, is_any_incarnation: bool = False
+    ) -> list[ModelSplit]:
+        """Return the requested splits that exist. If there are none, the index must exist."""
         uid = uid_text(request.index_uid)
-        found = [self.splits[uid, key] for key in {*request.split_ids} if (uid, key) in self.splits]
-        if not found and not (is_any_incarnation and self._uid_of(request.index_uid.index_id)):
+        existing = [
+            self.splits[uid, key] for key in set(request.split_ids) if (uid, key) in self.splits
+        ]
+        if not existing and not (is_any_incarnation and self._uid_of(request.index_uid.index_id)):
             self.index(request.index_uid)
-        return found
+        return existing
 
     def mark_splits_for_deletion(self, request: pb.MarkSplitsForDeletionRequest) -> Message:
-        self._mark(self._existing(request, is_any_incarnation=True))
-        return DONE
+        self._mark(self._existing_splits(request, is_any_incarnation=True))
+        return EMPTY_RESPONSE
 
-    def _mark(self, those: Iterable[Split]) -> None:
-        for split in those:
+    def _mark(self, targets: Iterable[ModelSplit]) -> None:
+        for split in targets:
             if split.state != "MarkedForDeletion":
-                split.state, split.updated = "MarkedForDeletion", self.now
+                split.state = "MarkedForDeletion"
+                split.updated = self.now
 
     def delete_splits(self, request: pb.DeleteSplitsRequest) -> Message:
-        found = self._existing(request)
-        self._check_marked(found)
-        for split in found:
+        targets = self._existing_splits(request)
+        self._check_marked(targets)
+        for split in targets:
             del self.splits[split.key]
-        return DONE
+        return EMPTY_RESPONSE
 
     @staticmethod
-    def _check_marked(those: Iterable[Split]) -> None:
-        kept = [split.key[1] for split in those if split.state != "MarkedForDeletion"]
-        if kept:
-            raise Refusal("FailedPrecondition", splits(*kept))
+    def _check_marked(targets: Iterable[ModelSplit]) -> None:
+        unmarked = [split.key[1] for split in targets if split.state != "MarkedForDeletion"]
+        if unmarked:
+            raise ExpectedError("FailedPrecondition", splits(*unmarked))
 
     def update_splits_delete_opstamp(self, request: pb.UpdateSplitsDeleteOpstampRequest) -> Message:
-        for split in self._existing(request) if request.split_ids else []:
+        for split in self._existing_splits(request) if request.split_ids else []:
             if split.document["delete_opstamp"] != request.delete_opstamp:
-                split.document["delete_opstamp"], split.updated = request.delete_opstamp, self.now
+                split.document["delete_opstamp"] = request.delete_opstamp
+                split.updated = self.now
         return pb.UpdateSplitsDeleteOpstampResponse()
 
     # Metrics and sketch splits
 
     def stage_parquet_splits(self, request: pb.StageMetricsSplitsRequest) -> Message:
-        known = self.parquet[self._family]
+        table = self.parquet[self._family]
         documents = {
-            each["split_id"]: each for each in map(json.loads, request.splits_metadata_json)
+            document["split_id"]: document
+            for document in map(json.loads, request.splits_metadata_json)
         }
         ids = [json.loads(text)["split_id"] for text in request.splits_metadata_json]
-        staged = self._staged({key: known.get(key) for key in ids}, ids)
+        staged = self._stageable_ids({key: table.get(key) for key in ids}, ids)
         for key in staged:
             if documents[key]["index_uid"] not in self.indexes:
-                raise Refusal("NotFound", index(request.index_uid.index_id))
+                raise ExpectedError("NotFound", index(request.index_uid.index_id))
         for key in staged:
-            old = known.get(key)
+            old = table.get(key)
             uid = old.index_uid if old else documents[key]["index_uid"]
-            known[key] = Split(uid, documents[key], old.created if old else self.now, self.now)
+            table[key] = ModelSplit(uid, documents[key], old.created if old else self.now, self.now)
         if len(staged) < len(ids):
-            # The others stay staged.
-            raise Refusal("FailedPrecondition", splits(*{*ids} - {*staged}))
-        return DONE
+            # The remaining splits are staged despite the error.
+            raise ExpectedError("FailedPrecondition", splits(*set(ids) - set(staged)))
+        return EMPTY_RESPONSE
 
     def publish_parquet_splits(self, request: pb.PublishMetricsSplitsRequest) -> Message:
-        advance = self._advance(request)
-        for names, state in (
+        advance = self._prepare_delta(request)
+        for split_ids, state in (
             (request.staged_split_ids, "Staged"),
             (request.replaced_split_ids, "Published"),
         ):
-            those = [
-                split for split in self._existing_parquet(request, names) if split.state == state
+            in_state = [
+                split
+                for split in self._existing_parquet(request, split_ids)
+                if split.state == state
             ]
-            if len(those) < len(names):
+            if len(in_state) < len(split_ids):
                 variant = "NotFound" if state == "Staged" else "FailedPrecondition"
-                raise Refusal(variant, splits(*names))
+                raise ExpectedError(variant, splits(*split_ids))
         advance()
         for split in self._existing_parquet(request, request.replaced_split_ids):
-            split.state, split.updated = "MarkedForDeletion", self.now
+            split.state = "MarkedForDeletion"
+            split.updated = self.now
         for split in self._existing_parquet(request, request.staged_split_ids):
-            split.state, split.updated, split.published = "Published", self.now, self.now
-        return DONE
+            split.state = "Published"
+            split.updated = self.now
+            split.published = self.now
+        return EMPTY_RESPONSE
 
-    def _existing_parquet(self, request: Any, names: Iterable[str]) -> list[Split]:
-        found = [self.parquet[self._family].get(key) for key in {*names}]
+    def _existing_parquet(self, request: Any, split_ids: Iterable[str]) -> list[ModelSplit]:
+        candidates = [self.parquet[self._family].get(key) for key in set(split_ids)]
         uid = uid_text(request.index_uid)
-        return [split for split in found if split is not None and split.index_uid == uid]
+        return [split for split in candidates if split is not None and split.index_uid == uid]
 
     def mark_parquet_splits_for_deletion(self, request: Any) -> Message:
         self._mark(self._existing_parquet(request, request.split_ids))
-        return DONE
+        return EMPTY_RESPONSE
 
     def delete_parquet_splits(self, request: Any) -> Message:
-        found = self._existing_parquet(request, request.split_ids)
-        self._check_marked(found)
-        for split in found:
+        targets = self._existing_parquet(request, request.split_ids)
+        self._check_marked(targets)
+        for split in targets:
             del self.parquet[self._family][split.key[1]]
-        return DONE
+        return EMPTY_RESPONSE
 
     def list_parquet_splits(self, request: Any) -> Message:
         query = json.loads(request.query_json)
-        found = [
+        matches = [
             compact({"state": split.state, "metadata": split.document})
             for _, split in sorted(self.parquet[self._family].items())
-            if is_wanted_parquet(query, split)
+            if matches_parquet_query(query, split)
         ]
-        return pb.ListMetricsSplitsResponse(splits_serialized_json=found[: query["limit"]])
+        return pb.ListMetricsSplitsResponse(splits_serialized_json=matches[: query["limit"]])
 
     # Delete tasks
 
     def create_delete_task(self, request: pb.DeleteQuery) -> Message:
         self.index(request.index_uid)
-        opstamp = self._answer.opstamp
+        opstamp = self._actual_response.opstamp
         assert opstamp > max(self.tasks, default=0)
         self.tasks[opstamp] = request
         return pb.DeleteTask(opstamp=opstamp, delete_query=request)
@@ -504,81 +558,96 @@ class Model:
     # Shards
 
     def open_shards(self, request: pb.OpenShardsRequest) -> Message:
-        answer = pb.OpenShardsResponse()
-        for each in request.subrequests:
-            if uid_text(each.index_uid) not in self.indexes or not each.HasField("doc_mapping_uid"):
-                # Those before it stay open.
-                raise Refusal("Db")
-            key = uid_text(each.index_uid), each.source_id, each.shard_id.shard_id.decode()
+        response = pb.OpenShardsResponse()
+        for subrequest in request.subrequests:
+            if uid_text(subrequest.index_uid) not in self.indexes or not subrequest.HasField(
+                "doc_mapping_uid"
+            ):
+                # Shards from earlier subrequests remain open.
+                raise ExpectedError("Db")
+            key = (
+                uid_text(subrequest.index_uid),
+                subrequest.source_id,
+                subrequest.shard_id.shard_id.decode(),
+            )
             new = ingest_pb2.Shard(
-                index_uid=each.index_uid,
-                source_id=each.source_id,
-                shard_id=each.shard_id,
-                ingester_id=each.ingester_id,
+                index_uid=subrequest.index_uid,
+                source_id=subrequest.source_id,
+                shard_id=subrequest.shard_id,
+                ingester_id=subrequest.ingester_id,
                 shard_state=ingest_pb2.SHARD_STATE_OPEN,
                 publish_position_inclusive=ingest_pb2.Position(),
-                publish_token=each.publish_token if each.HasField("publish_token") else None,
-                doc_mapping_uid=each.doc_mapping_uid,
+                publish_token=subrequest.publish_token
+                if subrequest.HasField("publish_token")
+                else None,
+                doc_mapping_uid=subrequest.doc_mapping_uid,
                 update_timestamp=self.now,
             )
             shard = self.shards.setdefault(key, new)
-            answer.subresponses.add(subrequest_id=each.subrequest_id, open_shard=shard)
-        return answer
+            response.subresponses.add(subrequest_id=subrequest.subrequest_id, open_shard=shard)
+        return response
 
     def acquire_shards(self, request: pb.AcquireShardsRequest) -> Message:
-        answer, token = pb.AcquireShardsResponse(), request.publish_token
-        for shard in self._shards(request, {each.shard_id for each in request.shard_ids}):
-            held = shard.publish_token
-            if not held or "/" in token or "/" in held or held <= token:
+        response = pb.AcquireShardsResponse()
+        token = request.publish_token
+        for shard in self._shards(request, {message.shard_id for message in request.shard_ids}):
+            current_token = shard.publish_token
+            if not current_token or "/" in token or "/" in current_token or current_token <= token:
                 shard.publish_token = token
-                answer.acquired_shards.append(shard)
-        return answer
+                response.acquired_shards.append(shard)
+        return response
 
     def shards_of(self, uid: common_pb2.IndexUid, source_id: str) -> dict[str, ingest_pb2.Shard]:
         """Return the shards of a source by ID."""
-        wanted = uid_text(uid), source_id
-        return {key[2]: shard for key, shard in self.shards.items() if key[:2] == wanted}
+        source_key = uid_text(uid), source_id
+        return {key[2]: shard for key, shard in self.shards.items() if key[:2] == source_key}
 
     def _shards(self, request: Any, ids: set[bytes] | None = None) -> list[ingest_pb2.Shard]:
-        wanted = uid_text(request.index_uid), request.source_id
-        found = [shard for key, shard in sorted(self.shards.items()) if key[:2] == wanted]
-        return [each for each in found if ids is None or each.shard_id.shard_id in ids]
+        source_key = uid_text(request.index_uid), request.source_id
+        shards = [shard for key, shard in sorted(self.shards.items()) if key[:2] == source_key]
+        return [shard for shard in shards if ids is None or shard.shard_id.shard_id in ids]
 
     def delete_shards(self, request: pb.DeleteShardsRequest) -> Message:
-        ids = [each.shard_id for each in request.shard_ids]
-        kept = {
+        ids = [shard_id.shard_id for shard_id in request.shard_ids]
+        retained = {
             shard.shard_id.shard_id
-            for shard in self._shards(request, {*ids})
+            for shard in self._shards(request, set(ids))
             if not request.force and shard.publish_position_inclusive.position[:1] != b"~"
         }
-        for each in {*ids} - kept:
-            self.shards.pop((uid_text(request.index_uid), request.source_id, each.decode()), None)
+        for shard_id in set(ids) - retained:
+            self.shards.pop(
+                (uid_text(request.index_uid), request.source_id, shard_id.decode()), None
+            )
         if not ids:
             return pb.DeleteShardsResponse()
         return pb.DeleteShardsResponse(
             index_uid=request.index_uid,
             source_id=request.source_id,
-            successes=[each for each in request.shard_ids if each.shard_id not in kept],
+            successes=[
+                shard_id for shard_id in request.shard_ids if shard_id.shard_id not in retained
+            ],
             failures=[
-                ingest_pb2.ShardId(shard_id=each) for each in dict.fromkeys(ids) if each in kept
+                ingest_pb2.ShardId(shard_id=shard_id)
+                for shard_id in dict.fromkeys(ids)
+                if shard_id in retained
             ],
         )
 
     def list_shards(self, request: pb.ListShardsRequest) -> Message:
-        answer = pb.ListShardsResponse()
-        # Questions about one source are merged.
+        response = pb.ListShardsResponse()
+        # Subrequests for the same source are merged.
         states: dict[tuple[str, str], set[int]] = {}
-        for each in request.subrequests:
-            states.setdefault((uid_text(each.index_uid), each.source_id), set()).add(
-                each.shard_state
+        for subrequest in request.subrequests:
+            states.setdefault((uid_text(subrequest.index_uid), subrequest.source_id), set()).add(
+                subrequest.shard_state
             )
-        for (uid, source_id), wanted in states.items():
-            named = {"index_uid": uid_message(uid), "source_id": source_id}
-            found = self._shards(pb.ListShardsSubrequest(**named))
-            if wanted <= {*ingest_pb2.ShardState.values()[1:]}:
-                found = [shard for shard in found if shard.shard_state in wanted]
-            answer.subresponses.add(**named, shards=found)
-        return answer
+        for (uid, source_id), requested_states in states.items():
+            source_fields = {"index_uid": uid_message(uid), "source_id": source_id}
+            shards = self._shards(pb.ListShardsSubrequest(**source_fields))
+            if requested_states <= set(ingest_pb2.ShardState.values()[1:]):
+                shards = [shard for shard in shards if shard.shard_state in requested_states]
+            response.subresponses.add(**source_fields, shards=shards)
+        return response
 
     # Templates
 
@@ -586,13 +655,15 @@ class Model:
         template = json.loads(request.index_template_json)
         name = template["template_id"]
         if name in self.templates and not request.overwrite:
-            raise Refusal("AlreadyExists", {"index_template": {"template_id": name}})
+            raise ExpectedError("AlreadyExists", {"index_template": {"template_id": name}})
         self.templates[name] = template | {"text": request.index_template_json}
-        return DONE
+        return EMPTY_RESPONSE
 
     def get_index_template(self, request: pb.GetIndexTemplateRequest) -> Message:
         if request.template_id not in self.templates:
-            raise Refusal("NotFound", {"index_template": {"template_id": request.template_id}})
+            raise ExpectedError(
+                "NotFound", {"index_template": {"template_id": request.template_id}}
+            )
         text = self.templates[request.template_id]["text"]
         return pb.GetIndexTemplateResponse(index_template_json=text)
 
@@ -603,44 +674,50 @@ class Model:
     def delete_index_templates(self, request: pb.DeleteIndexTemplatesRequest) -> Message:
         for name in request.template_ids:
             self.templates.pop(name, None)
-        return DONE
+        return EMPTY_RESPONSE
 
     def find_index_template_matches(self, request: pb.FindIndexTemplateMatchesRequest) -> Message:
-        answer = pb.FindIndexTemplateMatchesResponse()
-        for index_id in sorted({*request.index_ids}):
-            found = []
+        response = pb.FindIndexTemplateMatchesResponse()
+        for index_id in sorted(set(request.index_ids)):
+            matches = []
             for name, template in self.templates.items():
                 patterns = template["index_id_patterns"]
-                excluded = [is_like(index_id, each[1:]) for each in patterns if each[0] == "-"]
-                is_match = any(is_like(index_id, each) for each in patterns if each[0] != "-")
-                # Several exclusions exclude only together.
+                excluded = [
+                    is_like(index_id, pattern[1:]) for pattern in patterns if pattern[0] == "-"
+                ]
+                is_match = any(
+                    is_like(index_id, pattern) for pattern in patterns if pattern[0] != "-"
+                )
+                # An ID is excluded only if it matches every negative pattern.
                 if is_match and not (excluded and all(excluded)):
-                    found.append((-template["priority"], name, template["text"]))
-            if found:
-                _, name, text = min(found)
-                answer.matches.add(index_id=index_id, template_id=name, index_template_json=text)
-        return answer
+                    matches.append((-template["priority"], name, template["text"]))
+            if matches:
+                _, name, text = min(matches)
+                response.matches.add(index_id=index_id, template_id=name, index_template_json=text)
+        return response
 
 
-# Lists of splits. Bounds of times are compared with the times that the model has.
+# Split queries. Timestamp filters apply to the model's logical timestamps.
 
 
-def holds(bound: Any, value: float, included: Callable[[Any, Any], Any]) -> bool:
-    """Whether a bound lets a value through; `included` is `ge` or `le`."""
+def satisfies(bound: Any, value: float, compare: Callable[[Any, Any], Any]) -> bool:
+    """Return whether a value satisfies a bound. `compare` is `operator.ge` or `operator.le`."""
     if bound == "Unbounded":
         return True
     ((kind, limit),) = bound.items()
-    return bool(included(value, limit)) and (kind == "Included" or value != limit)
+    return bool(compare(value, limit)) and (kind == "Included" or value != limit)
 
 
 def within(bounds: Document, start: float, end: float | None = None) -> bool:
-    """Whether a range overlaps the bounds, or a value is in them."""
+    """Return whether a value lies within the bounds, or a range overlaps them."""
     last = start if end is None else end
-    return holds(bounds["start"], last, operator.ge) and holds(bounds["end"], start, operator.le)
+    return satisfies(bounds["start"], last, operator.ge) and satisfies(
+        bounds["end"], start, operator.le
+    )
 
 
 def has_tags(ast: Any, tags: Iterable[str]) -> bool:
-    """Whether a filter on tags holds; without children it does."""
+    """Evaluate a tag filter. An empty `And` or `Or` is true."""
     ((kind, content),) = ast.items()
     if kind == "Tag":
         return (content["tag"] in tags) is bool(content["is_present"])
@@ -648,7 +725,7 @@ def has_tags(ast: Any, tags: Iterable[str]) -> bool:
     return not results or (all(results) if kind == "And" else any(results))
 
 
-def maturity(split: Split) -> int:
+def maturity(split: ModelSplit) -> int:
     """Return when a split becomes mature, in Unix seconds."""
     document = split.document
     created = document["created_at" if "created_at" in document else "create_timestamp"]
@@ -657,8 +734,8 @@ def maturity(split: Split) -> int:
     return 0 if period is None else created + period // 1000
 
 
-def is_mature(bound: Any, split: Split) -> bool:
-    """Whether a split is mature at an included moment, or immature at an excluded one."""
+def matches_maturity(bound: Any, split: ModelSplit) -> bool:
+    """Apply the `mature` filter: `Included` selects mature splits and `Excluded` immature ones."""
     if bound == "Unbounded":
         return True
     ((kind, (year, day, hour, minute, second, _, offset, *_)),) = bound.items()
@@ -667,10 +744,12 @@ def is_mature(bound: Any, split: Split) -> bool:
     return (maturity(split) <= max(moment, 0)) is (kind == "Included")
 
 
-def is_wanted(query: Document, split: Split) -> bool:
-    """Whether a `ListSplitsQuery` finds a split."""
-    document, times = split.document, split.document["time_range"] or {}
-    included, latest = query.get("included_split_ids"), query["max_time_range_end"]
+def matches_query(query: Document, split: ModelSplit) -> bool:
+    """Return whether a split matches a `ListSplitsQuery`."""
+    document = split.document
+    time_range = split.document["time_range"] or {}
+    included = query.get("included_split_ids")
+    latest = query["max_time_range_end"]
     return (
         (query["index_uids"] is None or split.index_uid in query["index_uids"])
         and query["node_id"] in (None, document["node_id"])
@@ -679,18 +758,18 @@ def is_wanted(query: Document, split: Split) -> bool:
         and split.key[1] not in query["excluded_split_ids"]
         and (query["after_split"] is None or split.key > tuple(query["after_split"]))
         and (query["tags"] is None or has_tags(query["tags"], document["tags"]))
-        # A split without a time range is in any, but has no end.
-        and (not times or within(query["time_range"], times["start"], times["end"]))
-        and (latest is None or (bool(times) and times["end"] <= latest))
-        and is_mature(query["mature"], split)
+        # A split without a time range matches any `time_range`, but no `max_time_range_end`.
+        and (not time_range or within(query["time_range"], time_range["start"], time_range["end"]))
+        and (latest is None or (bool(time_range) and time_range["end"] <= latest))
+        and matches_maturity(query["mature"], split)
         and within(query["update_timestamp"], split.updated)
         and within(query["create_timestamp"], split.created)
         and within(query["delete_opstamp"], document["delete_opstamp"])
     )
 
 
-def order(query: Document, split: Split) -> tuple[Any, ...]:
-    """Return the key by which the answer to a `ListSplitsQuery` is sorted."""
+def sort_key(query: Document, split: ModelSplit) -> tuple[Any, ...]:
+    """Return a split's sort key for a `ListSplitsQuery`."""
     keys: dict[str, tuple[Any, ...]] = {
         "None": (),
         # NULL comes last.
@@ -704,20 +783,23 @@ def order(query: Document, split: Split) -> tuple[Any, ...]:
     return keys[query["sort_by"]] + (() if query["offset"] is None else (split.key[1],))
 
 
-def is_wanted_parquet(query: Document, split: Split) -> bool:
-    """Whether a `ListParquetSplitsQuery` finds a split."""
-    document, times = split.document, split.document["time_range"]
-    start, end = times["start_secs"], times["end_secs"]
+def matches_parquet_query(query: Document, split: ModelSplit) -> bool:
+    """Return whether a split matches a `ListParquetSplitsQuery`."""
+    document = split.document
+    time_range = split.document["time_range"]
+    start = time_range["start_secs"]
+    end = time_range["end_secs"]
     if query["sort_fields"] is not None:
         if document.get("window_start") is None and query["time_range"] != OPEN_RANGE:
             return False
         start = document.get("window_start", 0)
         end = start + document["window_duration_secs"]
-    names, latest = query["metric_names"], query["max_time_range_end"]
+    names = query["metric_names"]
+    latest = query["max_time_range_end"]
     return (
         query["index_uid"] == split.index_uid
         and (not query["split_states"] or split.state in query["split_states"])
-        and (not names or not {*names}.isdisjoint(document["metric_names"]))
+        and (not names or not set(names).isdisjoint(document["metric_names"]))
         and all(
             query[f"tag_{key}"] in (None, *document["low_cardinality_tags"].get(key, ()))
             for key in ("service", "env", "datacenter", "region", "host")
@@ -725,9 +807,9 @@ def is_wanted_parquet(query: Document, split: Split) -> bool:
         and query["sort_fields"] in (None, document["sort_fields"])
         and (query["after_split_id"] is None or split.key[1] > query["after_split_id"])
         and within(query["time_range"], start, end)
-        and (latest is None or times["end_secs"] <= latest)
-        and is_mature(query["mature"], split)
-        # In whole seconds, the nearest.
+        and (latest is None or time_range["end_secs"] <= latest)
+        and matches_maturity(query["mature"], split)
+        # Timestamps are rounded to the nearest second.
         and within(query["update_timestamp"], int(split.updated + 0.5))
         and within(query["create_timestamp"], int(split.created + 0.5))
         and within(query["delete_opstamp"], 0)

@@ -39,7 +39,7 @@ Global___ShardState: _TypeAlias = ShardState  # noqa: Y015
 
 @_typing.final
 class Position(_message.Message):
-    """UTF-8 text; the empty position is the beginning, a leading `~` the end of the shard."""
+    """UTF-8 text. An empty position is the beginning of the shard, and a leading `~` marks its end."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -1,4 +1,4 @@
-"""Splits for the tests of this package: rows made by the database, and lists of them."""
+"""Helpers for inserting and listing splits in bulk."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from tests.support.documents import ULID_TEXT, Document, compact, split_metadata
 UID = f"web-logs:{ULID_TEXT}"
 
 
-def numbered(count: int) -> list[str]:
-    """Return so many split IDs, in ascending order."""
+def numbered_ids(count: int) -> list[str]:
+    """Return `count` split IDs in ascending order."""
     return [f"{number:07}" for number in range(count)]
 
 
-async def fill(
+async def insert_splits(
     database: Database, split_ids: list[str], state: str = "Published", **metadata: Any
 ) -> None:
-    """Insert an index with splits that are alike but for their IDs."""
+    """Insert an index with splits that differ only in their IDs."""
     await database.execute(
         "INSERT INTO indexes (index_uid, index_id, index_metadata_json)"
         " VALUES ($1, 'web-logs', '{}')",
@@ -39,23 +39,16 @@ async def fill(
 
 
 def list_request(**filters: Any) -> pb.ListSplitsRequest:
-    """Return a request for a list of splits."""
+    """Return a ListSplits request with the given filters."""
     return pb.ListSplitsRequest(query_json=compact(split_query(**filters)))
 
 
-def splits_in(message: bytes, **options: Any) -> Any:
-    """Return the splits in a serialized message. `options` are those of `json.loads`."""
+def decode_splits(message: bytes, **options: Any) -> Any:
+    """Decode the splits in a serialized response, passing `options` to `json.loads`."""
     return json.loads(pb.ListSplitsResponse.FromString(message).splits_serialized_json, **options)
 
 
-async def listed(database: Database, **filters: Any) -> list[Document]:
-    """Return the splits that a query finds, in the order of the answer."""
+async def collect_splits(database: Database, **filters: Any) -> list[Document]:
+    """Return the matching splits in response order."""
     async with aclosing(list_splits(database, list_request(**filters))) as messages:
-        return [split async for each in messages for split in splits_in(each)]
-
-
-async def states(database: Database) -> dict[str, str]:
-    """Return the state of every split in the database."""
-    return {
-        row[0]: row[1] for row in await database.fetch("SELECT split_id, split_state FROM splits")
-    }
+        return [split async for message in messages for split in decode_splits(message)]

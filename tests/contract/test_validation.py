@@ -1,4 +1,4 @@
-"""Documents that are refused when they are sent, as no node could use them."""
+"""Documents that Quickwit could not read back are rejected when they are submitted."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.documents import (
     split_metadata,
     unknown_uid,
 )
-from tests.support.metastore import Metastore
+from tests.support.metastore import MetastoreDriver
 
 TEMPLATE: Document = {
     "version": "0.9",
@@ -22,7 +22,7 @@ TEMPLATE: Document = {
     "index_id_patterns": ["logs-*"],
     "doc_mapping": {},
 }
-# Wrong values by key; those that are missing are `...`.
+# RPC, field, valid document, expected message, and invalid values by key (`...` omits the key).
 CASES: list[tuple[str, str, Any, str, dict[str, list[Any]]]] = [
     (
         "CreateIndex",
@@ -82,27 +82,34 @@ CASES: list[tuple[str, str, Any, str, dict[str, list[Any]]]] = [
 ]
 
 
-@pytest.mark.parametrize(("rpc", "field", "good", "message", "changes"), CASES)
-async def test_what_is_refused(
-    metastore: Metastore,
+@pytest.mark.parametrize(("rpc", "field", "valid_document", "message", "invalid_values"), CASES)
+async def test_invalid_document_is_rejected(
+    metastore: MetastoreDriver,
     rpc: str,
     field: str,
-    good: Document,
+    valid_document: Document,
     message: str,
-    changes: dict[str, list[Any]],
+    invalid_values: dict[str, list[Any]],
 ) -> None:
     uid = await metastore.create_index("other")
     fields = {} if "Create" in rpc else {"index_uid": uid}
-    for key, value in [(key, value) for key, values in changes.items() for value in values]:
-        document = {name: each for name, each in {**good, key: value}.items() if each is not ...}
+    cases = [(key, value) for key, values in invalid_values.items() for value in values]
+    for key, value in cases:
+        document = {
+            name: member
+            for name, member in {**valid_document, key: value}.items()
+            if member is not ...
+        }
         text = compact([document] if rpc == "StageSplits" else document)
-        async with metastore.refuses(None, message=message):
+        async with metastore.assert_rejected(None, message=message):
             await metastore.call(rpc, **fields, **{field: text})
 
 
-async def test_documents_are_decoded_before_the_index_is_looked_up(metastore: Metastore) -> None:
+async def test_documents_are_decoded_before_the_index_is_looked_up(
+    metastore: MetastoreDriver,
+) -> None:
     uid = unknown_uid()
-    async with metastore.refuses("JsonDeserializeError", message="IndexCheckpointDelta"):
+    async with metastore.assert_rejected("JsonDeserializeError", message="IndexCheckpointDelta"):
         await metastore.publish(uid, "missing", checkpoint='{"source_id":"source"}')
-    async with metastore.refuses("JsonDeserializeError"):
+    async with metastore.assert_rejected("JsonDeserializeError"):
         await metastore.stage_text(uid, "[{}]")

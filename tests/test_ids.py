@@ -1,4 +1,4 @@
-"""ULIDs, index UIDs, identifiers and index ID patterns."""
+"""Validation of ULIDs and index UIDs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ULID = "01J5ZQ3V7Y8M4N6P2R9S0T1VWX"
 @pytest.mark.parametrize(
     "text", ["", ULID[:-1], ULID + "0", "I" + ULID[1:], "L" + ULID[1:], "8" + "0" * 25, "u" * 26]
 )
-def test_other_texts_are_no_ulid(text: str) -> None:
+def test_invalid_ulid_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="ULID"):
         ids.decode_ulid(text)
 
@@ -31,12 +31,12 @@ def test_other_texts_are_no_ulid(text: str) -> None:
         (common_pb2.IndexUid(index_id="a" * 256), "at most 255 characters"),
     ],
 )
-def test_a_malformed_index_uid_is_refused_by_name(uid: common_pb2.IndexUid, reason: str) -> None:
+def test_malformed_index_uid_error_names_the_field(uid: common_pb2.IndexUid, reason: str) -> None:
     with pytest.raises(InvalidArgument, match=reason):
         ids.index_uid_text(uid)
 
 
 @pytest.mark.parametrize("text", ["web-logs", ":" + ULID, "web-logs:", "web-logs:abc"])
-def test_other_texts_are_no_index_uid(text: str) -> None:
+def test_invalid_index_uid_string_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"index UID|ULID"):
         ids.index_uid_message(text)

@@ -28,7 +28,7 @@ METADATA = {
 
 
 async def insert_indexes(database: Database, count: int) -> None:
-    """Insert indexes, the n-th one created n seconds after the epoch."""
+    """Insert `count` indexes, where `index-n` has the creation timestamp n."""
     await database.execute(
         """
         INSERT INTO indexes (index_uid, index_id, index_metadata_json, create_timestamp)
@@ -43,21 +43,21 @@ async def insert_indexes(database: Database, count: int) -> None:
 
 async def list_all(database: Database) -> dict[str, int]:
     """Return the creation time of each index by its ID."""
-    answer = await Metastore(database).unary(
+    response = await Metastore(database).unary(
         RPCS["ListIndexesMetadata"], pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
     )
-    assert isinstance(answer, pb.ListIndexesMetadataResponse)
+    assert isinstance(response, pb.ListIndexesMetadataResponse)
     frame = zstandard.ZstdDecompressor().decompressobj()
-    found = json.loads(frame.decompress(answer.indexes_metadata_json_zstd))
-    return {item["index_config"]["index_id"]: item["create_timestamp"] for item in found}
+    indexes = json.loads(frame.decompress(response.indexes_metadata_json_zstd))
+    return {index["index_config"]["index_id"]: index["create_timestamp"] for index in indexes}
 
 
-async def test_a_long_list_is_complete(database: Database) -> None:
+async def test_long_list_is_complete(database: Database) -> None:
     await insert_indexes(database, 2345)
     assert await list_all(database) == {f"index-{n}": n for n in range(1, 2346)}
 
 
-async def test_a_broken_document_fails_the_list(database: Database) -> None:
+async def test_corrupt_document_fails_the_list(database: Database) -> None:
     await insert_indexes(database, 2345)
     await database.execute(
         "UPDATE indexes SET index_metadata_json = '{' WHERE index_id = 'index-2340'"
@@ -66,7 +66,7 @@ async def test_a_broken_document_fails_the_list(database: Database) -> None:
         await list_all(database)
 
 
-async def test_a_cancelled_list_releases_its_connection(database: Database) -> None:
+async def test_canceled_list_releases_its_connection(database: Database) -> None:
     await insert_indexes(database, 2345)
     async with database.transaction() as other:
         await other.execute("LOCK TABLE indexes")
@@ -78,14 +78,14 @@ async def test_a_cancelled_list_releases_its_connection(database: Database) -> N
     await until(lambda: database.stats().idle == database.stats().open)
 
 
-async def test_patterns_use_the_index_on_ids(database: Database) -> None:
+async def test_patterns_use_an_index_scan(database: Database) -> None:
     await insert_indexes(database, 2345)
     await database.execute("ANALYZE indexes")
     patterns = ["index-1", "index-17*", "other*", "-index-170*"]
     where = IndexPatterns.parse(patterns, "list").to_where_clause()
     sql = f"SELECT index_id FROM indexes WHERE {where.to_sql()}"
-    found = {row["index_id"] for row in await database.fetch(sql, *where.parameters)}
-    assert found == {"index-1", "index-17"} | {f"index-17{n}" for n in range(1, 10)} | {
+    index_ids = {row["index_id"] for row in await database.fetch(sql, *where.parameters)}
+    assert index_ids == {"index-1", "index-17"} | {f"index-17{n}" for n in range(1, 10)} | {
         f"index-17{n}" for n in range(10, 100)
     }
     plan = "\n".join(row[0] for row in await database.fetch(f"EXPLAIN {sql}", *where.parameters))
