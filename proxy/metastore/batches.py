@@ -59,10 +59,15 @@ async def fetch_batches(database: Database, query: DocumentQuery) -> Batches:
     )
     if query.expect_single_batch:
         # Most results are short and take one round trip. For the others this work is discarded.
-        first_batch_sql = statement("batches/first", query=sql, limit=str(BATCH_ROWS + 1))
-        rows = await database.fetch(
-            first_batch_sql, *query.parameters, custom_plan=query.custom_plan
+        # Passing the limit as a parameter leads PostgreSQL to settle on a cached, generic plan.
+        parameters = [*query.parameters, BATCH_ROWS + 1]
+        first_batch_sql = statement(
+            "batches/first",
+            query=sql,
+            materialization="MATERIALIZED" if query.custom_plan else "NOT MATERIALIZED",
+            limit=f"${len(parameters)}",
         )
+        rows = await database.fetch(first_batch_sql, *parameters, custom_plan=query.custom_plan)
         if len(rows) <= BATCH_ROWS:
             yield _without_padding(rows)
             return

@@ -15,6 +15,7 @@ from tests.support.documents import (
     NIL_ULID,
     compact,
     immature,
+    parquet_query,
     parquet_split,
     split_metadata,
     uid_text,
@@ -157,3 +158,33 @@ async def test_prune_shards_by_age_and_count(
     await metastore.call("PruneShards", index_uid=uid, source_id="source", **limits)
     rows = await metastore.sql.fetch("SELECT shard_id FROM shards ORDER BY 1")
     assert [row[0] for row in rows] == [*expected, "other"]
+
+
+async def test_restaging_a_listed_split_discards_its_state(metastore: MetastoreDriver) -> None:
+    uid = await metastore.create_index()
+    await metastore.stage_and_publish(uid, "original")
+    (published,) = await metastore.list_splits()
+    await metastore.stage(uid, published | {"split_id": "copy", "update_timestamp": 1})
+
+    (staged,) = await metastore.list_splits(split_states=["Staged"])
+    assert staged["split_state"] == "Staged"
+    assert staged["publish_timestamp"] is None
+    assert staged["update_timestamp"] >= published["update_timestamp"]
+    row = await metastore.row("splits", split_id="copy")
+    assert "split_state" not in json.loads(row["split_metadata_json"])
+
+
+@pytest.mark.parametrize("family", ["Metrics", "Sketch"])
+async def test_parquet_document_cannot_override_columns(
+    metastore: MetastoreDriver, family: str
+) -> None:
+    uid = await metastore.create_index()
+    document = parquet_split("copy", uid_text(uid), state="Published", update_timestamp=1)
+    await metastore.call(
+        f"Stage{family}Splits", index_uid=uid, splits_metadata_json=[compact(document)]
+    )
+    query = compact(parquet_query(uid_text(uid)))
+    response = await metastore.call(f"List{family}Splits", index_uid=uid, query_json=query)
+    (split,) = map(json.loads, response.splits_serialized_json)
+    assert split["state"] == "Staged"
+    assert split["update_timestamp"] > CREATED

@@ -18,6 +18,7 @@ from proxy.errors import Unavailable
 from proxy.metastore import Metastore
 from proxy.postgres import Database
 from proxy.rpcs import RPCS
+from tests.support.metastore import METHODS
 from tests.support.postgres import Scratch
 from tests.support.requests import fill
 
@@ -43,6 +44,11 @@ async def read_only_session(shared_scratch: Scratch) -> AsyncIterator[Database]:
     await database.close()
 
 
+def test_rpc_table_matches_the_service_definition() -> None:
+    streaming = {name: method.server_streaming for name, method in METHODS.items()}
+    assert {rpc.name: rpc.is_streaming for rpc in RPCS.values()} == streaming
+
+
 @pytest.mark.parametrize("name", RPCS)
 async def test_read_only_session_rejects_exactly_the_writes(
     database: Database, read_only_session: Database, name: str
@@ -51,6 +57,6 @@ async def test_read_only_session_rejects_exactly_the_writes(
     if RPCS[name].is_read:
         assert await call(read_only_session, name, **request) is not None
         return
-    with pytest.raises(Unavailable, match="the primary's database is read-only now") as caught:
+    with pytest.raises(Unavailable, match="the primary database is currently read-only") as caught:
         await call(read_only_session, name, **request)
     assert isinstance(caught.value.__cause__, asyncpg.ReadOnlySQLTransactionError)

@@ -94,6 +94,16 @@ class TestRendering:
     ) -> None:
         assert await self.read(database, document) == LISTED
 
+    @pytest.mark.parametrize("key", ["split_state", "update_timestamp", "publish_timestamp"])
+    @pytest.mark.parametrize(
+        "leading_keys", [(), ("index_uid", "create_timestamp", "delete_opstamp")]
+    )
+    async def test_stored_column_keys_are_not_duplicated(
+        self, database: Database, leading_keys: tuple[str, ...], key: str
+    ) -> None:
+        document = dict.fromkeys(leading_keys) | STORED | {key: "outdated", "tags": []}
+        assert await self.read(database, document) == LISTED | {"tags": []}
+
     async def test_unknown_keys_are_listed(self, database: Database) -> None:
         extra = {"later": {"index_uid": "x", "create_timestamp": 1, "delete_opstamp": 2}}
         assert await self.read(database, STORED | extra) == LISTED | extra
@@ -145,3 +155,28 @@ class TestStream:
         assert all(len(message) <= limit for message in messages)
         split_ids = [split["split_id"] for message in messages for split in decode_splits(message)]
         assert sorted(split_ids) == numbered_ids(300)
+
+    @pytest.mark.parametrize("limit", [None, 2000])
+    async def test_memory_stays_low_when_split_sizes_jump(
+        self, database: Database, limit: int | None
+    ) -> None:
+        split_ids = numbered_ids(2000)
+        await insert_splits(database, split_ids)
+        # The last 600 splits add up to 60 MB.
+        await database.execute(
+            "UPDATE splits SET split_metadata_json ="
+            " replace(split_metadata_json, 'indexer-1', repeat('x', 100000))"
+            " WHERE split_id::int >= 1400"
+        )
+        listed_ids = []
+        tracemalloc.start()
+        try:
+            async for message in list_splits(
+                database, list_request(sort_by="IndexUid", limit=limit)
+            ):
+                listed_ids.extend(split["split_id"] for split in decode_splits(message))
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert listed_ids == split_ids
+        assert peak < 32 * MIB

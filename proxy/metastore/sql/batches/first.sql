@@ -1,5 +1,5 @@
--- Fetch the first rows of a query, using the plan for its full result. Given a plain LIMIT,
+-- Fetch the first rows of a query. MATERIALIZED selects the plan for the full result. Without it,
 -- PostgreSQL may scan the whole table in the hope of finding enough rows early.
-WITH result AS MATERIALIZED ({query})
+WITH result AS {materialization} ({query})
 SELECT * FROM result
-LIMIT {limit}
+LIMIT {limit}::bigint
