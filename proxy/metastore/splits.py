@@ -7,6 +7,7 @@ between RPCs, to match Quickwit.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
@@ -25,6 +26,10 @@ from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 STAGED_STRUCT_NAME: Final = "alloc::vec::Vec<quickwit_metastore::split_metadata::SplitMetadata>"
+
+# Larger StageSplits requests are prepared in a thread, to keep the event loop responsive.
+_MAX_INLINE_STAGE_BYTES: Final = 1024 * 1024
+_SplitFields = Annotated[documents.Fields, Meta(max_length=1000)]
 
 # Bulk changes are committed in batches, which are sized to take about this long.
 _TARGET_BATCH_SECONDS: Final = 0.5
@@ -92,7 +97,7 @@ class SplitMetadata(msgspec.Struct):
     time_range: _SplitTimeRange | None = None
     create_timestamp: Integer = msgspec.field(default_factory=lambda: int(time.time()))
     maturity: Mature | Immature = Mature()
-    tags: list[str] = []
+    tags: Annotated[list[str], Meta(max_length=100_000)] = []
     delete_opstamp: Count = 0
     num_merge_ops: U64 = U64()
     doc_mapping_uid: Annotated[str, Meta(pattern=ids.ULID_PATTERN)] = ids.NIL_ULID
@@ -143,25 +148,33 @@ async def stage_splits(database: Database, request: pb.StageSplitsRequest) -> No
         FailedPrecondition: A split is already published or marked for deletion.
     """
     index_uid = required_index_uid(request)
-    submitted = documents.decode(
-        request.split_metadata_list_serialized_json, list[documents.Fields], STAGED_STRUCT_NAME
-    )
-    normalized = [normalize_keys(document) for document in submitted]
-    splits = documents.decode(documents.encode(normalized), list[SplitMetadata], STAGED_STRUCT_NAME)
-    if not splits:
+    splits_json = request.split_metadata_list_serialized_json
+    if len(splits_json) > _MAX_INLINE_STAGE_BYTES:
+        split_ids, rows_json = await asyncio.to_thread(_prepare_rows, index_uid, splits_json)
+    else:
+        split_ids, rows_json = _prepare_rows(index_uid, splits_json)
+    if not split_ids:
         return
+    async with database.transaction() as connection:
+        written = await connection.fetch(statement("splits/stage"), index_uid, rows_json)
+        if len(written) < len(split_ids):
+            staged = {row["split_id"] for row in written}
+            rejected = [split_id for split_id in split_ids if split_id not in staged]
+            raise errors.FailedPrecondition(errors.splits(rejected), "splits are not staged")
+
+
+def _prepare_rows(index_uid: str, splits_json: str) -> tuple[list[str], str]:
+    """Validate split documents, and return their IDs and the JSON input for `splits/stage`."""
+    normalized = [
+        normalize_keys(document)
+        for document in documents.decode(splits_json, list[_SplitFields], STAGED_STRUCT_NAME)
+    ]
+    splits = documents.decode(documents.encode(normalized), list[SplitMetadata], STAGED_STRUCT_NAME)
     rows = [
         split.to_columns(index_uid, document)
         for split, document in zip(splits, normalized, strict=True)
     ]
-    async with database.transaction() as connection:
-        written = await connection.fetch(
-            statement("splits/stage"), index_uid, documents.encode(rows)
-        )
-        if len(written) < len(splits):
-            staged = {row["split_id"] for row in written}
-            rejected = [split.split_id for split in splits if split.split_id not in staged]
-            raise errors.FailedPrecondition(errors.splits(rejected), "splits are not staged")
+    return [split.split_id for split in splits], documents.encode(rows)
 
 
 async def mark_splits_for_deletion(

@@ -20,26 +20,24 @@ from proxy.rpcs import Rpc
 # A request of this size is too small to exceed any of the element limits.
 SMALL_REQUEST_BYTES: Final = 16 * 1024
 
-# The maximum length of a repeated field, by field name.
-DEFAULT_MAX_ELEMENTS: Final = 50_000
+# The maximum length of a repeated field, by field name. The default must stay below asyncpg's limit
+# of 32,767 parameters, because each index ID pattern can become one.
+DEFAULT_MAX_ELEMENTS: Final = 30_000
 MAX_ELEMENTS: Final = {
     # More than the number of ULIDs that fit in a message of the default size.
     "split_ids": 750_000,
     "staged_split_ids": 250_000,
     "replaced_split_ids": 250_000,
     "shard_ids": 100_000,
-    # Each pattern can become a statement parameter, and asyncpg allows 32,767.
-    "index_id_patterns": 30_000,
     "index_ids": 10_000,
 }
 
 # The maximum number of array elements and object members in a JSON field, by field name.
-DEFAULT_MAX_JSON_VALUES: Final = 250_000
+DEFAULT_MAX_JSON_VALUES: Final = 230_000
 MAX_JSON_VALUES: Final = {
     # A `terms` query with 65,536 terms has 655,360 values.
     "query_json": 1_500_000,
     "split_metadata_list_serialized_json": 750_000,
-    "splits_metadata_json": 750_000,
 }
 # Quickwit's JSON parser accepts nothing deeper.
 MAX_JSON_DEPTH: Final = 127

@@ -123,18 +123,19 @@ def mark_arrays(value: Any, path: str = "$") -> Iterator[tuple[str, Any, Any]]:
                 yield array_path, [*value[:position], marked, *value[position + 1 :]], element
 
 
-def inflate_json(text: str, max_values: int | None) -> Iterator[tuple[str, str]]:
+def inflate_json(text: str, limit: int, *, within_limits: bool) -> Iterator[tuple[str, str]]:
     """Yield a document with each of its arrays inflated in turn, and then with many keys.
 
-    With `max_values`, the new elements are plausible and stay within that limit. Without it, they
-    are tiny and fill the message.
+    With `within_limits`, the new elements are plausible and add up to fewer than `limit` values.
+    Otherwise they are tiny, exceed the limit, and at full scale fill the message.
     """
+    max_values = scaled(limit - 1000)
     document = json.loads(text)
     if "sort_by" in document:
         document |= {"tags": terms_filter("tenant", [1]), "included_split_ids": []}
     for path, marked, element in mark_arrays(document):
-        if max_values is None:
-            filler = "{}," * (INFLATED_BYTES // 3)
+        if not within_limits:
+            filler = "{}," * max(limit, scaled(INFLATED_BYTES) // 3)
         else:
             sample = compact(element)
             if isinstance(element, str) and not path.endswith("split_states"):
@@ -145,8 +146,8 @@ def inflate_json(text: str, max_values: int | None) -> Iterator[tuple[str, str]]
                 sample.replace('"new"', f'"n{number:06x}"') + "," for number in range(count)
             )
         yield path, compact(marked).replace(f'"{MARKER}"', filler.removesuffix(","))
-    if max_values is None:
-        members = '"":0,' * (INFLATED_BYTES // 5)
+    if not within_limits:
+        members = '"":0,' * max(limit + 1, scaled(INFLATED_BYTES) // 5)
     else:
         members = "".join(f'"{number:x}":0,' for number in range(max_values))
     yield "keys", text.replace("{", "{" + members, 1)
@@ -165,8 +166,9 @@ def inflate_field(
         content = elements if field.is_repeated else elements[0]
         return type(request)(**{field.name: content}).SerializeToString()
 
+    max_elements = limits.MAX_ELEMENTS.get(field.name, limits.DEFAULT_MAX_ELEMENTS)
     if field.is_repeated and within_limits:
-        count = scaled(limits.MAX_ELEMENTS.get(field.name, limits.DEFAULT_MAX_ELEMENTS))
+        count = scaled(max_elements)
         if field.message_type is None and "_json" not in field.name:
             yield (
                 "elements",
@@ -176,16 +178,18 @@ def inflate_field(
             # Documents also count toward the limit on JSON values.
             yield (
                 "elements",
-                prefix + serialize(value[0]) * (count if field.message_type else count // 3),
+                prefix + serialize(value[0]) * (count if field.message_type else count // 5),
             )
     elif field.is_repeated:
         empty_element = serialize({} if field.message_type else "")
-        yield "elements", prefix + empty_element * (INFLATED_BYTES // len(empty_element))
+        count = max(max_elements + 1, scaled(INFLATED_BYTES) // len(empty_element))
+        yield "elements", prefix + empty_element * count
 
     if "_json" in field.name:
         limit = limits.MAX_JSON_VALUES.get(field.name, limits.DEFAULT_MAX_JSON_VALUES)
-        max_values = scaled(limit - 1000) if within_limits else None
-        for label, text in inflate_json(value[0] if field.is_repeated else value, max_values):
+        for label, text in inflate_json(
+            value[0] if field.is_repeated else value, limit, within_limits=within_limits
+        ):
             yield label, prefix + serialize(text)
 
 

@@ -53,9 +53,9 @@ async def test_repeated_documents_share_one_limit() -> None:
 async def test_unknown_fields_do_not_bypass_limits(unknown_field: bytes) -> None:
     rpc = RPCS["IndexesMetadata"]
     with pytest.raises(InvalidArgument, match="`subrequests` exceeds"):
-        await check_structure(rpc, unknown_field + b"\x0a\x00" * 50_001)
+        await check_structure(rpc, unknown_field + b"\x0a\x00" * 30_001)
     with pytest.raises(InvalidArgument, match=r"unknown.* exceeds"):
-        await check_structure(rpc, unknown_field * 50_001)
+        await check_structure(rpc, unknown_field * 30_001)
 
 
 @pytest.mark.parametrize(
