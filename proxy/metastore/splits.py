@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterator, Sequence
 from enum import StrEnum
 from typing import Annotated, Final
 
@@ -231,9 +231,10 @@ async def delete_marked(
         FailedPrecondition: A split is staged or published. Nothing is deleted.
     """
     # Marking is irreversible, so this check remains valid for all the batches below.
-    in_use = await database.fetchval(
-        statement("splits/in_use", table=table), index_uid, list(split_ids)
-    )
+    sql = statement("splits/in_use", table=table)
+    in_use: list[str] = []
+    for chunk in _chunks(split_ids):
+        in_use.extend(await database.fetchval(sql, index_uid, chunk) or ())
     if in_use:
         raise errors.FailedPrecondition(
             errors.splits(in_use), f"splits `{', '.join(in_use)}` are not deletable"
@@ -244,7 +245,7 @@ async def delete_marked(
 
 
 async def modify_in_batches(
-    database: Database, sql: str, index_uid: str, split_ids: Iterable[str], *parameters: object
+    database: Database, sql: str, index_uid: str, split_ids: Sequence[str], *parameters: object
 ) -> bool:
     """Apply a statement to many splits in short, separately committed batches.
 
@@ -261,22 +262,26 @@ async def modify_in_batches(
     Returns:
         Whether any split was modified.
     """
-    pending_ids = sorted(set(split_ids))
     batch_size = _INITIAL_BATCH_SIZE
     has_changed = False
-    while pending_ids:
-        candidates = pending_ids[:_MAX_IDS_PER_STATEMENT]
-        started = time.monotonic()
-        command_tag = await database.execute(sql, index_uid, candidates, batch_size, *parameters)
-        elapsed = time.monotonic() - started
-        row_count = int(command_tag.split()[-1])
-        if row_count < batch_size:
-            del pending_ids[:_MAX_IDS_PER_STATEMENT]
-        if row_count:
-            has_changed = True
-            ideal_size = int(row_count * _TARGET_BATCH_SECONDS / elapsed)
-            batch_size = max(1, min(ideal_size, _MAX_BATCH_GROWTH * batch_size))
+    for chunk in _chunks(split_ids):
+        has_more = True
+        while has_more:
+            started = time.monotonic()
+            command_tag = await database.execute(sql, index_uid, chunk, batch_size, *parameters)
+            elapsed = time.monotonic() - started
+            row_count = int(command_tag.split()[-1])
+            has_more = row_count == batch_size
+            if row_count:
+                has_changed = True
+                ideal_size = int(row_count * _TARGET_BATCH_SECONDS / elapsed)
+                batch_size = max(1, min(ideal_size, _MAX_BATCH_GROWTH * batch_size))
     return has_changed
+
+
+def _chunks(split_ids: Sequence[str]) -> Iterator[Sequence[str]]:
+    for start in range(0, len(split_ids), _MAX_IDS_PER_STATEMENT):
+        yield split_ids[start : start + _MAX_IDS_PER_STATEMENT]
 
 
 async def _require_index(database: Database, statement_name: str, index_key: str) -> None:

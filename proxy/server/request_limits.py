@@ -33,7 +33,7 @@ MAX_ELEMENTS: Final = {
 }
 
 # The maximum number of array elements and object members in a JSON field, by field name.
-DEFAULT_MAX_JSON_VALUES: Final = 230_000
+DEFAULT_MAX_JSON_VALUES: Final = 250_000
 MAX_JSON_VALUES: Final = {
     # A `terms` query with 65,536 terms has 655,360 values.
     "query_json": 1_500_000,

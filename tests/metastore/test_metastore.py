@@ -109,12 +109,12 @@ async def test_read_only_node_rejects_writes_without_connecting() -> None:
 async def test_nul_character_is_an_invalid_argument(
     database: Database,
 ) -> None:
-    with pytest.raises(errors.InvalidArgument, match="cannot hold a value"):
+    with pytest.raises(errors.InvalidArgument, match="cannot store a value"):
         await call(database, "GetIndexTemplate", template_id="lo\0gs")
 
 
 async def test_value_too_large_to_index_is_an_invalid_argument(database: Database) -> None:
     uid = (await call(database, "CreateIndex", index_config_json=compact(index_config()))).index_uid
     split = compact(parquet_split("a", uid_text(uid), metric_names=[secrets.token_hex(6000)]))
-    with pytest.raises(errors.InvalidArgument, match="cannot hold a value"):
+    with pytest.raises(errors.InvalidArgument, match="cannot store a value"):
         await call(database, "StageMetricsSplits", index_uid=uid, splits_metadata_json=[split])

@@ -9,6 +9,7 @@ from contextlib import suppress
 
 import pytest
 
+from proxy.errors import FailedPrecondition
 from proxy.metastore import Metastore, parquet_splits, splits
 from proxy.metastore.statements import statement
 from proxy.postgres import Database
@@ -82,6 +83,26 @@ async def test_timed_out_bulk_update_keeps_its_progress(
     )
     assert calls > 1
     assert remaining == 0
+
+
+async def test_bulk_changes_span_several_statements(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(splits, "_MAX_IDS_PER_STATEMENT", 15)
+    split_ids = numbered_ids(50)
+    await insert_splits(database, split_ids)
+    *marked, published = split_ids
+    await splits.mark_splits_for_deletion(
+        database, pb.MarkSplitsForDeletionRequest(index_uid=INDEX, split_ids=marked)
+    )
+    with pytest.raises(FailedPrecondition, match=f"splits `{published}` are not deletable"):
+        await splits.delete_splits(
+            database, pb.DeleteSplitsRequest(index_uid=INDEX, split_ids=split_ids)
+        )
+    assert await database.fetchval("SELECT count(*) FROM splits") == 50
+
+    await splits.delete_splits(database, pb.DeleteSplitsRequest(index_uid=INDEX, split_ids=marked))
+    assert await database.fetchval("SELECT array_agg(split_id) FROM splits") == [published]
 
 
 async def clear_statistics(database: Database) -> None:
