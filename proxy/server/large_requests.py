@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, asynccontextmanager
 from typing import Any, Final
 
@@ -18,7 +19,12 @@ from google.protobuf.message import DecodeError
 
 from proxy import errors
 from proxy.rpcs import Rpc
-from proxy.server.request_limits import SMALL_REQUEST_BYTES, check_structure, decompress
+from proxy.server.request_limits import (
+    SMALL_REQUEST_BYTES,
+    check_structure,
+    decompress,
+    is_compressed,
+)
 from proxy.server.responses import Context, ReleaseOnAbort, abort
 
 # A request's weight is its size plus a surcharge for each element, up to a maximum. Serving it
@@ -39,6 +45,8 @@ class LargeRequestAdmission:
         self._max_message_size = max_message_size
         self._available_bytes = _BUDGET_BYTES
         self._queued_bytes = 0
+        # A check can take a second. The default executor is shared with database access.
+        self._executor = ThreadPoolExecutor(max_workers=2, thread_name_prefix="request-limits")
         self._released = asyncio.Event()
 
     @asynccontextmanager
@@ -52,21 +60,24 @@ class LargeRequestAdmission:
             InvalidArgument: The request exceeds a limit.
             TooManyRequests: The queue is full, or the budget did not become available in time.
         """
-        # A compressed request has the maximum weight until its real size is known.
-        request = decompress(payload, max(len(payload), SMALL_REQUEST_BYTES))
-        weight = _MAX_WEIGHT_BYTES if request is None else len(request)
+        # A large compressed request has the maximum weight until its real size is known.
+        weight = len(payload)
+        if is_compressed(payload) and decompress(payload, SMALL_REQUEST_BYTES) is None:
+            weight = _MAX_WEIGHT_BYTES
+        loop = asyncio.get_running_loop()
         async with self._reserve(weight, len(payload)):
-            # Yield while holding the reservation, so that a burst is not checked in one long step.
-            await asyncio.sleep(0)
-            request = decompress(payload, self._max_message_size)
-            if request is None:
-                raise errors.InvalidArgument(
-                    f"the request exceeds `grpc.max_message_size` ({self._max_message_size} bytes)"
-                )
-            element_count = await check_structure(rpc, request)
-        async with self._reserve(len(request) + _BYTES_PER_ELEMENT * element_count, len(request)):
-            await asyncio.sleep(0)
+            request, weight = await loop.run_in_executor(self._executor, self._check, rpc, payload)
+        async with self._reserve(weight, len(request)):
             yield request
+
+    def _check(self, rpc: Rpc, payload: bytes) -> tuple[bytes, int]:
+        """Enforce all limits, and return the uncompressed request and its weight."""
+        request = decompress(payload, self._max_message_size)
+        if request is None:
+            raise errors.InvalidArgument(
+                f"the request exceeds `grpc.max_message_size` ({self._max_message_size} bytes)"
+            )
+        return request, len(request) + _BYTES_PER_ELEMENT * check_structure(rpc, request)
 
     @asynccontextmanager
     async def _reserve(self, weight: int, request_bytes: int) -> AsyncIterator[None]:

@@ -6,7 +6,6 @@ neither memory nor the event loop. These checks count elements directly in the s
 
 from __future__ import annotations
 
-import asyncio
 import re
 import zlib
 from collections import Counter
@@ -42,7 +41,6 @@ MAX_JSON_VALUES: Final = {
 # Quickwit's JSON parser accepts nothing deeper.
 MAX_JSON_DEPTH: Final = 127
 
-_FIELDS_PER_YIELD: Final = 10_000
 
 # Protobuf wire types. The two group markers have no value.
 _VARINT: Final = 0
@@ -91,7 +89,7 @@ def decompress(payload: bytes, max_bytes: int) -> bytes | None:
     return payload if len(payload) <= max_bytes else None
 
 
-async def check_structure(rpc: Rpc, payload: bytes) -> int:
+def check_structure(rpc: Rpc, payload: bytes) -> int:
     """Check the repeated fields and JSON documents of an uncompressed request.
 
     Only top-level fields are inspected, because no nested request message has either kind.
@@ -105,7 +103,7 @@ async def check_structure(rpc: Rpc, payload: bytes) -> int:
     field_names = {field.number: field.name for field in rpc.request_type.DESCRIPTOR.fields}
     elements: Counter[str] = Counter()
     json_values: Counter[str] = Counter()
-    for position, (number, start, end) in enumerate(_scan_fields(payload), start=1):
+    for number, start, end in _scan_fields(payload):
         name = field_names.get(number, "(unknown)")
         elements[name] += 1
         limit = MAX_ELEMENTS.get(name, DEFAULT_MAX_ELEMENTS)
@@ -115,8 +113,6 @@ async def check_structure(rpc: Rpc, payload: bytes) -> int:
             )
         if "_json" in name:
             json_values[name] += _check_json(name, payload[start:end], json_values[name])
-        if position % _FIELDS_PER_YIELD == 0:
-            await asyncio.sleep(0)
     return elements.total() + json_values.total()
 
 

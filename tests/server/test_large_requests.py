@@ -23,10 +23,12 @@ import pytest
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+from proxy.errors import TooManyRequests
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.rpcs import RPCS
 from proxy.server import request_limits as limits
+from proxy.server.large_requests import LargeRequestAdmission
 from tests.support.cluster import scaled
 from tests.support.documents import compact, terms_filter
 from tests.support.metastore import CHANNEL_OPTIONS, CallError, MetastoreDriver, empty_tables
@@ -246,7 +248,10 @@ async def test_concurrent_compression_bombs(node: NodeProcess, metastore: Metast
     empty_subrequests = b"\x0a\x00" * (INFLATED_BYTES // 2)
     calls = [method(empty_subrequests, compression=grpc.Compression.Gzip) for _ in range(20)]
     results = await monitored(node, "bombs", asyncio.gather(*calls, return_exceptions=True))
-    assert all("`subrequests` exceeds the limit" in str(result) for result in results)
+    # Requests are checked one at a time, so on a slow machine the last ones time out in the queue.
+    checked = [result for result in results if result.code() != grpc.StatusCode.RESOURCE_EXHAUSTED]
+    assert checked
+    assert all("`subrequests` exceeds the limit" in result.details() for result in checked)
 
 
 @pytest.mark.parametrize("compression", [grpc.Compression.Gzip, grpc.Compression.Deflate])
@@ -260,6 +265,27 @@ async def test_compressed_requests(
         assert len(pb.IndexesMetadataResponse.FromString(response).failures) == count
     with pytest.raises(grpc.aio.AioRpcError, match=r"exceeds `grpc\.max_message_size`"):
         await method(bytes(21 * MIB), compression=compression)
+
+
+async def test_heavy_requests_take_turns_without_blocking_light_ones() -> None:
+    admission = LargeRequestAdmission(20 * MIB)
+    rpc = RPCS["GetIndexTemplate"]
+
+    def request_of(size: int) -> bytes:
+        return pb.GetIndexTemplateRequest(template_id="a" * size).SerializeToString()
+
+    async def serve(payload: bytes) -> None:
+        async with admission.admit(rpc, payload):
+            pass
+
+    heavy = request_of(19 * MIB)
+    async with admission.admit(rpc, heavy):
+        queued = [asyncio.create_task(serve(heavy)) for _ in range(3)]
+        await serve(request_of(MIB))
+        with pytest.raises(TooManyRequests):
+            await serve(heavy)
+        assert not any(task.done() for task in queued)
+    await asyncio.gather(*queued)
 
 
 async def test_response_amplification_is_limited(

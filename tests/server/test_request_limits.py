@@ -15,34 +15,35 @@ from proxy.server.request_limits import MAX_JSON_DEPTH, check_structure, decompr
 from tests.support.documents import ULID_TEXT, compact, split_query, terms_filter, unknown_uid
 
 
-async def check(rpc_name: str, **fields: object) -> None:
+def check(rpc_name: str, **fields: object) -> None:
     rpc = RPCS[rpc_name]
     payload = rpc.request_type(**fields).SerializeToString()
     if not is_small(payload):
-        await check_structure(rpc, payload)
+        check_structure(rpc, payload)
 
 
-async def test_largest_quickwit_requests_are_accepted() -> None:
-    await check("DeleteSplits", split_ids=[ULID_TEXT] * 250_000)
-    await check("IndexesMetadata", subrequests=[{"index_uid": unknown_uid()}] * 10_000)
+@pytest.mark.slow
+def test_largest_quickwit_requests_are_accepted() -> None:
+    check("DeleteSplits", split_ids=[ULID_TEXT] * 250_000)
+    check("IndexesMetadata", subrequests=[{"index_uid": unknown_uid()}] * 10_000)
     tags = terms_filter("tenant", range(65_536))
     query = split_query(index_uids=[f"logs:{ULID_TEXT}"] * 10_000, tags=tags)
-    await check("ListSplits", query_json=compact(query))
+    check("ListSplits", query_json=compact(query))
 
 
 @pytest.mark.parametrize("text", ["", "]]}", "[{[", '"]', "\\", '\\"[', ","])
-async def test_depth_limit_ignores_brackets_in_strings(text: str) -> None:
+def test_depth_limit_ignores_brackets_in_strings(text: str) -> None:
     def nested(depth: int) -> str:
         return f"[{json.dumps(text)}," * depth + "0" + "]" * depth
 
-    await check("AddSource", source_config_json=nested(MAX_JSON_DEPTH))
+    check("AddSource", source_config_json=nested(MAX_JSON_DEPTH))
     with pytest.raises(InvalidArgument, match=r"`source_config_json`.* 127 levels"):
-        await check("AddSource", source_config_json=nested(MAX_JSON_DEPTH + 1))
+        check("AddSource", source_config_json=nested(MAX_JSON_DEPTH + 1))
 
 
-async def test_repeated_documents_share_one_limit() -> None:
+def test_repeated_documents_share_one_limit() -> None:
     with pytest.raises(InvalidArgument, match=r"`source_configs_json`.* 250000 JSON"):
-        await check("CreateIndex", source_configs_json=[compact([0] * 1000)] * 251)
+        check("CreateIndex", source_configs_json=[compact([0] * 1000)] * 251)
 
 
 @pytest.mark.parametrize(
@@ -50,12 +51,12 @@ async def test_repeated_documents_share_one_limit() -> None:
     [b"\x48\xff\x01", b"\x49" + bytes(8), b"\x4a\x01a", b"\x4b\x4c", b"\x4d" + bytes(4)],
     ids=["varint", "fixed64", "bytes", "group", "fixed32"],
 )
-async def test_unknown_fields_do_not_bypass_limits(unknown_field: bytes) -> None:
+def test_unknown_fields_do_not_bypass_limits(unknown_field: bytes) -> None:
     rpc = RPCS["IndexesMetadata"]
     with pytest.raises(InvalidArgument, match="`subrequests` exceeds"):
-        await check_structure(rpc, unknown_field + b"\x0a\x00" * 30_001)
+        check_structure(rpc, unknown_field + b"\x0a\x00" * 30_001)
     with pytest.raises(InvalidArgument, match=r"unknown.* exceeds"):
-        await check_structure(rpc, unknown_field * 30_001)
+        check_structure(rpc, unknown_field * 30_001)
 
 
 @pytest.mark.parametrize(
