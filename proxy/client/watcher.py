@@ -213,8 +213,8 @@ def with_jitter(interval: float) -> float:
 
 def _parse_report(response: pb.GetReplicationResponse, requested_at: float) -> ReplicationReport:
     freshness = None
-    if response.HasField("lag") and response.lag_proof in list(LagSource):
-        freshness = Freshness(requested_at - response.lag, LagSource(response.lag_proof))
+    if response.HasField("lag") and response.lag_source in list(LagSource):
+        freshness = Freshness(requested_at - response.lag, LagSource(response.lag_source))
     return ReplicationReport(
         requested_at=requested_at,
         received_at=time.monotonic(),

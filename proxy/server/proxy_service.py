@@ -109,7 +109,7 @@ class ProxyService:
         freshness = self._get_freshness()
         if freshness is not None:
             response.lag = freshness.lag(time.monotonic())
-            response.lag_proof = freshness.source.value
+            response.lag_source = freshness.source.value
         if self._monitor.report.problem:
             return response
         if self._cache is not None:

@@ -98,7 +98,7 @@ def reporting(lsn: str, **overrides: Any) -> ReplicationHandler:
         "cluster_identity": "ours",
         "database_reachable": True,
         "in_recovery": True,
-        "lag_proof": LagSource.HEARTBEAT,
+        "lag_source": LagSource.HEARTBEAT,
     }
 
     async def replication() -> proxy_pb2.GetReplicationResponse:

@@ -100,8 +100,8 @@ async def test_replica_that_becomes_stale_during_a_call_is_retried(nodes: Nodes)
 
 async def test_self_reported_lag_is_used_with_a_quickwit_primary(nodes: Nodes) -> None:
     nodes.primary.replication = None
-    nodes.fresh.replication = reporting("0/500", lag=0.2, lag_proof="standby")
-    nodes.lagging.replication = reporting("0/500", lag=60.0, lag_proof="standby")
+    nodes.fresh.replication = reporting("0/500", lag=0.2, lag_source="standby")
+    nodes.lagging.replication = reporting("0/500", lag=60.0, lag_source="standby")
     async with nodes.client(max_lag=5.0) as client:
         assert await served_by(client) == {"fresh"}
         reasons = {backend.address: backend.reason for backend in client.backends()}

@@ -47,7 +47,7 @@ class GetReplicationResponse(_message.Message):
     LAG_FIELD_NUMBER: _builtins.int
     AVAILABILITY_ZONE_FIELD_NUMBER: _builtins.int
     DATABASE_REACHABLE_FIELD_NUMBER: _builtins.int
-    LAG_PROOF_FIELD_NUMBER: _builtins.int
+    LAG_SOURCE_FIELD_NUMBER: _builtins.int
     TABLES_LOCKED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node's ID and its role: `metastore`, `metastore_read_replica` or `metastore_router`."""
@@ -69,7 +69,7 @@ class GetReplicationResponse(_message.Message):
     """The node's `availability_zone`; empty when none is set."""
     database_reachable: _builtins.bool
     """Whether the database responded. If not, the fields that come from it have default values."""
-    lag_proof: _builtins.str
+    lag_source: _builtins.str
     """The source of `lag`: `wal`, `heartbeat`, or `standby` if no node writes a heartbeat. A
     standby's own estimate cannot account for WAL that it has not received.
     """
@@ -89,12 +89,12 @@ class GetReplicationResponse(_message.Message):
         lag: _builtins.float | None = ...,
         availability_zone: _builtins.str = ...,
         database_reachable: _builtins.bool = ...,
-        lag_proof: _builtins.str = ...,
+        lag_source: _builtins.str = ...,
         tables_locked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "lag", b"lag"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "availability_zone", b"availability_zone", "cluster_identity", b"cluster_identity", "database_reachable", b"database_reachable", "in_recovery", b"in_recovery", "lag", b"lag", "lag_proof", b"lag_proof", "lsn", b"lsn", "node_id", b"node_id", "role", b"role", "tables_locked", b"tables_locked", "timeline", b"timeline"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "availability_zone", b"availability_zone", "cluster_identity", b"cluster_identity", "database_reachable", b"database_reachable", "in_recovery", b"in_recovery", "lag", b"lag", "lag_source", b"lag_source", "lsn", b"lsn", "node_id", b"node_id", "role", b"role", "tables_locked", b"tables_locked", "timeline", b"timeline"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lag: _TypeAlias = _typing.Literal["lag"]  # noqa: Y015
     _WhichOneofArgType__lag: _TypeAlias = _typing.Literal["_lag", b"_lag"]  # noqa: Y015
