@@ -7,6 +7,7 @@ event loop stalls for the largest accepted requests.
 from __future__ import annotations
 
 import asyncio
+import gzip
 import json
 import logging
 import re
@@ -245,8 +246,9 @@ async def test_rejected_requests_are_freed(
 
 async def test_concurrent_compression_bombs(node: NodeProcess, metastore: MetastoreDriver) -> None:
     method = metastore.channel.unary_unary(RPCS["IndexesMetadata"].path)
-    empty_subrequests = b"\x0a\x00" * (INFLATED_BYTES // 2)
-    calls = [method(empty_subrequests, compression=grpc.Compression.Gzip) for _ in range(20)]
+    # Compress in advance, because grpcio would block this process and distort the measured stall.
+    empty_subrequests = gzip.compress(b"\x0a\x00" * (INFLATED_BYTES // 2))
+    calls = [method(empty_subrequests) for _ in range(20)]
     results = await monitored(node, "bombs", asyncio.gather(*calls, return_exceptions=True))
     # Requests are checked one at a time, so on a slow machine the last ones time out in the queue.
     checked = [result for result in results if result.code() != grpc.StatusCode.RESOURCE_EXHAUSTED]
