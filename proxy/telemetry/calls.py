@@ -1,7 +1,7 @@
-"""The call that is being served: its request ID, and where its time goes.
+"""Per-request telemetry: request IDs, timings and the client's observer interface.
 
-The server makes a `CallRecord` the current one for each call, and the code below adds its figures.
-Logs, the slow-call warning and traces read it.
+The server sets `current_call` for each request, and lower layers add their measurements to it. Logs
+and traces read the result.
 """
 
 from __future__ import annotations
@@ -22,24 +22,29 @@ REQUEST_ID: Final = "x-request-id"
 
 Metadata = Sequence[tuple[str, str | bytes]]
 
-# A request ID that can be written to logs and sent to other nodes as it is.
+# Request IDs that are safe to log and forward without escaping.
 _VALID_ID: Final = re.compile(r"[A-Za-z0-9._:/+=@~-]{1,128}")
 
-# W3C Trace Context; a trace ID of zeros is none.
+# W3C Trace Context, in which an all-zero trace ID is invalid.
 _TRACEPARENT: Final = re.compile(r"[0-9a-f]{2}-((?!0{32})[0-9a-f]{32})-[0-9a-f]{16}-[0-9a-f]{2}.*")
 
 
 @dataclass
 class CallRecord:
-    """What is known of one call. Times are in seconds.
+    """Measurements for one gRPC call.
 
-    pool_wait       waiting for a database connection
-    database_time   with a database connection
-    send_time       waiting for the caller to take the answer
-    attempts        calls sent to other nodes
-    served_by       the node that answered, where the call was forwarded
-    may_wait        whether it waits for a database that is away; else it fails, as another node may
-                    serve it
+    Attributes:
+        rpc: The method name.
+        metadata: The request metadata.
+        pool_wait: Seconds spent waiting for a database connection.
+        database_time: Seconds spent holding a database connection.
+        send_time: Seconds spent waiting for the caller to read the response.
+        rows: Rows read from the database.
+        messages: Response messages sent.
+        sent_bytes: The total size of those messages.
+        attempts: Attempts to forward the call to another node.
+        served_by: The node that served a forwarded call.
+        route: Why that node was selected.
     """
 
     rpc: str
@@ -53,11 +58,10 @@ class CallRecord:
     attempts: int = 0
     served_by: str = ""
     route: str = ""
-    may_wait: bool = True
 
     @cached_property
     def request_id(self) -> str:
-        """The caller's `x-request-id` if it is valid, else a random one."""
+        """The caller's `x-request-id` if it is valid, otherwise a random ID."""
         for key, value in self.metadata:
             if key == REQUEST_ID and isinstance(value, str) and _VALID_ID.fullmatch(value):
                 return value
@@ -65,7 +69,7 @@ class CallRecord:
 
     @cached_property
     def trace_id(self) -> str:
-        """The trace that the call belongs to, in hexadecimal; "" if it belongs to none."""
+        """The hexadecimal trace ID, or an empty string if the call is not part of a trace."""
         for key, value in self.metadata:
             if key == "traceparent" and isinstance(value, str):
                 match = _TRACEPARENT.fullmatch(value)
@@ -77,25 +81,32 @@ current_call: Final[ContextVar[CallRecord | None]] = ContextVar("current_call", 
 
 
 class ClientObserver:
-    """Is told what becomes of the calls of a routing client. By default each method does nothing.
+    """Receives a client's routing events. Override the methods that you need.
 
-    `route` is why a backend was chosen: `replica`, `primary`, `fallback` or `stale`. The methods
-    are called in the event loop and must be quick.
+    The methods run on the event loop and must not block.
     """
 
     def attempt_finished(
         self, rpc: Rpc, address: str, role: BackendRole, *, route: str, code: Code
     ) -> None:
-        """One attempt of a call ended at a backend."""
+        """Handle the completion of one attempt.
+
+        Args:
+            rpc: The method that was called.
+            address: The backend's gRPC address.
+            role: The backend's role.
+            route: Why the backend was selected: `replica`, `primary`, `fallback` or `stale`.
+            code: The attempt's status code.
+        """
 
     def retried(self, rpc: Rpc) -> None:
-        """A call that failed is tried again on another backend."""
+        """Handle the retry of a failed call on another backend."""
 
     def fallback_rejected(self, rpc: Rpc) -> None:
-        """A read failed: no replica takes it, and the primaries take no more in their place."""
+        """Handle a read that found no eligible replica and exceeded the fallback limit."""
 
     def ejected(self, address: str, role: BackendRole) -> None:
-        """A backend gets no calls for a while, because too many of them failed."""
+        """Handle the temporary ejection of a backend by its circuit breaker."""
 
     def resolve_failed(self, name: str) -> None:
-        """The name of a target did not resolve."""
+        """Handle a failed DNS lookup."""

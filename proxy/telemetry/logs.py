@@ -1,8 +1,8 @@
-"""Log lines on standard error, for people or as JSON, with every secret removed.
+"""Structured logging to standard error, as text or JSON, with secrets redacted.
 
-An event is logged as `log.info("node is ready", extra={"role": ...})`; the fields of `extra` become
-keys of the line. A line written for a call has its request ID, and its trace ID if there is one.
-Facts: the names of the levels are Quickwit's.
+The keys of `extra` become fields, as in `log.info("node is ready", extra={"role": role})`. Lines
+logged while a request is being served also carry its request ID and trace ID. Level names are the
+same as Quickwit's.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from typing import Final, TextIO
 from proxy.redaction import redact
 from proxy.telemetry.calls import current_call
 
-_STANDARD: Final = {*vars(logging.makeLogRecord({})), "message", "asctime"}
+_BUILTIN_ATTRIBUTES: Final = {*vars(logging.makeLogRecord({})), "message", "asctime"}
 _LEVELS: Final = logging.getLevelNamesMapping() | {"TRACE": logging.DEBUG, "OFF": logging.FATAL + 1}
-# At debug level these repeat what our own lines say.
-_NOISY: Final = ("asyncio", "aiohttp")
-# asyncio reports this as an error after asyncpg was told to give up an attempt to connect.
-_ABANDONED: Final = "exception=ConnectionError('unexpected connection_lost() call')"
-# A warning that repeats is written once in so many seconds.
-_REPEAT_INTERVAL: Final = 10.0
+# The debug output of these libraries duplicates our own.
+_NOISY_LOGGERS: Final = ("asyncio", "aiohttp")
+# asyncio logs this spurious error when an asyncpg connection attempt is canceled.
+_CANCELED_CONNECT_ERROR: Final = "exception=ConnectionError('unexpected connection_lost() call')"
+_REPEAT_INTERVAL_SECONDS: Final = 10.0
+_MAX_TRACKED_WARNINGS: Final = 1000
 
 
 def configure_logs(
@@ -33,56 +33,60 @@ def configure_logs(
     secrets: Iterable[str] = (),
     stream: TextIO | None = None,
 ) -> None:
-    """Send the logs of this process to `stream`, by default standard error.
+    """Configure logging for this process, replacing any earlier configuration.
 
-    `log_format` is `console` or `json`, `level` like `info` or `info,proxy.client=debug`.
+    Args:
+        log_format: `console` or `json`.
+        level: A level with optional overrides per module, such as `info,proxy.client=debug`.
+        secrets: Strings to redact in addition to passwords in URIs.
+        stream: The destination. Defaults to standard error.
     """
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(_Formatter(is_json=log_format == "json", secrets=tuple(secrets)))
-    handler.addFilter(lambda record: _ABANDONED not in str(record.msg))
+    handler.addFilter(lambda record: _CANCELED_CONNECT_ERROR not in str(record.msg))
     handler.addFilter(_RepeatFilter())
     logging.basicConfig(handlers=[handler], force=True)
-    ours = [name for name in logging.root.manager.loggerDict if name.startswith("proxy")]
-    levels = dict.fromkeys(ours, logging.NOTSET) | {"": logging.INFO}
-    for item in level.split(","):
-        module, _, name = item.rpartition("=")
-        levels[module] = _LEVELS[name.upper()]
-    levels |= dict.fromkeys(_NOISY, max(logging.INFO, levels[""]))
-    # With a trace for each attempt to connect, of which we tell in a line.
+
+    our_loggers = [name for name in logging.root.manager.loggerDict if name.startswith("proxy")]
+    levels = dict.fromkeys(our_loggers, logging.NOTSET) | {"": logging.INFO}
+    for directive in level.split(","):
+        logger_name, _, level_name = directive.rpartition("=")
+        levels[logger_name] = _LEVELS[level_name.upper()]
+    levels |= dict.fromkeys(_NOISY_LOGGERS, max(logging.INFO, levels[""]))
+    # The pool logs a traceback for every failed connection attempt, which we report in one line.
     levels["asyncpg.pool"] = logging.ERROR
+    # The audit log cannot be turned off.
     levels["proxy.audit"] = logging.INFO
-    for module, number in levels.items():
-        logging.getLogger(module).setLevel(number)
-
-
-def _fields(record: logging.LogRecord) -> dict[str, object]:
-    return {key: value for key, value in vars(record).items() if key not in _STANDARD}
+    for logger_name, threshold in levels.items():
+        logging.getLogger(logger_name).setLevel(threshold)
 
 
 class _RepeatFilter(logging.Filter):
-    """Holds back warnings and errors that repeat; the next one that is written counts them."""
+    """Rate-limits identical warnings and errors. The next line reports how many were dropped."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._written: dict[tuple[object, ...], tuple[float, int]] = {}
+        # For each event, when it was last logged and how often it has been suppressed since.
+        self._history: dict[tuple[object, ...], tuple[float, int]] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
         if record.levelno < logging.WARNING:
             return True
-        # Numbers differ each time.
-        texts = [value for value in _fields(record).values() if isinstance(value, str)]
-        error = record.exc_info and record.exc_info[0]
-        event = (record.name, record.getMessage(), error, *texts)
-        written, repeated = self._written.get(event, (0.0, 0))
-        # Less than 0 after the clock was set back.
-        if 0 <= record.created - written < _REPEAT_INTERVAL:
-            self._written[event] = (written, repeated + 1)
+        # Numeric fields, such as durations, differ between otherwise identical events.
+        text_fields = [value for value in _extra_fields(record).values() if isinstance(value, str)]
+        exception_type = record.exc_info[0] if record.exc_info else None
+        event = (record.name, record.getMessage(), exception_type, *text_fields)
+
+        logged_at, suppressed = self._history.get(event, (0.0, 0))
+        # The difference is negative if the clock was set back.
+        if 0 <= record.created - logged_at < _REPEAT_INTERVAL_SECONDS:
+            self._history[event] = (logged_at, suppressed + 1)
             return False
-        if len(self._written) > 1000:
-            self._written.clear()
-        self._written[event] = (record.created, 0)
-        if repeated:
-            record.repeated = repeated
+        if len(self._history) > _MAX_TRACKED_WARNINGS:
+            self._history.clear()
+        self._history[event] = (record.created, 0)
+        if suppressed:
+            record.repeated = suppressed
         return True
 
 
@@ -93,32 +97,49 @@ class _Formatter(logging.Formatter):
         self._secrets = secrets
 
     def format(self, record: logging.LogRecord) -> str:
-        fields = {key: self._clean(value) for key, value in _fields(record).items()}
+        fields = {key: self._redact_field(value) for key, value in _extra_fields(record).items()}
         if (call := current_call.get()) is not None:
             fields["request_id"] = call.request_id
             if call.trace_id:
                 fields["trace_id"] = call.trace_id
-        time = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
+        timestamp = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         level = "WARN" if record.levelno == logging.WARNING else record.levelname
-        message = self._clean(record.getMessage())
-        trace = self._clean(self.formatException(record.exc_info)) if record.exc_info else ""
+        message = redact(record.getMessage(), self._secrets)
+        traceback = None
+        if record.exc_info:
+            traceback = redact(self.formatException(record.exc_info), self._secrets)
+
         if self._is_json:
-            line = {"timestamp": time, "level": level, "target": record.name, "message": message}
-            line |= fields | ({"exception": trace} if trace else {})
-            return json.dumps(line, ensure_ascii=False)
-        shown = "".join(f" {key}={_quoted(str(value))}" for key, value in fields.items())
-        line_of_text = f"{time} {level:<5} {record.name}: {_on_one_line(str(message))}{shown}"
-        return f"{line_of_text}\n{trace}" if trace else line_of_text
+            if traceback is not None:
+                fields["exception"] = traceback
+            header = {"timestamp": timestamp, "level": level, "target": record.name}
+            return _to_json({**header, "message": message, **fields})
 
-    def _clean(self, value: object) -> object:
-        is_harmless = value is None or isinstance(value, bool | int | float)
-        return value if is_harmless else redact(str(value), self._secrets)
+        line = f"{timestamp} {level:<5} {record.name}: {_escape(message)}"
+        line += "".join(f" {key}={_quote(str(value))}" for key, value in fields.items())
+        return line if traceback is None else f"{line}\n{traceback}"
+
+    def _redact_field(self, value: object) -> object:
+        if value is None or isinstance(value, bool | int | float):
+            return value
+        return redact(str(value), self._secrets)
 
 
-def _on_one_line(text: str) -> str:
-    return text if text.isprintable() else json.dumps(text, ensure_ascii=False)[1:-1]
+def _extra_fields(record: logging.LogRecord) -> dict[str, object]:
+    return {key: value for key, value in vars(record).items() if key not in _BUILTIN_ATTRIBUTES}
 
 
-def _quoted(text: str) -> str:
-    is_plain = text.isprintable() and text and not set(text) & set(' "=')
-    return text if is_plain else json.dumps(text, ensure_ascii=False)
+def _to_json(value: object) -> str:
+    """Encode `value` on one line. JSON itself allows Unicode line breaks such as U+2028."""
+    text = json.dumps(value, ensure_ascii=False)
+    return text if text.isprintable() else json.dumps(value)
+
+
+def _escape(text: str) -> str:
+    return text if text.isprintable() else _to_json(text)[1:-1]
+
+
+def _quote(text: str) -> str:
+    if text and text.isprintable() and set(text).isdisjoint(' "='):
+        return text
+    return _to_json(text)

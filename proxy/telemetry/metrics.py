@@ -37,25 +37,15 @@ from prometheus_client.registry import Collector
 from proxy import __version__
 from proxy.errors import Code
 from proxy.roles import Role
-from proxy.routing.backends import BackendRole, BackendStatus
+from proxy.routing.backends import BackendRole, BackendStatus, Eligibility
 from proxy.rpcs import RPCS, Rpc
 from proxy.telemetry.calls import ClientObserver
 from proxy.telemetry.top_keys import TopKeys
 
-# The values of `BackendStatus.reason`.
-REASONS: Final = (
-    "eligible",
-    "connecting",
-    "not_serving",
-    "down",
-    "foreign",
-    "ejected",
-    "unknown_lag",
-    "too_old",
-    "standby",
-)
 MIGRATION_STATES: Final = ("applied", "pending", "failed", "unknown")
 
+# `BEHIND` applies to individual requests, never to a backend as a whole.
+_REASONS: Final = [reason.value for reason in Eligibility if reason is not Eligibility.BEHIND]
 _LOOP_SAMPLE_INTERVAL_SECONDS: Final = 1.0
 _STATUSES: Final = ("success", "error", "cancelled")
 _STATUS_BY_CODE: Final = {Code.OK: "success", Code.CANCELLED: "cancelled"}
@@ -346,7 +336,7 @@ class RoutingMetrics(ClientObserver):
             counts = self.backends[key]
             requests += [((*labels, status), count) for status, count in counts.by_status.items()]
             ejections.append((labels, counts.ejections))
-            eligibility += [((*labels, reason), backend.reason == reason) for reason in REASONS]
+            eligibility += [((*labels, reason), backend.reason == reason) for reason in _REASONS]
             if backend.role is BackendRole.REPLICA:
                 lags.append((labels, or_infinity(backend.lag)))
             positions.append((labels, backend.lsn))

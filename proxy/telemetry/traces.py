@@ -1,7 +1,7 @@
-"""Spans of calls: one for each call that a node serves, one for each attempt of the client.
+"""OpenTelemetry spans: one per request that a node serves, and one per client attempt.
 
-They are recorded by OpenTelemetry once a tracer provider is installed. Without one a trace context
-goes on as the caller sent it. No span holds text of a request or an error.
+Spans are recorded only after a tracer provider is installed. Until then, the caller's trace context
+is forwarded unchanged. Spans never contain request contents or error messages.
 """
 
 from __future__ import annotations
@@ -32,33 +32,35 @@ class _Installed:
 
 
 def install(provider: TracerProvider | None = None) -> None:
-    """Record the spans of this process with `provider`, by default OpenTelemetry's global one.
+    """Record spans with `provider`, which defaults to OpenTelemetry's global provider.
 
-    For applications that use `proxy.client` and have OpenTelemetry set up; a node exports its spans
-    with `export_spans`.
+    Call this in applications that use `proxy.client` and configure OpenTelemetry themselves. Nodes
+    use `export_spans` instead.
     """
     provider = provider or trace.get_tracer_provider()
     _Installed.tracer = provider.get_tracer("metastore-proxy", __version__)
 
 
 def uninstall() -> None:
-    """Record no more spans."""
+    """Stop recording spans."""
     _Installed.tracer = None
 
 
 def start_server_span(call: CallRecord) -> Span | None:
-    """Begin the span of a call that is served here; None when none are recorded.
+    """Start the span of an incoming request, or return None if tracing is disabled.
 
-    It continues the trace that the call's metadata names, and becomes the current span of this
-    task. Each call has a task of its own, with which that ends.
+    The span continues the trace in the request's metadata and becomes the current span. It does not
+    need to be detached, because every request runs in its own task.
     """
     tracer = _Installed.tracer
     if tracer is None:
         return None
     carrier = {key: value for key, value in call.metadata if isinstance(value, str)}
-    # Without a parent of its own the call begins a trace, whatever is current here.
+    # The empty context makes a request without a parent start a new trace.
     parent = _PROPAGATOR.extract(carrier, context.Context())
-    span = tracer.start_span(f"{SERVICE}/{call.rpc}", parent, SpanKind.SERVER, _describe(call.rpc))
+    span = tracer.start_span(
+        f"{SERVICE}/{call.rpc}", parent, SpanKind.SERVER, _rpc_attributes(call.rpc)
+    )
     context.attach(trace.set_span_in_context(span))
     call.trace_id = trace.format_trace_id(span.get_span_context().trace_id)
     return span
@@ -67,12 +69,12 @@ def start_server_span(call: CallRecord) -> Span | None:
 def start_client_span(
     rpc: Rpc, address: str, role: BackendRole, *, route: str, attempt: int
 ) -> Span | None:
-    """Begin the span of an attempt, counted from 1, below the current span; None as above."""
+    """Start a child span for an attempt, numbered from 1, or return None if tracing is disabled."""
     tracer = _Installed.tracer
     if tracer is None:
         return None
     host, _, port = address.rpartition(":")
-    attributes = _describe(rpc.name) | {
+    attributes = _rpc_attributes(rpc.name) | {
         "server.address": host.strip("[]"),
         "server.port": int(port),
         "metastore.attempt": attempt,
@@ -82,22 +84,22 @@ def start_client_span(
     return tracer.start_span(f"{SERVICE}/{rpc.name}", kind=SpanKind.CLIENT, attributes=attributes)
 
 
-def _describe(rpc: str) -> dict[str, str | int]:
+def _rpc_attributes(rpc: str) -> dict[str, str | int]:
     return {"rpc.system.name": "grpc", "rpc.method": f"{SERVICE}/{rpc}"}
 
 
 def inject(span: Span | None, metadata: Metadata) -> Metadata:
-    """Return the metadata of a request whose receiver continues `span`."""
+    """Return `metadata` with its trace context replaced by that of `span`."""
     if span is None:
         return metadata
     carrier: dict[str, str] = {}
     _PROPAGATOR.inject(carrier, trace.set_span_in_context(span))
-    kept = (item for item in metadata if item[0] not in _PROPAGATOR.fields)
-    return (*kept, *carrier.items())
+    unrelated = ((key, value) for key, value in metadata if key not in _PROPAGATOR.fields)
+    return (*unrelated, *carrier.items())
 
 
 def end_span(span: Span | None, code: Code, call: CallRecord | None = None) -> None:
-    """End a span with the code of its call, and with where the time of a served call went."""
+    """End a span, recording the status code and, for a server span, the timings in `call`."""
     if span is None:
         return
     span.set_attribute("rpc.response.status_code", code.name)
@@ -112,10 +114,17 @@ def end_span(span: Span | None, code: Code, call: CallRecord | None = None) -> N
 
 @asynccontextmanager
 async def export_spans(config: NodeConfig, timeout: float = 3.0) -> AsyncIterator[None]:
-    """Export the spans of this process by OTLP; the last ones within `timeout` seconds of the end.
+    """Export spans over OTLP for the duration of the context.
 
-    A call never waits for the collector: spans beyond the queue's length are dropped. `OTEL_*` are
-    read by OpenTelemetry's SDK, which is an optional package: `ConfigError` without it.
+    Requests never wait for the collector: spans are dropped when the queue is full. The SDK reads
+    its settings from the `OTEL_*` environment variables.
+
+    Args:
+        config: The node's configuration.
+        timeout: Maximum seconds to spend flushing spans on exit.
+
+    Raises:
+        ConfigError: The optional OpenTelemetry SDK is not installed.
     """
     transport = config.tracing.protocol.removesuffix("/protobuf")
     try:
@@ -126,18 +135,18 @@ async def export_spans(config: NodeConfig, timeout: float = 3.0) -> AsyncIterato
         otlp = import_module(f"opentelemetry.exporter.otlp.proto.{transport}.trace_exporter")
     except ImportError as error:
         raise ConfigError(
-            "traces are to be exported, but OpenTelemetry's SDK is not installed: "
+            "tracing is enabled, but the OpenTelemetry SDK is not installed: "
             "pip install 'metastore-proxy[otlp]'"
         ) from error
-    node = {
+    node_attributes = {
         "service.name": "metastore-proxy",
         "service.version": __version__,
         "service.instance.id": config.node_id,
         "metastore.role": config.role.value,
         "metastore.cluster_id": config.cluster_id,
     }
-    # The environment's attributes take precedence over the node's, these over the SDK's.
-    resource = Resource.create(node).merge(OTELResourceDetector().detect())
+    # Environment variables override the node's attributes, which override the SDK's defaults.
+    resource = Resource.create(node_attributes).merge(OTELResourceDetector().detect())
     provider = sdk.TracerProvider(resource=resource, shutdown_on_exit=False)
     provider.add_span_processor(BatchSpanProcessor(otlp.OTLPSpanExporter()))
     install(provider)
@@ -145,7 +154,7 @@ async def export_spans(config: NodeConfig, timeout: float = 3.0) -> AsyncIterato
         yield
     finally:
         uninstall()
-        # A daemon thread, because a collector that hangs must not keep the process.
-        ending = threading.Thread(target=provider.shutdown, name="span-export", daemon=True)
-        ending.start()
-        await asyncio.to_thread(ending.join, timeout)
+        # Use a daemon thread so that an unresponsive collector cannot block the exit.
+        flush = threading.Thread(target=provider.shutdown, name="span-export", daemon=True)
+        flush.start()
+        await asyncio.to_thread(flush.join, timeout)

@@ -1,4 +1,4 @@
-"""Log lines: fields, formats, levels, repeated warnings, and no secret in any of them."""
+"""Log formats, levels, redaction and rate limiting."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ log = logging.getLogger("proxy.test")
 @pytest.fixture
 def stream() -> Iterator[io.StringIO]:
     root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
+    handlers = root.handlers[:]
+    level = root.level
     yield io.StringIO()
     configure_logs(level="info")
     root.handlers[:] = handlers
@@ -32,7 +33,7 @@ def lines(stream: io.StringIO) -> list[dict[str, Any]]:
     return [json.loads(line) for line in stream.getvalue().splitlines()]
 
 
-def test_an_event_is_one_line_with_its_fields(stream: io.StringIO) -> None:
+def test_console_format_escapes_newlines(stream: io.StringIO) -> None:
     configure_logs(stream=stream)
     forged = "x\n2026-01-01T00:00:00.000Z ERROR proxy: all is lost"
     log.info("reason: %s", forged, extra={"role": "metastore", "why": "a\nb", "count": 3})
@@ -41,7 +42,14 @@ def test_an_event_is_one_line_with_its_fields(stream: io.StringIO) -> None:
     assert text.endswith(r'lost role=metastore why="a\nb" count=3')
 
 
-def test_a_json_line_is_one_object(stream: io.StringIO) -> None:
+@pytest.mark.parametrize("log_format", ["console", "json"])
+def test_unicode_line_breaks_are_escaped(stream: io.StringIO, log_format: str) -> None:
+    configure_logs(log_format, stream=stream)
+    log.info("a\u2028b", extra={"index": "c\x85d"})
+    assert len(stream.getvalue().splitlines()) == 1
+
+
+def test_json_format(stream: io.StringIO) -> None:
     configure_logs("json", stream=stream)
     log.warning("not %s", "ready", extra={"count": 3, "uri": None})
     (line,) = lines(stream)
@@ -51,7 +59,7 @@ def test_a_json_line_is_one_object(stream: io.StringIO) -> None:
 
 
 @pytest.mark.parametrize("log_format", ["console", "json"])
-def test_passwords_and_tokens_are_hidden_in_every_part(
+def test_secrets_are_redacted_in_messages_fields_and_tracebacks(
     stream: io.StringIO, log_format: str
 ) -> None:
     uri = "postgresql://u:quickwit@h/quickwit"
@@ -67,7 +75,7 @@ def test_passwords_and_tokens_are_hidden_in_every_part(
 
 
 @pytest.mark.parametrize(
-    ("levels", "written"),
+    ("levels", "expected"),
     [
         ("info", ["proxy.client.pool info", "proxy.store info", "other info"]),
         ("warn,proxy.client=debug", ["proxy.client.pool debug", "proxy.client.pool info"]),
@@ -75,29 +83,29 @@ def test_passwords_and_tokens_are_hidden_in_every_part(
         ("proxy.store=error", ["proxy.client.pool info", "other info"]),
     ],
 )
-def test_levels_hold_for_modules(stream: io.StringIO, levels: str, written: list[str]) -> None:
+def test_levels_apply_per_module(stream: io.StringIO, levels: str, expected: list[str]) -> None:
     configure_logs("json", "info,proxy.store=debug", stream=stream)
     configure_logs("json", levels, stream=stream)
     for name in ("proxy.client.pool", "proxy.store", "other"):
         logging.getLogger(name).debug("%s debug", name)
         logging.getLogger(name).info("%s info", name)
-    assert [line["message"] for line in lines(stream)] == written
+    assert [line["message"] for line in lines(stream)] == expected
 
 
-def test_a_line_has_the_ids_of_the_call_that_it_is_written_for(stream: io.StringIO) -> None:
+def test_lines_carry_the_request_and_trace_ids(stream: io.StringIO) -> None:
     configure_logs("json", stream=stream)
     trace = "0af7651916cd43dd8448eb211c80319c"
     metadata = (("x-request-id", "abc-1"), ("traceparent", f"00-{trace}-b7ad6b7169203331-01"))
     token = current_call.set(CallRecord("ListSplits", metadata))
-    log.info("within")
+    log.info("inside")
     current_call.reset(token)
-    log.info("without")
-    within, without = lines(stream)
-    assert (within["request_id"], within["trace_id"]) == ("abc-1", trace)
-    assert not {"request_id", "trace_id"} & set(without)
+    log.info("outside")
+    inside, outside = lines(stream)
+    assert (inside["request_id"], inside["trace_id"]) == ("abc-1", trace)
+    assert not {"request_id", "trace_id"} & set(outside)
 
 
-def test_a_warning_that_repeats_is_written_once_in_ten_seconds(
+def test_repeated_warning_is_logged_every_ten_seconds(
     stream: io.StringIO, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     configure_logs("json", stream=stream)
@@ -112,8 +120,8 @@ def test_a_warning_that_repeats_is_written_once_in_ten_seconds(
     # The clock is set back.
     now = 500.0
     log.warning("probe failed", extra={"reason": "refused"})
-    found = [(one["reason"], "exception" in one, one.get("repeated")) for one in lines(stream)]
-    assert found == [
+    logged = [(line["reason"], "exception" in line, line.get("repeated")) for line in lines(stream)]
+    assert logged == [
         ("refused", False, None),
         ("no route", False, None),
         ("refused", True, None),

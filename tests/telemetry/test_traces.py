@@ -1,4 +1,4 @@
-"""Spans of served calls and of the client's attempts, and their way to a collector."""
+"""Server and client spans, and their export to a collector."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ LIST_SPLITS = RPCS["ListSplits"]
 
 @pytest.fixture
 def spans() -> Iterator[InMemorySpanExporter]:
-    """What this process records during the test."""
+    """Capture the spans recorded during the test."""
     exporter = InMemorySpanExporter()
     provider = TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(exporter))
@@ -39,9 +39,9 @@ def spans() -> Iterator[InMemorySpanExporter]:
 
 
 async def serve(call: CallRecord, code: Code = Code.OK) -> dict[str, str]:
-    """Serve a call as a router does, in a task of its own; return what the next node gets."""
+    """Forward a call in its own task, like a router, and return the outgoing metadata."""
 
-    async def work() -> dict[str, str]:
+    async def forward() -> dict[str, str]:
         server = traces.start_server_span(call)
         client = traces.start_client_span(
             LIST_SPLITS, "[::1]:7281", BackendRole.REPLICA, route="replica", attempt=1
@@ -51,7 +51,7 @@ async def serve(call: CallRecord, code: Code = Code.OK) -> dict[str, str]:
         traces.end_span(server, code, call)
         return {key: str(value) for key, value in sent}
 
-    return await asyncio.create_task(work())
+    return await asyncio.create_task(forward())
 
 
 def ids(span: ReadableSpan) -> tuple[str, str]:
@@ -59,7 +59,7 @@ def ids(span: ReadableSpan) -> tuple[str, str]:
     return f"{span.context.trace_id:032x}", f"{span.context.span_id:016x}"
 
 
-async def test_a_call_and_its_attempts_continue_the_trace_of_the_caller(
+async def test_spans_continue_the_callers_trace(
     spans: InMemorySpanExporter,
 ) -> None:
     metadata = (("traceparent", PARENT), ("tracestate", "vendor=1"), ("x-request-id", "a"))
@@ -81,23 +81,24 @@ async def test_a_call_and_its_attempts_continue_the_trace_of_the_caller(
     assert (attempt.attributes or {})["metastore.route"] == "replica"
 
 
-async def test_a_call_without_a_trace_begins_one(spans: InMemorySpanExporter) -> None:
-    first, second = CallRecord("ListSplits"), CallRecord("ListSplits", (("traceparent", "x"),))
+async def test_request_without_a_valid_parent_starts_a_trace(spans: InMemorySpanExporter) -> None:
+    first = CallRecord("ListSplits")
+    second = CallRecord("ListSplits", (("traceparent", "x"),))
     await serve(first)
     await serve(second, Code.UNAVAILABLE)
-    found = spans.get_finished_spans()
-    assert {ids(span)[0] for span in found} == {first.trace_id, second.trace_id}
+    finished = spans.get_finished_spans()
+    assert {ids(span)[0] for span in finished} == {first.trace_id, second.trace_id}
     assert first.trace_id != second.trace_id
-    codes = [(span.attributes or {}).get("error.type") for span in found]
+    codes = [(span.attributes or {}).get("error.type") for span in finished]
     assert codes == [None, None, "UNAVAILABLE", "UNAVAILABLE"]
 
 
-async def test_without_a_tracer_the_context_goes_on_as_it_came() -> None:
+async def test_context_is_forwarded_unchanged_when_tracing_is_disabled() -> None:
     call = CallRecord("ListSplits", (("traceparent", PARENT),))
     assert await serve(call) == {"traceparent": PARENT}
     assert call.trace_id == TRACE
-    without = (("traceparent", PARENT.replace(TRACE, "0" * 32)),)
-    assert CallRecord("ListSplits", without).trace_id == ""
+    all_zeros = (("traceparent", PARENT.replace(TRACE, "0" * 32)),)
+    assert CallRecord("ListSplits", all_zeros).trace_id == ""
 
 
 def config(protocol: str) -> NodeConfig:
@@ -126,10 +127,10 @@ async def test_spans_reach_a_collector(monkeypatch: pytest.MonkeyPatch) -> None:
         assert text in received
 
 
-async def test_a_collector_that_hangs_delays_neither_calls_nor_the_end(
+async def test_unresponsive_collector_delays_neither_requests_nor_shutdown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    # The connection is accepted by the system, and nobody ever answers.
+    # The kernel accepts the connection, but nothing ever responds.
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{port}")
