@@ -1,76 +1,78 @@
-"""Takes the pictures of the status page: `python -m tests.docs.images`, in four minutes.
+"""Regenerates the screenshots of the status page: `python -m tests.docs.images`.
 
-Needs `chromium` and `pngquant`.
+This takes about four minutes, because the charts cover three. It needs `chromium` and `pngquant`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import random
 import subprocess
-import tempfile
-from contextlib import suppress
 from typing import Final
 
-from proxy.client import MetastoreClient
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.status.traffic import HISTORY_LENGTH, SAMPLE_INTERVAL_SECONDS
 from tests.docs.pages import ROOT
+from tests.support.browser import render_page
 from tests.support.cluster import own_cluster
+from tests.support.local import fill
+from tests.support.plain import PlainClient
 
 IMAGES: Final = ROOT / "docs" / "images"
-# The size of each, and Chromium's number for the colours that its reader prefers.
-PICTURES: Final = {
-    "status-light": ("1000,530", 1),
-    "status-dark": ("1000,530", 0),
-    "status-narrow": ("390,900", 1),
-}
-LAG: Final = 30
+OUTAGE_SECONDS: Final = 45
+# Each index receives requests in proportion to its number of splits.
+SPLITS_BY_INDEX: Final = {"web-logs": 8200, "otel-traces": 3100, "audit-events": 940}
 
 
-def take(name: str, url: str) -> None:
-    """Save the picture of a page."""
-    size, colours = PICTURES[name]
+async def take_screenshot(
+    name: str, url: str, width: int, height: int, *, dark: bool = False
+) -> None:
+    """Save a compressed screenshot in `docs/images`."""
     path = IMAGES / f"{name}.png"
-    with tempfile.TemporaryDirectory() as profile:
-        options = (
-            *("--headless", "--no-sandbox", "--disable-gpu", "--hide-scrollbars"),
-            *("--disable-background-networking", f"--user-data-dir={profile}"),
-            *(f"--blink-settings=preferredColorScheme={colours}", "--virtual-time-budget=1500"),
-            *(f"--window-size={size}", f"--screenshot={path}"),
-        )
-        subprocess.run(["chromium", *options, url], check=True, capture_output=True, timeout=60)
-    subprocess.run(["pngquant", "--force", "--output", path, "64", path], check=True)
+    await render_page(
+        url,
+        f"--blink-settings=preferredColorScheme={0 if dark else 1}",
+        f"--window-size={width},{height}",
+        f"--screenshot={path}",
+    )
+    command = ["pngquant", "--force", "--output", str(path), "128", str(path)]
+    await asyncio.to_thread(subprocess.run, command, check=True)
 
 
-async def read(address: str) -> None:
-    """Call a router as a cluster at work does, until cancelled."""
-    async with MetastoreClient(primaries=[address]) as client:
+async def generate_load(address: str) -> None:
+    """Send about 20 requests per second until canceled."""
+    generator = random.Random(address)
+    async with PlainClient(address) as client:
         while True:
-            for _ in range(12):
-                await client.rpc.index_metadata(pb.IndexMetadataRequest(index_id="web-logs"))
-                await asyncio.sleep(0.03)
-            await client.rpc.list_index_templates(pb.ListIndexTemplatesRequest())
+            [index_id] = generator.choices(list(SPLITS_BY_INDEX), list(SPLITS_BY_INDEX.values()))
+            await client.call("IndexMetadata", pb.IndexMetadataRequest(index_id=index_id))
+            await asyncio.sleep(generator.expovariate(20))
 
 
 async def main() -> None:
-    """Show a router whose second replica has stopped to replay."""
-    async with own_cluster(standbys=2, cluster_id="logs") as cluster:
+    """Capture a replica node's page, first when healthy and then during a database outage."""
+    async with own_cluster(cluster_id="logs", gossip_interval_ms=1000) as cluster:
+        primary = cluster.add_metastore()
         cluster.add_metastore()
-        for _ in range(2):
-            cluster.add_replica()
-        router = cluster.add_router({"max_lag": "10s"})
+        replica = cluster.add_replica()
+        cluster.add_replica()
+        router = cluster.add_router()
         await cluster.start()
-        async with cluster.client() as client:
-            await cluster.create_index(client)
-        reads = asyncio.create_task(read(router.address))
-        await asyncio.sleep(SAMPLE_INTERVAL_SECONDS * HISTORY_LENGTH - LAG)
-        await cluster.pair.standbys[1].execute("SELECT pg_wal_replay_pause()")
-        await asyncio.sleep(LAG)
-        for name in PICTURES:
-            await asyncio.to_thread(take, name, router.rest_url)
-        reads.cancel()
-        with suppress(asyncio.CancelledError):
-            await reads
+        for index_id, splits in SPLITS_BY_INDEX.items():
+            await fill(primary.address, index_id, splits)
+        await cluster.wait_caught_up()
+
+        async with asyncio.TaskGroup() as tasks:
+            loads = [tasks.create_task(generate_load(node.address)) for node in (replica, router)]
+            await asyncio.sleep(SAMPLE_INTERVAL_SECONDS * HISTORY_LENGTH)
+            await take_screenshot("status-healthy", replica.rest_url, 1100, 960)
+            await asyncio.gather(cluster.pair.standby.stop(), cluster.pair.primary.stop())
+            await asyncio.sleep(OUTAGE_SECONDS)
+            await take_screenshot("status-light", replica.rest_url, 1100, 1010)
+            await take_screenshot("status-dark", replica.rest_url, 1100, 1010, dark=True)
+            await take_screenshot("status-narrow", replica.rest_url, 500, 1000)
+            for load in loads:
+                load.cancel()
 
 
 if __name__ == "__main__":

@@ -99,6 +99,6 @@ async def fill(node: Node | str, index_id: str = "hdfs-logs", splits: int = 3) -
         template = {"version": "0.9", "template_id": "hdfs", "index_id_patterns": ["hdfs-*"]}
         await metastore.rpc.create_index_template(
             pb.CreateIndexTemplateRequest(
-                index_template_json=compact(template | {"doc_mapping": {}})
+                index_template_json=compact(template | {"doc_mapping": {}}), overwrite=True
             )
         )

@@ -1,0 +1,78 @@
+"""The status page in a real browser. `test_outage.py` covers it during a database outage."""
+
+from __future__ import annotations
+
+import re
+
+from proxy.gossip import reports
+from proxy.problems import Problem, ProblemCode
+from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.roles import Role
+from proxy.routing.cache_status import CacheStatus
+from tests.status.support import ScriptedNode, backend, member
+from tests.support.browser import render_page
+from tests.support.local import address, fill, local_config, running
+from tests.support.plain import PlainClient
+from tests.support.postgres import Scratch
+from tests.support.waiting import until
+
+
+async def test_healthy_replica_node(fresh_database: Scratch) -> None:
+    config = local_config("primary-1", Role.METASTORE, fresh_database, heartbeat_interval=0.2)
+    async with running(config) as primary:
+        await fill(primary, "web-logs", splits=4)
+        config = local_config("replica-1", Role.READ_REPLICA, fresh_database, primary)
+        async with running(config) as replica, PlainClient(address(replica)) as client:
+
+            def is_settled() -> bool:
+                status = replica.status.read()
+                assert status.cache is not None
+                return status.cache.split_count == 3 and not status.diagnostics
+
+            await until(is_settled, replica.status.read)
+            await client.call("IndexMetadata", pb.IndexMetadataRequest(index_id="web-logs"))
+            replica.status.sample()
+            page = await render_page(f"http://127.0.0.1:{replica.http.port}")
+
+    assert page.text("diagnostics") == (
+        "● No problems detected. "
+        "Searches are served by 1 replica node. Writes are served by 1 primary node."
+    )
+    assert re.fullmatch(
+        r"Cache ● available Hit ratio, last minute 100% No misses "
+        r"Data age [\d.]+ s Within the 10 s limit Splits 3 In 1 index "
+        r"Size on disk [\d.]+ MiB 0% of 16 GiB Last reconciliation \d+ s ago \d+ rows? repaired",
+        page.text("cache"),
+    )
+    assert page.markup.index('id="cache"') < page.markup.index('id="nodes"')
+    assert f'<a href="http://127.0.0.1:{primary.http.port}/">primary-1</a>' in page.markup
+    assert "Busiest indexes Last minute web-logs" in page.text("requests")
+    assert "Busiest callers Last minute 127.0.0.1" in page.text("requests")
+    # The wording must also suit a node without a standby, and nothing may suggest a breach.
+    assert "replication" not in page.text("nodes").lower()
+    assert 'class="limit"' not in page.markup
+
+
+async def test_loading_cache_and_degraded_peers() -> None:
+    node = ScriptedNode(Role.READ_REPLICA)
+    node.set_members(member("primary-1", keys={reports.REQUEST_RATE: "250.0"}))
+    node.update(
+        cache=CacheStatus(problem=Problem(ProblemCode.CACHE_LOADING), load_progress=0.42),
+        backends=[
+            backend("primary-1"),
+            backend("replica-1", "too_old", lag=14.0),
+            backend("replica-2", "down", problem="<i>connection refused</i>"),
+        ],
+    )
+    node.status_after(30)
+    async with node.serve() as url:
+        page = await render_page(url)
+
+    assert page.text("cache").startswith("Cache ▲ loading Load progress 42%")
+    assert '<progress value="0.42"' in page.markup
+    assert "The cache is loading." in page.text("diagnostics")
+    assert "primary-1 primary ● ready ≈ 250/s" in page.text("nodes")
+    assert "replica-1 replica ▲ stale 14 s" in page.text("nodes")
+    assert page.markup.count('class="limit"') == 1
+    assert "replica-2: <i>connection refused</i>" in page.text("diagnostics")
+    assert "<i>" not in page.markup
