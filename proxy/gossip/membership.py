@@ -76,9 +76,15 @@ class Membership:
         problems = list(self.conflicts)
         if (reason := self.isolation_reason) is not None:
             problems.append(Problem(ProblemCode.NO_PEERS, reason))
-        if self._fallback is not None and self._fallback.problem is not None:
-            problems.append(self._fallback.problem)
+        fallback = self._fallback
+        if fallback is not None and fallback.had_replica and fallback.problem is not None:
+            problems.append(fallback.problem)
         return tuple(problems)
+
+    @property
+    def is_fallback_active(self) -> bool:
+        """Whether searchers read from this primary node, which is normal without replica nodes."""
+        return self._fallback is not None and self._fallback.is_active
 
     @property
     def conflicts(self) -> tuple[Problem, ...]:

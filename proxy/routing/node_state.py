@@ -180,6 +180,8 @@ def _collect_problems(
         yield from report.database.warnings
     if report.cache is not None and report.cache.problem is not None:
         yield report.cache.problem
+    if report.cache is not None and report.cache.is_blocked:
+        yield Problem(ProblemCode.LOCK_WAIT, "cache sync is waiting for a table lock")
     if report.fallback_limit and report.fallbacks >= report.fallback_limit:
         detail = f"{report.fallbacks} of {report.fallback_limit} fallback reads are in flight"
         yield Problem(ProblemCode.FALLBACK_LIMIT_REACHED, detail)

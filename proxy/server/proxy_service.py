@@ -14,6 +14,7 @@ from proxy import errors
 from proxy.cache import Cache
 from proxy.cache.events import DifferenceKind, VerifyEvent, VerifyProgress
 from proxy.config import NodeConfig
+from proxy.problems import ProblemCode
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.routing.consistency import format_lsn
@@ -128,7 +129,9 @@ class ProxyService:
                 position = await self._monitor.read_position()
         except (TimeoutError, errors.MetastoreError):
             return response
-        response.database_reachable = True
+        # The position is readable even if the tables are not, but peers rely on both.
+        problem = self._monitor.report.problem
+        response.database_reachable = problem is None or problem.code is ProblemCode.STARTING
         response.in_recovery = position.in_recovery
         response.lsn = "" if position.lsn is None else format_lsn(position.lsn)
         response.timeline = position.timeline

@@ -11,7 +11,7 @@ name, because gossip can be forged.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -35,7 +35,7 @@ from proxy.status.text import format_time
 # How long a starting node may take to connect, discover its peers and measure its lag.
 STARTUP_GRACE_SECONDS: Final = 10.0
 # How long the last primary node may take to come back from a graceful shutdown.
-RESTART_GRACE_SECONDS: Final = 60.0
+RESTART_GRACE_SECONDS: Final = 30.0
 
 # Problems that are normal during startup. Those of other nodes are shown only if they persist.
 _TRANSIENT: Final = frozenset(
@@ -88,8 +88,14 @@ def summarize(status: Status) -> str:
     return f"{search_impact(status).text} {write_impact(status).text}"
 
 
-def diagnose(status: Status) -> list[Diagnostic]:
-    """Return one diagnostic per cause, errors first. The leading disruption states the impact."""
+def diagnose(status: Status, changed_at: Mapping[NodeKind, float]) -> list[Diagnostic]:
+    """Return one diagnostic per cause, errors first. The leading disruption states the impact.
+
+    Args:
+        status: The nodes and their problems.
+        changed_at: When a node of each kind last changed its condition, including nodes that
+            gossip has since forgotten.
+    """
     occurrences = [
         occurrence for node in status.nodes for occurrence in _root_problems(node, status)
     ]
@@ -103,11 +109,12 @@ def diagnose(status: Status) -> list[Diagnostic]:
         for code in (*STALENESS, ProblemCode.LAG_UNVERIFIED):
             by_code.pop(code, None)
         if not any(occurrence.can_block_writes for occurrence in occurrences):
-            by_code[ProblemCode.NO_PRIMARY] = _describe_missing_primary(status)
+            since = changed_at[NodeKind.PRIMARY]
+            by_code[ProblemCode.NO_PRIMARY] = _describe_missing_primary(status, since)
     replicas = status.nodes_of(NodeKind.REPLICA)
     if status.role is Role.ROUTER and all(node.condition in _SHUT_DOWN for node in replicas):
         by_code[ProblemCode.NO_REPLICA] = _describe_absence(
-            ProblemCode.NO_REPLICA, replicas, status
+            ProblemCode.NO_REPLICA, replicas, changed_at[NodeKind.REPLICA]
         )
     _drop_cluster_symptoms(by_code)
 
@@ -133,9 +140,9 @@ def _is_expected(node: NodeStatus, problem: NodeProblem, status: Status) -> bool
     if node.condition in _SHUT_DOWN:
         return not (node.is_self and problem.code is ProblemCode.DRAINING)
     if problem.code is ProblemCode.SEARCHER_FALLBACK:
-        # It is normal without replica nodes, and it lingers briefly after one becomes ready.
+        # The fallback lingers briefly after a replica node becomes ready.
         replicas = status.nodes_of(NodeKind.REPLICA)
-        return not replicas or any(replica.condition is NodeCondition.READY for replica in replicas)
+        return any(replica.condition is NodeCondition.READY for replica in replicas)
     is_recent = status.time - problem.since < STARTUP_GRACE_SECONDS
     if problem.code is ProblemCode.NO_PEERS:
         # A node whose peers are known but down is not misconfigured.
@@ -195,19 +202,18 @@ def _scope(affected: Sequence[str], status: Status) -> str:
     return ""
 
 
-def _describe_missing_primary(status: Status) -> Diagnostic:
+def _describe_missing_primary(status: Status, since: float) -> Diagnostic:
     primaries = status.nodes_of(NodeKind.PRIMARY)
-    diagnostic = _describe_absence(ProblemCode.NO_PRIMARY, primaries, status)
+    diagnostic = _describe_absence(ProblemCode.NO_PRIMARY, primaries, since)
     is_restarting = any(node.condition in _SHUT_DOWN for node in primaries)
     grace = RESTART_GRACE_SECONDS if is_restarting else STARTUP_GRACE_SECONDS
-    if status.time - diagnostic.since < grace:
+    if status.time - since < grace:
         return diagnostic
     return replace(diagnostic, severity=Severity.ERROR)
 
 
-def _describe_absence(code: ProblemCode, nodes: Sequence[NodeStatus], status: Status) -> Diagnostic:
+def _describe_absence(code: ProblemCode, nodes: Sequence[NodeStatus], since: float) -> Diagnostic:
     """Describe the lack of a usable node, given the unusable nodes of the same kind."""
     cause = CAUSES[code]
-    since = max((node.since for node in nodes), default=status.started)
     names = [node.name for node in nodes]
     return Diagnostic(code, cause.severity, since, cause.title, cause.advice, names)

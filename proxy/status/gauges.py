@@ -12,7 +12,6 @@ from prometheus_client.registry import Collector
 from proxy.config import NodeConfig
 from proxy.gossip import Membership
 from proxy.postgres import Database
-from proxy.problems import ProblemCode
 from proxy.roles import Role
 from proxy.routing.cache_status import CacheStatus
 from proxy.routing.database_report import DatabaseReport
@@ -55,7 +54,7 @@ class NodeGauges(Collector):
         if report.cache is not None:
             yield from self._cache(report.cache, now)
         if self.config.proxy.gossip:
-            yield from self._gossip(codes)
+            yield from self._gossip()
         if self.tls_files:
             yield from self._tls()
 
@@ -101,7 +100,7 @@ class NodeGauges(Collector):
                 cache.last_reconciliation,
             )
 
-    def _gossip(self, codes: set[ProblemCode]) -> Iterator[Metric]:
+    def _gossip(self) -> Iterator[Metric]:
         members = self.membership.member_counts
         yield single("quickwit_cluster_live_nodes", members.get("live", 0))
         yield single("quickwit_cluster_ready_nodes", members.get("ready", 0))
@@ -112,8 +111,7 @@ class NodeGauges(Collector):
             "metastore_proxy_gossip_events_total", [((event,), count) for event, count in events]
         )
         if self.config.role is Role.METASTORE:
-            is_active = ProblemCode.SEARCHER_FALLBACK in codes
-            yield single("metastore_proxy_searcher_fallback", is_active)
+            yield single("metastore_proxy_searcher_fallback", self.membership.is_fallback_active)
 
     def _tls(self) -> Iterator[Metric]:
         succeeded = sum(tls.reloads for tls in self.tls_files.values())

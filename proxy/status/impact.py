@@ -36,7 +36,9 @@ def search_impact(status: Status) -> Impact:
         degraded += _in_condition(replicas, NodeCondition.STALE)
     newest = min(degraded, key=_lag_or_infinity, default=None)
     is_fresh = newest is not None and _lag_or_infinity(newest) <= (status.max_lag or math.inf)
-    if not is_fresh and _can_read_from_primary(status):
+    # A table lock on a standby comes from the primary database, where it blocks reads as well.
+    is_locked = newest is not None and ProblemCode.LOCK_WAIT in newest.codes
+    if not is_fresh and not is_locked and _can_read_from_primary(status):
         return Impact("Searches are served by the primary database.")
     if newest is None:
         return Impact("Searches are failing.", is_failing=True)

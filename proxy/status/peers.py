@@ -162,7 +162,7 @@ def _merge_backend(node: NodeStatus, backend: BackendStatus) -> NodeStatus:
     return replace(
         node,
         kind=kind,
-        condition=_merge_conditions(node.condition, observed),
+        condition=_merge_conditions(node, observed),
         in_flight=backend.in_flight,
         lag=backend.lag,
         lag_is_coarse=False,
@@ -170,11 +170,14 @@ def _merge_backend(node: NodeStatus, backend: BackendStatus) -> NodeStatus:
     )
 
 
-def _merge_conditions(reported: NodeCondition, observed: NodeCondition) -> NodeCondition:
+def _merge_conditions(node: NodeStatus, observed: NodeCondition) -> NodeCondition:
     """Prefer what the client observes, except where gossip is more specific."""
+    reported = node.condition
     if observed is NodeCondition.UNREACHABLE:
         # Gossip takes a few seconds longer to notice that a draining node has exited.
-        if reported in (NodeCondition.NOT_READY, NodeCondition.DRAINING, NodeCondition.STOPPED):
+        # Quickwit's own nodes drain without giving a reason.
+        is_unexplained = reported is NodeCondition.NOT_READY and not node.problems
+        if is_unexplained or reported in (NodeCondition.DRAINING, NodeCondition.STOPPED):
             return NodeCondition.STOPPED
     elif reported in (NodeCondition.CACHE_ONLY, NodeCondition.FORWARDING, NodeCondition.DRAINING):
         return reported

@@ -80,6 +80,7 @@ class StatusReporter:
         self._monotonic_clock = monotonic_clock
         self._started = wall_clock()
         self._rendered_config = render(config)
+        self._changed_at = dict.fromkeys(NodeKind, self._started)
         # Both are keyed by node name.
         self._previous_nodes: dict[str, NodeStatus] = {}
         self._lag_samples: deque[dict[str, float | None]] = deque(maxlen=HISTORY_LENGTH)
@@ -136,7 +137,8 @@ class StatusReporter:
             members=self._membership.member_counts if config.proxy.gossip else None,
             config=self._rendered_config,
         )
-        return replace(status, summary=summarize(status), diagnostics=diagnose(status))
+        diagnostics = diagnose(status, self._changed_at)
+        return replace(status, summary=summarize(status), diagnostics=diagnostics)
 
     def _describe_cache(self, cache: CacheStatus) -> CacheSummary:
         now = self._monotonic_clock()
@@ -193,9 +195,11 @@ class StatusReporter:
     ) -> NodeStatus:
         """Add what this node has seen of `node` over time."""
         previous = self._previous_nodes.get(node.name)
-        since = now
         if previous is not None and previous.condition is node.condition:
             since = previous.since
+        else:
+            since = now
+            self._changed_at[node.kind] = now
 
         problems = list(node.problems)
         observed = peers.observe_problem(node, backend, self._config.proxy.max_lag)

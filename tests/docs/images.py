@@ -13,7 +13,7 @@ from typing import Final
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.status.traffic import HISTORY_LENGTH, SAMPLE_INTERVAL_SECONDS
 from tests.docs.pages import ROOT
-from tests.support.browser import render_page
+from tests.support.browser import run_chromium
 from tests.support.cluster import own_cluster
 from tests.support.local import fill
 from tests.support.plain import PlainClient
@@ -29,7 +29,7 @@ async def take_screenshot(
 ) -> None:
     """Save a compressed screenshot in `docs/images`."""
     path = IMAGES / f"{name}.png"
-    await render_page(
+    await run_chromium(
         url,
         f"--blink-settings=preferredColorScheme={0 if dark else 1}",
         f"--window-size={width},{height}",
@@ -65,11 +65,11 @@ async def main() -> None:
         async with asyncio.TaskGroup() as tasks:
             loads = [tasks.create_task(generate_load(node.address)) for node in (replica, router)]
             await asyncio.sleep(SAMPLE_INTERVAL_SECONDS * HISTORY_LENGTH)
-            await take_screenshot("status-healthy", replica.rest_url, 1100, 960)
+            await take_screenshot("status-healthy", replica.rest_url, 1100, 900)
             await asyncio.gather(cluster.pair.standby.stop(), cluster.pair.primary.stop())
             await asyncio.sleep(OUTAGE_SECONDS)
-            await take_screenshot("status-light", replica.rest_url, 1100, 1010)
-            await take_screenshot("status-dark", replica.rest_url, 1100, 1010, dark=True)
+            await take_screenshot("status-light", replica.rest_url, 1100, 960)
+            await take_screenshot("status-dark", replica.rest_url, 1100, 960, dark=True)
             await take_screenshot("status-narrow", replica.rest_url, 500, 1000)
             for load in loads:
                 load.cancel()

@@ -139,6 +139,9 @@ async def test_fallback_member_is_ready_only_while_its_node_has_a_database(
             ("standalone_compactors", "false"),
         }
         assert observer.member_counts["live"] == 2
+        # No replica node has ever been ready, so nothing was lost.
+        assert primary.is_fallback_active
+        assert primary.problems == ()
 
         primary.publish(Availability.DATABASE_OUTAGE, None)
         await until(lambda: not ready_fallbacks())

@@ -41,7 +41,7 @@ async def test_healthy_replica_node(fresh_database: Scratch) -> None:
     assert re.fullmatch(
         r"Cache ● available Hit ratio, last minute 100% No misses "
         r"Data age [\d.]+ s Within the 10 s limit Splits 3 In 1 index "
-        r"Size on disk [\d.]+ MiB 0% of 16 GiB Last reconciliation \d+ s ago \d+ rows? repaired",
+        r"Size on disk [\d.]+ MiB Limit: 16 GiB Last reconciliation \d+ s ago \d+ rows? repaired",
         page.text("cache"),
     )
     assert page.markup.index('id="cache"') < page.markup.index('id="nodes"')

@@ -182,7 +182,7 @@ def test_blocked_writes_explain_a_failed_heartbeat(code: ProblemCode) -> None:
     assert status.summary == f"{BY_PRIMARY} {WRITES_FAIL}"
 
 
-def test_graceful_restart_of_the_primary_becomes_an_error_after_a_minute() -> None:
+def test_graceful_restart_of_the_primary_has_a_grace_period() -> None:
     node = ScriptedNode()
     node.set_members(member("primary-1", MemberStatus.NOT_READY, ProblemCode.DRAINING))
     node.update(backends=[backend("primary-1", "not_serving"), FRESH])
@@ -191,6 +191,22 @@ def test_graceful_restart_of_the_primary_becomes_an_error_after_a_minute() -> No
     node.update(backends=[PRIMARY_DOWN, FRESH])
     assert node.status_after(int(RESTART_GRACE_SECONDS) - 1).is_healthy
     assert outline(node.status_after(1)) == ["error no_primary primary-1"]
+
+    # The start time survives when gossip forgets the node.
+    node.set_members()
+    node.update(backends=[FRESH])
+    [diagnostic] = node.status_after(5).diagnostics
+    assert (diagnostic.code, diagnostic.since) == (ProblemCode.NO_PRIMARY, NOW + 20)
+
+
+def test_table_lock_explains_a_stale_cache() -> None:
+    node = ScriptedNode(Role.READ_REPLICA)
+    sync_failed = Problem(ProblemCode.CACHE_SYNC_FAILED)
+    cache = available_cache(aged(20), is_blocked=True, problem=sync_failed)
+    node.update(backends=[PRIMARY], cache=cache)
+    status = node.status_after()
+    assert outline(status) == ["warning lock_wait local"]
+    assert status.summary.startswith("Searches are served from stale data (20 s old).")
 
 
 def test_slow_startup_becomes_an_error() -> None:
@@ -243,11 +259,12 @@ def test_primary_node_diagnoses_its_peers_from_gossip() -> None:
     assert set(outline(node.status_after(AFTER_STARTUP))) == immediate | delayed
 
 
-def test_searcher_fallback_is_reported_only_if_there_are_replica_nodes() -> None:
+def test_searcher_fallback_is_reported_only_while_no_replica_is_ready() -> None:
     node = ScriptedNode(Role.METASTORE)
     node.update(warnings=[Problem(ProblemCode.SEARCHER_FALLBACK)])
+    node.set_members(member("replica-1"))
     assert outline(node.status_after()) == []
-    node.set_members(member("replica-1", MemberStatus.LEFT))
+    node.set_members()
     assert outline(node.status_after()) == ["warning searcher_fallback local"]
 
 

@@ -13,6 +13,7 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
+from proxy import errors
 from proxy.config import NodeConfig, parse_postgres_uri
 from proxy.node import state_tracker
 from proxy.node.lifecycle import Node
@@ -54,7 +55,8 @@ class InProcessCluster:
         config = local_config(name, role, None, *seeds, heartbeat_interval=0.2, max_lag=2.0)
         return replace(
             config,
-            gossip_interval=0.2,
+            gossip_interval=0.3,
+            pool=replace(config.pool, acquire_timeout=1.0),
             metastore_uri=parse_postgres_uri(self.pair.primary_uri(DATABASE)),
             metastore_read_replica_uri=parse_postgres_uri(self.pair.standby_uri(DATABASE)),
         )
@@ -162,7 +164,8 @@ async def test_primary_nodes_are_ready_in_gossip_only(outage: InProcessCluster) 
             async with PlainClient(address(node)) as client:
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
                     await client.call("IndexMetadata", INDEX)
-            assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+            error = errors.decode(caught.value.trailing_metadata()[errors.ERROR_METADATA_KEY])
+            assert error.is_retryable
 
 
 async def test_replica_node_without_a_cache_is_not_ready(

@@ -19,8 +19,6 @@ _OPTIONS = (
     "--hide-scrollbars",
     # Let the page's script run, without waiting in real time.
     "--virtual-time-budget=900",
-    "--enable-logging=stderr",
-    "--dump-dom",
 )
 
 
@@ -37,13 +35,18 @@ class RenderedPage:
         return " ".join(html.unescape(re.sub("<[^>]*>", " ", match[0])).split())
 
 
-async def render_page(url: str, *options: str) -> RenderedPage:
-    """Load the status page, and fail on any script error or content security policy violation."""
+async def run_chromium(url: str, *options: str) -> subprocess.CompletedProcess[str]:
+    """Open `url` with a fresh profile. `options` must include an action such as `--screenshot`."""
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
         command = [find_program("chromium"), *_OPTIONS, f"--user-data-dir={profile}", *options, url]
-        result = await asyncio.to_thread(
+        return await asyncio.to_thread(
             subprocess.run, command, capture_output=True, text=True, check=True, timeout=90
         )
+
+
+async def render_page(url: str) -> RenderedPage:
+    """Load the status page, and fail on any script error or content security policy violation."""
+    result = await run_chromium(url, "--dump-dom", "--enable-logging=stderr")
     assert [line for line in result.stderr.splitlines() if ":CONSOLE" in line] == []
     # The element has a `hidden` attribute until the first status has been rendered.
     match = re.search('<main id="main">.*</main>', result.stdout, re.DOTALL)

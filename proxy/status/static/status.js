@@ -161,7 +161,7 @@ function progressBar(ratio, label) {
 /** Draws a history, with gaps for unknown values. The limit is drawn only if it was exceeded. */
 function sparkline(values, label, limit = null) {
   const peak = Math.max(0, ...values);
-  const scale = (CHART_HEIGHT - 8) / Math.max(1, peak);
+  const scale = (CHART_HEIGHT - 8) / Math.max(1, peak, limit ?? 0);
   const step = CHART_WIDTH / (HISTORY_LENGTH - 1);
   const toX = (index) => CHART_WIDTH - (values.length - 1 - index) * step;
   const toY = (value) => CHART_HEIGHT - 2 - value * scale;
@@ -255,9 +255,7 @@ function dataAgeTile(cache, maxLag) {
 
 function sizeTile(cache) {
   const limit = cache.max_size_bytes;
-  const usage = limit
-    ? `${formatPercent(cache.size_bytes / limit)} of ${formatSize(limit)}`
-    : "No limit";
+  const usage = limit === null ? "No limit" : `Limit: ${formatSize(limit)}`;
   return tile("Size on disk", formatSize(cache.size_bytes), note(usage));
 }
 
