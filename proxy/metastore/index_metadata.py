@@ -30,7 +30,7 @@ _REQUIRED_KEYS: Final = {"version", "index_uid", "index_config", "checkpoint", "
 Checkpoint = dict[str, dict[str, str]]
 
 
-class _SourceId(msgspec.Struct):
+class _StoredSource(msgspec.Struct):
     source_id: str
 
 
@@ -40,7 +40,7 @@ class _EditableMetadata(msgspec.Struct):
     version: FormatVersion
     index_config: Fields
     checkpoint: Checkpoint
-    sources: list[_SourceId]
+    sources: list[_StoredSource]
 
 
 class LockedIndex:

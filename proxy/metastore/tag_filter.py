@@ -10,18 +10,21 @@ As in Quickwit's PostgreSQL metastore, an empty `And` or `Or` matches every spli
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
 
-from proxy.errors import JsonDeserializeError
+from proxy.errors import InvalidArgument, JsonDeserializeError
 
 QUERY_STRUCT_NAME: Final = "quickwit_metastore::metastore::ListSplitsQuery"
 
 # The deepest filter that Quickwit's JSON parser accepts.
 _MAX_DEPTH: Final = 61
+# Groups are built on the event loop. A conjunction of terms needs one group per term.
+_MAX_GROUPS: Final = 100_000
 _MAX_MEMOIZED_RESULTS: Final = 256
 
 
@@ -65,14 +68,23 @@ class TagGroup(msgspec.Struct, gc=False):
         return 1 + sum(subgroup.count_groups() for subgroup in self.subgroups)
 
 
-def normalize(root: TagFilterAst, depth: int = 0) -> TagGroup:
+def normalize(root: TagFilterAst) -> TagGroup:
     """Merge nested nodes that share an operator, and remove duplicate tags.
 
     A `terms` query of any size becomes a single group.
 
     Raises:
         JsonDeserializeError: The filter is nested more deeply than Quickwit allows.
+        InvalidArgument: The normalized filter has too many groups.
     """
+    return _build_group(root, 0, itertools.count(1))
+
+
+def _build_group(root: TagFilterAst, depth: int, group_numbers: Iterator[int]) -> TagGroup:
+    if next(group_numbers) > _MAX_GROUPS:
+        raise InvalidArgument(
+            f"`tags` in field `query_json` exceeds the limit of {_MAX_GROUPS} nested clauses"
+        )
     requires_all = not root.any_of
     present: set[str] = set()
     absent: set[str] = set()
@@ -90,7 +102,7 @@ def normalize(root: TagFilterAst, depth: int = 0) -> TagGroup:
             elif requires_all == (not node.any_of):
                 next_level.extend(node.any_of or node.all_of or ())
             else:
-                subgroups.append(normalize(node, depth))
+                subgroups.append(_build_group(node, depth, group_numbers))
         level = next_level
         depth += 1
     return TagGroup(requires_all, tuple(present), tuple(absent), tuple(subgroups))

@@ -8,6 +8,7 @@ from random import Random
 import msgspec
 import pytest
 
+from proxy.errors import InvalidArgument
 from proxy.metastore import batches, list_splits
 from proxy.metastore.tag_filter import TagFilterAst, TagMatcher, normalize
 from proxy.postgres import Database
@@ -76,6 +77,11 @@ async def test_largest_terms_query(database: Database, operator: str, expected_c
     )
     tag_filter = terms_filter("tenant", range(MAX_TERMS), operator)
     assert len(await collect_splits(database, tags=tag_filter)) == expected_count
+
+
+def test_number_of_groups_is_limited() -> None:
+    with pytest.raises(InvalidArgument, match=r"`tags`.* limit of 100000"):
+        matcher_for({"Or": [{"And": []}] * 100_000})
 
 
 def test_cost_per_split_does_not_grow_with_the_filter() -> None:
