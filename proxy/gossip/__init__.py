@@ -1,11 +1,11 @@
-"""Membership of a Quickwit cluster, by the gossip of its library chitchat.
+"""Membership in a Quickwit cluster, using the gossip protocol of Quickwit's chitchat library.
 
-From the datagrams up: `wire` and `messages` encode them; `state` copies the keys of
-members, `detector` and `members` find out who is alive, and `protocol` ties these together, without
-sockets and clocks. `agent` runs the protocol on a UDP socket. `membership` is the node in its
-cluster, `discovery` finds backends for the routing client.
+The core performs no I/O: `wire` and `messages` encode datagrams, `state` replicates each member's
+keys, `detector` and `members` track liveness, and `protocol` ties them together. `agent` runs the
+core on a UDP socket. `membership` publishes this node's state, and `discovery` turns the cluster
+`view` into backends for the client.
 
-Gossip has no authentication: `Limits` bounds what forged datagrams cost, but does not stop them.
+Gossip is unauthenticated. `GossipLimits` caps what forged datagrams can cost, but cannot stop them.
 """
 
 from proxy.gossip.membership import Membership

@@ -1,7 +1,7 @@
-"""The addresses of a node: where it listens, what it advertises, and those of its seeds.
+"""Resolves a node's listen, advertise and seed addresses.
 
-Members of a cluster publish IP addresses, never names. Like Quickwit, a node that listens on every
-interface and has no `advertise_address` advertises a private address of its host.
+Members publish IP addresses, never host names. As in Quickwit, a node that listens on all
+interfaces and has no `advertise_address` advertises one of its host's private addresses.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import logging
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 from typing import Final, TypeAlias
 
@@ -20,35 +21,43 @@ from proxy.gossip.wire import IpAddress
 
 log = logging.getLogger(__name__)
 
-RESOLVE_TIMEOUT: Final = 10.0
-# Seeds are resolved again so often, in seconds, as in Quickwit; sooner after a failure.
-REFRESH_INTERVAL: Final = 60.0
-RETRY_INTERVAL: Final = 5.0
+DNS_TIMEOUT_SECONDS: Final = 10.0
+# Seeds are re-resolved at the same interval as in Quickwit, and sooner after a failure.
+REFRESH_INTERVAL_SECONDS: Final = 60.0
+RETRY_INTERVAL_SECONDS: Final = 5.0
 
 _PRIVATE_NETWORKS: Final = tuple(
     map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"))
 )
-# Unassigned addresses that usually lie behind the default route.
-_DISTANT_HOSTS: Final = ("10.254.254.254", "fdff::1")
+# Addresses that are unlikely to be assigned, and so usually match the default route.
+_ROUTE_PROBE_HOSTS: Final = ("10.254.254.254", "fdff::1")
 
 
 async def resolve(host: str) -> tuple[IpAddress, ...]:
-    """Return the addresses of a host name or a literal address. `OSError` when there is none."""
+    """Return the IP addresses of a host name or literal address.
+
+    Raises:
+        OSError: The lookup failed or timed out.
+    """
     with suppress(ValueError):
         return (ip_address(host),)
     try:
-        async with asyncio.timeout(RESOLVE_TIMEOUT):
+        async with asyncio.timeout(DNS_TIMEOUT_SECONDS):
             hosts = await look_up(host, None, socket.SOCK_DGRAM)
     except TimeoutError:
-        raise OSError(f"no answer within {RESOLVE_TIMEOUT:g} s") from None
+        raise OSError(f"DNS lookup timed out after {DNS_TIMEOUT_SECONDS:g} s") from None
     except UnicodeError as error:
-        raise OSError("it is no host name") from error
-    # The zone of a link-local address means nothing to other hosts.
-    return tuple(dict.fromkeys(ip_address(found.partition("%")[0]) for found in hosts))
+        raise OSError("invalid host name") from error
+    # Strip the zone ID of link-local addresses, which is meaningless on other hosts.
+    return tuple(dict.fromkeys(ip_address(address.partition("%")[0]) for address in hosts))
 
 
 async def resolve_setting(key: str, host: str) -> IpAddress:
-    """Return the IP address of a configured host, IPv4 if it has both. `Io` that names `key`."""
+    """Resolve the host configured under `key`, preferring IPv4.
+
+    Raises:
+        Io: The host cannot be resolved.
+    """
     try:
         return min(await resolve(host), key=lambda ip: ip.version)
     except OSError as error:
@@ -61,17 +70,20 @@ async def resolve_setting(key: str, host: str) -> IpAddress:
 async def find_advertise_address(
     advertise_address: str | None, listen: IpAddress, seeds: Sequence[str]
 ) -> IpAddress:
-    """Return the IP address at which other nodes reach this one.
+    """Return the IP address at which other nodes can reach this one.
 
-    That is `advertise_address`, else the address that the node listens on, else the private address
-    from which this host reaches its seeds. `Io`, saying what to set, when there is none.
+    In order of preference, this is `advertise_address`, the listen address, or the private address
+    from which this host reaches its seeds.
+
+    Raises:
+        Io: There is no suitable address.
     """
     if advertise_address is not None:
         ip = await resolve_setting("advertise_address", advertise_address)
-        problem = f"`advertise_address` {ip} is not an address that others can reach"
+        problem = f"`advertise_address` {ip} is not reachable from other nodes"
     else:
         ip = listen
-        problem = f"`listen_address` {ip} is every interface, and no private address was found"
+        problem = f"`listen_address` {ip} is a wildcard address and no private address was found"
         if ip.is_unspecified:
             ip = await _find_private_address(seeds, ipv6=ip.version == 6) or ip
     if ip.is_unspecified:
@@ -83,11 +95,13 @@ async def find_advertise_address(
 
 
 async def _find_private_address(seeds: Sequence[str], *, ipv6: bool) -> IpAddress | None:
-    """Return the private address from which this host reaches a seed, or else a distant host."""
+    """Return the private source address of the route to a seed, or of the default route."""
     seed_hosts = [parse_seed(seed, 0).host for seed in seeds]
-    hosts = (*seed_hosts, *_DISTANT_HOSTS, socket.gethostname())
+    hosts = (*seed_hosts, *_ROUTE_PROBE_HOSTS, socket.gethostname())
     for targets in await asyncio.gather(*map(resolve, hosts), return_exceptions=True):
-        for target in () if isinstance(targets, BaseException) else targets:
+        if isinstance(targets, BaseException):
+            continue
+        for target in targets:
             source = source_address(target)
             is_usable = source is not None and (ipv6 or source.version == 4)
             if is_usable and any(source in network for network in _PRIVATE_NETWORKS):
@@ -96,38 +110,47 @@ async def _find_private_address(seeds: Sequence[str], *, ipv6: bool) -> IpAddres
 
 
 def source_address(target: IpAddress) -> IpAddress | None:
-    """Return the address from which this host sends to another one; None without a route."""
+    """Return the local address used to reach `target`, or None if there is no route."""
     family = socket.AF_INET if target.version == 4 else socket.AF_INET6
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect((str(target), 9))  # chooses a route, and sends nothing
+        probe.connect((str(target), 9))  # selects a route without sending anything
         return ip_address(probe.getsockname()[0].partition("%")[0])
     return None
 
 
-# The endpoints of each seed, or why its name cannot be resolved.
-SeedAddresses: TypeAlias = Mapping[Target, frozenset[tuple[str, int]] | str]
+@dataclass(frozen=True, slots=True)
+class ResolvedSeed:
+    """The result of resolving a seed: its socket addresses, or the reason why there are none."""
+
+    endpoints: frozenset[tuple[str, int]] = frozenset()
+    error: str | None = None
+
+
+SeedAddresses: TypeAlias = Mapping[Target, ResolvedSeed]
 
 
 async def watch_seeds(seeds: Sequence[Target], on_change: Callable[[SeedAddresses], None]) -> None:
-    """Report the addresses of the seeds, now and after each change; never returns."""
-    known: SeedAddresses = {}
-
-    async def resolve_seed(seed: Target) -> frozenset[tuple[str, int]] | str:
-        try:
-            return frozenset((str(ip), seed.port) for ip in await resolve(seed.host))
-        except OSError as error:
-            return error.strerror or str(error)
-
+    """Resolve the seeds periodically until canceled, and report every change."""
+    previous: SeedAddresses = {}
     while True:
-        found = dict(zip(seeds, await asyncio.gather(*map(resolve_seed, seeds)), strict=True))
-        for seed, reason in found.items():
-            if isinstance(reason, str) and not isinstance(known.get(seed), str):
+        results = await asyncio.gather(*map(_resolve_seed, seeds))
+        current = dict(zip(seeds, results, strict=True))
+        for seed, result in current.items():
+            was_failing = seed in previous and previous[seed].error is not None
+            if result.error is not None and not was_failing:
                 log.warning(
-                    "a name in `peer_seeds` cannot be resolved: it is tried again",
-                    extra={"seed": seed.address, "reason": reason},
+                    "cannot resolve a host in `peer_seeds`; retrying",
+                    extra={"seed": seed.address, "reason": result.error},
                 )
-        if found != known:
-            known = found
-            on_change(found)
-        is_failing = any(isinstance(one, str) for one in found.values())
-        await asyncio.sleep(RETRY_INTERVAL if is_failing else REFRESH_INTERVAL)
+        if current != previous:
+            previous = current
+            on_change(current)
+        is_failing = any(result.error is not None for result in results)
+        await asyncio.sleep(RETRY_INTERVAL_SECONDS if is_failing else REFRESH_INTERVAL_SECONDS)
+
+
+async def _resolve_seed(seed: Target) -> ResolvedSeed:
+    try:
+        return ResolvedSeed(frozenset((str(ip), seed.port) for ip in await resolve(seed.host)))
+    except OSError as error:
+        return ResolvedSeed(error=error.strerror or str(error))

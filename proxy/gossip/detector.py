@@ -1,11 +1,11 @@
-"""The failure detector: compares a member's silence with its usual interval between heartbeats.
+"""A phi accrual failure detector, equivalent to chitchat's with Quickwit's constants.
 
-Source: chitchat's failure detector with Quickwit's constants. Chitchat calls the ratio of silence
-to mean interval "phi"; a member is alive while it is at most 8. The mean includes five intervals of
-a prior, which makes the detector lenient with new members. Chitchat's prior is 5 s: with heartbeats
-every second a member counts as dead after 34.7 s of silence (1 interval recorded), 18.7 s (10) or
-10.5 s (60). Here the prior is the gossip interval if that is shorter: at Quickwit's default of 1 s
-it is 8 s from the start.
+Phi is the time since the last heartbeat divided by the mean interval between heartbeats. A member
+is alive while phi is at most 8. The mean includes a prior with the weight of five samples.
+
+Chitchat's prior is 5 s. With one heartbeat per second, it declares a member dead after 34.7 s (with
+1 sample), 18.7 s (10 samples) or 10.5 s (60 samples). We use the gossip interval as the prior if it
+is shorter, so at the default of 1 s the timeout is 8 s from the start.
 """
 
 from __future__ import annotations
@@ -13,45 +13,51 @@ from __future__ import annotations
 from array import array
 from typing import Final
 
-THRESHOLD: Final = 8.0
-WINDOW: Final = 1_000
-MAX_INTERVAL: Final = 10.0
-PRIOR_INTERVAL: Final = 5.0
+PHI_THRESHOLD: Final = 8.0
+WINDOW_SIZE: Final = 1_000
+MAX_INTERVAL_SECONDS: Final = 10.0
+MAX_PRIOR_SECONDS: Final = 5.0
 PRIOR_WEIGHT: Final = 5.0
 
 
 class FailureDetector:
-    """Records the heartbeats of one member. `last` is the time of the last one, or None."""
+    """Decides whether one member is alive. All times are monotonic seconds."""
 
     def __init__(self, prior: float) -> None:
-        """Expect heartbeats every `prior` seconds, at most 5, until some are recorded."""
-        self._prior = PRIOR_WEIGHT * min(prior, PRIOR_INTERVAL)
-        # At most WINDOW intervals, as an array: a deque takes four times the memory.
+        """Assume a heartbeat every `prior` seconds until enough samples have been recorded."""
+        self._prior_total = PRIOR_WEIGHT * min(prior, MAX_PRIOR_SECONDS)
+        # An array needs a quarter of the memory of a deque.
         self._intervals = array("d")
         self._total = 0.0
-        self.last: float | None = None
+        self.last_heartbeat_at: float | None = None
 
     def record_heartbeat(self, now: float) -> None:
-        """Record a heartbeat. After a silence of more than 10 s no interval is recorded."""
-        last, self.last = self.last, now
-        if last is None or now - last > MAX_INTERVAL:
+        """Record a heartbeat. A very long gap is not counted as a sample."""
+        previous = self.last_heartbeat_at
+        self.last_heartbeat_at = now
+        if previous is None or now - previous > MAX_INTERVAL_SECONDS:
             return
-        self._total += now - last
-        self._intervals.append(now - last)
-        if len(self._intervals) > WINDOW:
+        self._total += now - previous
+        self._intervals.append(now - previous)
+        if len(self._intervals) > WINDOW_SIZE:
             self._total -= self._intervals.pop(0)
 
     def timeout(self) -> float | None:
-        """Return the seconds of silence after which the member is dead; None if it is not alive."""
+        """Return the longest tolerated gap between heartbeats, or None without any samples."""
         count = len(self._intervals)
-        return THRESHOLD * (self._total + self._prior) / (count + PRIOR_WEIGHT) if count else None
+        if count == 0:
+            return None
+        mean_interval = (self._total + self._prior_total) / (count + PRIOR_WEIGHT)
+        return PHI_THRESHOLD * mean_interval
 
     def is_alive(self, now: float) -> bool:
-        """Return whether the member is alive; False until an interval is recorded."""
+        """Return whether the member is alive, which requires at least one sample."""
         timeout = self.timeout()
-        return timeout is not None and self.last is not None and now - self.last <= timeout
+        if timeout is None or self.last_heartbeat_at is None:
+            return False
+        return now - self.last_heartbeat_at <= timeout
 
     def reset(self) -> None:
-        """Forget the intervals of a dead member, but not its last heartbeat."""
+        """Discard the samples, but keep the time of the last heartbeat."""
         del self._intervals[:]
         self._total = 0.0

@@ -1,10 +1,7 @@
-"""Discovers the backends of the routing client among the members of a cluster.
+"""Discovers the client's backends among the members of the cluster.
 
-Backends are the ready members with a metastore's services, except the node itself and routers: a
-router never forwards a call to another router.
-
-A node that sees no other live member is most likely cut off itself, for example by a firewall that
-drops UDP. Then the last backends stay, and their health over TCP decides.
+Backends are the ready primary and replica nodes other than this one. Routers are excluded, so that
+one router never forwards to another.
 """
 
 from __future__ import annotations
@@ -17,10 +14,10 @@ from proxy.routing.backends import BackendRole, BackendsListener, DiscoveredBack
 
 
 def find_backends(view: ClusterView) -> dict[str, DiscoveredBackend]:
-    """Return the backends among the members, by gRPC address.
+    """Return the backends in a cluster view, by gRPC address.
 
-    Of two members with one address the one that started last counts; a member with the address of
-    the node itself never does.
+    If two members claim one address, the one that started last wins. This node's own address is
+    always excluded.
     """
     backends = {}
     for member in sorted(view.members, key=lambda member: member.generation):
@@ -30,37 +27,43 @@ def find_backends(view: ClusterView) -> dict[str, DiscoveredBackend]:
                 node_id=member.node_id,
                 zone=member.availability_zone or "",
             )
-    own = [member.grpc_address for member in view.members if member.is_self]
-    return {address: backend for address, backend in backends.items() if address not in own}
+    own_addresses = [member.grpc_address for member in view.members if member.is_self]
+    return {
+        address: backend for address, backend in backends.items() if address not in own_addresses
+    }
 
 
 class MembershipDiscovery:
-    """A `BackendSource` for a node that is itself a member."""
+    """A `BackendSource` backed by this node's gossip membership."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
         self._backends: Mapping[str, DiscoveredBackend] = {}
-        self._on_members: BackendsListener | None = None
+        self._listener: BackendsListener | None = None
 
     @property
     def no_primary_reason(self) -> str:
-        """Why there may be no primary."""
+        """The explanation to include in errors when no primary is known."""
         return self._membership.isolation_reason or (
             "no ready member of the cluster has the service `metastore`"
         )
 
-    async def open(self, on_members: BackendsListener, /) -> None:
-        """Call `on_members` now, if there are backends, and after each change."""
-        if self._on_members is None:
-            self._on_members = on_members
+    async def open(self, listener: BackendsListener, /) -> None:
+        """Call `listener` with the current backends, if any, and after every change."""
+        if self._listener is None:
+            self._listener = listener
             self._membership.subscribe(self._update)
 
     async def close(self) -> None:
-        """Stop. Idempotent."""
-        self._on_members = None
+        """Stop notifying the listener. Idempotent."""
+        self._listener = None
 
     def _update(self, view: ClusterView) -> None:
-        backends = self._backends if view.is_alone else find_backends(view)
-        if backends != self._backends and self._on_members is not None:
+        if view.is_alone:
+            # Most likely this node is cut off, for example by a firewall that drops UDP. Keep the
+            # last known backends and rely on their gRPC health checks.
+            return
+        backends = find_backends(view)
+        if backends != self._backends and self._listener is not None:
             self._backends = backends
-            self._on_members(backends)
+            self._listener(backends)

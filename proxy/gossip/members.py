@@ -1,15 +1,15 @@
-"""The members of a cluster, and which of them are alive.
+"""Tracks the members of a cluster and their liveness.
 
-The life of a member as one node sees it (source: chitchat; `grace` is 15 min in Quickwit):
+The lifecycle follows chitchat. In Quickwit, the grace period is 15 minutes.
 
-| state | changes when | to |
-|---|---|---|
-| not known | a digest names it | silent: one heartbeat proves nothing |
-| silent | its heartbeat has risen twice, within 10 s | alive |
-| alive | it is silent for too long, see `FailureDetector` | silent |
-| silent | `grace / 2` has passed | zombie: no longer in digests and deltas |
-| zombie | `grace` has passed | forgotten, except for its last heartbeat |
-| forgotten | a digest has a higher heartbeat | silent |
+| State     | Event                                | Next state                                 |
+|-----------|--------------------------------------|--------------------------------------------|
+| unknown   | appears in a digest                  | dead: one heartbeat proves nothing         |
+| dead      | heartbeat increases twice in 10 s    | live                                       |
+| live      | the `FailureDetector` times out      | dead                                       |
+| dead      | half of the grace period passes      | zombie: omitted from digests and deltas    |
+| zombie    | the grace period ends                | forgotten: only its last heartbeat is kept |
+| forgotten | a digest contains a higher heartbeat | dead                                       |
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import math
 from collections import Counter, OrderedDict
 from collections.abc import Iterator, Sequence
 from itertools import groupby
+from operator import attrgetter
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -28,16 +29,16 @@ from proxy.gossip.state import MemberState
 from proxy.gossip.view import MemberView, member_status
 from proxy.gossip.wire import Digest, MemberId
 
-# How many forgotten members are remembered by their last heartbeat.
-MAX_FORGOTTEN: Final = 5_000
-# Two runs of a node exist at the same time when the heartbeat of both has risen this often, not
-# counting the first intervals after the last start. Fewer are what other members still spread.
+# The number of forgotten members whose last heartbeat is retained.
+MAX_FORGOTTEN_MEMBERS: Final = 5_000
+# A generation is confirmed to be running once this many heartbeats have arrived after the settling
+# period of the node's latest restart. Fewer could be old heartbeats that are still circulating.
 _MIN_HEARTBEATS: Final = 5
 _SETTLING_INTERVALS: Final = 10
 
 
 class MemberSnapshot(NamedTuple):
-    """All keys of a member by version, tombstones included, as `FetchClusterState` returns them."""
+    """A member's complete state, including tombstones, as returned by `FetchClusterState`."""
 
     member_id: MemberId
     records: tuple[KeyRecord, ...]
@@ -46,11 +47,19 @@ class MemberSnapshot(NamedTuple):
 
 
 class Member:
-    """What a node knows of one member. `is_own`: it writes the keys and the heartbeat itself."""
+    """The mutable state of one generation of a node. Times are monotonic seconds.
+
+    Attributes:
+        settled_at: Until then, heartbeats of the node's earlier generations may still circulate.
+        is_own: Whether this process writes the member's keys and heartbeat.
+        heartbeat: The highest heartbeat counter seen.
+        heartbeat_times: When the counter last increased, oldest first.
+        was_live: Whether the member has ever been seen alive.
+        dead_since: When the member was declared dead, or None while it is live.
+    """
 
     def __init__(self, member_id: MemberId, interval: float, now: float) -> None:
         self.id = member_id
-        # Until then others may still spread heartbeats of earlier runs of the same node.
         self.settled_at = now + _SETTLING_INTERVALS * interval
         self.is_own = False
         self.endpoint = member_id.endpoint
@@ -58,32 +67,32 @@ class Member:
         self.state = MemberState()
         self.detector = FailureDetector(interval)
         self.heartbeat = 0
-        # The last times at which the heartbeat rose, the earliest first.
-        self.rises = (-math.inf,) * _MIN_HEARTBEATS
-        self.is_live = self.was_live = self.is_zombie = False
-        # When this node noticed the silence.
-        self.silent_since: float | None = None
+        self.heartbeat_times = (-math.inf,) * _MIN_HEARTBEATS
+        self.is_live = False
+        self.was_live = False
+        self.is_zombie = False
+        self.dead_since: float | None = None
         self._view: MemberView | None = None
         self._view_version = (-1, False, False)
 
     def snapshot(self) -> MemberSnapshot:
-        """Return the member's keys."""
+        """Return an immutable copy of the member's state."""
         state = self.state
         return MemberSnapshot(self.id, state.records(), state.max_version, state.last_gc_version)
 
     def view(self, now: float, *, is_self: bool) -> MemberView:
-        """Return what users of this package see; the same object until something changes."""
+        """Return the member's public view. The same object is returned until it changes."""
         version = (self.state.revision, self.is_live, self.is_zombie)
-        known = self._view
-        if known is not None and version == self._view_version:
-            return known
-        keys = self.state.own_keys()
+        cached = self._view
+        if cached is not None and version == self._view_version:
+            return cached
+        keys = self.state.node_keys()
         status = member_status(keys, is_live=self.is_live, was_live=self.was_live)
-        if known is not None and known.status is status:
-            since = known.since
+        if cached is not None and cached.status is status:
+            since = cached.since
         else:
-            last = self.detector.last
-            since = now if self.is_live or last is None else last
+            last_seen = self.detector.last_heartbeat_at
+            since = now if self.is_live or last_seen is None else last_seen
         self._view_version = version
         self._view = MemberView(
             node_id=self.id.node_id,
@@ -98,10 +107,13 @@ class Member:
         return self._view
 
 
-class Members:
-    """All members that a node knows, itself included. `get` finds one by its encoded ID.
+class MemberTable:
+    """All members known to a node, including itself.
 
-    `has_news` is whether what a view shows of them may have changed.
+    Attributes:
+        me: The node's own member.
+        own: All members that this process advertises, starting with `me`.
+        is_dirty: Whether the cluster view needs to be rebuilt.
     """
 
     def __init__(
@@ -111,54 +123,61 @@ class Members:
         self._counters = counters
         self._members: dict[bytes, Member] = {}
         self._forgotten: OrderedDict[bytes, int] = OrderedDict()
-        # Members that were never alive, the earliest first: they make room for new ones.
+        # Members never seen alive, oldest first. They are evicted when the table is full.
         self._unconfirmed: dict[bytes, Member] = {}
         self.own: list[Member] = []
-        self.has_news = True
+        self.is_dirty = True
         self.me = self.add_own(self_id, now)
 
     def __iter__(self) -> Iterator[Member]:
         return iter(self._members.values())
 
     def get(self, raw: bytes) -> Member | None:
-        """Return the member with this encoded ID, None if it is not known."""
+        """Look up a member by its encoded ID."""
         return self._members.get(raw)
 
     def add_own(self, member_id: MemberId, now: float) -> Member:
-        """Add a member that this node speaks for."""
+        """Add a member that this process advertises."""
         member = self._add(member_id, now)
         del self._unconfirmed[member_id.raw]
         member.heartbeat = 1
-        member.is_own = member.is_live = member.was_live = True
+        member.is_own = True
+        member.is_live = True
+        member.was_live = True
         self.own.append(member)
         return member
 
     def record_heartbeats(self, digest: Digest, now: float, *, is_local: bool) -> list[str]:
-        """Take over the heartbeats of a digest, and add members that it names.
+        """Record the heartbeats in a digest, adding any new members.
 
-        A digest of another host (not `is_local`) may name members by a loopback address. They are
-        not added, and their node IDs returned.
+        Args:
+            digest: The digest received from a peer.
+            now: The current time in monotonic seconds.
+            is_local: Whether the peer is on this host.
+
+        Returns:
+            The node IDs that were skipped because a remote peer gave them a loopback address.
         """
-        misplaced = []
+        loopback_nodes = []
         for raw, (heartbeat, _, _) in digest.items():
             member = self._members.get(raw)
             if member is None:
                 member_id = MemberId.from_raw(raw)
                 if member_id.ip.is_loopback and not is_local:
-                    misplaced.append(member_id.node_id)
+                    loopback_nodes.append(member_id.node_id)
                     continue
                 member = self._discover(member_id, heartbeat, now)
             if member is None or member.is_own or heartbeat <= member.heartbeat:
                 continue
-            # The first value proves nothing: it may be the last one of a dead member.
+            # The first value could be the final heartbeat of a dead member.
             if member.heartbeat != 0:
                 member.detector.record_heartbeat(now)
-                member.rises = (*member.rises[1:], now)
+                member.heartbeat_times = (*member.heartbeat_times[1:], now)
             member.heartbeat = heartbeat
-        return misplaced
+        return loopback_nodes
 
     def _discover(self, member_id: MemberId, heartbeat: int, now: float) -> Member | None:
-        """Add a member that a digest names; None if it is forgotten or there is no room for it."""
+        """Add a new member, unless it was already forgotten or exceeds the limits."""
         raw = member_id.raw
         if heartbeat <= self._forgotten.get(raw, -1):
             self._forgotten.move_to_end(raw)
@@ -170,9 +189,9 @@ class Members:
         return self._add(member_id, now)
 
     def _make_room(self) -> bool:
-        """Return whether one more member may be added; drop one that was never alive for it.
+        """Return whether a member can be added, evicting one that was never live if necessary.
 
-        Otherwise the names that one forged datagram made up would keep new members out.
+        Without eviction, one forged digest could fill the table and lock out real members.
         """
         if len(self._members) < self._settings.limits.members:
             return True
@@ -184,58 +203,69 @@ class Members:
 
     def _add(self, member_id: MemberId, now: float) -> Member:
         member = Member(member_id, self._settings.interval, now)
-        self._members[member_id.raw] = self._unconfirmed[member_id.raw] = member
-        self.has_news = True
+        self._members[member_id.raw] = member
+        self._unconfirmed[member_id.raw] = member
+        self.is_dirty = True
         return member
 
     def _forget(self, member: Member) -> None:
         del self._members[member.id.raw]
         self._unconfirmed.pop(member.id.raw, None)
         self._forgotten[member.id.raw] = member.heartbeat
-        if len(self._forgotten) > MAX_FORGOTTEN:
-            self._forgotten.popitem(last=False)
+        if len(self._forgotten) > MAX_FORGOTTEN_MEMBERS:
+            self._forgotten.popitem(last_seen=False)
 
-    def refresh(self, now: float) -> None:
-        """Find out who is alive now, and forget members that have been silent for too long."""
-        # With time it turns out which run of a node exists, and who is gone.
-        self.has_news |= len(self._members) > len({member.id.node_id for member in self})
+    def update_liveness(self, now: float) -> None:
+        """Run the failure detectors, and forget members whose grace period has ended."""
+        # With several generations or a dead member, the view changes merely as time passes.
+        if len(self._members) > len({member.id.node_id for member in self}):
+            self.is_dirty = True
         for member in list(self._members.values()):
             if member.is_own:
                 continue
             is_alive = member.detector.is_alive(now)
-            self.has_news |= not (is_alive and member.is_live)
+            if not (is_alive and member.is_live):
+                self.is_dirty = True
             if is_alive:
-                member.is_live = member.was_live = True
-                member.is_zombie, member.silent_since = False, None
+                member.is_live = True
+                member.was_live = True
+                member.is_zombie = False
+                member.dead_since = None
                 self._unconfirmed.pop(member.id.raw, None)
                 continue
-            if member.silent_since is None:
-                member.is_live, member.silent_since = False, now
+            if member.dead_since is None:
+                member.is_live = False
+                member.dead_since = now
                 member.detector.reset()
-            silence = now - member.silent_since
-            member.is_zombie = silence > self._settings.member_grace / 2
-            if silence >= self._settings.member_grace:
+            dead_for = now - member.dead_since
+            member.is_zombie = dead_for > self._settings.member_grace / 2
+            if dead_for >= self._settings.member_grace:
                 self._counters["members_forgotten"] += 1
                 self._forget(member)
 
-    def runs(self) -> list[list[Member]]:
-        """Return the runs of each node, the earliest first: usually one, after a restart two."""
-        members = sorted(self, key=lambda one: (one.id.node_id, one.id.generation, one.id.raw))
-        return [list(runs) for _, runs in groupby(members, lambda one: one.id.node_id)]
+    def by_node_id(self) -> list[list[Member]]:
+        """Group the members by node ID, with each node's generations in ascending order."""
+        members = sorted(self, key=attrgetter("id.node_id", "id.generation", "id.raw"))
+        return [list(generations) for _, generations in groupby(members, attrgetter("id.node_id"))]
 
-    def find_running(self, runs: Sequence[Member]) -> list[Member]:
-        """Return the runs of a node that certainly exist now."""
-        settled = max(run.settled_at for run in runs)
-        return [run for run in runs if run is self.me or (run.is_live and run.rises[0] >= settled)]
+    def confirmed_running(self, generations: Sequence[Member]) -> list[Member]:
+        """Return the generations of a node that are certain to be running."""
+        settled_at = max(member.settled_at for member in generations)
+        return [
+            member
+            for member in generations
+            if member is self.me or (member.is_live and member.heartbeat_times[0] >= settled_at)
+        ]
 
-    def find_current(self, runs: Sequence[Member]) -> Member:
-        """Return the run that represents a node: the latest live one, else the latest seen alive.
+    def current_generation(self, generations: Sequence[Member]) -> Member:
+        """Return the generation that represents a node, normally the latest one seen alive.
 
-        Once a later run was alive, an earlier one counts only if it certainly exists: others may
-        spread a last heartbeat of it, which makes it look alive for some seconds.
+        If that one is dead, an earlier generation takes over only if it is confirmed to be running.
+        Delayed heartbeats can make a stopped process appear alive for a few seconds.
         """
-        if self.me in runs:
+        if self.me in generations:
             return self.me
-        latest = ([run for run in runs if run.was_live] or runs)[-1]
-        running = self.find_running(runs)
+        seen_alive = [member for member in generations if member.was_live]
+        latest = seen_alive[-1] if seen_alive else generations[-1]
+        running = self.confirmed_running(generations)
         return running[-1] if running and not latest.is_live else latest

@@ -1,8 +1,12 @@
-"""The gossip protocol of one member, without sockets, clocks and threads.
+"""The gossip protocol as a state machine, without sockets, clocks or threads.
 
-Source: `server.rs` and `lib.rs` of chitchat. An exchange has three messages: SYN (a digest of what
-the sender knows), SYN_ACK (what the sender lacks, and a digest), ACK (what the answering member
-lacks). Nobody remembers what was sent, so any message may be lost, repeated, late or forged.
+It follows chitchat's `server.rs` and `lib.rs`. An exchange consists of three messages:
+
+1. SYN: the initiator's digest.
+2. SYN_ACK: the responder's digest, and the writes that the initiator is missing.
+3. ACK: the writes that the responder is missing.
+
+Exchanges are stateless, so any message may be lost, duplicated, delayed or forged.
 """
 
 from __future__ import annotations
@@ -11,63 +15,71 @@ import logging
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from enum import Enum, auto
 from random import Random
 from typing import Final, NamedTuple
 
 from proxy.addresses import join_address
-from proxy.gossip.members import Member, Members, MemberSnapshot
+from proxy.gossip.members import Member, MemberSnapshot, MemberTable
 from proxy.gossip.messages import MessageKind, NodeDelta, decode, write_digest, write_header
 from proxy.gossip.settings import GossipSettings
-from proxy.gossip.state import Applied, build_delta
+from proxy.gossip.state import DeltaOutcome, build_delta
 from proxy.gossip.view import ClusterView, find_gone
 from proxy.gossip.wire import (
-    MAX_DATAGRAM,
+    MAX_DATAGRAM_BYTES,
     UNKNOWN_MEMBER,
     BlockCodec,
-    DecodeError,
     Digest,
     Endpoint,
+    MalformedDatagramError,
     MemberId,
     write_string,
 )
 
 log = logging.getLogger(__name__)
 
-# The live members that get a SYN in each interval.
+# The number of live members contacted per round.
 FANOUT: Final = 3
-# Chitchat has no bound on digests, and fails when one fills a datagram.
+# Chitchat does not limit digests, and fails when one fills the entire datagram.
 MAX_DIGEST_BYTES: Final = 60_000
-# For so many seconds what others do wrong is in the view, and of so many of them.
-FAULT_MEMORY: Final = 60.0
-_MAX_FAULTS: Final = 10
-_MAX_TEXT: Final = 255
+# How long a peer warning remains in the view after it last occurred.
+WARNING_TTL_SECONDS: Final = 60.0
+_MAX_WARNINGS: Final = 10
+_MAX_LOGGED_CHARACTERS: Final = 255
 _MAX_PEERS_LOGGED: Final = 1_000
 
 
+class _PeerWarning(Enum):
+    """A sign of misconfiguration that is reported in the cluster view."""
+
+    REJECTED_US = auto()
+    LOOPBACK_ADDRESS = auto()
+
+
 class Datagram(NamedTuple):
-    """A datagram to send, at most 65,507 bytes."""
+    """An outgoing datagram of at most `MAX_DATAGRAM_BYTES`."""
 
     to: Endpoint
     data: bytes
 
 
 class GossipProtocol:
-    """One member's state and rules: datagrams in, datagrams and views of the cluster out.
+    """Consumes datagrams and ticks, and produces datagrams and cluster views.
 
-    `now` is always monotonic seconds. Not thread-safe. `counters` has these events, also for
-    metrics:
+    Not thread-safe. `now` is always in monotonic seconds. `counters` tracks these events:
 
-    received, sent              datagrams
-    malformed                   datagrams that were dropped
-    wrong_cluster, bad_cluster  SYNs of another cluster that this node refused, and the reverse
-    digests_cut                 digests without room for all members
-    own_deltas                  deltas of this very node with keys that it never wrote
-    unknown_deltas              deltas of members that no digest named
-    rejected_deltas             deltas with nothing new, or with gaps
-    resets                      copies of a member's keys that were replaced as a whole
-    members_dropped             members beyond the limits
-    members_forgotten           members that were silent for too long
-    keys_dropped                deltas that were cut at the limits
+    - `received`, `sent`: All datagrams.
+    - `malformed`: Datagrams that could not be decoded.
+    - `wrong_cluster`: SYNs from another cluster that this node rejected.
+    - `bad_cluster`: SYNs from this node that another cluster rejected.
+    - `digests_truncated`: Digests that could not hold all members.
+    - `own_deltas`: Deltas that tried to write this node's keys.
+    - `unknown_deltas`: Deltas for members that never appeared in a digest.
+    - `rejected_deltas`: Deltas that were outdated or would have left a gap.
+    - `resets`: Member states that were replaced entirely.
+    - `members_dropped`: Members that were invalid or exceeded the limits.
+    - `members_forgotten`: Dead members whose grace period ended.
+    - `keys_dropped`: Deltas that were truncated at the limits.
     """
 
     def __init__(
@@ -79,125 +91,137 @@ class GossipProtocol:
         now: float,
         rng: Random,
     ) -> None:
-        """Start with the node's own keys, in this order."""
+        """Create the node's own member, writing its `keys` in the given order."""
         self.settings = settings
         self.counters: Counter[str] = Counter()
-        self.members = Members(self_id, settings, self.counters, now=now)
+        self.members = MemberTable(self_id, settings, self.counters, now=now)
         self._me = self.members.me
         self._rng = rng
         self._codec = BlockCodec()
         self._view = ClusterView(settings.cluster_id, ())
-        # When somebody last did something wrong, by the field of the view that says so.
-        self._faults: dict[tuple[str, str], float] = {}
+        # When each warning last occurred, by kind and subject (an address or node ID).
+        self._warnings: dict[tuple[_PeerWarning, str], float] = {}
         self._logged: set[tuple[str, str]] = set()
         self.set_keys(keys)
 
     def add_member(self, node_id: str, keys: Mapping[str, str], now: float) -> None:
-        """Speak for one more member, at the node's own address."""
+        """Advertise an additional member at this node's gossip address."""
         self.members.add_own(replace(self._me.id, node_id=node_id), now)
         self.set_keys(keys, node_id)
 
     def set_keys(self, keys: Mapping[str, str], node_id: str | None = None) -> None:
-        """Write keys of this node, or of a member that was added."""
-        member = next(one for one in self.members.own if node_id in (None, one.id.node_id))
+        """Write keys of this node, or of the additional member `node_id`."""
+        member = next(member for member in self.members.own if node_id in (None, member.id.node_id))
         for key, value in keys.items():
             member.state.set(key, value)
-        self.members.has_news = True
+        self.members.is_dirty = True
 
     def tick(
-        self, now: float, seeds: Collection[Endpoint] = (), *, after_pause: bool = False
+        self, now: float, seeds: Collection[Endpoint] = (), *, was_stalled: bool = False
     ) -> list[Datagram]:
-        """Do the work of one interval, and return the SYNs to send.
+        """Run one gossip round and return the SYNs to send.
 
-        `seeds` are (ip, port) pairs; the node's own address among them is ignored. `after_pause`:
-        this node did not run for a while, so the silence of others says nothing yet.
+        Args:
+            now: The current time.
+            seeds: The resolved seed addresses. The node's own address is ignored.
+            was_stalled: Whether this process was recently unable to run. Failure detection is then
+                skipped, because the missing heartbeats may be waiting in the socket buffer.
         """
-        self._raise_heartbeats()
+        self._increment_heartbeats()
         for member in self.members:
             member.state.collect_garbage(now, self.settings.key_grace)
         peers = self._choose_peers(seeds)
         syns = {is_local: self._write_syn(is_local) for is_local in set(map(_is_local, peers))}
-        if not after_pause:
-            self.members.refresh(now)
-        # They are forgotten with time.
-        self.members.has_news |= bool(self._faults)
+        if not was_stalled:
+            self.members.update_liveness(now)
+        if self._warnings:
+            # Rebuilding the view expires old warnings.
+            self.members.is_dirty = True
         self.counters["sent"] += len(peers)
         return [Datagram(peer, syns[_is_local(peer)]) for peer in peers]
 
     def receive(self, now: float, data: bytes, source: Endpoint) -> list[Datagram]:
-        """Process a datagram, and return the answer to `source`, if any. Never raises."""
+        """Process a datagram and return the reply, if any. Never raises."""
         self.counters["received"] += 1
         try:
             message = decode(data, self._codec)
-        except DecodeError:
+        except MalformedDatagramError:
             self.counters["malformed"] += 1
             return []
-        self._raise_heartbeats()
-        version, is_local = message.protocol_version, _is_local(source)
+        self._increment_heartbeats()
+        version = message.protocol_version
+        is_local = _is_local(source)
         match message.kind:
             case MessageKind.SYN if message.cluster_id != self.settings.cluster_id:
                 self.counters["wrong_cluster"] += 1
                 self._log_once(
-                    "a node of another cluster sends gossip to this one: it is refused",
+                    "rejected gossip from a node of another cluster",
                     source,
-                    cluster_id=message.cluster_id[:_MAX_TEXT],
+                    cluster_id=message.cluster_id[:_MAX_LOGGED_CHARACTERS],
                 )
-                answer = write_header(MessageKind.BAD_CLUSTER, version)
+                reply = write_header(MessageKind.BAD_CLUSTER, version)
             case MessageKind.SYN:
                 self._record_heartbeats(message.digest, now, is_local)
-                answer = write_header(MessageKind.SYN_ACK, version)
-                answer += self._write_digest(version, is_local)
-                answer += self._write_delta(message.digest, MAX_DATAGRAM - len(answer), is_local)
+                reply = write_header(MessageKind.SYN_ACK, version)
+                reply += self._write_digest(version, is_local)
+                reply += self._write_delta(
+                    message.digest, MAX_DATAGRAM_BYTES - len(reply), is_local
+                )
             case MessageKind.SYN_ACK:
                 self._record_heartbeats(message.digest, now, is_local)
                 self._apply(message.delta, message.digest, now, source)
-                answer = write_header(MessageKind.ACK, version)
-                answer += self._write_delta(message.digest, MAX_DATAGRAM - len(answer), is_local)
+                reply = write_header(MessageKind.ACK, version)
+                reply += self._write_delta(
+                    message.digest, MAX_DATAGRAM_BYTES - len(reply), is_local
+                )
             case MessageKind.ACK:
                 self._apply(message.delta, {}, now, source)
                 return []
             case MessageKind.BAD_CLUSTER:
                 self.counters["bad_cluster"] += 1
-                self._note_fault("refused_by", endpoint_text(source), now)
+                self._record_warning(_PeerWarning.REJECTED_US, format_endpoint(source), now)
                 return []
         self.counters["sent"] += 1
-        return [Datagram(source, answer)]
+        return [Datagram(source, reply)]
 
-    def _note_fault(self, field: str, who: str, now: float) -> None:
-        if len(self._faults.keys() | {(field, who)}) <= _MAX_FAULTS:
-            self._faults[field, who] = now
-            self.members.has_news = True
+    def _record_warning(self, kind: _PeerWarning, subject: str, now: float) -> None:
+        if (kind, subject) in self._warnings or len(self._warnings) < _MAX_WARNINGS:
+            self._warnings[kind, subject] = now
+            self.members.is_dirty = True
 
-    def _list_faults(self, field: str) -> tuple[str, ...]:
-        return tuple(sorted(who for name, who in self._faults if name == field))
+    def _warning_subjects(self, kind: _PeerWarning) -> tuple[str, ...]:
+        return tuple(
+            sorted(subject for other_kind, subject in self._warnings if other_kind == kind)
+        )
 
-    def _raise_heartbeats(self) -> None:
+    def _increment_heartbeats(self) -> None:
         for member in self.members.own:
             member.heartbeat += 1
 
     def _choose_peers(self, seeds: Collection[Endpoint]) -> list[Endpoint]:
-        """Return who gets a SYN: live members, now and then a silent one and a seed."""
-        mine, rng = self._me.endpoint, self._rng
-        # Dictionaries, because sets have no order that a seeded run could repeat.
-        others = [member for member in self.members if member.endpoint != mine]
+        """Choose a few live members, and occasionally a dead member and a seed."""
+        own_endpoint = self._me.endpoint
+        rng = self._rng
+        # Deduplicate with dicts rather than sets, so that seeded runs are reproducible.
+        others = [member for member in self.members if member.endpoint != own_endpoint]
         live = list(dict.fromkeys(member.endpoint for member in others if member.is_live))
-        silent = list(dict.fromkeys(member.endpoint for member in others if not member.is_live))
-        other_seeds = [seed for seed in seeds if seed != mine]
-        pool = live or silent
+        dead = list(dict.fromkeys(member.endpoint for member in others if not member.is_live))
+        other_seeds = [seed for seed in seeds if seed != own_endpoint]
+        pool = live or dead
         peers: list[Endpoint] = list(rng.sample(pool, FANOUT) if len(pool) > FANOUT else pool)
         has_seed = any(seed in peers for seed in other_seeds)
-        if silent and len(silent) / (len(live) + 1) > rng.random():
-            peers.append(rng.choice(silent))
+        if dead and len(dead) / (len(live) + 1) > rng.random():
+            peers.append(rng.choice(dead))
         if other_seeds and (not has_seed or len(live) < len(other_seeds)):
-            known = len(live) + len(silent)
-            if not live or len(other_seeds) / known > rng.random():
+            member_count = len(live) + len(dead)
+            if not live or len(other_seeds) / member_count > rng.random():
                 peers.append(rng.choice(other_seeds))
         return list(dict.fromkeys(peers))
 
-    def _published(self, is_local: bool) -> list[Member]:
-        """Return the members that digests and deltas contain.
+    def _shared_members(self, is_local: bool) -> list[Member]:
+        """Return the members to include in digests and deltas.
 
-        At a loopback address others would find themselves: only this host (`is_local`) learns it.
+        Loopback addresses are shared only within this host. Remote peers would reach themselves.
         """
         members = [member for member in self.members if not member.is_zombie]
         return members if is_local else [member for member in members if not member.is_loopback]
@@ -208,120 +232,137 @@ class GossipProtocol:
         return syn + write_string(self.settings.cluster_id)
 
     def _write_digest(self, version: int, is_local: bool) -> bytes:
-        """Return the encoded digest of all members.
-
-        When they need too much room, it has those that were alive last.
-        """
-        members = self._published(is_local)
+        """Encode the digest. If it is too large, keep the most recently active members."""
+        members = self._shared_members(is_local)
         digest = self._encode_digest(members, version)
         if len(digest) <= MAX_DIGEST_BYTES:
             return digest
-        self.counters["digests_cut"] += 1
-        self._log_once("the cluster has too many members for one datagram of gossip")
-        members.sort(key=lambda one: (one.is_own, one.is_live, one.rises[-1]), reverse=True)
+        self.counters["digests_truncated"] += 1
+        self._log_once("gossip digest truncated: too many members for one datagram")
+        members.sort(
+            key=lambda member: (member.is_own, member.is_live, member.heartbeat_times[-1]),
+            reverse=True,
+        )
         while len(digest) > MAX_DIGEST_BYTES:
-            members = members[: int(0.98 * len(members) * MAX_DIGEST_BYTES / len(digest))]
+            fraction = 0.98 * MAX_DIGEST_BYTES / len(digest)
+            members = members[: int(fraction * len(members))]
             digest = self._encode_digest(members, version)
         return digest
 
     def _encode_digest(self, members: Iterable[Member], version: int) -> bytes:
         digest = {
-            one.id.raw: (one.heartbeat, one.state.last_gc_version, one.state.max_version)
-            for one in members
+            member.id.raw: (
+                member.heartbeat,
+                member.state.last_gc_version,
+                member.state.max_version,
+            )
+            for member in members
         }
         return write_digest(digest, version, self._codec)
 
     def _write_delta(self, digest: Digest, budget: int, is_local: bool) -> bytes:
-        states = [(member.id.raw, member.state) for member in self._published(is_local)]
+        states = [(member.id.raw, member.state) for member in self._shared_members(is_local)]
         return build_delta(states, digest, budget, rng=self._rng, codec=self._codec)
 
     def _record_heartbeats(self, digest: Digest, now: float, is_local: bool) -> None:
         for node_id in self.members.record_heartbeats(digest, now, is_local=is_local):
-            self._note_fault("misplaced", node_id, now)
+            self._record_warning(_PeerWarning.LOOPBACK_ADDRESS, node_id, now)
 
     def _apply(
         self, delta: Sequence[NodeDelta], digest: Digest, now: float, source: Endpoint
     ) -> None:
-        """Copy the keys in a delta. Nobody else writes the keys of this node."""
+        """Apply a delta to the state of remote members."""
         if not delta:
             return
         limits = self.settings.limits
-        room = limits.total_bytes - sum(member.state.size for member in self.members)
+        free_bytes = limits.total_bytes - sum(member.state.size for member in self.members)
         for node in delta:
             member = self.members.get(node.raw)
             if member is None:
                 self.counters["unknown_deltas"] += 1
                 continue
             if member.is_own:
-                # An answer to an old digest returns keys that this node has written.
+                # A reply to an outdated digest may legitimately echo our own writes.
                 if node.max_version > member.state.max_version:
                     self.counters["own_deltas"] += 1
-                    self._log_once("a peer has keys of this very node that it never wrote", source)
+                    self._log_once(
+                        "a peer sent keys for this node that this node never wrote", source
+                    )
                 continue
-            state, size = member.state, member.state.size
-            applied = state.apply(
+            state = member.state
+            size = member.state.size
+            _, _, sender_version = digest.get(node.raw, UNKNOWN_MEMBER)
+            outcome = state.apply(
                 node,
                 now,
                 max_keys=limits.keys,
-                max_size=min(limits.member_bytes, size + room),
-                sender_version=digest.get(node.raw, UNKNOWN_MEMBER)[2],
+                max_size=min(limits.member_bytes, size + free_bytes),
+                sender_version=sender_version,
             )
-            room -= state.size - size
-            if applied is Applied.REJECTED:
+            free_bytes -= state.size - size
+            if outcome is DeltaOutcome.REJECTED:
                 self.counters["rejected_deltas"] += 1
                 continue
-            self.members.has_news = True
-            if applied is Applied.RESET:
+            self.members.is_dirty = True
+            if outcome is DeltaOutcome.RESET:
                 member.heartbeat = 0
                 self.counters["resets"] += 1
             if state.max_version < node.max_version:
                 self.counters["keys_dropped"] += 1
 
     def view(self, now: float) -> ClusterView:
-        """Return the members as they are now; the same object until something changes."""
-        if not self.members.has_news:
+        """Return the cluster view. The same object is returned until it changes."""
+        if not self.members.is_dirty:
             return self._view
-        self.members.has_news = False
-        self._faults = {fault: at for fault, at in self._faults.items() if now - at < FAULT_MEMORY}
-        nodes = self.members.runs()
-        duplicates = [runs for runs in nodes if len(self.members.find_running(runs)) > 1]
-        current = map(self.members.find_current, nodes)
-        found = [each.view(now, is_self=each is self._me) for each in current]
-        members = [each for each in found if not each.is_fallback]
+        self.members.is_dirty = False
+        self._warnings = {
+            warning: seen_at
+            for warning, seen_at in self._warnings.items()
+            if now - seen_at < WARNING_TTL_SECONDS
+        }
+        nodes = self.members.by_node_id()
+        duplicates = [
+            generations
+            for generations in nodes
+            if len(self.members.confirmed_running(generations)) > 1
+        ]
+        current = map(self.members.current_generation, nodes)
+        views = [member.view(now, is_self=member is self._me) for member in current]
+        members = [member for member in views if not member.is_fallback]
         gone = find_gone(members, now)
-        gone_ids = {each.node_id for each in gone}
+        gone_ids = {member.node_id for member in gone}
         view = ClusterView(
             self.settings.cluster_id,
-            tuple(each for each in members if each.node_id not in gone_ids),
+            tuple(member for member in members if member.node_id not in gone_ids),
             gone=gone,
-            fallback_members=tuple(each for each in found if each.is_fallback),
-            duplicates=tuple(runs[0].id.node_id for runs in duplicates),
-            refused_by=self._list_faults("refused_by"),
-            misplaced=self._list_faults("misplaced"),
+            fallback_members=tuple(member for member in views if member.is_fallback),
+            duplicates=tuple(generations[0].id.node_id for generations in duplicates),
+            refused_by=self._warning_subjects(_PeerWarning.REJECTED_US),
+            misplaced=self._warning_subjects(_PeerWarning.LOOPBACK_ADDRESS),
         )
         if self._view != view:
             self._view = view
         return self._view
 
     def snapshot(self) -> list[MemberSnapshot]:
-        """Return the keys of all members that have some."""
+        """Return the state of every member that has keys."""
         snapshots = [member.snapshot() for member in self.members]
         return [snapshot for snapshot in snapshots if snapshot.records]
 
     def _log_once(self, message: str, peer: Endpoint | None = None, **extra: str) -> None:
-        """Log a warning once for each host that causes it."""
-        about = message, peer[0] if peer else ""
-        if about not in self._logged and len(self._logged) < _MAX_PEERS_LOGGED:
-            self._logged.add(about)
-            address = endpoint_text(peer) if peer else ""
+        """Log a warning at most once per peer host."""
+        log_key = message, peer[0] if peer else ""
+        if log_key not in self._logged and len(self._logged) < _MAX_PEERS_LOGGED:
+            self._logged.add(log_key)
+            address = format_endpoint(peer) if peer else ""
             log.warning(message, extra={"peer": address, **extra})
 
 
 def _is_local(endpoint: Endpoint) -> bool:
-    """Whether an endpoint is on this very host, by a loopback address."""
+    """Return whether an endpoint has a loopback address."""
     return endpoint[0].removeprefix("::ffff:").startswith("127.") or endpoint[0] == "::1"
 
 
-def endpoint_text(endpoint: Endpoint) -> str:
-    """Return an endpoint as `ip:port`; an IPv4 address that IPv6 maps as IPv4."""
+def format_endpoint(endpoint: Endpoint) -> str:
+    """Format an endpoint as `ip:port`, showing IPv4-mapped addresses as IPv4."""
     return join_address(endpoint[0].removeprefix("::ffff:"), endpoint[1])

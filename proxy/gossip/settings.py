@@ -1,4 +1,4 @@
-"""How a member gossips, and how much it keeps of others."""
+"""Gossip settings and resource limits."""
 
 from __future__ import annotations
 
@@ -6,16 +6,17 @@ from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
-    """Bounds on what a node keeps of others; gossip has no authentication.
+class GossipLimits:
+    """Limits on the state that unauthenticated peers can make a node store.
 
-    They are far above what a cluster needs. At the limits a node uses some 100 MB.
+    They are far above the needs of a real cluster, and add up to roughly 100 MB.
 
-    members       members, earlier runs of a node included
-    node_id       bytes of a node ID
-    keys          keys of one member
-    member_bytes  memory for the keys of one member
-    total_bytes   memory for the keys of all members
+    Attributes:
+        members: Number of members, including earlier generations of restarted nodes.
+        node_id: Length of a node ID, in bytes.
+        keys: Number of keys per member.
+        member_bytes: Memory for one member's keys.
+        total_bytes: Memory for all members' keys.
     """
 
     members: int = 4_096
@@ -27,12 +28,15 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class GossipSettings:
-    """How a member gossips; times are in seconds, the defaults are Quickwit's.
+    """Protocol settings. Durations are in seconds, and the defaults match Quickwit's.
 
-    interval          time between calls of `tick`
-    protocol_version  0 or 1, of the exchanges that this member starts; it answers in the peer's
-    member_grace      how long a silent member is remembered
-    key_grace         how long a deleted key is remembered
+    Attributes:
+        cluster_id: Exchanges started by members of other clusters are rejected.
+        interval: Time between gossip rounds.
+        protocol_version: 0 or 1, for exchanges that this node starts. Replies match the peer's.
+        member_grace: How long a dead member's state is retained.
+        key_grace: How long a deleted key's tombstone is retained.
+        limits: Resource limits.
     """
 
     cluster_id: str = "quickwit-default-cluster"
@@ -40,4 +44,4 @@ class GossipSettings:
     protocol_version: int = 0
     member_grace: float = 900.0
     key_grace: float = 900.0
-    limits: Limits = field(default_factory=Limits)
+    limits: GossipLimits = field(default_factory=GossipLimits)

@@ -1,9 +1,8 @@
-"""The keys that a member publishes, and how other members copy them.
+"""Replication of each member's key-value state, following chitchat's `state.rs`.
 
-Source: `state.rs` of chitchat. Only the member itself writes its keys; each write takes the next
-version. A deleted key stays as a tombstone for a while, so that the deletion reaches everybody.
-`last_gc_version` is the highest version of a tombstone that was dropped since. A copy that is older
-than that may have missed a deletion, and is replaced as a whole: a *reset*.
+Only the owning member writes its keys, and each write gets the next version number. A deleted key
+remains as a tombstone until the deletion has had time to spread. A copy that is older than the last
+garbage-collected tombstone may have missed a deletion, so it is *reset*: replaced entirely.
 """
 
 from __future__ import annotations
@@ -11,22 +10,23 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import Enum
 from itertools import takewhile
+from operator import itemgetter
 from random import Random
 from typing import Final
 
 from proxy.gossip.messages import DELETED, SET, KeyRecord, NodeDelta
 from proxy.gossip.wire import EMPTY_STREAM, UNKNOWN_MEMBER, BlockCodec, BlockWriter, Digest
 
-# Keys with this character describe a shard or a pipeline, not the member itself.
-DETAIL_MARK: Final = ":"
-# What a key costs in memory besides its name and value, in bytes.
-KEY_OVERHEAD: Final = 256
-# Chitchat sends no delta when a datagram has less room than this.
-_MIN_BUDGET: Final = 100
+# Keys that contain this character describe a shard or pipeline rather than the node.
+WORKLOAD_KEY_MARKER: Final = ":"
+# Memory per record, in addition to its key and value.
+KEY_OVERHEAD_BYTES: Final = 256
+# Chitchat sends an empty delta if less space than this remains.
+_MIN_BUDGET_BYTES: Final = 100
 
 
-class Applied(Enum):
-    """What a delta did to a copy. A REJECTED one changed nothing."""
+class DeltaOutcome(Enum):
+    """The result of applying a delta. A rejected delta changes nothing."""
 
     APPLIED = "applied"
     RESET = "reset"
@@ -34,16 +34,19 @@ class Applied(Enum):
 
 
 class MemberState:
-    """The keys of one member, and the version up to which they are known.
+    """One member's keys. The pair `(last_gc_version, max_version)` never decreases.
 
-    `(last_gc_version, max_version)` never decreases. `revision` changes when a key that describes
-    the member itself may have changed. `size` is the memory for the keys, in bytes.
+    Attributes:
+        max_version: The version up to which the state is complete.
+        last_gc_version: The highest version of any garbage-collected tombstone.
+        revision: Increases whenever `node_keys` may have changed.
+        size: Estimated memory use in bytes.
     """
 
     def __init__(self) -> None:
-        # Ordered by version: a write removes a key and appends it.
+        # Kept in version order: every write moves its key to the end.
         self._records: dict[str, KeyRecord] = {}
-        # When this node learned of each deletion; the earliest first.
+        # When each deletion was received, oldest first.
         self._deleted_at: dict[str, float] = {}
         self.max_version = 0
         self.last_gc_version = 0
@@ -51,75 +54,84 @@ class MemberState:
         self.size = 0
 
     def set(self, key: str, value: str) -> None:
-        """Write a key of the own node, unless it has this value already."""
-        known = self._records.get(key)
-        if known is None or known.status != SET or known.value != value:
+        """Write a key of a local member. Writing the current value has no effect."""
+        existing = self._records.get(key)
+        if existing is None or existing.status != SET or existing.value != value:
             self.max_version += 1
             self._put(KeyRecord(key, value, self.max_version, SET), 0.0)
 
     def records(self) -> tuple[KeyRecord, ...]:
-        """Return all keys by version, tombstones included."""
+        """Return all records in version order, including tombstones."""
         return tuple(self._records.values())
 
     def records_after(self, version: int) -> list[KeyRecord]:
-        """Return the keys written after a version, by version, tombstones included."""
+        """Return the records newer than `version` in version order, including tombstones."""
         newest_first = reversed(self._records.values())
         return list(takewhile(lambda record: record.version > version, newest_first))[::-1]
 
-    def own_keys(self) -> dict[str, str]:
-        """Return the values that describe the member itself, without shards and pipelines."""
+    def node_keys(self) -> dict[str, str]:
+        """Return the keys that describe the node itself, excluding its shards and pipelines."""
         return {
             record.key: record.value
             for record in self._records.values()
-            if record.status != DELETED and DETAIL_MARK not in record.key
+            if record.status != DELETED and WORKLOAD_KEY_MARKER not in record.key
         }
 
     def apply(
         self, delta: NodeDelta, now: float, *, max_keys: int, max_size: int, sender_version: int = 0
-    ) -> Applied:
-        """Copy the new writes of a delta.
+    ) -> DeltaOutcome:
+        """Apply the new writes in a delta.
 
-        A delta that exceeds `max_keys` or `max_size` is cut there, as if the sender had cut it: the
-        next exchange asks for the rest. `sender_version` is the highest version that the sender has
-        of this member, 0 when it is unknown.
+        A delta that would exceed a limit is truncated, as if the sender had run out of space. The
+        next exchange requests the remainder.
+
+        Args:
+            delta: The writes received for this member.
+            now: The current time in monotonic seconds.
+            max_keys: The limit on the number of keys.
+            max_size: The limit on `size`.
+            sender_version: The sender's highest version for this member, or 0 if unknown.
         """
         gc_version = delta.last_gc_version
         if delta.from_version > self.max_version:
-            return Applied.REJECTED  # writes before the delta would be missing
+            return DeltaOutcome.REJECTED  # would skip earlier writes
         if gc_version > self.last_gc_version and gc_version > self.max_version:
             if delta.from_version != 0:
-                return Applied.REJECTED  # deletions before the delta would be missing
+                return DeltaOutcome.REJECTED  # would skip earlier deletions
             for record in self.records():
                 self._remove(record)
-            self.max_version, self.last_gc_version = 0, gc_version
-            self._copy(delta, now, max_keys, max_size)
-            return Applied.RESET
+            self.max_version = 0
+            self.last_gc_version = gc_version
+            self._apply_records(delta, now, max_keys, max_size)
+            return DeltaOutcome.RESET
         if delta.max_version <= self.max_version:
-            return Applied.REJECTED  # nothing in it is new
-        # Chitchat applies this delta. After a reset `max_version` stays below `last_gc_version`
-        # until all keys have arrived. A sender that knows less than the reset would fill the gap
-        # with keys that were deleted, and no tombstone would ever remove them.
+            return DeltaOutcome.REJECTED  # contains nothing new
+        # Chitchat would accept this delta. But after a reset, `max_version` stays below
+        # `last_gc_version` until all keys have arrived. A sender whose state predates the reset
+        # would fill that gap with deleted keys, and no tombstone would ever remove them.
         if max(gc_version, delta.max_version, sender_version) < self.last_gc_version:
-            return Applied.REJECTED
-        self._copy(delta, now, max_keys, max_size)
-        return Applied.APPLIED
+            return DeltaOutcome.REJECTED
+        self._apply_records(delta, now, max_keys, max_size)
+        return DeltaOutcome.APPLIED
 
-    def _copy(self, delta: NodeDelta, now: float, max_keys: int, max_size: int) -> None:
+    def _apply_records(self, delta: NodeDelta, now: float, max_keys: int, max_size: int) -> None:
         known_version = self.max_version
         for record in delta.records:
             if record.version <= known_version:
                 continue
             if record.status == SET or record.version > self.last_gc_version:
-                known = self._records.get(record.key)
-                size = self.size + _size(record) - (_size(known) if known else 0)
-                if size > max_size or (known is None and len(self._records) >= max_keys):
+                existing = self._records.get(record.key)
+                size = (
+                    self.size + _record_size(record) - (_record_size(existing) if existing else 0)
+                )
+                if size > max_size or (existing is None and len(self._records) >= max_keys):
                     return
                 self._put(record, now)
             self.max_version = record.version
         self.max_version = delta.max_version
 
     def collect_garbage(self, now: float, grace: float) -> None:
-        """Drop keys that were deleted, or set to expire, at least `grace` seconds ago."""
+        """Drop tombstones and expiring keys that are at least `grace` seconds old."""
         while self._deleted_at:
             key, deleted_at = next(iter(self._deleted_at.items()))
             if now - deleted_at < grace:
@@ -129,28 +141,28 @@ class MemberState:
             self.last_gc_version = max(self.last_gc_version, record.version)
 
     def _put(self, record: KeyRecord, now: float) -> None:
-        known = self._records.get(record.key)
-        if known is not None:
-            self._remove(known)
+        existing = self._records.get(record.key)
+        if existing is not None:
+            self._remove(existing)
         self._records[record.key] = record
-        self.size += _size(record)
+        self.size += _record_size(record)
         if record.status != SET:
             self._deleted_at[record.key] = now
-        self._revise(record)
+        self._bump_revision(record)
 
     def _remove(self, record: KeyRecord) -> None:
         del self._records[record.key]
         self._deleted_at.pop(record.key, None)
-        self.size -= _size(record)
-        self._revise(record)
+        self.size -= _record_size(record)
+        self._bump_revision(record)
 
-    def _revise(self, record: KeyRecord) -> None:
-        if DETAIL_MARK not in record.key:
+    def _bump_revision(self, record: KeyRecord) -> None:
+        if WORKLOAD_KEY_MARKER not in record.key:
             self.revision += 1
 
 
-def _size(record: KeyRecord) -> int:
-    return len(record.key) + len(record.value) + KEY_OVERHEAD
+def _record_size(record: KeyRecord) -> int:
+    return len(record.key) + len(record.value) + KEY_OVERHEAD_BYTES
 
 
 def build_delta(
@@ -161,33 +173,39 @@ def build_delta(
     rng: Random,
     codec: BlockCodec,
 ) -> bytes:
-    """Return the encoded delta, at most `budget` bytes, with what the sender of `digest` lacks.
+    """Encode the writes that a peer is missing.
 
-    `states` are by encoded member ID. When not everything fits, each member's oldest writes come
-    first. Members that the peer does not know come first, the smallest ahead, so that a metastore's
-    few keys do not wait behind an indexer's many; then those of which it lacks most. Source:
-    `compute_partial_delta_respecting_mtu` of chitchat.
+    If they do not all fit, the order is that of chitchat's `compute_partial_delta_respecting_mtu`.
+    Members unknown to the peer come first, smallest first, so that a metastore's few keys do not
+    queue behind an indexer's many. The others follow, most outdated first.
+
+    Args:
+        states: Pairs of encoded member ID and state.
+        digest: The peer's digest.
+        budget: The maximum size of the result, in bytes.
+        rng: Breaks ties between members.
+        codec: Compresses the result.
     """
-    if budget < _MIN_BUDGET:
+    if budget < _MIN_BUDGET_BYTES:
         return EMPTY_STREAM
     candidates = []
     for raw, state in states:
         _, peer_gc_version, peer_version = digest.get(raw, UNKNOWN_MEMBER)
-        # The peer dropped tombstones that this node never saw: it must not get the keys back.
+        # The peer has collected tombstones that we never saw. Do not resurrect those keys.
         is_behind_peer = peer_gc_version > max(state.last_gc_version, state.max_version)
         if state.max_version <= peer_version or is_behind_peer:
             continue
-        # This node dropped tombstones that the peer may not have seen: it needs all keys.
+        # We have collected tombstones that the peer may have missed, so it needs the full state.
         needs_reset = max(peer_gc_version, peer_version) < state.last_gc_version
-        start = 0 if needs_reset else peer_version
-        records = state.records_after(start)
-        priority = (0, state.max_version) if start == 0 else (1, -len(records))
-        node = NodeDelta(raw, state.last_gc_version, start, state.max_version, records)
-        candidates.append((priority, rng.random(), node))
+        from_version = 0 if needs_reset else peer_version
+        records = state.records_after(from_version)
+        priority = (0, state.max_version) if from_version == 0 else (1, -len(records))
+        node = NodeDelta(raw, state.last_gc_version, from_version, state.max_version, records)
+        candidates.append(((priority, rng.random()), node))
     if not candidates:
         return EMPTY_STREAM
     writer = BlockWriter(codec, budget)
-    for *_, node in sorted(candidates, key=lambda each: each[:2]):
+    for _, node in sorted(candidates, key=itemgetter(0)):
         if not all(map(writer.add, node.operations())):
             break
     return writer.finish()

@@ -1,11 +1,11 @@
-"""The binary encoding of gossip: numbers, strings, member IDs and block streams.
+"""Binary encoding of gossip primitives: integers, strings, member IDs and block streams.
 
-Source: `serialize.rs` of chitchat, Quickwit's gossip library. Integers are little-endian and
-have a fixed width. A string is its length in 16 bits, then UTF-8.
+The format is defined by chitchat's `serialize.rs`. Integers are fixed-width and little-endian.
+Strings are UTF-8 with a 16-bit length prefix.
 
-A block stream carries deltas, and digests of protocol version 1. It is a sequence of blocks and a
-zero byte. A block is a zstd frame or stored bytes, with at most 65,535 bytes of content. Blocks are
-cut without regard to the items in them.
+Block streams carry deltas and, in protocol version 1, digests. A stream is a sequence of blocks
+terminated by a zero byte. Each block holds up to 65,535 bytes, either stored or as a zstd frame.
+Items may span block boundaries.
 """
 
 from __future__ import annotations
@@ -21,50 +21,58 @@ from proxy.addresses import join_address
 
 IpAddress: TypeAlias = IPv4Address | IPv6Address
 
-# What a datagram is sent to and comes from: (host, port), of IPv6 sources also flow and scope.
+# A socket address: (host, port), plus flow info and scope ID for IPv6 senders.
 Endpoint: TypeAlias = tuple[str, int] | tuple[str, int, int, int]
 
-# Heartbeat, last garbage-collected version, highest version of a member's keys.
-Summary: TypeAlias = tuple[int, int, int]
+# (heartbeat, last garbage-collected version, highest version)
+DigestEntry: TypeAlias = tuple[int, int, int]
 
-# What a node knows of each member, by the encoded member ID.
-Digest: TypeAlias = dict[bytes, Summary]
+# Summarizes what a node knows about each member, keyed by encoded member ID.
+Digest: TypeAlias = dict[bytes, DigestEntry]
 
-UNKNOWN_MEMBER: Final[Summary] = (0, 0, 0)
+UNKNOWN_MEMBER: Final[DigestEntry] = (0, 0, 0)
 
-MAX_DATAGRAM: Final = 65_507
+MAX_DATAGRAM_BYTES: Final = 65_507
 MAX_U16: Final = 0xFFFF
 
 U16: Final = struct.Struct("<H")
 _GENERATION_AND_TAG: Final = struct.Struct("<QB")
 
 EMPTY_STREAM: Final = b"\0"
-MAX_BLOCK: Final = 65_535
-# Bounds the content of one datagram: frames of 20 bytes can each claim 65,535, together 200 MB.
-MAX_CONTENT: Final = 4 << 20
-_MAX_WINDOW: Final = 8 << 20
+MAX_BLOCK_BYTES: Final = 65_535
+# Without this limit, a datagram full of 20-byte frames could expand to 200 MB.
+MAX_STREAM_BYTES: Final = 4 << 20
+_MAX_WINDOW_BYTES: Final = 8 << 20
 
-# The uncompressed bytes after which a writer begins a new block.
-_BLOCK_THRESHOLD: Final = 16_384
-# A frame is used when it saves this many bytes. Chitchat gives libzstd a buffer of the content's
-# size, and libzstd needs 8 bytes of it free: with the same rule our blocks equal chitchat's.
-_MIN_SAVING: Final = 8
+# The uncompressed size at which a writer starts a new block.
+_BLOCK_THRESHOLD_BYTES: Final = 16_384
+# Chitchat gives libzstd an output buffer of the input's size, of which libzstd needs 8 bytes spare.
+# Requiring the same saving makes our blocks identical to chitchat's.
+_MIN_SAVING_BYTES: Final = 8
 
-_END, _COMPRESSED, _STORED = 0, 1, 2
+_END: Final = 0
+_COMPRESSED: Final = 1
+_STORED: Final = 2
 _BLOCK_HEADER: Final = struct.Struct("<BH")
 
 
-class DecodeError(ValueError):
-    """A datagram violates the protocol."""
+class MalformedDatagramError(ValueError):
+    """A datagram violates the protocol or exceeds a limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberId:
-    """The identity of one run of one node; chitchat's `ChitchatId`.
+    """Identifies one generation (process lifetime) of a node, like chitchat's `ChitchatId`.
 
-    `generation` is larger for each start of a node (nanoseconds since 1970 in Quickwit). `ip` and
-    `port` are the advertised gossip address. `raw` is the encoding; maps in this package use it as
-    their key. `ValueError` for a part that cannot be encoded.
+    Attributes:
+        node_id: The configured node ID.
+        generation: Increases with every restart. Quickwit uses the Unix time in nanoseconds.
+        ip: The advertised gossip IP address.
+        port: The advertised gossip port.
+        raw: The wire encoding, used as a dictionary key throughout this package.
+
+    Raises:
+        ValueError: A field cannot be encoded.
     """
 
     node_id: str
@@ -75,133 +83,136 @@ class MemberId:
 
     def __post_init__(self) -> None:
         if isinstance(self.ip, IPv6Address) and self.ip.scope_id is not None:
-            raise ValueError(f"gossip address {self.ip} has a zone (%...): advertise one without")
+            raise ValueError(f"gossip address {self.ip} must not have an IPv6 zone ID")
         tag = _GENERATION_AND_TAG.pack(self.generation, self.ip.version)
         raw = write_string(self.node_id) + tag + self.ip.packed + U16.pack(self.port)
         object.__setattr__(self, "raw", raw)
 
     @classmethod
     def from_raw(cls, raw: bytes) -> MemberId:
-        """Decode a member ID of a decoded message."""
-        node_id, at = read_string(raw, 0)
-        generation, _ = _GENERATION_AND_TAG.unpack_from(raw, at)
-        return cls(node_id, generation, ip_address(raw[at + 9 : -2]), U16.unpack(raw[-2:])[0])
+        """Parse an encoded member ID that the message decoder has already validated."""
+        node_id, offset = read_string(raw, 0)
+        generation, _ = _GENERATION_AND_TAG.unpack_from(raw, offset)
+        packed_ip = raw[offset + _GENERATION_AND_TAG.size : -U16.size]
+        (port,) = U16.unpack(raw[-U16.size :])
+        return cls(node_id, generation, ip_address(packed_ip), port)
 
     @property
     def address(self) -> str:
-        """The advertised gossip address as text, `ip:port` or `[ip]:port`."""
+        """The gossip address as `ip:port` or `[ip]:port`."""
         return join_address(str(self.ip), self.port)
 
     @property
     def endpoint(self) -> tuple[str, int]:
-        """The advertised gossip address, to send to."""
+        """The gossip address as a socket address."""
         return str(self.ip), self.port
 
 
-def read_string(data: bytes, at: int) -> tuple[str, int]:
-    """Return the string that starts at `at`, and where it ends."""
-    start = at + 2
-    end: int = start + U16.unpack_from(data, at)[0]
+def read_string(data: bytes, offset: int) -> tuple[str, int]:
+    """Decode the string at `offset`, and return it with the offset of the next item."""
+    start = offset + U16.size
+    end: int = start + U16.unpack_from(data, offset)[0]
     if end > len(data):
-        raise DecodeError(f"string of {end - start} bytes is cut short")
+        raise MalformedDatagramError(f"string of {end - start} bytes is truncated")
     return data[start:end].decode(), end
 
 
 def write_string(text: str) -> bytes:
-    """Encode a string. `ValueError` for more than 65,535 bytes."""
+    """Encode a string of at most 65,535 bytes."""
     encoded = text.encode()
     if len(encoded) > MAX_U16:
-        raise ValueError(f"string has {len(encoded)} bytes; at most {MAX_U16} can be sent")
+        raise ValueError(f"string of {len(encoded)} bytes exceeds the limit of {MAX_U16}")
     return U16.pack(len(encoded)) + encoded
 
 
 class BlockCodec:
-    """Compresses and decompresses blocks. Not thread-safe: it reuses zstd's contexts."""
+    """Encodes and decodes block streams. Not thread-safe, because it reuses zstd contexts."""
 
     def __init__(self) -> None:
         self._compressor = zstandard.ZstdCompressor(level=3)
-        self._decompressor = zstandard.ZstdDecompressor(max_window_size=_MAX_WINDOW)
+        self._decompressor = zstandard.ZstdDecompressor(max_window_size=_MAX_WINDOW_BYTES)
 
-    def read(self, data: bytes, at: int) -> tuple[bytes, int]:
-        """Return the content of the stream that starts at `at`, and where the stream ends.
+    def read(self, data: bytes, offset: int) -> tuple[bytes, int]:
+        """Decode the stream at `offset`, and return its content with the offset of the next item.
 
-        `DecodeError` for a malformed stream, `IndexError` and `struct.error` when `data` ends
-        before the stream does.
+        Raises:
+            MalformedDatagramError: The stream is malformed or too large.
+            IndexError, struct.error: The stream is truncated.
         """
         parts: list[bytes] = []
         total = 0
-        while (kind := data[at]) != _END:
+        while (kind := data[offset]) != _END:
             if kind > _STORED:
-                raise DecodeError(f"block type {kind} is none of 0, 1 and 2")
-            start = at + _BLOCK_HEADER.size
-            at = start + U16.unpack_from(data, at + 1)[0]
-            part = data[start:at]
-            if len(part) != at - start:
-                raise DecodeError(f"block of {at - start} bytes is cut short")
+                raise MalformedDatagramError(f"unknown block type {kind}")
+            start = offset + _BLOCK_HEADER.size
+            offset = start + U16.unpack_from(data, offset + 1)[0]
+            part = data[start:offset]
+            if len(part) != offset - start:
+                raise MalformedDatagramError(f"block of {offset - start} bytes is truncated")
             if kind == _COMPRESSED:
                 part = self._decompress(part)
             total += len(part)
-            if total > MAX_CONTENT:
-                raise DecodeError(f"stream holds more than {MAX_CONTENT} bytes")
+            if total > MAX_STREAM_BYTES:
+                raise MalformedDatagramError(f"stream exceeds {MAX_STREAM_BYTES} bytes")
             parts.append(part)
-        return b"".join(parts), at + 1
+        return b"".join(parts), offset + 1
 
     def write(self, content: bytes) -> bytes:
-        """Return the stream with this content."""
+        """Encode `content` as a stream."""
         blocks = [
-            self.block(content[start : start + _BLOCK_THRESHOLD])
-            for start in range(0, len(content), _BLOCK_THRESHOLD)
+            self.encode_block(content[start : start + _BLOCK_THRESHOLD_BYTES])
+            for start in range(0, len(content), _BLOCK_THRESHOLD_BYTES)
         ]
         return b"".join(blocks) + EMPTY_STREAM
 
-    def block(self, content: bytes) -> bytes:
-        """Return one block with this content of at most 65,535 bytes."""
+    def encode_block(self, content: bytes) -> bytes:
+        """Encode one block, compressing it if that saves space."""
         frame = self._compressor.compress(content)
-        if len(frame) + _MIN_SAVING <= len(content):
+        if len(frame) + _MIN_SAVING_BYTES <= len(content):
             return _BLOCK_HEADER.pack(_COMPRESSED, len(frame)) + frame
         return _BLOCK_HEADER.pack(_STORED, len(content)) + content
 
     def _decompress(self, frame: bytes) -> bytes:
-        """Return the content of a frame. Its claimed size is checked before memory is allocated."""
+        """Decompress a frame, checking its declared size before allocating memory."""
         try:
-            if zstandard.frame_content_size(frame) > MAX_BLOCK:
-                raise DecodeError(f"block holds more than {MAX_BLOCK} bytes")
+            if zstandard.frame_content_size(frame) > MAX_BLOCK_BYTES:
+                raise MalformedDatagramError(f"block exceeds {MAX_BLOCK_BYTES} bytes")
             return self._decompressor.decompress(
-                frame, max_output_size=MAX_BLOCK, allow_extra_data=False
+                frame, max_output_size=MAX_BLOCK_BYTES, allow_extra_data=False
             )
         except zstandard.ZstdError as error:
-            raise DecodeError(f"block of {len(frame)} bytes is no zstd frame: {error}") from error
+            raise MalformedDatagramError(f"invalid zstd frame: {error}") from error
 
 
 class BlockWriter:
-    """Writes items into a stream of at most `budget` bytes.
+    """Builds a stream of at most `budget` bytes, like chitchat's `CompressedStreamWriter`.
 
-    Source: `CompressedStreamWriter` in chitchat. Items that are not in a block yet count with their
-    uncompressed size, so a stream that compresses well stays far below its budget.
+    Pending items count with their uncompressed size, so a stream that compresses well can end far
+    below its budget.
     """
 
     def __init__(self, codec: BlockCodec, budget: int) -> None:
         self._codec = codec
         self._budget = budget
-        self._threshold = min(_BLOCK_THRESHOLD, budget)
+        self._threshold = min(_BLOCK_THRESHOLD_BYTES, budget)
         self._blocks = bytearray()
         self._pending = bytearray()
 
     def add(self, item: bytes) -> bool:
-        """Append an item. Return False, and change nothing, when it may not fit."""
+        """Append an item if it is certain to fit, and return whether it was appended."""
         pending = len(self._pending) + len(item)
-        # The header of the last block and the end of the stream, and the header of a block before.
+        # The last block's header and the terminator, plus the header of a preceding block.
         overhead = 4 + (3 if pending > self._threshold else 0)
         if len(self._blocks) + pending + overhead > self._budget:
             return False
         self._pending += item
         while len(self._pending) > self._threshold:
-            self._blocks += self._codec.block(bytes(self._pending[: self._threshold]))
+            self._blocks += self._codec.encode_block(bytes(self._pending[: self._threshold]))
             del self._pending[: self._threshold]
         return True
 
     def finish(self) -> bytes:
-        """Return the stream."""
+        """Flush the pending items and return the encoded stream."""
         if self._pending:
-            self._blocks += self._codec.block(bytes(self._pending))
+            self._blocks += self._codec.encode_block(bytes(self._pending))
         return bytes(self._blocks) + EMPTY_STREAM

@@ -1,8 +1,7 @@
-"""A network of gossiping members on a clock that only the simulation moves.
+"""A deterministic simulation of a gossip cluster on a virtual clock.
 
-Datagrams are lost, repeated, delayed and overtaken; the network splits and heals; members are
-killed and started again. Owners write and delete keys all the while, and every copy that any member
-holds can be compared with what its owner wrote.
+The network drops, duplicates, delays and reorders datagrams, and can be partitioned. Nodes can be
+killed and restarted. Every write is recorded, so that any node's copy can be checked against it.
 """
 
 from __future__ import annotations
@@ -22,33 +21,33 @@ from proxy.gossip.wire import Endpoint, MemberId
 KEYS = [f"key-{number}" for number in range(6)]
 
 
-class Run:
-    """One run of one node, and everything it ever wrote: (key, value or None) by version."""
+class SimulatedNode:
+    """One generation of a node. `writes` maps each version to (key, value or None if deleted)."""
 
     def __init__(self, gossip: GossipProtocol) -> None:
         self.gossip = gossip
         self.id = gossip.members.me.id
-        self.log: dict[int, tuple[str, str | None]] = {}
+        self.writes: dict[int, tuple[str, str | None]] = {}
         self.is_up = True
 
     def write(self, key: str, value: str | None, now: float) -> None:
         state = self.gossip.members.me.state
         before = state.max_version
         if value is None:
-            # Quickwit's nodes do that, ours never.
+            # Only Quickwit's nodes delete keys, so the protocol has no method for it.
             if any(record.key == key and record.status != DELETED for record in state.records()):
                 record = KeyRecord(key, "", before + 1, DELETED)
                 delta = NodeDelta(self.id.raw, 0, before, before + 1, [record])
                 state.apply(delta, now, max_keys=99, max_size=1 << 20)
-                self.gossip.members.has_news = True
+                self.gossip.members.is_dirty = True
         else:
             self.gossip.set_keys({key: value})
         if state.max_version > before:
-            self.log[before + 1] = (key, value)
+            self.writes[before + 1] = (key, value)
 
-    def content(self, who: MemberId) -> tuple[dict[str, str], int] | None:
-        """Return the keys of a member as this node sees them, and their highest version."""
-        member = self.gossip.members.get(who.raw)
+    def state_of(self, member_id: MemberId) -> tuple[dict[str, str], int] | None:
+        """Return this node's copy of a member's keys, and their highest version."""
+        member = self.gossip.members.get(member_id.raw)
         if member is None:
             return None
         records = member.state.records()
@@ -56,117 +55,130 @@ class Run:
         return visible, member.state.max_version
 
 
-class World:
-    """All members of a cluster, and the network between them."""
+class Simulation:
+    """A cluster of nodes and the network between them."""
 
     def __init__(self, seed: int, size: int, settings: GossipSettings, loss: float = 0.3) -> None:
         self.rng = Random(seed)
         self.settings = settings
         self.loss = loss
         self.now = 1_000.0
-        # Every run that ever existed.
-        self.runs: dict[MemberId, Run] = {}
-        self.nodes: dict[int, Run] = {}
-        # The part of a split network that a node is in.
-        self.part: dict[Endpoint, int] = {}
+        # Includes nodes that have been killed.
+        self.generations: dict[MemberId, SimulatedNode] = {}
+        self.nodes: dict[int, SimulatedNode] = {}
+        self.partition_of: dict[Endpoint, int] = {}
         self._values = count()
         self._order = count()
         self._events: list[tuple[float, int, Callable[[], None]]] = []
-        for name in range(size):
-            self.start(name)
+        for number in range(size):
+            self.start(number)
 
-    def at(self, seconds: float, action: Callable[[], None]) -> None:
+    def schedule(self, seconds: float, action: Callable[[], None]) -> None:
         heappush(self._events, (self.now + seconds, next(self._order), action))
 
-    def run(self, seconds: float) -> None:
+    def advance(self, seconds: float) -> None:
         end = self.now + seconds
         while self._events[0][0] <= end:
             self.now, _, action = heappop(self._events)
             action()
         self.now = end
 
-    def run_until_agreed(self, most: int) -> None:
-        """Let rounds pass until all live nodes agree. Fail after `most` of them."""
-        for _ in range(most + 1):
-            if self.agree():
+    def run_until_converged(self, max_rounds: int) -> None:
+        """Run gossip rounds until the cluster converges, failing after `max_rounds`."""
+        for _ in range(max_rounds + 1):
+            if self.has_converged():
                 return
-            self.run(self.settings.interval)
-        raise AssertionError(f"no agreement within {most} rounds")
+            self.advance(self.settings.interval)
+        raise AssertionError(f"no convergence within {max_rounds} rounds")
 
-    def start(self, name: int) -> Run:
-        """Start a node, or start it again with a new generation."""
+    def start(self, number: int) -> SimulatedNode:
+        """Start a node, or restart it with a new generation."""
         generation = 1_700_000_000_000 + int(self.now * 1000)
-        who = MemberId(f"node-{name:03}", generation, IPv4Address(0x0A000000 + name), 7280)
+        member_id = MemberId(
+            f"node-{number:03}", generation, IPv4Address(0x0A000000 + number), 7280
+        )
         rng = Random(self.rng.random())
-        run = Run(GossipProtocol(who, self.settings, {}, now=self.now, rng=rng))
-        self.nodes[name] = self.runs[who] = run
-        self.part.setdefault(who.endpoint, 0)
-        run.write("enabled_services", "metastore_read_replica", self.now)
-        run.write("grpc_advertise_addr", f"{who.ip}:7281", self.now)
-        run.write("readiness", "READY", self.now)
-        self.at(self.rng.random() * self.settings.interval, lambda: self.tick(run))
-        return run
+        node = SimulatedNode(GossipProtocol(member_id, self.settings, {}, now=self.now, rng=rng))
+        self.nodes[number] = node
+        self.generations[member_id] = node
+        self.partition_of.setdefault(member_id.endpoint, 0)
+        node.write("enabled_services", "metastore_read_replica", self.now)
+        node.write("grpc_advertise_addr", f"{member_id.ip}:7281", self.now)
+        node.write("readiness", "READY", self.now)
+        self.schedule(self.rng.random() * self.settings.interval, lambda: self.tick(node))
+        return node
 
-    def kill(self, name: int) -> Run:
-        run = self.nodes.pop(name)
-        run.is_up = False
-        return run
+    def kill(self, number: int) -> SimulatedNode:
+        node = self.nodes.pop(number)
+        node.is_up = False
+        return node
 
-    def tick(self, run: Run) -> None:
-        """Let a node gossip, and again after an interval as long as it is up."""
-        if run.is_up:
-            seeds = [(str(IPv4Address(0x0A000000 + name)), 7280) for name in (0, 1, 2)]
-            self.send(run, run.gossip.tick(self.now, seeds))
-            self.at(self.settings.interval * self.rng.uniform(0.95, 1.05), lambda: self.tick(run))
+    def tick(self, node: SimulatedNode) -> None:
+        """Run a gossip round on a node and schedule its next one."""
+        if node.is_up:
+            seeds = [(str(IPv4Address(0x0A000000 + number)), 7280) for number in (0, 1, 2)]
+            self.send(node, node.gossip.tick(self.now, seeds))
+            self.schedule(
+                self.settings.interval * self.rng.uniform(0.95, 1.05), lambda: self.tick(node)
+            )
 
-    def write(self, name: int) -> None:
+    def write(self, number: int) -> None:
         value = None if self.rng.random() < 0.4 else f"value-{next(self._values)}"
-        self.nodes[name].write(self.rng.choice(KEYS), value, self.now)
+        self.nodes[number].write(self.rng.choice(KEYS), value, self.now)
 
-    def split(self, parts: int) -> None:
-        """Split the network at random; into one part to heal it."""
-        self.part = {endpoint: self.rng.randrange(parts) for endpoint in self.part}
+    def partition(self, partitions: int) -> None:
+        """Assign nodes to random partitions. A single partition heals the network."""
+        self.partition_of = {
+            endpoint: self.rng.randrange(partitions) for endpoint in self.partition_of
+        }
 
-    def send(self, sender: Run, datagrams: list[Datagram]) -> None:
-        """Carry datagrams as well as the network does."""
-        source, rng = sender.id.endpoint, self.rng
+    def send(self, sender: SimulatedNode, datagrams: list[Datagram]) -> None:
+        """Schedule the delivery of datagrams, subject to network faults."""
+        source = sender.id.endpoint
+        rng = self.rng
         for to, data in datagrams:
-            for _ in range(1 + (rng.random() < 0.1)):
-                if rng.random() >= self.loss and self.part[source] == self.part.get(to):
-                    self.at(rng.random() * 0.4, partial(self.arrive, source, to, data))
+            copies = 2 if rng.random() < 0.1 else 1
+            for _ in range(copies):
+                if rng.random() >= self.loss and self.partition_of[source] == self.partition_of.get(
+                    to
+                ):
+                    self.schedule(rng.random() * 0.4, partial(self.deliver, source, to, data))
 
-    def arrive(self, source: Endpoint, to: Endpoint, data: bytes) -> None:
-        """Hand a datagram to the node at an address, and carry the answer."""
+    def deliver(self, source: Endpoint, to: Endpoint, data: bytes) -> None:
+        """Deliver a datagram and send the reply."""
         node = self.nodes.get(int(IPv4Address(to[0])) & 0xFFFFFF)
         if node is not None:
             self.send(node, node.gossip.receive(self.now, data, source))
 
-    def agree(self) -> bool:
-        """Return whether every node sees every other one alive, with exactly its keys."""
-        truth = {run.id: run.content(run.id) or ({}, 0) for run in self.nodes.values()}
-        for run in self.nodes.values():
-            view = run.gossip.view(self.now)
+    def has_converged(self) -> bool:
+        """Return whether every node sees all others as live and has their exact keys."""
+        expected = {node.id: node.state_of(node.id) or ({}, 0) for node in self.nodes.values()}
+        for node in self.nodes.values():
+            view = node.gossip.view(self.now)
             live = {member.node_id for member in view.members if member.is_live}
-            if not live >= {who.node_id for who in truth}:
+            if not live >= {member_id.node_id for member_id in expected}:
                 return False
-            if any(run.content(who) != content for who, content in truth.items()):
+            if any(node.state_of(member_id) != state for member_id, state in expected.items()):
                 return False
-            shown = {member.node_id: member.keys for member in view.members}
-            if any(shown.get(who.node_id) != keys for who, (keys, _) in truth.items()):
+            visible = {member.node_id: member.keys for member in view.members}
+            if any(
+                visible.get(member_id.node_id) != keys for member_id, (keys, _) in expected.items()
+            ):
                 return False
         return True
 
-    def check(self) -> int:
-        """Compare every copy of any member's keys with what its owner wrote; return how many.
-
-        Nothing is invented, and nothing is visible whose deletion is known.
-        """
-        copies = [copy for run in self.nodes.values() for copy in run.gossip.snapshot()]
+    def check_copies(self) -> int:
+        """Check that no copy contains invented or superseded writes. Return the number checked."""
+        copies = [copy for node in self.nodes.values() for copy in node.gossip.snapshot()]
         for copy in copies:
-            log = self.runs[copy.member_id].log
-            assert copy.max_version <= max(log)
+            writes = self.generations[copy.member_id].writes
+            assert copy.max_version <= max(writes)
             for key, value, version, status in copy.records:
-                assert log[version] == (key, None if status == DELETED else value)
-                later = [n for n in range(version + 1, copy.max_version + 1) if log[n][0] == key]
-                assert not later, f"{key} at {version} came back: it was written again at {later}"
+                assert writes[version] == (key, None if status == DELETED else value)
+                later = [
+                    newer
+                    for newer in range(version + 1, copy.max_version + 1)
+                    if writes[newer][0] == key
+                ]
+                assert not later, f"{key} at version {version} was superseded by {later}"
         return len(copies)

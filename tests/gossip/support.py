@@ -1,4 +1,4 @@
-"""Members, messages and running agents for the tests of gossip."""
+"""Helpers for building gossip members, messages, views and agents."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from typing import Any
 from proxy.config import NodeConfig
 from proxy.gossip.agent import GossipAgent, ViewListener
 from proxy.gossip.messages import (
+    GossipMessage,
     KeyRecord,
-    Message,
     MessageKind,
     NodeDelta,
     decode,
@@ -47,82 +47,91 @@ def member_id(name: str, generation: int = 1, host: int = 1) -> MemberId:
     return MemberId(name, generation, ip_address(f"10.0.0.{host}"), 7280)
 
 
-ME, PEER, OTHER = member_id("me"), member_id("peer", host=2), member_id("other", host=3)
+ME = member_id("me")
+PEER = member_id("peer", host=2)
+OTHER = member_id("other", host=3)
 
 
 # Messages
 
 
 def digest_of(*entries: tuple[MemberId, int, int, int]) -> Digest:
-    """Return a digest of (id, heartbeat, last_gc_version, max_version)."""
+    """Build a digest from (member, heartbeat, last_gc_version, max_version) entries."""
     return {entry[0].raw: entry[1:] for entry in entries}
 
 
-def syn(digest: Digest, *, version: int = 0, cluster_id: str = CLUSTER) -> Message:
-    return Message(MessageKind.SYN, version, digest, cluster_id=cluster_id)
+def syn(digest: Digest, *, version: int = 0, cluster_id: str = CLUSTER) -> GossipMessage:
+    return GossipMessage(MessageKind.SYN, version, digest, cluster_id=cluster_id)
 
 
-def ack(*delta: NodeDelta, version: int = 0) -> Message:
-    return Message(MessageKind.ACK, version, delta=list(delta))
+def ack(*delta: NodeDelta, version: int = 0) -> GossipMessage:
+    return GossipMessage(MessageKind.ACK, version, delta=list(delta))
 
 
 def node_delta(member: MemberId, keys: Mapping[str, str]) -> NodeDelta:
-    """Return the whole state of a member with these keys."""
-    records = [KeyRecord(key, value, n, 0) for n, (key, value) in enumerate(keys.items(), 1)]
+    """Build a delta that contains a member's complete state."""
+    records = [
+        KeyRecord(key, value, version, 0) for version, (key, value) in enumerate(keys.items(), 1)
+    ]
     return NodeDelta(member.raw, 0, 0, len(records), records)
 
 
-def encode(message: Message) -> bytes:
-    """Encode a message, whatever its length."""
-    version, data = message.protocol_version, write_header(message.kind, message.protocol_version)
+def encode(message: GossipMessage) -> bytes:
+    """Encode a message without enforcing the datagram size limit."""
+    version = message.protocol_version
+    data = write_header(message.kind, message.protocol_version)
     if message.kind in {MessageKind.SYN, MessageKind.SYN_ACK}:
         data += write_digest(message.digest, version, CODEC)
     if message.kind is MessageKind.SYN:
         data += write_string(message.cluster_id)
     if message.kind in {MessageKind.SYN_ACK, MessageKind.ACK}:
-        data += CODEC.write(b"".join(each for node in message.delta for each in node.operations()))
+        data += CODEC.write(
+            b"".join(operation for node in message.delta for operation in node.operations())
+        )
     return data
 
 
-# One member without a network
+# Protocol instances without a network
 
 
 def protocol(
     me: MemberId = ME, keys: Mapping[str, str] | None = None, *, seed: int = 1, **settings: Any
 ) -> GossipProtocol:
-    """Return a member of the default cluster that starts at the time 0."""
+    """Create a protocol instance in the default cluster, starting at time 0."""
     return GossipProtocol(me, GossipSettings(**settings), keys or {}, now=0.0, rng=Random(seed))
 
 
-def send(node: GossipProtocol, message: Message, now: float = 0.0) -> Message | None:
-    """Send a message to a member; return its answer, which must go to the sender."""
-    answers = node.receive(now, encode(message), SOURCE)
-    assert all(datagram.to == SOURCE for datagram in answers)
-    return decode(answers[0].data, CODEC) if answers else None
+def send(node: GossipProtocol, message: GossipMessage, now: float = 0.0) -> GossipMessage | None:
+    """Deliver a message and return the reply, checking that it is addressed to the sender."""
+    replies = node.receive(now, encode(message), SOURCE)
+    assert all(datagram.to == SOURCE for datagram in replies)
+    return decode(replies[0].data, CODEC) if replies else None
 
 
 def send_heartbeats(
     node: GossipProtocol, *heartbeats: tuple[MemberId, int], now: float = 0.0
 ) -> Digest:
-    """Send a member some heartbeats; return the digest in its answer."""
-    answer = send(node, syn(digest_of(*((who, beat, 0, 0) for who, beat in heartbeats))), now)
-    assert answer is not None
-    return answer.digest
+    """Deliver heartbeats in a SYN and return the digest from the reply."""
+    reply = send(
+        node, syn(digest_of(*((member, heartbeat, 0, 0) for member, heartbeat in heartbeats))), now
+    )
+    assert reply is not None
+    return reply.digest
 
 
-def make_live(node: GossipProtocol, who: MemberId, now: float = 0.0, first: int = 1) -> None:
-    """Send three rising heartbeats of a member, one per second."""
+def make_live(node: GossipProtocol, member: MemberId, now: float = 0.0, first: int = 1) -> None:
+    """Make `member` live by delivering three heartbeats, one second apart."""
     for number in range(3):
-        send_heartbeats(node, (who, first + number), now=now + number)
+        send_heartbeats(node, (member, first + number), now=now + number)
     node.tick(now + 2.0)
 
 
 def live(view: ClusterView | None) -> set[str]:
-    return set() if view is None else {each.node_id for each in view.members if each.is_live}
+    return set() if view is None else {member.node_id for member in view.members if member.is_live}
 
 
 def get(view: ClusterView | None, node_id: str) -> MemberView:
-    """Return a member that must be there."""
+    """Return a member from the view, failing if it is absent."""
     member = None if view is None else view.get(node_id)
     assert member is not None, f"{node_id} is not known"
     return member
@@ -141,7 +150,7 @@ def member_view(
     is_self: bool = False,
     generation: int = 1,
 ) -> MemberView:
-    """Return a member; `services` of None are not published."""
+    """Build a member view. If `services` is None, that key is omitted."""
     published = {"grpc_advertise_addr": f"{host}:7281", "readiness": "READY", **keys}
     if services is not None:
         published["enabled_services"] = services
@@ -149,8 +158,10 @@ def member_view(
     return MemberView(node_id, generation, address, status, 0.0, published, is_self=is_self)
 
 
-def cluster_view(*members: MemberView, **more: Any) -> ClusterView:
-    return ClusterView("cluster-a", tuple(sorted(members, key=lambda each: each.node_id)), **more)
+def cluster_view(*members: MemberView, **fields: Any) -> ClusterView:
+    return ClusterView(
+        "cluster-a", tuple(sorted(members, key=lambda member: member.node_id)), **fields
+    )
 
 
 # Running agents
@@ -169,14 +180,16 @@ def agent(
     port: int = 0,
     on_view: ViewListener = lambda _view: None,
 ) -> GossipAgent:
-    """Return an agent on the loopback interface. A seed may be an open agent."""
+    """Create an agent on the loopback interface. Seeds are addresses or other agents."""
     config = NodeConfig(
         Role.METASTORE,
         cluster_id=cluster_id,
         node_id=node_id,
         gossip_listen_port=port,
         gossip_interval=interval,
-        peer_seeds=tuple(one if isinstance(one, str) else f"127.0.0.1:{one.port}" for one in seeds),
+        peer_seeds=tuple(
+            seed if isinstance(seed, str) else f"127.0.0.1:{seed.port}" for seed in seeds
+        ),
     )
     return GossipAgent(
         config,
@@ -190,10 +203,10 @@ def agent(
 
 @asynccontextmanager
 async def running(*arguments: Any, **options: Any) -> AsyncIterator[GossipAgent]:
-    """Run an agent; see `agent`."""
-    made = agent(*arguments, **options)
-    made.open()
+    """Create an agent with `agent` and run it for the duration of the block."""
+    gossip_agent = agent(*arguments, **options)
+    gossip_agent.open()
     try:
-        yield made
+        yield gossip_agent
     finally:
-        await made.close()
+        await gossip_agent.close()

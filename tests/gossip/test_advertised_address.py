@@ -1,4 +1,4 @@
-"""Which address a node advertises, and the addresses of its seeds."""
+"""Tests for choosing the advertised address and resolving seeds."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from proxy.gossip.advertised_address import (
 from proxy.gossip.wire import IpAddress
 from tests.support.waiting import until
 
-EVERY, EVERY_V6 = ip_address("0.0.0.0"), ip_address("::")
+WILDCARD = ip_address("0.0.0.0")
+WILDCARD_V6 = ip_address("::")
 
 
 @pytest.mark.parametrize(
@@ -30,7 +31,7 @@ EVERY, EVERY_V6 = ip_address("0.0.0.0"), ip_address("::")
         ("localhost", "0.0.0.0", "127.0.0.1"),
     ],
 )
-async def test_a_configured_address_is_advertised(
+async def test_configured_address_is_advertised(
     advertise: str | None, listen: str, expected: str
 ) -> None:
     assert str(await find_advertise_address(advertise, ip_address(listen), [])) == expected
@@ -39,48 +40,48 @@ async def test_a_configured_address_is_advertised(
 @pytest.mark.parametrize(
     ("sources", "listen", "expected"),
     [
-        # By target: the first seed that is reached from a private address counts.
-        ({"10.0.0.9": "10.0.0.5"}, EVERY, "10.0.0.5"),
-        ({"127.0.0.1": "127.0.0.1", "10.0.0.9": "172.16.0.1"}, EVERY, "172.16.0.1"),
-        ({"10.254.254.254": "192.168.1.70"}, EVERY, "192.168.1.70"),
-        ({"fdff::1": "fd00::2"}, EVERY_V6, "fd00::2"),
-        ({"fdff::1": "fd00::2"}, EVERY, None),
-        ({"10.0.0.9": "8.8.8.8", "10.254.254.254": "8.8.8.8"}, EVERY, None),
-        ({}, EVERY, None),
+        # `sources` maps each target to its source address. The first private one wins.
+        ({"10.0.0.9": "10.0.0.5"}, WILDCARD, "10.0.0.5"),
+        ({"127.0.0.1": "127.0.0.1", "10.0.0.9": "172.16.0.1"}, WILDCARD, "172.16.0.1"),
+        ({"10.254.254.254": "192.168.1.70"}, WILDCARD, "192.168.1.70"),
+        ({"fdff::1": "fd00::2"}, WILDCARD_V6, "fd00::2"),
+        ({"fdff::1": "fd00::2"}, WILDCARD, None),
+        ({"10.0.0.9": "8.8.8.8", "10.254.254.254": "8.8.8.8"}, WILDCARD, None),
+        ({}, WILDCARD, None),
     ],
 )
-async def test_a_node_on_every_interface_advertises_a_private_address(
+async def test_wildcard_listener_advertises_a_private_address(
     monkeypatch: pytest.MonkeyPatch,
     sources: dict[str, str],
     listen: IpAddress,
     expected: str | None,
 ) -> None:
-    def find(target: IpAddress) -> IpAddress | None:
+    def fake_source_address(target: IpAddress) -> IpAddress | None:
         return ip_address(sources[str(target)]) if str(target) in sources else None
 
-    monkeypatch.setattr("proxy.gossip.advertised_address.source_address", find)
-    finding = find_advertise_address(
+    monkeypatch.setattr("proxy.gossip.advertised_address.source_address", fake_source_address)
+    lookup = find_advertise_address(
         None, listen, ["no-such-host.invalid", "127.0.0.1", "10.0.0.9:7280"]
     )
     if expected is None:
         with pytest.raises(errors.Io, match=r"set `advertise_address` \(or QW_ADVERTISE_ADDRESS\)"):
-            await finding
+            await lookup
     else:
-        assert str(await finding) == expected
+        assert str(await lookup) == expected
 
 
-def test_the_source_address_is_that_of_the_route() -> None:
+def test_source_address_follows_the_route() -> None:
     assert source_address(ip_address("127.0.0.2")) == ip_address("127.0.0.1")
 
 
-async def test_addresses_that_nobody_can_reach_are_refused() -> None:
-    with pytest.raises(errors.Io, match=r"`advertise_address` 0\.0\.0\.0 is not an address that"):
-        await find_advertise_address("0.0.0.0", EVERY, [])
+async def test_unusable_addresses_are_rejected() -> None:
+    with pytest.raises(errors.Io, match=r"`advertise_address` 0\.0\.0\.0 is not reachable"):
+        await find_advertise_address("0.0.0.0", WILDCARD, [])
     with pytest.raises(errors.Io, match=r"`listen_address` 'no-such-host\.invalid' cannot be"):
         await resolve_setting("listen_address", "no-such-host.invalid")
 
 
-async def test_seeds_follow_the_resolver(
+async def test_seeds_track_dns_changes(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     names = {"10.0.0.9": ["10.0.0.9"], "a": ["10.0.0.1", "fd00::1"]}
@@ -91,19 +92,25 @@ async def test_seeds_follow_the_resolver(
         return tuple(map(ip_address, names[host]))
 
     monkeypatch.setattr("proxy.gossip.advertised_address.resolve", resolve)
-    monkeypatch.setattr("proxy.gossip.advertised_address.REFRESH_INTERVAL", 0.01)
-    monkeypatch.setattr("proxy.gossip.advertised_address.RETRY_INTERVAL", 0.01)
-    found: list[list[frozenset[tuple[str, int]] | str]] = []
+    monkeypatch.setattr("proxy.gossip.advertised_address.REFRESH_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr("proxy.gossip.advertised_address.RETRY_INTERVAL_SECONDS", 0.01)
+    updates: list[list[frozenset[tuple[str, int]] | str]] = []
     seeds = [parse_seed(seed, 7280) for seed in ("a", "b:99", "10.0.0.9")]
-    watching = asyncio.create_task(
-        watch_seeds(seeds, lambda seeds: found.append(list(seeds.values())))
+    task = asyncio.create_task(
+        watch_seeds(
+            seeds,
+            lambda seeds: updates.append([seed.error or seed.endpoints for seed in seeds.values()]),
+        )
     )
-    literal, unknown = {("10.0.0.9", 7280)}, "Name or service not known"
+    literal = {("10.0.0.9", 7280)}
+    unknown = "Name or service not known"
     try:
-        await until(lambda: found == [[{("10.0.0.1", 7280), ("fd00::1", 7280)}, unknown, literal]])
+        await until(
+            lambda: updates == [[{("10.0.0.1", 7280), ("fd00::1", 7280)}, unknown, literal]]
+        )
         names["b"] = names.pop("a")[:1]
-        await until(lambda: found[-1] == [unknown, {("10.0.0.1", 99)}, literal])
+        await until(lambda: updates[-1] == [unknown, {("10.0.0.1", 99)}, literal])
     finally:
-        watching.cancel()
-    # Once for each name that fails, however often it is tried.
+        task.cancel()
+    # Each failing name is logged once, regardless of retries.
     assert len(caplog.records) == 2

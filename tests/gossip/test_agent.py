@@ -1,4 +1,4 @@
-"""Agents over real UDP sockets: they find each other, notice changes, and never stop."""
+"""Tests for gossip agents on real UDP sockets."""
 
 from __future__ import annotations
 
@@ -17,14 +17,15 @@ from proxy.gossip.view import ClusterView
 from tests.gossip.support import agent, get, live, running
 from tests.support.waiting import until
 
-TWO, THREE = {"a", "b"}, {"a", "b", "c"}
+A_AND_B = {"a", "b"}
+ALL_NODES = {"a", "b", "c"}
 
 
 def gossip_threads() -> int:
     return sum(thread.name.startswith("gossip") for thread in threading.enumerate())
 
 
-async def test_a_change_of_keys_arrives_at_once_in_the_event_loop() -> None:
+async def test_key_changes_reach_the_event_loop_promptly() -> None:
     seen: list[str | None] = []
     loop_thread = threading.get_ident()
 
@@ -38,79 +39,79 @@ async def test_a_change_of_keys_arrives_at_once_in_the_event_loop() -> None:
         running("a", interval=interval, on_view=listen) as a,
         running("b", a, interval=interval, keys={"readiness": "NOT_READY"}) as b,
     ):
-        # Much sooner than the next tick of either: a new seed is asked at once.
+        # A new seed is contacted immediately, well before the next regular round.
         await until(lambda: "NOT_READY" in seen, timeout=interval / 3)
         b.set_keys({"readiness": "READY"})
         await until(lambda: "READY" in seen, timeout=interval / 3)
 
 
-async def test_services_and_grpc_address_never_change() -> None:
+async def test_fixed_keys_cannot_change() -> None:
     keys = {"enabled_services": "metastore", "grpc_advertise_addr": "10.0.0.5:7281"}
     async with running("a", keys=keys) as a:
         a.set_keys(keys)
         for change in ({"enabled_services": "metastore,searcher"}, {"grpc_advertise_addr": "x"}):
-            with pytest.raises(ValueError, match="cannot change while the node runs"):
+            with pytest.raises(ValueError, match="cannot change while the node is running"):
                 a.set_keys(change)
 
 
-async def test_gossip_goes_on_while_the_event_loop_is_blocked() -> None:
+async def test_gossip_continues_while_the_event_loop_is_blocked() -> None:
     async with running("a") as a, running("b", a) as b:
-        await until(lambda: live(a.view) == live(b.view) == TWO)
-        due = {each: each.counters["sent"] + 10 for each in (a, b)}
+        await until(lambda: live(a.view) == live(b.view) == A_AND_B)
+        targets = {node: node.counters["sent"] + 10 for node in (a, b)}
         deadline = time.monotonic() + 20
-        while any(each.counters["sent"] < count for each, count in due.items()):
+        while any(node.counters["sent"] < count for node, count in targets.items()):
             assert time.monotonic() < deadline
-            time.sleep(0.01)  # noqa: ASYNC251 - this is what blocks the loop
+            time.sleep(0.01)  # noqa: ASYNC251 - blocks the loop on purpose
 
 
-async def test_members_that_stood_still_together_do_not_take_each_other_for_dead(
+async def test_stalled_members_do_not_declare_each_other_dead(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As on a machine that has no CPU left for them for a while."""
+    """Simulates a host on which both processes are starved of CPU."""
     seen: list[ClusterView] = []
-    pause = threading.Event()
+    stall = threading.Event()
 
     def tick(protocol: GossipProtocol, *arguments: Any, **options: Any) -> list[Datagram]:
-        if pause.is_set():
+        if stall.is_set():
             time.sleep(1.0)
         return original(protocol, *arguments, **options)
 
     original = GossipProtocol.tick
     monkeypatch.setattr(GossipProtocol, "tick", tick)
     async with running("a", on_view=seen.append) as a, running("b", a, on_view=seen.append) as b:
-        await until(lambda: {view.me.node_id for view in seen if live(view) == TWO} == TWO)
+        await until(lambda: {view.me.node_id for view in seen if live(view) == A_AND_B} == A_AND_B)
         seen.clear()
-        pause.set()
+        stall.set()
         await asyncio.sleep(0.5)
-        pause.clear()
-        due = {each: each.counters["sent"] + 20 for each in (a, b)}
-        await until(lambda: all(each.counters["sent"] >= count for each, count in due.items()))
+        stall.clear()
+        targets = {node: node.counters["sent"] + 20 for node in (a, b)}
+        await until(lambda: all(node.counters["sent"] >= count for node, count in targets.items()))
         assert [live(view) for view in seen] == []
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this host has no IPv6")
-async def test_ipv4_and_ipv6_meet_on_one_socket() -> None:
+async def test_dual_stack_socket_bridges_ipv4_and_ipv6() -> None:
     async with (
         running("a", listen="::", advertise="127.0.0.1") as a,
         running("b", a) as b,
         running("c", f"[::1]:{a.port}", listen="::1") as c,
     ):
-        # The last two cannot reach each other, and learn of each other through the first.
-        await until(lambda: live(a.view) == live(b.view) == live(c.view) == THREE)
+        # b and c cannot reach each other, so they learn of each other through a.
+        await until(lambda: live(a.view) == live(b.view) == live(c.view) == ALL_NODES)
         assert get(a.view, "c").gossip_address == f"[::1]:{c.port}"
         await until(lambda: b.counters["send_errors"] > 0)
 
 
-async def test_an_unreachable_peer_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+async def test_unreachable_peer_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     async with running("a", "[2001:db8::1]:7280") as a:
         await until(lambda: a.counters["send_errors"] > 3)
-    (line,) = [each for each in caplog.records if each.levelno == logging.WARNING]
-    assert line.getMessage() == "gossip cannot be sent to a peer"
+    (line,) = [record for record in caplog.records if record.levelno == logging.WARNING]
+    assert line.getMessage() == "cannot send gossip to a peer"
     assert vars(line)["peer"] == "[2001:db8::1]:7280"
     assert "set `listen_address` to `::`" in vars(line)["reason"]
 
 
-async def test_a_port_in_use_is_an_error_that_names_the_setting() -> None:
+async def test_port_conflict_error_names_the_setting() -> None:
     async with running("a") as a:
         with pytest.raises(errors.Io, match="`gossip_listen_port`"):
             agent("b", port=a.port)
@@ -118,16 +119,17 @@ async def test_a_port_in_use_is_an_error_that_names_the_setting() -> None:
     assert gossip_threads() == 0
 
 
-async def test_an_address_that_means_nothing_to_others_is_an_error() -> None:
-    with pytest.raises(errors.Io, match="has a zone"):
+async def test_address_with_zone_id_is_rejected() -> None:
+    with pytest.raises(errors.Io, match="zone ID"):
         agent("a", advertise="fe80::1%lo")
     assert gossip_threads() == 0
 
 
-async def test_an_unexpected_error_does_not_end_gossip(
+async def test_gossip_survives_unexpected_errors(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    tick, failures = GossipProtocol.tick, iter(range(4))
+    tick = GossipProtocol.tick
+    failures = iter(range(4))
 
     def failing_tick(node: GossipProtocol, *arguments: Any, **options: Any) -> Any:
         if node.members.me.id.node_id == "b" and next(failures, None) is not None:
@@ -136,18 +138,18 @@ async def test_an_unexpected_error_does_not_end_gossip(
 
     monkeypatch.setattr(GossipProtocol, "tick", failing_tick)
     async with running("a") as a, running("b", a) as b:
-        await until(lambda: live(a.view) == live(b.view) == TWO)
+        await until(lambda: live(a.view) == live(b.view) == A_AND_B)
         assert b.counters["loop_errors"] == 4
-    line = next(each for each in caplog.records if each.levelno == logging.ERROR)
-    assert line.getMessage() == "gossip goes on after an error"
+    line = next(record for record in caplog.records if record.levelno == logging.ERROR)
+    assert line.getMessage() == "unexpected error in the gossip loop"
     assert line.exc_info
 
 
-async def test_a_snapshot_has_the_keys_of_all_members_until_the_end() -> None:
+async def test_snapshot_contains_all_members_until_closed() -> None:
     async with running("a", keys={"k": "1"}) as a, running("b", a, keys={"k": "2"}) as b:
-        await until(lambda: live(b.view) == TWO and "k" in get(b.view, "a").keys)
-        snapshots = {each.member_id.node_id: each for each in await b.snapshot()}
-        assert {name: each.records for name, each in snapshots.items()} == {
+        await until(lambda: live(b.view) == A_AND_B and "k" in get(b.view, "a").keys)
+        snapshots = {node.member_id.node_id: node for node in await b.snapshot()}
+        assert {name: node.records for name, node in snapshots.items()} == {
             "a": (("k", "1", 1, 0),),
             "b": (("k", "2", 1, 0),),
         }
@@ -156,20 +158,20 @@ async def test_a_snapshot_has_the_keys_of_all_members_until_the_end() -> None:
     await b.close()
 
 
-async def test_close_is_quick_while_datagrams_pour_in() -> None:
+async def test_close_is_prompt_during_a_flood() -> None:
     async with running("a") as a:
-        is_over = asyncio.Event()
+        stop = asyncio.Event()
 
-        async def pour() -> None:
-            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as hostile:
-                while not is_over.is_set():
+        async def flood() -> None:
+            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
+                while not stop.is_set():
                     for _ in range(50):
-                        hostile.sendto(b"\x53\xb0\x00\x07", ("127.0.0.1", a.port))
+                        sender.sendto(b"\x53\xb0\x00\x07", ("127.0.0.1", a.port))
                     await asyncio.sleep(0)
 
-        pouring = asyncio.create_task(pour())
+        flood_task = asyncio.create_task(flood())
         await until(lambda: a.counters["malformed"] > 1_000)
         await asyncio.wait_for(a.close(), 5)
-        is_over.set()
-        await pouring
+        stop.set()
+        await flood_task
         assert gossip_threads() == 0

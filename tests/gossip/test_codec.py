@@ -1,4 +1,4 @@
-"""The bytes of the protocol, against datagrams that chitchat 0.13.0 has read and written."""
+"""Tests for the wire format, using datagrams verified against chitchat 0.13.0."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.gossip.messages import (
+    GossipMessage,
     KeyRecord,
-    Message,
     MessageKind,
     NodeDelta,
     decode,
 )
 from proxy.gossip.wire import (
-    MAX_BLOCK,
+    MAX_BLOCK_BYTES,
     BlockWriter,
-    DecodeError,
+    MalformedDatagramError,
     MemberId,
     write_string,
 )
@@ -30,43 +30,49 @@ ZSTD_MAGIC = bytes.fromhex("28b52ffd")
 each_vector = pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: str(vector["name"]))
 
 
-def message_of(vector: dict[str, Any]) -> Message:
-    """Return the meaning of a vector."""
+def expected_message(vector: dict[str, Any]) -> GossipMessage:
+    """Build the message that a test vector describes."""
 
     def raw(node_id: str, generation: int, ip: str, port: int) -> bytes:
         return MemberId(node_id, generation, ip_address(ip), port).raw
 
     delta = [
-        NodeDelta(raw(*who), gc, start, most, [KeyRecord(*record) for record in records])
-        for who, gc, start, most, records in vector.get("delta", ())
+        NodeDelta(
+            raw(*member),
+            gc_version,
+            from_version,
+            max_version,
+            [KeyRecord(*record) for record in records],
+        )
+        for member, gc_version, from_version, max_version, records in vector.get("delta", ())
     ]
-    return Message(
+    return GossipMessage(
         MessageKind[vector["message"].upper()],
         vector["version"],
-        {raw(*who): tuple(summary) for who, *summary in vector.get("digest", ())},
+        {raw(*member): tuple(summary) for member, *summary in vector.get("digest", ())},
         delta if "delta" in vector else (),
         vector.get("cluster_id", ""),
     )
 
 
 @each_vector
-def test_vectors_decode_to_their_meaning(vector: dict[str, Any]) -> None:
+def test_decode_vectors(vector: dict[str, Any]) -> None:
     data = bytes.fromhex(vector["bytes"])
     assert len(data) == vector["length"]
-    assert decode(data, CODEC) == message_of(vector)
-    assert decode(data + b"more", CODEC) == message_of(vector)
+    assert decode(data, CODEC) == expected_message(vector)
+    assert decode(data + b"more", CODEC) == expected_message(vector)
     for end in range(len(data)):
-        with pytest.raises(DecodeError):
+        with pytest.raises(MalformedDatagramError):
             decode(data[:end], CODEC)
 
 
 @each_vector
-def test_messages_encode_to_the_bytes_of_the_vectors(vector: dict[str, Any]) -> None:
-    """The frames of the vectors are libzstd 1.5.4's; 1.5.7 writes the same, others may not."""
-    encoded = encode(message_of(vector))
-    assert decode(encoded, CODEC) == message_of(vector)
+def test_encode_vectors(vector: dict[str, Any]) -> None:
+    """The vectors were compressed by libzstd 1.5.4. Version 1.5.7 matches, but others may not."""
+    encoded = encode(expected_message(vector))
+    assert decode(encoded, CODEC) == expected_message(vector)
     if not vector["encodes"]:
-        # Chitchat does not write it either: it compresses what is stored there.
+        # This vector uses a stored block where both chitchat and our encoder would compress.
         assert len(encoded) < vector["length"]
     elif ZSTD_MAGIC not in encoded or zstandard.ZSTD_VERSION in {(1, 5, 4), (1, 5, 7)}:
         assert encoded.hex() == vector["bytes"]
@@ -100,7 +106,7 @@ LONG_KEY_2 = key_value_operation(KeyRecord("key12", "val12aaaaaaaaaabcc", 2, 0))
         (100, [node_operation(NODE_1.raw, 0, 1), KEY, LONG_KEY_2], 2, 72, 2),
     ],
 )
-def test_the_same_items_fit_into_a_budget_as_in_chitchat(
+def test_block_writer_budget_matches_chitchat(
     budget: int, items: list[bytes], fitting: int, length: int, block: int
 ) -> None:
     writer = BlockWriter(CODEC, budget)
@@ -112,7 +118,7 @@ def test_the_same_items_fit_into_a_budget_as_in_chitchat(
 
 # Malformed messages
 
-NAMELESS = b"\2\0\xff\xfe" + bytes(8) + b"\4" + bytes(6)
+INVALID_UTF8_ID = b"\2\0\xff\xfe" + bytes(8) + b"\4" + bytes(6)
 HEADER = b"\x53\xb0\0"
 ENTRY = NODE_1.raw + bytes(24)
 
@@ -128,30 +134,30 @@ def raw_syn(entries: bytes, count: int) -> bytes:
 @pytest.mark.parametrize(
     ("data", "problem"),
     [
-        (b"\x53\xb1\0\3", "begins with 0xb153, not with 0xb053"),
-        (b"\x53\xb0\2\3", "protocol version 2 is neither 0 nor 1"),
-        (HEADER + b"\4", "message type 4 is none of 0 to 3"),
-        (raw_ack(KEY), "begins with operation 1, not with a member"),
-        (raw_ack(NODE + b"\3"), "operation 3 is none of 0, 1 and 2"),
-        (raw_ack(NODE + KEY + NODE), "names a member twice"),
-        (raw_ack(NODE + KEY + KEY), "versions of a member's keys do not increase"),
-        (raw_ack(NODE + KEY_2 + max_version_operation(1)), "highest version below that of a key"),
-        (raw_ack(NODE + KEY[:-1] + b"\3"), "status 3 of a key"),
-        (raw_ack(NODE + KEY[:5]), "cut short"),
-        (raw_ack(NODE + b"\1\1\0\xff"), "text that is not UTF-8"),
-        (raw_ack(b"\0" + NAMELESS + bytes(16)), "text that is not UTF-8"),
+        (b"\x53\xb1\0\3", "invalid magic number 0xb153, expected 0xb053"),
+        (b"\x53\xb0\2\3", "unsupported protocol version 2"),
+        (HEADER + b"\4", "unknown message type 4"),
+        (raw_ack(KEY), "operation 1 precedes the first member"),
+        (raw_ack(NODE + b"\3"), "unknown delta operation 3"),
+        (raw_ack(NODE + KEY + NODE), "duplicate member"),
+        (raw_ack(NODE + KEY + KEY), "key versions must increase"),
+        (raw_ack(NODE + KEY_2 + max_version_operation(1)), "max version is lower"),
+        (raw_ack(NODE + KEY[:-1] + b"\3"), "unknown key status 3"),
+        (raw_ack(NODE + KEY[:5]), "truncated"),
+        (raw_ack(NODE + b"\1\1\0\xff"), "invalid UTF-8"),
+        (raw_ack(b"\0" + INVALID_UTF8_ID + bytes(16)), "invalid UTF-8"),
         (
             raw_ack(b"".join(node_operation(member_id("n", n).raw, 0, 0) for n in range(65_537))),
             "more than 65536 operations",
         ),
-        (raw_syn(NODE_1.raw[:-7] + b"\5" + bytes(30), 1), "address tag 5 is neither 4 nor 6"),
+        (raw_syn(NODE_1.raw[:-7] + b"\5" + bytes(30), 1), "unknown IP version 5"),
         (raw_syn(ENTRY * 20_000, 20_000), "more than 16384 entries"),
         (HEADER[:2] + b"\1\0" + CODEC.write(ENTRY * 20_000), "more than 16384 entries"),
-        (HEADER + b"\0\0\0\xff\xff", "string of 65535 bytes is cut short"),
+        (HEADER + b"\0\0\0\xff\xff", "string of 65535 bytes is truncated"),
     ],
 )
-def test_malformed_messages_are_refused(data: bytes, problem: str) -> None:
-    with pytest.raises(DecodeError, match=problem):
+def test_malformed_messages_are_rejected(data: bytes, problem: str) -> None:
+    with pytest.raises(MalformedDatagramError, match=problem):
         decode(data, CODEC)
 
 
@@ -163,33 +169,33 @@ def compressed(frame: bytes) -> bytes:
     return b"\1" + len(frame).to_bytes(2, "little") + frame + b"\0"
 
 
-def frame_of(size: int, *, says_size: bool = True) -> bytes:
-    """Return a frame of zeroes."""
-    return zstandard.ZstdCompressor(write_content_size=says_size).compress(bytes(size))
+def zero_frame(size: int, *, declares_size: bool = True) -> bytes:
+    """Return a zstd frame that expands to `size` zero bytes."""
+    return zstandard.ZstdCompressor(write_content_size=declares_size).compress(bytes(size))
 
 
-@pytest.mark.parametrize("says_size", [True, False])
-def test_a_block_holds_up_to_65535_bytes(says_size: bool) -> None:
-    content, _ = CODEC.read(compressed(frame_of(MAX_BLOCK, says_size=says_size)), 0)
-    assert content == bytes(MAX_BLOCK)
-    for size in (MAX_BLOCK + 1, 200 << 20):
-        with pytest.raises(DecodeError):
-            CODEC.read(compressed(frame_of(size, says_size=says_size)), 0)
+@pytest.mark.parametrize("declares_size", [True, False])
+def test_block_size_limit(declares_size: bool) -> None:
+    content, _ = CODEC.read(compressed(zero_frame(MAX_BLOCK_BYTES, declares_size=declares_size)), 0)
+    assert content == bytes(MAX_BLOCK_BYTES)
+    for size in (MAX_BLOCK_BYTES + 1, 200 << 20):
+        with pytest.raises(MalformedDatagramError):
+            CODEC.read(compressed(zero_frame(size, declares_size=declares_size)), 0)
 
 
 @pytest.mark.parametrize(
     "stream",
     [
-        pytest.param(compressed(b"no frame at all"), id="no frame"),
-        pytest.param(compressed(frame_of(1000)[:-1]), id="cut frame"),
-        pytest.param(compressed(frame_of(10) + frame_of(10)), id="two frames"),
+        pytest.param(compressed(b"no frame at all"), id="not a frame"),
+        pytest.param(compressed(zero_frame(1000)[:-1]), id="truncated frame"),
+        pytest.param(compressed(zero_frame(10) + zero_frame(10)), id="two frames"),
         pytest.param(b"\3\0\0\0", id="unknown type"),
         pytest.param(compressed(bytes.fromhex("28b52ffd00a8010000")), id="window of 2 GB"),
         pytest.param(compressed(bytes.fromhex("28b52ffde0ffffffffffffff7f010000")), id="2^63"),
     ],
 )
-def test_malformed_streams_are_refused(stream: bytes) -> None:
-    with pytest.raises(DecodeError):
+def test_malformed_streams_are_rejected(stream: bytes) -> None:
+    with pytest.raises(MalformedDatagramError):
         CODEC.read(stream, 0)
 
 
@@ -197,7 +203,7 @@ def test_malformed_streams_are_refused(stream: bytes) -> None:
     st.integers(4, 70_000),
     st.lists(st.binary(max_size=50).map(lambda part: part * 300), max_size=30),
 )
-def test_a_stream_keeps_its_content_and_its_budget(budget: int, items: list[bytes]) -> None:
+def test_stream_round_trips_within_its_budget(budget: int, items: list[bytes]) -> None:
     writer = BlockWriter(CODEC, budget)
     kept = b"".join(item for item in items if writer.add(item))
     stream = writer.finish()

@@ -1,4 +1,4 @@
-"""Which members of a cluster are backends, and when a client learns of changes."""
+"""Tests for deriving backends from cluster membership."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ PRIMARY_BACKEND = DiscoveredBackend(BackendRole.PRIMARY, node_id="metastore-1", 
 REPLICA_BACKEND = DiscoveredBackend(BackendRole.REPLICA, node_id="replica-1")
 
 
-class Views:
-    """A source of views that a test controls."""
+class FakeMembership:
+    """Publishes cluster views under the test's control."""
 
     def __init__(self, *members: MemberView) -> None:
         self.members = members
@@ -34,7 +34,7 @@ class Views:
         self.listeners.append(listener)
         listener(cluster_view(*self.members))
 
-    def show(self, *members: MemberView) -> None:
+    def publish(self, *members: MemberView) -> None:
         for listener in self.listeners:
             listener(cluster_view(*members))
 
@@ -51,52 +51,56 @@ def test_primaries_and_replicas_are_backends() -> None:
     [
         ROUTER,
         ME,
-        *(replace(REPLICA, status=each) for each in MemberStatus if each is not MemberStatus.READY),
+        *(
+            replace(REPLICA, status=status)
+            for status in MemberStatus
+            if status is not MemberStatus.READY
+        ),
         member_view("node-1", "searcher,indexer,control-plane,janitor"),
     ],
 )
-def test_members_that_cannot_serve_are_no_backends(member: MemberView) -> None:
+def test_other_members_are_not_backends(member: MemberView) -> None:
     assert find_backends(cluster_view(member)) == {}
 
 
-def test_of_two_members_with_one_address_the_later_start_counts() -> None:
+def test_latest_generation_wins_a_shared_address() -> None:
     later = member_view("a-later-pod", "metastore", host="10.0.0.6", generation=9)
-    found = find_backends(cluster_view(later, REPLICA))
-    assert found["10.0.0.6:7281"].node_id == "a-later-pod"
-    # Whatever others claim, the node itself is at its own address.
+    backends = find_backends(cluster_view(later, REPLICA))
+    assert backends["10.0.0.6:7281"].node_id == "a-later-pod"
+    # The node's own address is excluded even if other members claim it.
     me = member_view("me", "metastore", host="10.0.0.6", is_self=True)
     assert find_backends(cluster_view(me, REPLICA, later, METASTORE)) == {
         "10.0.0.5:7281": PRIMARY_BACKEND
     }
 
 
-async def test_a_client_learns_of_changes_until_it_closes_the_source() -> None:
-    calls: list[Mapping[str, DiscoveredBackend]] = []
-    views = Views(METASTORE)
-    source = MembershipDiscovery(views)
-    await source.open(calls.append)
-    await source.open(calls.append)
-    views.show(METASTORE, ROUTER)
-    views.show(METASTORE, ROUTER, REPLICA)
-    assert calls == [
+async def test_listener_receives_changes_until_closed() -> None:
+    updates: list[Mapping[str, DiscoveredBackend]] = []
+    membership = FakeMembership(METASTORE)
+    source = MembershipDiscovery(membership)
+    await source.open(updates.append)
+    await source.open(updates.append)
+    membership.publish(METASTORE, ROUTER)
+    membership.publish(METASTORE, ROUTER, REPLICA)
+    assert updates == [
         {"10.0.0.5:7281": PRIMARY_BACKEND},
         {"10.0.0.5:7281": PRIMARY_BACKEND, "10.0.0.6:7281": REPLICA_BACKEND},
     ]
     await source.close()
-    views.show()
-    assert len(calls) == 2
+    membership.publish()
+    assert len(updates) == 2
 
 
-async def test_a_node_that_is_cut_off_keeps_its_backends() -> None:
-    calls: list[Mapping[str, DiscoveredBackend]] = []
-    views = Views(ME, METASTORE, REPLICA)
-    await MembershipDiscovery(views).open(calls.append)
+async def test_isolated_node_keeps_its_backends() -> None:
+    updates: list[Mapping[str, DiscoveredBackend]] = []
+    membership = FakeMembership(ME, METASTORE, REPLICA)
+    await MembershipDiscovery(membership).open(updates.append)
     dead = [replace(member, status=MemberStatus.DEAD) for member in (METASTORE, REPLICA)]
-    views.show(ME, METASTORE, dead[1])
-    assert calls[-1] == {"10.0.0.5:7281": PRIMARY_BACKEND}
-    views.show(ME, *dead)
-    views.show(ME)
-    assert len(calls) == 2
-    # Another member is alive again: what this node sees counts.
-    views.show(ME, ROUTER)
-    assert calls[-1] == {}
+    membership.publish(ME, METASTORE, dead[1])
+    assert updates[-1] == {"10.0.0.5:7281": PRIMARY_BACKEND}
+    membership.publish(ME, *dead)
+    membership.publish(ME)
+    assert len(updates) == 2
+    # Once any other member is live, the view is trusted again.
+    membership.publish(ME, ROUTER)
+    assert updates[-1] == {}

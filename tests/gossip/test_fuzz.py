@@ -1,4 +1,4 @@
-"""Datagrams that nobody should send: no other error than `DecodeError`, no hang, no growth."""
+"""Fuzz tests: arbitrary datagrams must not cause exceptions, hangs or unbounded growth."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from proxy.gossip.messages import KeyRecord, Message, MessageKind, NodeDelta
-from proxy.gossip.settings import Limits
+from proxy.gossip.messages import GossipMessage, KeyRecord, MessageKind, NodeDelta
+from proxy.gossip.settings import GossipLimits
 from proxy.gossip.wire import MemberId
 from tests.gossip.support import (
     ME,
@@ -26,52 +26,65 @@ from tests.gossip.support import (
 pytestmark = [pytest.mark.slow, pytest.mark.background]
 
 PEERS = [member_id(f"peer-{n}", host=n) for n in range(2, 6)]
-MAX = 2**64 - 1
-SMALL = Limits(members=25, keys=20, member_bytes=8_000, total_bytes=100_000)
+MAX_U64 = 2**64 - 1
+SMALL_LIMITS = GossipLimits(members=25, keys=20, member_bytes=8_000, total_bytes=100_000)
 
 
-def node(who: MemberId, last_gc: int, start: int, *versions: int, status: int = 0) -> NodeDelta:
-    """Return a part of a delta with a key for each version."""
+def versioned_delta(
+    member: MemberId, last_gc: int, start: int, *versions: int, status: int = 0
+) -> NodeDelta:
+    """Build a node delta with one record per version."""
     records = [KeyRecord(f"key-{n % 5}", f"value-{n}", n, status) for n in versions]
-    return NodeDelta(who.raw, last_gc, start, versions[-1] if versions else 0, records)
+    return NodeDelta(member.raw, last_gc, start, versions[-1] if versions else 0, records)
 
 
 def valid_datagrams() -> list[bytes]:
-    """Return messages that each change something at a node that is `ME`."""
-    one, two = PEERS[:2]
-    rising = [digest_of(*((who, n, 0, n) for who in PEERS)) for n in (1, 2, 3, 900)]
+    """Return the seed corpus: messages that each affect the state of `ME`."""
+    first, second = PEERS[:2]
+    digests = [digest_of(*((member, n, 0, n) for member in PEERS)) for n in (1, 2, 3, 900)]
     forged = digest_of(*((member_id(f"forged-{n}", n), 1, 0, 1) for n in range(15)))
     syn_ack = MessageKind.SYN_ACK
     messages = [
-        *(syn(digest, version=version) for digest in rising for version in (0, 1)),
-        syn(rising[0], cluster_id="another-cluster"),
-        syn(digest_of((ME, MAX, MAX, MAX), (one, MAX, MAX, MAX))),
+        *(syn(digest, version=version) for digest in digests for version in (0, 1)),
+        syn(digests[0], cluster_id="another-cluster"),
+        syn(digest_of((ME, MAX_U64, MAX_U64, MAX_U64), (first, MAX_U64, MAX_U64, MAX_U64))),
         syn(forged, version=1),
-        Message(syn_ack, 0, rising[3], [node(one, 0, 0, 1, 2, 3), node(two, 0, 2, 3, 4, status=2)]),
-        Message(syn_ack, 1, {}, [node(one, 5, 0, 7, 9), node(two, 0, 0, 1, status=1)]),
-        ack(node(one, 0, 3, 4, 5, 6, 7)),
-        ack(node(ME, 0, 0, 1, 2, 3), node(two, MAX, 0, 4, 5)),
-        ack(node(ME, 9, 0), node(one, 0, 0, MAX)),
-        ack(*(node(who, 0, 0, *range(1, 20)) for who in PEERS[1:3]), version=1),
+        GossipMessage(
+            syn_ack,
+            0,
+            digests[3],
+            [versioned_delta(first, 0, 0, 1, 2, 3), versioned_delta(second, 0, 2, 3, 4, status=2)],
+        ),
+        GossipMessage(
+            syn_ack,
+            1,
+            {},
+            [versioned_delta(first, 5, 0, 7, 9), versioned_delta(second, 0, 0, 1, status=1)],
+        ),
+        ack(versioned_delta(first, 0, 3, 4, 5, 6, 7)),
+        ack(versioned_delta(ME, 0, 0, 1, 2, 3), versioned_delta(second, MAX_U64, 0, 4, 5)),
+        ack(versioned_delta(ME, 9, 0), versioned_delta(first, 0, 0, MAX_U64)),
+        ack(*(versioned_delta(member, 0, 0, *range(1, 20)) for member in PEERS[1:3]), version=1),
     ]
     return [*map(encode, messages), *(bytes.fromhex(vector["bytes"]) for vector in VECTORS)]
 
 
 def mutations(count: int, seed: int) -> Iterator[bytes]:
-    """Return datagrams that are mutated, cut, spliced, random or valid."""
+    """Yield a mix of bit-flipped, truncated, spliced, random and valid datagrams."""
     rng = Random(seed)
     valid = valid_datagrams()
     for _ in range(count):
-        data, kind = rng.choice(valid), rng.randrange(16)
-        at = rng.randrange(len(data))
+        data = rng.choice(valid)
+        kind = rng.randrange(16)
+        offset = rng.randrange(len(data))
         if kind < 6:
-            yield data[:at] + bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :]
+            yield data[:offset] + bytes([data[offset] ^ 1 << rng.randrange(8)]) + data[offset + 1 :]
         elif kind < 8:
-            yield data[:at]
+            yield data[:offset]
         elif kind < 10:
-            yield data[:at] + rng.choice(valid)[at:]
+            yield data[:offset] + rng.choice(valid)[offset:]
         elif kind < 12:
-            yield data[:at] + rng.randbytes(6) + data[at + (kind & 1) * 6 :]
+            yield data[:offset] + rng.randbytes(6) + data[offset + (kind & 1) * 6 :]
         elif kind == 12:
             yield data[:4] + rng.randbytes(rng.randrange(64))
         elif kind == 13:
@@ -81,12 +94,16 @@ def mutations(count: int, seed: int) -> Iterator[bytes]:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_a_node_stays_within_its_limits(seed: int) -> None:
-    fuzzed = protocol(ME, {"a": "1"}, seed=seed, limits=SMALL, member_grace=20.0, key_grace=5.0)
-    now, count, answers = 0.0, 15_000, 0
+def test_fuzzed_node_stays_within_its_limits(seed: int) -> None:
+    fuzzed = protocol(
+        ME, {"a": "1"}, seed=seed, limits=SMALL_LIMITS, member_grace=20.0, key_grace=5.0
+    )
+    now = 0.0
+    count = 15_000
+    replies = 0
     for number, data in enumerate(mutations(count, 1_000 + seed)):
         source = (f"192.0.2.{number & 255}", number)
-        answers += len(fuzzed.receive(now, data, source))
+        replies += len(fuzzed.receive(now, data, source))
         if number % 200 == 0:
             now += 1.0
             assert all(len(datagram.data) <= 65_507 for datagram in fuzzed.tick(now, [source]))
@@ -95,26 +112,28 @@ def test_a_node_stays_within_its_limits(seed: int) -> None:
     assert counters["received"] == count
     for name in ("malformed", "own_deltas", "members_dropped", "resets", "wrong_cluster"):
         assert 0 < counters[name] < count, name
-    assert answers > 1_000
+    assert replies > 1_000
     view = fuzzed.view(now)
-    assert len(view.members) <= SMALL.members
-    assert all(len(each.records) <= SMALL.keys for each in fuzzed.snapshot())
+    assert len(view.members) <= SMALL_LIMITS.members
+    assert all(len(snapshot.records) <= SMALL_LIMITS.keys for snapshot in fuzzed.snapshot())
     assert view.me.keys == {"a": "1"}
 
 
-def test_the_limits_bound_memory() -> None:
-    """A flood of unknown members, each with some keys."""
-    limits = Limits(members=200, total_bytes=1 << 20)
-    flooded, keys = protocol(limits=limits), {f"key-{n}": "value" * 20 for n in range(20)}
+def test_flood_of_members_uses_bounded_memory() -> None:
+    limits = GossipLimits(members=200, total_bytes=1 << 20)
+    flooded = protocol(limits=limits)
+    keys = {f"key-{n}": "value" * 20 for n in range(20)}
     tracemalloc.start()
     try:
         used = []
         for number in range(6):
             ids = [member_id(f"forged-{number}-{n}", generation=n) for n in range(100)]
             source = (f"192.0.2.{number}", 1)
-            flooded.receive(0.0, encode(syn(digest_of(*((who, 1, 0, 0) for who in ids)))), source)
+            flooded.receive(
+                0.0, encode(syn(digest_of(*((member, 1, 0, 0) for member in ids)))), source
+            )
             for start in range(0, 100, 25):
-                delta = [node_delta(who, keys) for who in ids[start : start + 25]]
+                delta = [node_delta(member, keys) for member in ids[start : start + 25]]
                 flooded.receive(0.0, encode(ack(*delta)), source)
             flooded.tick(0.0)
             used.append(tracemalloc.get_traced_memory()[0])
@@ -123,6 +142,6 @@ def test_the_limits_bound_memory() -> None:
     assert len(flooded.view(0.0).members) == limits.members
     assert flooded.counters["members_dropped"] == 6 * 100 - 199
     assert flooded.counters["keys_dropped"] > 0
-    # 1 MB of keys, some 2 kB for each member, and 400 bytes for each that is remembered.
+    # 1 MB of keys, about 2 kB per member, and 400 bytes per forgotten member.
     assert used[-1] < 2_000_000
     assert used[-1] - used[2] < 200_000

@@ -158,7 +158,7 @@ async def test_search_only_cluster_may_share_a_database() -> None:
             {},
             "`peer_seeds` .*lists no other node; this node listens on 127.0.0.1",
         ),
-        (Role.METASTORE, ("127.0.0.1:9",), {}, "`127.0.0.1:9` does not answer"),
+        (Role.METASTORE, ("127.0.0.1:9",), {}, "`127.0.0.1:9` does not respond"),
         (Role.ROUTER, ("no.invalid",), {}, r"`no.invalid:\d+` cannot be resolved \("),
         (Role.ROUTER, ("192.0.2.1",), {}, r"`192.0.2.1:\d+` cannot be reached \(.*listens on 127"),
         (Role.METASTORE, (), {}, None),
