@@ -120,7 +120,7 @@ class GossipAgent:
         return Counter(self._protocol.counters)
 
     @property
-    def silence(self) -> float:
+    def idle_seconds(self) -> float:
         """Seconds since a datagram was last received, or infinity if none has been."""
         return time.monotonic() - self._last_received
 
@@ -153,7 +153,7 @@ class GossipAgent:
         if changed:
             self._call_in_thread(lambda: self._write_keys(changed, node_id))
 
-    def explain_silence(self) -> str:
+    def describe_seed_failures(self) -> str:
         """Describe why each seed failed, for a node that has found no other members."""
         own_endpoints = {self._protocol.members.me.endpoint, ("127.0.0.1", self.port)}
         problems = []
@@ -161,7 +161,7 @@ class GossipAgent:
             if resolved.error is not None:
                 problems.append(f"`{seed.address}` cannot be resolved ({resolved.error})")
             for endpoint in (resolved.endpoints & self._seed_endpoints) - own_endpoints:
-                if format_endpoint(endpoint) in self.view.refused_by:
+                if format_endpoint(endpoint) in self.view.rejected_by:
                     problem = "belongs to another cluster"
                 elif reason := self._send_errors.get(endpoint):
                     problem = f"cannot be reached ({reason})"

@@ -99,7 +99,7 @@ class Membership:
         if self.view is None or self._agent is None or not self.view.is_alone:
             return None
         config = self._config
-        seed_failures = self._agent.explain_silence()
+        seed_failures = self._agent.describe_seed_failures()
         needs_peers = config.role is not Role.METASTORE and not config.proxy.search_only
         if not seed_failures and not needs_peers:
             return None
@@ -120,7 +120,7 @@ class Membership:
         """Seconds until a change has reached all other members, or 0 if there are none."""
         interval = self._config.gossip_interval
         # The view is not enough: a new member receives gossip before it considers its peers live.
-        if self._agent is None or self._agent.silence > _ISOLATION_INTERVALS * interval:
+        if self._agent is None or self._agent.idle_seconds > _ISOLATION_INTERVALS * interval:
             return 0.0
         return _PROPAGATION_INTERVALS * interval
 
@@ -320,7 +320,7 @@ def initial_keys(config: NodeConfig, *, grpc: str, rest: str) -> dict[str, str]:
 
 
 def _lag_step(lag: float | None) -> str:
-    for step in keys.LAG_STEPS:
+    for step in keys.LAG_BUCKETS_SECONDS:
         if lag is not None and lag <= step:
             return str(step)
     return "unknown"

@@ -74,13 +74,13 @@ class MisconfigurationDetector:
     def problems(self, view: ClusterView, now: float) -> tuple[Problem, ...]:
         """Return the conflicts at monotonic time `now`. Each detail includes the fix."""
         problems = [_duplicate_node_id(node_id) for node_id in view.duplicates]
-        for address in view.refused_by:
+        for address in view.rejected_by:
             detail = (
                 f"the node at {address} is not in cluster `{view.cluster_id}`: use the same "
                 "`cluster_id` on both nodes, or remove it from `peer_seeds`"
             )
             problems.append(Problem(ProblemCode.CLUSTER_ID_MISMATCH, detail))
-        problems += [_loopback_address(node_id) for node_id in view.misplaced]
+        problems += [_loopback_address(node_id) for node_id in view.loopback_nodes]
         if self._writer is not None and self._writer.is_running(now):
             conflict = self._check_writer(self._writer, view, now)
             if conflict is not None and conflict not in problems:

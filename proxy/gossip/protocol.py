@@ -24,7 +24,7 @@ from proxy.gossip.members import Member, MemberSnapshot, MemberTable
 from proxy.gossip.messages import MessageKind, NodeDelta, decode, write_digest, write_header
 from proxy.gossip.settings import GossipSettings
 from proxy.gossip.state import DeltaOutcome, build_delta
-from proxy.gossip.view import ClusterView, find_gone
+from proxy.gossip.view import ClusterView
 from proxy.gossip.wire import (
     MAX_DATAGRAM_BYTES,
     UNKNOWN_MEMBER,
@@ -329,16 +329,14 @@ class GossipProtocol:
         current = map(self.members.current_generation, nodes)
         views = [member.view(now, is_self=member is self._me) for member in current]
         members = [member for member in views if not member.is_fallback]
-        gone = find_gone(members, now)
-        gone_ids = {member.node_id for member in gone}
         view = ClusterView(
             self.settings.cluster_id,
-            tuple(member for member in members if member.node_id not in gone_ids),
-            gone=gone,
+            tuple(member for member in members if not member.is_expired(now)),
+            expired=tuple(member for member in members if member.is_expired(now)),
             fallback_members=tuple(member for member in views if member.is_fallback),
             duplicates=tuple(generations[0].id.node_id for generations in duplicates),
-            refused_by=self._warning_subjects(_PeerWarning.REJECTED_US),
-            misplaced=self._warning_subjects(_PeerWarning.LOOPBACK_ADDRESS),
+            rejected_by=self._warning_subjects(_PeerWarning.REJECTED_US),
+            loopback_nodes=self._warning_subjects(_PeerWarning.LOOPBACK_ADDRESS),
         )
         if self._view != view:
             self._view = view

@@ -1,14 +1,12 @@
-"""What a node knows of its cluster at one moment, as immutable snapshots.
+"""Immutable snapshots of the cluster as one node sees it.
 
-Source of the keys of members: `member.rs` of `quickwit-cluster`. Quickwit ignores a member whose
-values it cannot parse. The keys under `metastore_proxy.` are this project's own, and Quickwit
-ignores them.
+The standard keys are defined in `member.rs` of `quickwit-cluster`, and Quickwit ignores a member
+whose values it cannot parse. Keys under `metastore_proxy.` are ours, and Quickwit ignores them.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
@@ -33,26 +31,25 @@ SERVING: Final = "metastore_proxy.serving"
 
 READY: Final = "READY"
 NOT_READY: Final = "NOT_READY"
-# The values of a replica's lag, in seconds. Few, so that small changes are not published.
-LAG_STEPS: Final = (1, 2, 5, 10, 30, 60, 300, 3600)
+# Published lag is rounded up to one of these, so that small changes cause no gossip traffic.
+LAG_BUCKETS_SECONDS: Final = (1, 2, 5, 10, 30, 60, 300, 3600)
 
-# For so long, in seconds, a member that has stopped may be about to return.
-RETURN_TIME: Final = 30.0
-# How the name of a Deployment's pod ends, which Kubernetes gives only once: `-5d8f7c9b6c-x2k4z`.
-_POD_NAME: Final = re.compile(r"-[b-df-hj-np-tv-xz2-9]{6,10}-[b-df-hj-np-tv-xz2-9]{5}$")
+# How long a member remains listed after its last heartbeat.
+FORGET_AFTER_SECONDS: Final = 30.0
 
-# Quickwit reads these once per run of a member, so they never change during one.
+# Quickwit reads these once per generation, so they must not change.
 FIXED_KEYS: Final = (ENABLED_SERVICES, GRPC_ADVERTISE_ADDR)
 
 
 class MemberStatus(Enum):
-    """The condition of a member as one node sees it.
+    """The status of a member.
 
-    READY      alive, and calls can be sent to it
-    NOT_READY  alive, but starting, draining, or without its database
-    LEFT       silent since it published that it is not ready: it has stopped in order
-    DEAD       silent although it was ready: it has crashed, or is cut off
-    UNKNOWN    named by other members, but this node has not seen it alive
+    Attributes:
+        READY: Live and accepting requests.
+        NOT_READY: Live, but starting, draining or without its database.
+        LEFT: Stopped sending heartbeats while not ready, as in a graceful shutdown.
+        DEAD: Stopped sending heartbeats while ready, as in a crash or network partition.
+        UNKNOWN: Reported by other members, but never seen alive by this node.
     """
 
     READY = "ready"
@@ -64,12 +61,18 @@ class MemberStatus(Enum):
 
 @dataclass(frozen=True, slots=True)
 class MemberView:
-    """One member.
+    """A snapshot of one member.
 
-    generation   grows with each start of the node
-    since        when `status` began, in monotonic seconds; of a silent member its last heartbeat
-    is_zombie    it has been silent for so long that gossip no longer spreads it
-    keys         what the member publishes of itself, without the keys of shards and pipelines
+    Attributes:
+        node_id: The member's node ID.
+        generation: Increases with every restart.
+        gossip_address: The gossip address as `ip:port`.
+        status: The member's liveness and readiness.
+        since: When `status` began or, if the member is not live, when its last heartbeat arrived.
+            In monotonic seconds.
+        keys: The keys that describe the node, excluding shards and pipelines. They are untrusted.
+        is_self: Whether this is the local node.
+        is_zombie: Whether it has been dead for so long that it is no longer gossiped about.
     """
 
     node_id: str
@@ -83,116 +86,123 @@ class MemberView:
 
     @property
     def is_live(self) -> bool:
-        """Whether the member is alive."""
+        """Whether the member is sending heartbeats."""
         return self.status in {MemberStatus.READY, MemberStatus.NOT_READY}
 
     @property
     def is_ready(self) -> bool:
-        """Whether calls can be sent to the member."""
+        """Whether the member accepts requests."""
         return self.status is MemberStatus.READY
 
     @property
     def services(self) -> frozenset[str]:
-        """The services that Quickwit's nodes use the member for, by their canonical names."""
+        """The canonical names of the services that the member advertises to Quickwit."""
         names = map(str.strip, self.keys.get(ENABLED_SERVICES, "").split(","))
         services = {SERVICE_NAMES[name] for name in names if name in SERVICE_NAMES}
         return frozenset(services - {Role.ROUTER.value})
 
     @property
     def offers_replica(self) -> bool:
-        """Whether searchers send their reads to the member; they do to most routers, too."""
+        """Whether searchers treat the member as a read replica, which includes most routers."""
         return Role.READ_REPLICA.value in self.services
 
     @property
     def is_fallback(self) -> bool:
-        """Whether it is no node, but one more member that a `metastore` node speaks for."""
+        """Whether this is the additional member that a primary node advertises to searchers."""
         return SEARCHER_FALLBACK in self.keys
 
     @property
     def grpc_address(self) -> str | None:
-        """The gRPC address `ip:port`; None when it is missing or malformed."""
+        """The gRPC address as `ip:port`, or None if it is missing or invalid."""
         return parse_socket_address(self.keys.get(GRPC_ADVERTISE_ADDR, ""))
 
     @property
     def rest_address(self) -> str | None:
-        """The REST address `ip:port`; None for Quickwit's own nodes, which do not publish it."""
+        """The REST address as `ip:port`, or None for Quickwit's nodes, which do not publish it."""
         return parse_socket_address(self.keys.get(REST_ADVERTISE_ADDR, ""))
 
     @property
     def availability_zone(self) -> str | None:
-        """The availability zone, None without one."""
+        """The availability zone, if any."""
         return self.keys.get(AVAILABILITY_ZONE)
 
     @property
     def role(self) -> Role | None:
-        """The role of a node of this project; None for Quickwit's own nodes."""
+        """The metastore-proxy role, or None for Quickwit's nodes."""
         name = self.keys.get(ROLE)
         return next((role for role in Role if role.value == name), None)
 
     @property
     def version(self) -> str | None:
-        """The version of a node of this project; None for Quickwit's own nodes."""
+        """The metastore-proxy version, or None for Quickwit's nodes."""
         return self.keys.get(VERSION)
 
     @property
     def lag(self) -> float | None:
-        """Upper bound of a replica's lag in seconds, in coarse steps; None when unknown."""
+        """A coarse upper bound on a replica's lag in seconds, or None if unknown."""
         value = self.keys.get(LAG_AT_MOST)
-        return next((float(step) for step in LAG_STEPS if str(step) == value), None)
+        return next((float(bucket) for bucket in LAG_BUCKETS_SECONDS if str(bucket) == value), None)
 
     @property
     def is_primary(self) -> bool:
-        """Whether the member serves writes.
+        """Whether the member is a primary node.
 
-        Routers do not, nor do replicas of clusters that only search, whatever their services say.
+        Routers and search-only replica nodes are not, even if they advertise `metastore`.
         """
         return Role.METASTORE.value in self.services and self.role in (Role.METASTORE, None)
 
     @property
     def is_replica(self) -> bool:
-        """Whether the member serves reads from a replica, and no writes."""
+        """Whether the member is a replica node."""
         return self.offers_replica and self.role is not Role.ROUTER and not self.is_primary
+
+    def is_expired(self, now: float) -> bool:
+        """Return whether the member has been down for too long to be listed."""
+        return not self.is_live and now - self.since > FORGET_AFTER_SECONDS
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """The members of a cluster, one per node ID, sorted by it; the node itself included.
+    """A snapshot of the cluster.
 
-    gone         former members, see `find_gone`
-    fallback_members  replica members that primary nodes advertise
-    duplicates   node IDs that two running processes share
-    refused_by   gossip addresses of peers that belong to another cluster, as they said lately
-    misplaced    node IDs that other hosts know by a loopback address
+    Attributes:
+        cluster_id: The cluster's ID.
+        members: One member per node ID, including this node, sorted by node ID.
+        expired: Members that have been down for too long to be listed. Only metrics count them.
+        duplicates: Node IDs that are in use by more than one running process.
+        rejected_by: Addresses of peers that recently rejected this node's cluster ID.
+        loopback_nodes: IDs of nodes on other hosts that advertise a loopback address.
+        fallback_members: The replica members that primary nodes advertise to searchers.
     """
 
     cluster_id: str
     members: tuple[MemberView, ...]
-    gone: tuple[MemberView, ...] = ()
+    expired: tuple[MemberView, ...] = ()
     duplicates: tuple[str, ...] = ()
-    refused_by: tuple[str, ...] = ()
-    misplaced: tuple[str, ...] = ()
+    rejected_by: tuple[str, ...] = ()
+    loopback_nodes: tuple[str, ...] = ()
     fallback_members: tuple[MemberView, ...] = ()
 
     @property
     def me(self) -> MemberView:
-        """The node itself."""
+        """The local node."""
         return next(member for member in self.members if member.is_self)
 
     @property
     def is_alone(self) -> bool:
-        """Whether no other member is alive."""
+        """Whether no other member is live."""
         return not any(member.is_live and not member.is_self for member in self.members)
 
     def get(self, node_id: str) -> MemberView | None:
-        """Return the member with this node ID, None if there is none."""
+        """Look up a member by node ID."""
         return next((member for member in self.members if member.node_id == node_id), None)
 
     def counts(self) -> dict[str, int]:
-        """Return the numbers of members that are `live`, `ready`, `dead` and `zombie`.
+        """Count the `live`, `ready`, `dead` and `zombie` members.
 
-        As in Quickwit's metrics, `dead` are all members that are not alive, zombies included.
+        As in Quickwit's metrics, `dead` covers every member that is not live, including zombies.
         """
-        members = self.members + self.gone
+        members = self.members + self.expired
         live = sum(member.is_live for member in members)
         return {
             "live": live,
@@ -202,30 +212,10 @@ class ClusterView:
         }
 
 
-def find_gone(members: Iterable[MemberView], now: float) -> tuple[MemberView, ...]:
-    """Return the members that nobody misses, at `now` in monotonic seconds.
-
-    A node that has stopped in order, or that was never seen alive, is gone when it does not return
-    within 30 s. So is a pod that has crashed: another one replaces it. Any other node that has
-    crashed is missed, and so is the last one with the same services.
-    """
-    members = sorted(members, key=lambda member: (member.is_live, member.since))
-    last = {member.keys.get(ENABLED_SERVICES): member for member in members}
-    return tuple(
-        member
-        for member in members
-        if not member.is_live
-        and now - member.since > RETURN_TIME
-        and (member.status is not MemberStatus.DEAD or _POD_NAME.search(member.node_id))
-        and (member is not last[member.keys.get(ENABLED_SERVICES)] or not member.keys)
-    )
-
-
 def member_status(keys: Mapping[str, str], *, is_live: bool, was_live: bool) -> MemberStatus:
-    """Return the status of a member with these keys.
+    """Derive a member's status from its keys, and from whether it is or ever was live.
 
-    `was_live` is whether this node has ever seen the member alive. Quickwit needs the services and
-    a literal gRPC address of a member, so that nobody is ready without them.
+    As in Quickwit, a member is not ready without a service list and a literal gRPC address.
     """
     is_ready = keys.get(READINESS) == READY
     if is_live:
@@ -240,9 +230,9 @@ def member_status(keys: Mapping[str, str], *, is_live: bool, was_live: bool) -> 
 
 @lru_cache(1_024)
 def parse_socket_address(text: str) -> str | None:
-    """Return a literal `ip:port` or `[ip]:port` in canonical form; None for any other text.
+    """Return the canonical form of `ip:port` or `[ip]:port`, or None for anything else.
 
-    A host name is None: Quickwit resolves no names from gossip.
+    Host names are invalid, because Quickwit does not resolve names from gossip.
     """
     try:
         target = parse_target(text)
@@ -252,5 +242,5 @@ def parse_socket_address(text: str) -> str | None:
 
 
 def is_loopback(address: str) -> bool:
-    """Return whether an address `ip:port` is of the loopback interface."""
+    """Return whether `ip:port` is a loopback address."""
     return ip_address(parse_target(address).host).is_loopback

@@ -58,8 +58,12 @@ def detect(
         (replace(OTHER, node_id="me", cluster_id="cluster-b"), ALONE, SAME_NODE_ID),
         # Gossip and the heartbeat reveal the same conflict, which is reported once.
         (replace(OTHER, node_id="me"), cluster_view(duplicates=("me",)), SAME_NODE_ID),
-        (LOCAL, cluster_view(refused_by=("10.0.0.7:7280",)), "the node at 10.0.0.7:7280 is not in"),
-        (LOCAL, cluster_view(misplaced=("x",)), "node `x` advertises a loopback address"),
+        (
+            LOCAL,
+            cluster_view(rejected_by=("10.0.0.7:7280",)),
+            "the node at 10.0.0.7:7280 is not in",
+        ),
+        (LOCAL, cluster_view(loopback_nodes=("x",)), "node `x` advertises a loopback address"),
     ],
 )
 def test_conflict_is_detected(writer: HeartbeatWriter, view: ClusterView, text: str) -> None:

@@ -60,13 +60,13 @@ def test_peer_misbehavior_is_counted_and_reported_temporarily(
         send(node, GossipMessage(MessageKind.BAD_CLUSTER, 0))
     assert (node.counters["wrong_cluster"], node.counters["bad_cluster"]) == (2, 2)
     assert len(caplog.records) == 1
-    assert node.view(0.0).refused_by == ("192.0.2.7:7280",)
+    assert node.view(0.0).rejected_by == ("192.0.2.7:7280",)
     # A delta can neither write this node's keys nor introduce a member.
     send(node, ack(node_delta(ME, {"a": "2", "b": "3"}), node_delta(PEER, KEYS)))
     assert [member.keys for member in node.view(0.0).members] == [{"a": "1"}]
     assert (node.counters["own_deltas"], node.counters["unknown_deltas"]) == (1, 1)
     node.tick(WARNING_TTL_SECONDS)
-    assert node.view(WARNING_TTL_SECONDS).refused_by == ()
+    assert node.view(WARNING_TTL_SECONDS).rejected_by == ()
 
 
 def test_loopback_addresses_are_not_shared_across_hosts() -> None:
@@ -76,7 +76,7 @@ def test_loopback_addresses_are_not_shared_across_hosts() -> None:
     request = encode(syn(digest_of((local, 1, 0, 0))))
     (reply,) = node.receive(3.0, request, SOURCE)
     assert local.raw not in decode(reply.data, CODEC).digest
-    assert (node.view(3.0).misplaced, node.view(3.0).get("router")) == (("router",), None)
+    assert (node.view(3.0).loopback_nodes, node.view(3.0).get("router")) == (("router",), None)
     # The same member is accepted from a peer on this host.
     (reply,) = node.receive(3.0, request, local.endpoint)
     assert local.raw in decode(reply.data, CODEC).digest
@@ -130,13 +130,15 @@ def test_member_status_transitions() -> None:
     make_live(node, PEER, now=2.0, first=2)
     assert status(4.5) == (MemberStatus.READY, 4.5)
     # `since` is the time of the last heartbeat, not the time of detection.
-    assert status(50.0) == (MemberStatus.DEAD, 4.0)
+    assert status(30.0) == (MemberStatus.DEAD, 4.0)
+    node.tick(50.0)
+    assert node.view(50.0).get("peer") is None
     make_live(node, PEER, now=60.0, first=10)
     assert status(62.0) == (MemberStatus.READY, 62.0)
     not_ready = KeyRecord("readiness", "NOT_READY", 4, 0)
     send(node, ack(NodeDelta(PEER.raw, 0, 3, 4, [not_ready])))
     assert status(63.0) == (MemberStatus.NOT_READY, 63.0)
-    assert status(100.0) == (MemberStatus.LEFT, 62.0)
+    assert status(90.0) == (MemberStatus.LEFT, 62.0)
 
 
 # Restarts
@@ -153,7 +155,7 @@ def generation_after(node: GossipProtocol, now: float, old: int, new: int) -> tu
     send_heartbeats(node, *heartbeats, now=now)
     node.tick(now)
     view = node.view(now)
-    peer = next(member for member in (*view.members, *view.gone) if member.node_id == "peer")
+    peer = next(member for member in (*view.members, *view.expired) if member.node_id == "peer")
     return peer.generation, peer.is_live
 
 

@@ -1,15 +1,14 @@
-"""How the keys of members are read."""
+"""Tests for interpreting a member's keys."""
 
 from __future__ import annotations
 
 import pytest
 
 from proxy.gossip.view import (
+    FORGET_AFTER_SECONDS,
     LAG_AT_MOST,
-    RETURN_TIME,
     ROLE,
     MemberStatus,
-    find_gone,
     parse_socket_address,
 )
 from proxy.roles import Role
@@ -44,7 +43,7 @@ def test_services(value: str | None, services: set[str]) -> None:
         ("10.0.0.5:\uff18\uff10", None),
     ],
 )
-def test_socket_addresses_are_literal(value: str, address: str | None) -> None:
+def test_parse_socket_address(value: str, address: str | None) -> None:
     assert parse_socket_address(value) == address
 
 
@@ -55,12 +54,12 @@ def test_socket_addresses_are_literal(value: str, address: str | None) -> None:
         ("metastore_read_replica", None, False, True),
         ("metastore,metastore_read_replica", "metastore", True, False),
         ("metastore,metastore_read_replica", "metastore_router", False, False),
-        # Of a cluster that only searches.
+        # A search-only replica node.
         ("metastore,metastore_read_replica", "metastore_read_replica", False, True),
         ("searcher", None, False, False),
     ],
 )
-def test_what_a_member_serves(
+def test_primary_and_replica_classification(
     services: str, role: str | None, is_primary: bool, is_replica: bool
 ) -> None:
     member = member_view("a", services, {ROLE: role} if role else {})
@@ -72,29 +71,13 @@ def test_what_a_member_serves(
     ("value", "lag"),
     [("1", 1.0), ("3600", 3600.0), *((text, None) for text in ("", "7", "-1", "nan", "unknown"))],
 )
-def test_a_lag_is_one_of_the_steps(value: str, lag: float | None) -> None:
+def test_lag_must_be_a_known_bucket(value: str, lag: float | None) -> None:
     member = member_view("a", "metastore_read_replica", {LAG_AT_MOST: value})
     assert member.lag == lag
 
 
-@pytest.mark.parametrize(
-    ("name", "status", "is_last", "is_gone"),
-    [
-        ("replica-2", MemberStatus.LEFT, False, True),
-        ("replica-2", MemberStatus.UNKNOWN, False, True),
-        # Nobody replaces a node that has crashed, but for a pod of a Deployment.
-        ("replica-2", MemberStatus.DEAD, False, False),
-        ("quickwit-metastore-7c9b8d5f64-x2k4z", MemberStatus.DEAD, False, True),
-        ("quickwit-searcher-2", MemberStatus.DEAD, False, False),
-        ("replica-2", MemberStatus.LEFT, True, False),
-        ("quickwit-metastore-7c9b8d5f64-x2k4z", MemberStatus.DEAD, True, False),
-        ("replica-2", MemberStatus.NOT_READY, False, False),
-    ],
-)
-def test_nobody_misses_a_node_that_is_gone(
-    name: str, status: MemberStatus, is_last: bool, is_gone: bool
-) -> None:
-    member = member_view(name, "metastore_read_replica", status=status)
-    others = member_view("replica-1", "metastore" if is_last else "metastore_read_replica")
-    assert find_gone([member, others], RETURN_TIME) == ()
-    assert find_gone([member, others], RETURN_TIME + 1) == ((member,) if is_gone else ())
+@pytest.mark.parametrize("status", MemberStatus)
+def test_member_expires_after_a_fixed_downtime(status: MemberStatus) -> None:
+    member = member_view("replica-1", "metastore_read_replica", status=status)
+    assert not member.is_expired(FORGET_AFTER_SECONDS)
+    assert member.is_expired(FORGET_AFTER_SECONDS + 1) == (not member.is_live)
