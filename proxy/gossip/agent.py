@@ -28,6 +28,7 @@ from proxy.gossip.advertised_address import SeedAddresses, watch_seeds
 from proxy.gossip.members import MemberSnapshot
 from proxy.gossip.protocol import Datagram, GossipProtocol, format_endpoint
 from proxy.gossip.settings import GossipSettings
+from proxy.gossip.throttle import ReceiveThrottle
 from proxy.gossip.view import FIXED_KEYS, ClusterView
 from proxy.gossip.wire import MAX_DATAGRAM_BYTES, Endpoint, IpAddress, MemberId
 
@@ -100,6 +101,8 @@ class GossipAgent:
         self.view = self._protocol.view(now)
         self._keys = {member: dict(values) for member, values in keys.items()}
         self._on_view = on_view
+        self._is_view_pending = False
+        self._throttle = ReceiveThrottle()
         self._loop = asyncio.get_running_loop()
         # Calls for the gossip thread, which is woken by writing a byte to the socket pair.
         self._pending_calls: deque[Callable[[], None]] = deque()
@@ -193,6 +196,10 @@ class GossipAgent:
         self._seed_endpoints = reachable or seeds
         self._call_in_thread(self._tick_soon)
 
+    def _deliver_view(self) -> None:
+        self._is_view_pending = False
+        self._on_view(self.view)
+
     def _call_in_thread(self, function: Callable[[], None]) -> bool:
         """Schedule a call in the gossip thread. Return False if the agent is closed."""
         if self._wakeup_writer.fileno() < 0:
@@ -217,8 +224,7 @@ class GossipAgent:
                         self._pending_calls.popleft()()
                     if time.monotonic() >= self._next_tick:
                         self._tick()
-                    timeout = max(0.0, self._next_tick - time.monotonic())
-                    for descriptor, _ in poller.poll(1_000 * timeout):
+                    for descriptor in self._wait_until_readable(poller):
                         if descriptor == self._socket.fileno():
                             self._receive()
                         elif not self._wakeup_reader.recv(1_024):
@@ -228,6 +234,17 @@ class GossipAgent:
                     self._protocol.counters["loop_errors"] += 1
                     log.exception("unexpected error in the gossip loop")
 
+    def _wait_until_readable(self, poller: select.poll) -> list[int]:
+        """Wait for input or the next round. While throttled, datagrams are left in the socket."""
+        now = time.monotonic()
+        if now < self._throttle.resume_at:
+            poller.modify(self._socket, 0)
+            deadline = min(self._next_tick, self._throttle.resume_at)
+        else:
+            poller.modify(self._socket, select.POLLIN)
+            deadline = self._next_tick
+        return [descriptor for descriptor, _ in poller.poll(1_000 * max(0.0, deadline - now))]
+
     def _write_keys(self, keys: Mapping[str, str], node_id: str) -> None:
         self._protocol.set_keys(keys, node_id)
         if self._publish_view():
@@ -236,10 +253,14 @@ class GossipAgent:
     def _tick(self) -> None:
         now = time.monotonic()
         was_stalled = now - self._last_tick > _STALL_INTERVALS * self._interval
+        # Heartbeats are also lost during a flood, through no fault of the peers.
+        is_flooded = now < self._throttle.resume_at
         self._last_tick = now
         # Schedule the next round first, so that an exception cannot disrupt the schedule.
         self._next_tick = now + self._interval
-        self._send(self._protocol.tick(now, self._seed_endpoints, was_stalled=was_stalled))
+        self._send(
+            self._protocol.tick(now, self._seed_endpoints, was_stalled=was_stalled or is_flooded)
+        )
         self._publish_view()
         if self._startup_ticks_left and self._seed_endpoints:
             self._startup_ticks_left -= 1
@@ -257,8 +278,10 @@ class GossipAgent:
             return  # an ICMP error for an earlier datagram; the socket is still usable
         now = time.monotonic()
         self._last_received = now
+        cpu_start = time.thread_time()
         self._send(self._protocol.receive(now, data, source))
         self._publish_view()
+        self._throttle.charge(time.thread_time() - cpu_start, now)
 
     def _send(self, datagrams: Sequence[Datagram]) -> None:
         for peer, data in datagrams:
@@ -291,9 +314,12 @@ class GossipAgent:
         if view is self.view:
             return False
         self.view = view
-        # The event loop may have been closed without closing the agent.
-        with suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._on_view, view)
+        # Coalesce updates, so that views cannot queue up faster than the event loop handles them.
+        if not self._is_view_pending:
+            self._is_view_pending = True
+            # The event loop may have been closed without closing the agent.
+            with suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self._deliver_view)
         return True
 
 

@@ -7,10 +7,15 @@ one router never forwards to another.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Final
 
 from proxy.gossip.membership import Membership
 from proxy.gossip.view import ClusterView
 from proxy.routing.backends import BackendRole, BackendsListener, DiscoveredBackend
+
+# Each backend costs a connection and regular polls, and forged gossip can announce thousands.
+# Beyond this limit, the members that have been ready the longest are kept.
+MAX_BACKENDS: Final = 128
 
 
 def find_backends(view: ClusterView) -> dict[str, DiscoveredBackend]:
@@ -19,9 +24,15 @@ def find_backends(view: ClusterView) -> dict[str, DiscoveredBackend]:
     If two members claim one address, the one that started last wins. This node's own address is
     always excluded.
     """
+    candidates = [
+        member
+        for member in view.members
+        if member.is_ready and (member.is_primary or member.is_replica)
+    ]
+    established = sorted(candidates, key=lambda member: member.since)[:MAX_BACKENDS]
     backends = {}
-    for member in sorted(view.members, key=lambda member: member.generation):
-        if member.grpc_address and member.is_ready and (member.is_primary or member.is_replica):
+    for member in sorted(established, key=lambda member: member.generation):
+        if member.grpc_address is not None:
             backends[member.grpc_address] = DiscoveredBackend(
                 BackendRole.PRIMARY if member.is_primary else BackendRole.REPLICA,
                 node_id=member.node_id,

@@ -15,6 +15,7 @@ The lifecycle follows chitchat. In Quickwit, the grace period is 15 minutes.
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter, OrderedDict
 from collections.abc import Iterator, Sequence
 from itertools import groupby
@@ -26,7 +27,7 @@ from proxy.gossip.detector import FailureDetector
 from proxy.gossip.messages import KeyRecord
 from proxy.gossip.settings import GossipSettings
 from proxy.gossip.state import MemberState
-from proxy.gossip.view import MemberView, member_status
+from proxy.gossip.view import MemberView, is_unicast, member_status
 from proxy.gossip.wire import Digest, MemberId
 
 # The number of forgotten members whose last heartbeat is retained.
@@ -35,6 +36,8 @@ MAX_FORGOTTEN_MEMBERS: Final = 5_000
 # period of the node's latest restart. Fewer could be old heartbeats that are still circulating.
 _MIN_HEARTBEATS: Final = 5
 _SETTLING_INTERVALS: Final = 10
+# Quickwit and our own configuration both require node IDs to be host names.
+_NODE_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_.-]+")
 
 
 class MemberSnapshot(NamedTuple):
@@ -124,7 +127,7 @@ class MemberTable:
         self._members: dict[bytes, Member] = {}
         self._forgotten: OrderedDict[bytes, int] = OrderedDict()
         # Members never seen alive, oldest first. They are evicted when the table is full.
-        self._unconfirmed: dict[bytes, Member] = {}
+        self._unconfirmed: OrderedDict[bytes, Member] = OrderedDict()
         self.own: list[Member] = []
         self.is_dirty = True
         self.me = self.add_own(self_id, now)
@@ -163,6 +166,9 @@ class MemberTable:
             member = self._members.get(raw)
             if member is None:
                 member_id = MemberId.from_raw(raw)
+                if not self._is_valid(member_id):
+                    self._counters["members_dropped"] += 1
+                    continue
                 if member_id.ip.is_loopback and not is_local:
                     loopback_nodes.append(member_id.node_id)
                     continue
@@ -176,13 +182,22 @@ class MemberTable:
             member.heartbeat = heartbeat
         return loopback_nodes
 
+    def _is_valid(self, member_id: MemberId) -> bool:
+        """Return whether a real node could have this ID. IDs end up in logs and error messages."""
+        return (
+            len(member_id.node_id) <= self._settings.limits.node_id
+            and _NODE_ID_PATTERN.fullmatch(member_id.node_id) is not None
+            and member_id.port != 0
+            and is_unicast(member_id.ip)
+        )
+
     def _discover(self, member_id: MemberId, heartbeat: int, now: float) -> Member | None:
-        """Add a new member, unless it was already forgotten or exceeds the limits."""
+        """Add a new member, unless it was already forgotten or the table is full."""
         raw = member_id.raw
         if heartbeat <= self._forgotten.get(raw, -1):
             self._forgotten.move_to_end(raw)
             return None
-        if len(member_id.node_id.encode()) > self._settings.limits.node_id or not self._make_room():
+        if not self._make_room():
             self._counters["members_dropped"] += 1
             return None
         self._forgotten.pop(raw, None)

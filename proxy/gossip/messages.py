@@ -16,6 +16,8 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from proxy.gossip.wire import (
+    MAX_DIGEST_ENTRIES,
+    MAX_OPERATIONS,
     U16,
     BlockCodec,
     Digest,
@@ -26,9 +28,6 @@ from proxy.gossip.wire import (
 
 MAGIC: Final = 0xB053
 PROTOCOL_VERSIONS: Final = (0, 1)
-# These limit the CPU time per datagram. Real clusters stay far below them.
-MAX_DIGEST_ENTRIES: Final = 16_384
-MAX_OPERATIONS: Final = 65_536
 
 _U64: Final = struct.Struct("<Q")
 _TWO_U64: Final = struct.Struct("<QQ")

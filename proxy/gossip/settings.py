@@ -20,7 +20,7 @@ class GossipLimits:
     """
 
     members: int = 4_096
-    node_id: int = 1_024
+    node_id: int = 512
     keys: int = 32_768
     member_bytes: int = 8 << 20
     total_bytes: int = 64 << 20

@@ -19,6 +19,8 @@ from proxy.gossip.wire import EMPTY_STREAM, UNKNOWN_MEMBER, BlockCodec, BlockWri
 
 # Keys that contain this character describe a shard or pipeline rather than the node.
 WORKLOAD_KEY_MARKER: Final = ":"
+# Longer values are replicated, but hidden from the rest of the node so that it never parses them.
+MAX_NODE_VALUE_LENGTH: Final = 2_048
 # Memory per record, in addition to its key and value.
 KEY_OVERHEAD_BYTES: Final = 256
 # Chitchat sends an empty delta if less space than this remains.
@@ -74,7 +76,9 @@ class MemberState:
         return {
             record.key: record.value
             for record in self._records.values()
-            if record.status != DELETED and WORKLOAD_KEY_MARKER not in record.key
+            if record.status != DELETED
+            and WORKLOAD_KEY_MARKER not in record.key
+            and len(record.value) <= MAX_NODE_VALUE_LENGTH
         }
 
     def apply(
@@ -162,7 +166,9 @@ class MemberState:
 
 
 def _record_size(record: KeyRecord) -> int:
-    return len(record.key) + len(record.value) + KEY_OVERHEAD_BYTES
+    # A single non-ASCII character can make Python use four bytes for every character.
+    character_bytes = 1 if record.key.isascii() and record.value.isascii() else 4
+    return character_bytes * (len(record.key) + len(record.value)) + KEY_OVERHEAD_BYTES
 
 
 def build_delta(
@@ -206,6 +212,11 @@ def build_delta(
         return EMPTY_STREAM
     writer = BlockWriter(codec, budget)
     for _, node in sorted(candidates, key=itemgetter(0)):
-        if not all(map(writer.add, node.operations())):
+        for operation in node.operations():
+            if writer.add(operation):
+                continue
+            if len(operation) <= budget // 2:
+                return writer.finish()
+            # A value this large may never fit, and must not block the remaining members.
             break
     return writer.finish()

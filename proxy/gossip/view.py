@@ -10,10 +10,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 from typing import Final
 
 from proxy.addresses import join_address, parse_target
+from proxy.gossip.wire import IpAddress
 from proxy.roles import SERVICE_NAMES, Role
 
 ENABLED_SERVICES: Final = "enabled_services"
@@ -36,6 +37,9 @@ LAG_BUCKETS_SECONDS: Final = (1, 2, 5, 10, 30, 60, 300, 3600)
 
 # How long a member remains listed after its last heartbeat.
 FORGET_AFTER_SECONDS: Final = 30.0
+
+# Limits the cost of parsing a forged service list.
+_MAX_SERVICES: Final = 16
 
 # Quickwit reads these once per generation, so they must not change.
 FIXED_KEYS: Final = (ENABLED_SERVICES, GRPC_ADVERTISE_ADDR)
@@ -97,7 +101,7 @@ class MemberView:
     @property
     def services(self) -> frozenset[str]:
         """The canonical names of the services that the member advertises to Quickwit."""
-        names = map(str.strip, self.keys.get(ENABLED_SERVICES, "").split(","))
+        names = map(str.strip, self.keys.get(ENABLED_SERVICES, "").split(",", _MAX_SERVICES))
         services = {SERVICE_NAMES[name] for name in names if name in SERVICE_NAMES}
         return frozenset(services - {Role.ROUTER.value})
 
@@ -236,9 +240,18 @@ def parse_socket_address(text: str) -> str | None:
     """
     try:
         target = parse_target(text)
-        return None if target.is_name else join_address(str(ip_address(target.host)), target.port)
+        ip = ip_address(target.host)
     except ValueError:
         return None
+    if target.is_name or not is_unicast(ip):
+        return None
+    return join_address(str(ip), target.port)
+
+
+def is_unicast(ip: IpAddress) -> bool:
+    """Return whether `ip` identifies one host. An IPv6 zone ID is arbitrary, host-local text."""
+    has_zone = isinstance(ip, IPv6Address) and ip.scope_id is not None
+    return not (ip.is_unspecified or ip.is_multicast or has_zone)
 
 
 def is_loopback(address: str) -> bool:

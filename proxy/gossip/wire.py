@@ -10,6 +10,7 @@ Items may span block boundaries.
 
 from __future__ import annotations
 
+import math
 import struct
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address, ip_address
@@ -43,6 +44,9 @@ MAX_BLOCK_BYTES: Final = 65_535
 # Without this limit, a datagram full of 20-byte frames could expand to 200 MB.
 MAX_STREAM_BYTES: Final = 4 << 20
 _MAX_WINDOW_BYTES: Final = 8 << 20
+# These limit the CPU time per datagram. Real clusters stay far below them.
+MAX_DIGEST_ENTRIES: Final = 16_384
+MAX_OPERATIONS: Final = 65_536
 
 # The uncompressed size at which a writer starts a new block.
 _BLOCK_THRESHOLD_BYTES: Final = 16_384
@@ -197,14 +201,20 @@ class BlockWriter:
         self._threshold = min(_BLOCK_THRESHOLD_BYTES, budget)
         self._blocks = bytearray()
         self._pending = bytearray()
+        self._content_size = 0
+        self._item_count = 0
 
     def add(self, item: bytes) -> bool:
         """Append an item if it is certain to fit, and return whether it was appended."""
         pending = len(self._pending) + len(item)
-        # The last block's header and the terminator, plus the header of a preceding block.
-        overhead = 4 + (3 if pending > self._threshold else 0)
+        overhead = math.ceil(pending / self._threshold) * _BLOCK_HEADER.size + len(EMPTY_STREAM)
         if len(self._blocks) + pending + overhead > self._budget:
             return False
+        # Highly compressible content could fit the budget and still be rejected by the receiver.
+        if self._content_size + len(item) > MAX_STREAM_BYTES or self._item_count == MAX_OPERATIONS:
+            return False
+        self._content_size += len(item)
+        self._item_count += 1
         self._pending += item
         while len(self._pending) > self._threshold:
             self._blocks += self._codec.encode_block(bytes(self._pending[: self._threshold]))

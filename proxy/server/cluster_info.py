@@ -66,6 +66,7 @@ class ClusterInfo:
             Unavailable: No primary node is known, and `without_primary` is false.
         """
         view = self._membership.view
+        reachable = self._reachable_primaries()
         response = pb.GetClusterInfoResponse(
             cluster_id=self._config.cluster_id, answered_by=self._config.node_id
         )
@@ -74,14 +75,14 @@ class ClusterInfo:
                 if not member.keys:
                     continue
                 description = _describe_member(member, view.duplicates)
-                if _is_primary_node(member) and self._primary_problem(member) is None:
+                if _is_primary_node(member) and self._primary_problem(member, reachable) is None:
                     response.primaries.append(description)
                 else:
                     response.members.append(description)
 
         response.source = "gossip" if response.primaries and self._config.proxy.gossip else "static"
         if not response.primaries:
-            response.primaries.extend(map(_describe_backend, self._reachable_primaries()))
+            response.primaries.extend(map(_describe_backend, reachable))
         if not response.primaries:
             response.problem = self._explain_missing_primary(view)
             if not without_primary:
@@ -111,12 +112,12 @@ class ClusterInfo:
             and backend.reason is not Eligibility.STANDBY
         ]
 
-    def _primary_problem(self, member: MemberView) -> str | None:
+    def _primary_problem(self, member: MemberView, reachable: list[BackendStatus]) -> str | None:
         """Return why callers should not be sent to a primary node, or None if they can be."""
         problem = _member_problem(member)
         if problem is not None or self._client is None:
             return problem
-        for backend in self._reachable_primaries():
+        for backend in reachable:
             # Quickwit's own nodes do not report their ID, and may be known by another address.
             is_same_node = not backend.node_id or backend.node_id == member.node_id
             if is_same_node or backend.address == member.grpc_address:
@@ -131,8 +132,9 @@ class ClusterInfo:
                 "control plane and indexers in the cluster that writes to its database"
             )
         members = () if view is None else view.members
+        reachable = self._reachable_primaries()
         problems = [
-            f"`{member.node_id}`: {self._primary_problem(member)}"
+            f"`{member.node_id}`: {self._primary_problem(member, reachable)}"
             for member in members
             if _is_primary_node(member)
         ]

@@ -175,3 +175,12 @@ async def test_close_is_prompt_during_a_flood() -> None:
         stop.set()
         await flood_task
         assert gossip_threads() == 0
+
+
+async def test_throttled_agent_stops_reading_but_keeps_sending(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("proxy.gossip.throttle.MAX_CPU_FRACTION", 1e-9)
+    async with running("a") as a, running("b", a) as b:
+        await until(lambda: b.counters["sent"] > 15)
+        assert a.counters["received"] == 1

@@ -40,6 +40,10 @@ def test_services(value: str | None, services: set[str]) -> None:
         ("metastore:7281", None),
         ("dns:///10.0.0.5:7281", None),
         ("10.0.0.5:65536", None),
+        ("10.0.0.5:0", None),
+        ("0.0.0.0:7281", None),
+        ("224.0.0.1:7281", None),
+        ("[fe80::1%any text]:7281", None),
         ("10.0.0.5:\uff18\uff10", None),
     ],
 )
