@@ -228,7 +228,7 @@ class MemberTable:
         self._unconfirmed.pop(member.id.raw, None)
         self._forgotten[member.id.raw] = member.heartbeat
         if len(self._forgotten) > MAX_FORGOTTEN_MEMBERS:
-            self._forgotten.popitem(last_seen=False)
+            self._forgotten.popitem(last=False)
 
     def update_liveness(self, now: float) -> None:
         """Run the failure detectors, and forget members whose grace period has ended."""

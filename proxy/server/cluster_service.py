@@ -6,6 +6,7 @@ JSON-encoded `ClusterError` in `qw-error-bin`.
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any, Final, cast
 
 import grpc
@@ -50,7 +51,11 @@ class ClusterService:
         if request.cluster_id != self._cluster_id:
             metadata = ((errors.ERROR_METADATA_KEY, b'{"internal":"wrong cluster"}'),)
             await context.abort(grpc.StatusCode.INTERNAL, "internal error: wrong cluster", metadata)
-        states = [_node_state(member) for member in await self._membership.snapshot()]
+        states = []
+        for member in await self._membership.snapshot():
+            states.append(_node_state(member))
+            # Converting a state that is at the gossip limits would block the loop for a second.
+            await asyncio.sleep(0)
         response = pb.FetchClusterStateResponse(cluster_id=self._cluster_id)
         size = response.ByteSize()
         for state in sorted(states, key=pb.NodeState.ByteSize):

@@ -8,6 +8,7 @@ from ipaddress import ip_address
 import pytest
 
 from proxy.gossip.discovery import MAX_BACKENDS, find_backends
+from proxy.gossip.members import MAX_FORGOTTEN_MEMBERS
 from proxy.gossip.messages import MessageKind, write_header
 from proxy.gossip.settings import GossipLimits
 from proxy.gossip.throttle import BURST_WINDOW_SECONDS, MAX_CPU_FRACTION, ReceiveThrottle
@@ -59,6 +60,15 @@ def test_member_with_invalid_id_or_address_is_ignored(member: MemberId) -> None:
     node = protocol()
     assert list(send_heartbeats(node, (member, 1))) == [ME.raw]
     assert node.view(0.0).loopback_nodes == ()
+
+
+def test_huge_digest_cannot_grow_the_member_tables() -> None:
+    node = protocol(limits=GossipLimits(members=10))
+    forged = [(member_id(f"forged-{number}"), 1) for number in range(MAX_FORGOTTEN_MEMBERS + 100)]
+    assert len(send_heartbeats(node, *forged)) == 10
+    # No trace of the first member remains, so its old heartbeat is accepted as new.
+    first = member_id("forged-0")
+    assert first.raw in send_heartbeats(node, (first, 1))
 
 
 def test_oversized_value_is_hidden_and_does_not_block_other_members() -> None:
