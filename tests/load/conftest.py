@@ -23,7 +23,7 @@ async def cluster() -> AsyncIterator[Cluster]:
         made.add_router()
         await made.start()
         async with made.client() as client:
-            await made.rpc.create_index(client)
+            await made.create_index(client)
         yield made
 
 
