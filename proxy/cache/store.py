@@ -287,9 +287,13 @@ class Store:
     @_in_writer_thread
     def invalidate_split(self, key: SplitKey) -> None:
         """Reset the version of a split, so that a repair fetches it again."""
+        # A damaged row may point at another split's document, which the repair must not retire.
+        document_id = self._last_sequence("documents") + 1
+        parameters = (document_id, key.index_uid, key.split_id)
+        self._sqlite.execute(read_query(__package__, "store/copy_document"), parameters)
         self._sqlite.execute(
-            "UPDATE splits SET version = 0 WHERE index_uid = ? AND split_id = ?",
-            (key.index_uid, key.split_id),
+            "UPDATE splits SET version = 0, document_id = ? WHERE index_uid = ? AND split_id = ?",
+            parameters,
         )
 
     @_in_writer_thread

@@ -162,6 +162,7 @@ async def test_file_that_is_corrupt_or_deleted_while_in_use_is_rebuilt(
         assert DISCARDED not in caplog.text
         error, _ = await response(cache, "ListSplits", query_json=list_request(uid).query_json)
         assert "Unavailable" in error
+        await until(lambda: DISCARDED in caplog.text)
         await until_listed(cache, uid, set(split_ids))
 
         shutil.rmtree(harness.options.data_dir, ignore_errors=True)
