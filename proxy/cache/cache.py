@@ -181,7 +181,7 @@ class Cache:
             try:
                 async with self._connect() as source:
                     ratio = await source.data_size_bytes() / max(1, space_bytes)
-            except (errors.Connection, *DRIVER_ERRORS) as error:
+            except (errors.Connection, ReconciliationNeededError, *DRIVER_ERRORS) as error:
                 _log.debug("cannot measure the database", extra={"reason": str(error)})
             else:
                 failed_ratio = failed_ratio or ratio

@@ -29,7 +29,7 @@ from proxy.routing.freshness import Freshness
 
 # Fractions of one database core. With the sync indexes, the cost of a poll is proportional to the
 # write rate, and the limit is only a safeguard. Without them, every poll reads the whole table.
-RECONCILE_CPU_SHARE: Final = 0.012
+RECONCILE_CPU_SHARE: Final = 0.015
 INDEXED_POLL_CPU_SHARE: Final = 0.25
 UNINDEXED_POLL_CPU_SHARE: Final = 0.01
 # Polling `indexes` scans the table, so the interval grows with the number of indexes.

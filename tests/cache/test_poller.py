@@ -193,28 +193,32 @@ async def test_polls_without_the_sync_indexes_stay_within_the_cpu_budget(
     await harness.execute("DROP INDEX metastore_proxy_splits_update_timestamp_idx")
     uid = await harness.create_index()
     await harness.publish(uid, "a", "b", footer_offsets={"start": 0, "end": 2**63 - 1})
-    # The view simulates a large table: every query takes 0.3 s once the index "slow" exists.
+    # The view simulates a large table: every scan takes 0.2 s once the index "slow" exists.
     await harness.execute("ALTER TABLE splits RENAME TO real_splits")
     await harness.execute(
         "CREATE VIEW splits AS SELECT *, xmin FROM real_splits"
-        " WHERE (SELECT count(pg_sleep(0.3)) FROM indexes WHERE index_id = 'slow') >= 0"
+        " WHERE (SELECT count(pg_sleep(0.2)) FROM indexes WHERE index_id = 'slow') >= 0"
     )
     clock = ShiftedClock()
     async with harness.synced_cache(clock=clock) as cache:
         slow_uid = await harness.create_index("slow")
         await until(lambda: cache.status.index_count == 2)
+        # The first slow poll counts as an outlier.
+        clock.monotonic_shift += 600
+        await harness.create_index("other")
+        await until(lambda: cache.status.index_count == 3)
         await harness.write("DeleteIndex", index_uid=slow_uid)
         await harness.execute(MARK, ["a"])
         await harness.pair.wait_caught_up()
 
         # At 1% of a core, that poll has used up at least the next 30 seconds.
-        clock.monotonic_shift = 15
+        clock.monotonic_shift += 10
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(harness.sync(cache), 0.3)
         assert not cache.status.is_in_sync
         assert await listed(cache, uid) == {"a", "b"}
 
-        clock.monotonic_shift = 600
+        clock.monotonic_shift += 600
         await harness.sync(cache)
         assert await listed(cache, uid) == {"b"}
 
