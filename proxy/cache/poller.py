@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Final
 
 from proxy.cache.clock import Clock
 from proxy.cache.cursor import PollCursor
 from proxy.cache.reconciler import Reconciler
-from proxy.cache.records import RowDigest, batch_by_size
+from proxy.cache.records import RowDigest, SplitChange, batch_by_size
 from proxy.cache.source import DatabaseSnapshot, ReconciliationNeededError, SyncSource
 from proxy.cache.store import Store
 
@@ -45,6 +45,7 @@ class SplitPoller:
         self._clock = clock
         self._overlap_seconds = overlap_seconds
         self._advanced_at = clock.monotonic()
+        self._seen_timestamps: set[datetime] = set()
 
     async def poll(self, *, recount_up_to: float = 0) -> set[str]:
         """Write the changes up to the source's open snapshot, without committing them.
@@ -64,26 +65,38 @@ class SplitPoller:
         listed_count = 0
         fetched_count = 0
         to_recount: set[str] = set()
-        async for page in self._source.changed_splits(since, old_after=RECOUNT_AFTER):
-            outdated = await self._store.outdated_splits(page.versions)
-            listed_count += len(page.versions)
+        timestamps: set[datetime] = set()
+        async for changes in self._source.changed_splits(since, old_after=RECOUNT_AFTER):
+            outdated = await self._store.outdated_splits([change.split for change in changes])
+            listed_count += len(changes)
             fetched_count += sum(1 for split in outdated if split.version is not None)
             if fetched_count > MAX_FETCHED_SPLITS:
                 raise ReconciliationNeededError("too many splits changed for a single poll")
             await self._reconciler.transfer(outdated)
 
-            listed = {split.key.index_uid for split in page.versions}
-            changed = {split.key.index_uid for split in outdated}
-            to_recount |= self._smaller_than(listed, recount_up_to)
-            to_recount |= self._smaller_than(changed, MAX_CHEAP_RECOUNT_SPLITS)
-            to_recount |= {split.key.index_uid for split in outdated if split.key in page.old_keys}
+            outdated_keys = {split.key for split in outdated}
+            for change in changes:
+                index_uid = change.split.key.index_uid
+                split_count = self._store.digest(index_uid).row_count
+                is_new = change.split.key in outdated_keys or self._is_unseen(change)
+                is_worth_counting = change.is_old or split_count < MAX_CHEAP_RECOUNT_SPLITS
+                if (is_new and is_worth_counting) or split_count < recount_up_to:
+                    to_recount.add(index_uid)
+                timestamps.add(change.updated_at)
 
+        self._seen_timestamps = timestamps
         self._cursor = self._cursor.after_poll(still_staged)
         await self._advance(skip_overlap=listed_count > MAX_OVERLAP_SPLITS)
         return to_recount
 
-    def _smaller_than(self, index_uids: set[str], split_count: float) -> set[str]:
-        return {uid for uid in index_uids if self._store.digest(uid).row_count < split_count}
+    def _is_unseen(self, change: SplitChange) -> bool:
+        """Return whether a change is ahead of the cursor and was not listed by the previous poll.
+
+        It matters even if the cache agrees with it: a merged split that has already been marked
+        may be the only remaining trace of the merge.
+        """
+        is_ahead = change.updated_at > self._cursor.since
+        return is_ahead and change.updated_at not in self._seen_timestamps
 
     async def _advance(self, *, skip_overlap: bool) -> None:
         # Advancing on every poll would be costly: to list staged splits, a standby has to visit the

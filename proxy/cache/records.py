@@ -7,6 +7,7 @@ A *version* is a hash, computed by PostgreSQL, that changes whenever its row doe
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from datetime import datetime
 from typing import Final, TypeVar
 
 from msgspec import Struct
@@ -36,6 +37,20 @@ class SplitVersion(Struct, frozen=True, gc=False):
     key: SplitKey
     version: int | None = None
     size_bytes: int = 0
+
+
+class SplitChange(Struct, frozen=True, gc=False):
+    """A recently changed split.
+
+    Attributes:
+        split: Its current version.
+        updated_at: Start time of the transaction that changed it.
+        is_old: Whether the change is older than the threshold that the poller asked about.
+    """
+
+    split: SplitVersion
+    updated_at: datetime
+    is_old: bool
 
 
 class IndexVersion(Struct, frozen=True, gc=False):

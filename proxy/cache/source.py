@@ -22,6 +22,7 @@ from proxy.cache.records import (
     CachedSplit,
     IndexVersion,
     RowDigest,
+    SplitChange,
     SplitKey,
     SplitRange,
     SplitVersion,
@@ -86,14 +87,6 @@ class DatabaseSnapshot:
         """Return whether any transaction may have committed since an earlier snapshot."""
         # A standby does not expose the transactions in progress, so they cannot be compared.
         return earlier is None or self.xmax != earlier.xmin
-
-
-@dataclass(frozen=True, slots=True)
-class ChangePage:
-    """Some recently changed splits, and the keys of those whose change is no longer new."""
-
-    versions: list[SplitVersion]
-    old_keys: set[SplitKey]
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,15 +177,17 @@ class SyncSource:
 
     async def changed_splits(
         self, since: datetime, *, old_after: timedelta
-    ) -> AsyncGenerator[ChangePage, None]:
+    ) -> AsyncGenerator[list[SplitChange], None]:
         """Yield the splits changed after `since`, in any state. Requires an open snapshot."""
         cursor = await self._connection.cursor(_sql("changed_splits"), since, old_after)
         while True:
             with self._metered():
                 rows = await cursor.fetch(CHANGE_PAGE_ROWS)
             if rows:
-                old_keys = {_split_key(row) for row in rows if row["is_old"]}
-                yield ChangePage([_split_version(row) for row in rows], old_keys)
+                yield [
+                    SplitChange(_split_version(row), row["updated_at"], row["is_old"])
+                    for row in rows
+                ]
             if len(rows) < CHANGE_PAGE_ROWS:
                 return
 

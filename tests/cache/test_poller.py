@@ -88,9 +88,12 @@ async def test_merge_that_is_staged_late_and_published_late(
         assert cache.status.repaired_rows == 0
 
 
-@pytest.mark.parametrize("is_large_index", [False, True])
+@pytest.mark.parametrize(
+    ("is_large_index", "state"),
+    [(False, "Published"), (True, "Published"), (False, "MarkedForDeletion")],
+)
 async def test_merge_whose_inputs_are_deleted_before_the_poll(
-    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch, is_large_index: bool
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch, is_large_index: bool, state: str
 ) -> None:
     if is_large_index:
         monkeypatch.setattr(poller, "MAX_CHEAP_RECOUNT_SPLITS", 0)
@@ -101,11 +104,12 @@ async def test_merge_whose_inputs_are_deleted_before_the_poll(
     async with harness.synced_cache() as cache:
         await harness.execute(
             "WITH deleted AS (DELETE FROM splits WHERE split_id <> 'merged')"
-            " UPDATE splits SET split_state = 'Published', update_timestamp = now()"
-            " WHERE split_id = 'merged'"
+            " UPDATE splits SET split_state = $1, update_timestamp = now()"
+            " WHERE split_id = 'merged'",
+            state,
         )
         await harness.sync(cache)
-        assert await listed(cache, uid) == {"merged"}
+        assert await listed(cache, uid) == ({"merged"} if state == "Published" else set())
 
 
 async def test_overlap_covers_marks_that_commit_out_of_order(harness: CacheHarness) -> None:

@@ -4,6 +4,8 @@ SELECT
     split_id,
     CASE WHEN split_state = 'Published' THEN {split_version} END AS version,
     CASE WHEN split_state = 'Published' THEN octet_length(split_metadata_json) ELSE 0 END AS size_bytes,
+    -- Python cannot represent later years.
+    least(update_timestamp, '9999-01-01') AS updated_at,
     update_timestamp < (statement_timestamp() AT TIME ZONE 'UTC') - $2::interval AS is_old
 FROM splits
 WHERE
