@@ -30,7 +30,6 @@ from tests.cache.workload import RecordedIndex, RecordingReader
 from tests.postgres.support import Network
 from tests.support.cluster import DATABASE, Cluster, own_cluster
 from tests.support.documents import uid_text
-from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.faults
@@ -193,7 +192,7 @@ class FaultScenario:
         shutil.rmtree(old_primary.data)
         standby = self.pair.server_class(f"clone{next(self._numbers)}", self.pair)
         self.pair.servers = [new_primary, standby]
-        await PostgresPair.clone(self.pair, standby)
+        await self.pair.clone(standby)
         await standby.start()
         self.networks[1].targets = [Network.target(standby.uri())]
         self.networks[1].drop_connections()

@@ -1,4 +1,4 @@
-"""Searches go on while no database is left."""
+"""Searches keep working through a database outage, even if replica nodes restart."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any, Final
 import grpc
 
 from proxy.roles import Role
+from proxy.routing.consistency import CACHE, LAG, ROUTE, SERVED_BY
 from proxy.server.handler_chain import MIN_ATTEMPT_SECONDS
 from tests.e2e.conftest import locked
 from tests.e2e.searcher import INDEX, Searcher
@@ -17,91 +18,98 @@ from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
-OUTAGE: Final = scaled(60)
-# The longest that a search may take; other tests share the processor.
-LATE: Final = 0.3 if SCALE >= 1 else 2.0
+OUTAGE_SECONDS: Final = scaled(60)
+# Below full scale, other tests compete for the CPU.
+MAX_LATENCY_SECONDS: Final = 0.3 if SCALE >= 1 else 2.0
 
 
-async def _read(node: NodeProcess, **metadata: Any) -> dict[str, Any]:
-    """Return the metadata of a node's answer, or the text of its error."""
+async def read_trailers(node: NodeProcess, **metadata: Any) -> dict[str, Any]:
+    """Read an index and return the trailing metadata, or the message under the key "error"."""
     async with PlainClient(node.address) as client:
         try:
-            _, facts = await client.call("IndexMetadata", INDEX, **metadata)
+            _, trailers = await client.call("IndexMetadata", INDEX, **metadata)
         except grpc.aio.AioRpcError as error:
             return {"error": error.details()}
-        return facts
+        return trailers
 
 
-async def test_searches_go_on_without_a_database() -> None:
+async def wait_for_trailers(node: NodeProcess, expected: dict[str, str | None]) -> None:
+    """Wait until a node's responses have these trailers, where None means absent."""
+
+    async def matches() -> bool:
+        trailers = await read_trailers(node)
+        return all(trailers.get(key) == value for key, value in expected.items())
+
+    await until(matches, node.log_tail)
+
+
+async def test_searches_survive_a_database_outage_and_node_restarts() -> None:
     async with own_cluster() as cluster:
         primary = cluster.add_metastore()
         replica = cluster.add_replica(proxy={"max_lag": "5s"})
-        restarted = cluster.add_replica(proxy={"max_lag": "5s"})
+        restarted = cluster.add_replica(proxy={"max_lag": "5s", "forward": False})
         strict = cluster.add_replica(
             proxy={"max_lag": "5s", "serve_stale": False, "forward": False}
         )
         await cluster.start()
         async with PlainClient(primary.address) as client:
             await client.call("CreateIndex", create_request("web-logs"))
+        for node in cluster.of(Role.READ_REPLICA):
+            await wait_for_trailers(node, {CACHE: "true", SERVED_BY: node.node_id})
 
-        async def all_have_copies() -> bool:
-            answers = [await _read(node) for node in cluster.of(Role.READ_REPLICA)]
-            names = {one["x-metastore-served-by"] for one in answers if "x-metastore-cache" in one}
-            return len(names) == len(answers)
+        async def strict_node_rejects() -> bool:
+            return "error" in await read_trailers(strict)
 
-        await until(all_have_copies)
         async with Searcher(replica.address).running() as searcher:
             await until(lambda: len(searcher.searches) >= 20)
-            stopped = time.monotonic()
-            for server in (cluster.pair.primary, cluster.pair.standby):
+            outage_start = time.monotonic()
+            for server in cluster.pair.servers:
                 await server.kill()
+            all_stopped_at = time.monotonic()
+
+            # The cache survives both a graceful shutdown and a crash.
             await restarted.terminate()
             restarted.start()
-
-            async def is_refused() -> bool:
-                return "error" in await _read(strict)
-
-            await until(is_refused)
-            await asyncio.sleep(stopped + OUTAGE - time.monotonic())
-
-            async def is_stale() -> bool:
-                return (await _read(replica)).get("x-metastore-route") == "stale"
-
-            await until(is_stale)
-            facts = await _read(replica)
-            assert 5 < float(facts["x-metastore-lag"]) < time.monotonic() - stopped + 3
-            bounded = await _read(replica, x_metastore_forwarded="1", x_metastore_max_lag="5")
-            assert "has no database" in bounded["error"]
             await restarted.wait_ready()
-            assert (await _read(restarted))["x-metastore-served-by"] == replica.node_id
-            for server in (cluster.pair.primary, cluster.pair.standby):
+            restarted.kill()
+            restarted.start()
+            await restarted.wait_ready()
+
+            await until(strict_node_rejects)
+            await asyncio.sleep(outage_start + OUTAGE_SECONDS - time.monotonic())
+            for node in (replica, restarted):
+                await wait_for_trailers(node, {CACHE: "true", ROUTE: "stale"})
+                min_lag = max(5, time.monotonic() - all_stopped_at)
+                lag = float((await read_trailers(node))[LAG])
+                assert min_lag < lag < time.monotonic() - outage_start + 3
+            limited = await read_trailers(
+                replica, x_metastore_forwarded="1", x_metastore_max_lag="5"
+            )
+            assert "has no database" in limited["error"]
+
+            for server in cluster.pair.servers:
                 await server.start()
-
-            async def is_fresh() -> bool:
-                facts = await _read(replica)
-                return "x-metastore-route" not in facts and "x-metastore-cache" in facts
-
-            await until(is_fresh)
-        searches = searcher.since(stopped)
-        assert not [search for search in searches if search.error], searcher.cost(stopped)
-        assert max(search.seconds for search in searches) < LATE, searcher.cost(stopped)
+            for node in (replica, restarted):
+                await wait_for_trailers(node, {CACHE: "true", ROUTE: None})
+        searches = searcher.since(outage_start)
+        summary = searcher.cost(outage_start)
+        assert not [search for search in searches if search.error], summary
+        assert max(search.seconds for search in searches) < MAX_LATENCY_SECONDS, summary
 
 
-async def test_a_slow_primary_is_better_than_a_stale_copy() -> None:
+async def test_slow_primary_is_preferred_to_a_stale_cache() -> None:
     async with own_cluster() as cluster:
-        primary, replica = cluster.add_metastore(), cluster.add_replica(proxy={"max_lag": "1s"})
+        primary = cluster.add_metastore()
+        replica = cluster.add_replica(proxy={"max_lag": "1s"})
         await cluster.start()
         await until(lambda: "the cache is in sync" in replica.log_tail(100))
         await cluster.pair.standby.kill()
         await until(lambda: "cannot serve from the database" in replica.log_tail(100))
         async with PlainClient(primary.address) as client:
             await client.call("CreateIndex", create_request("web-logs"))
+        await wait_for_trailers(replica, {SERVED_BY: primary.node_id})
 
-        async def is_forwarded() -> bool:
-            return (await _read(replica)).get("x-metastore-served-by") == primary.node_id
-
-        await until(is_forwarded)
         async with locked(cluster):
-            read = asyncio.create_task(is_forwarded())
+            read = asyncio.create_task(read_trailers(replica))
             await asyncio.sleep(2 * MIN_ATTEMPT_SECONDS)
-        assert await read
+        assert (await read).get(SERVED_BY) == primary.node_id
