@@ -1,59 +1,66 @@
-"""Calls as the server counts them."""
+"""How the service handles callers that stall, time out or cancel."""
 
 from __future__ import annotations
 
+import logging
+
 import grpc
+import pytest
 
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.rpcs import RPCS
-from tests.support.documents import compact, split_query
-from tests.support.local import address, fill, local_config, running
+from tests.server.support import create_splits, start_search, unbuffered_channel
+from tests.support.local import address, local_config, running
 from tests.support.postgres import Scratch
 from tests.support.waiting import until
 
 
-async def test_a_caller_that_takes_no_message_does_not_count_as_in_flight(
+@pytest.mark.parametrize("messages_read", [0, 1])
+async def test_stalled_stream_is_closed_with_a_status(
+    migrated_database: Scratch, caplog: pytest.LogCaptureFixture, messages_read: int
+) -> None:
+    config = local_config("node", Role.METASTORE, migrated_database, stalled_stream_timeout=0.5)
+    async with running(config) as node, unbuffered_channel(address(node)) as channel:
+        index_uid = await create_splits(address(node), migrated_database, "logs", 400, 300)
+        stream = start_search(channel, index_uid)
+        abandoned = start_search(channel, index_uid)
+        await until(lambda: node.service.in_flight == 2)
+        for _ in range(messages_read):
+            assert await stream.read()
+        await until(lambda: node.service.in_flight == 0)
+
+        abandoned.cancel()
+        with pytest.raises(grpc.aio.AioRpcError, match="stalled_stream_timeout"):
+            while await stream.read():
+                pass
+    assert [record for record in caplog.records if record.levelno >= logging.ERROR] == []
+
+
+async def test_timeout_counts_as_failure_but_cancellation_does_not(
     migrated_database: Scratch,
 ) -> None:
-    config = local_config("node", Role.METASTORE, migrated_database, stalled_stream_timeout=1.0)
-    request = pb.ListSplitsRequest(query_json=compact(split_query())).SerializeToString()
-    async with running(config) as node:
-        await fill(node, splits=400)
-        # Messages of 2 MB: more than the connection holds.
-        await migrated_database.execute(
-            """
-            UPDATE splits SET split_metadata_json = replace(
-                split_metadata_json, '"tags":[', '"tags":["' || repeat('x', 20000) || '",'
-            )
-            """
-        )
-        async with grpc.aio.insecure_channel(address(node)) as channel:
-            list_splits: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(
-                RPCS["ListSplits"].path
-            )
-            stream = list_splits(request)
-            assert await stream.read()
-            assert node.service.in_flight == 1
-            await until(lambda: not node.service.in_flight)
-
-
-async def test_a_call_whose_caller_had_to_give_up_is_a_failure(migrated_database: Scratch) -> None:
     config = local_config("node", Role.METASTORE, migrated_database)
     request = pb.IndexMetadataRequest(index_id="hdfs-logs").SerializeToString()
-    async with running(config) as node, grpc.aio.insecure_channel(address(node)) as channel:
+    async with (
+        running(config) as node,
+        grpc.aio.insecure_channel(address(node)) as channel,
+        migrated_database.pair.primary.connection(migrated_database.name) as session,
+        session.transaction(),
+    ):
         await channel.channel_ready()
-        call = channel.unary_unary(RPCS["IndexMetadata"].path)
-        async with (
-            migrated_database.pair.primary.connection(migrated_database.name) as session,
-            session.transaction(),
-        ):
-            await session.execute("LOCK TABLE indexes IN ACCESS EXCLUSIVE MODE")
-            for end, counted in ((1.5, "failed"), (60.0, "cancelled")):
-                waiting = call(request, timeout=end)
-                await until(lambda: node.service.in_flight)
-                if counted == "cancelled":
-                    waiting.cancel()
-                await until(lambda: not node.service.in_flight)
-                served = node.components.metrics.received
-                assert {**served.by_status, "failed": served.failed}[counted] == 1
+        await session.execute("LOCK TABLE indexes IN ACCESS EXCLUSIVE MODE")
+        index_metadata = channel.unary_unary(RPCS["IndexMetadata"].path)
+        counts = node.components.metrics.received
+
+        with pytest.raises(grpc.aio.AioRpcError):
+            await index_metadata(request, timeout=1.5)
+        await until(lambda: counts.total == 1)
+        assert counts.failed == 1
+
+        call = index_metadata(request, timeout=60)
+        await until(lambda: node.service.in_flight)
+        call.cancel()
+        await until(lambda: counts.total == 2)
+        assert counts.by_status["cancelled"] == 1
+        assert counts.failed == 1

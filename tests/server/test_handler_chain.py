@@ -1,0 +1,129 @@
+"""Which source serves searches while a database is locked, stale or unreachable."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+import time
+from typing import NoReturn
+
+import pytest
+from msgspec.structs import replace
+
+from proxy.config import parse_postgres_uri
+from proxy.roles import Role
+from proxy.routing import consistency
+from proxy.routing.selection import LAG_TOLERANCE_SECONDS
+from tests.server.support import create_splits, search, wait_until_cached
+from tests.support.cluster import DATABASE, own_cluster
+from tests.support.local import address, local_config, running
+from tests.support.postgres import Scratch
+from tests.support.waiting import until
+
+SPLITS = 10
+MAX_LAG_SECONDS = 2.0
+
+
+@pytest.mark.timing
+async def test_cache_serves_searches_while_splits_is_locked(migrated_database: Scratch) -> None:
+    database = migrated_database
+    primary_config = local_config("primary", Role.METASTORE, database, heartbeat_interval=0.2)
+    options = {"max_lag": MAX_LAG_SECONDS, "discovery": "gossip"}
+    async with (
+        running(primary_config) as primary,
+        running(
+            local_config("replica", Role.READ_REPLICA, database, primary, **options)
+        ) as replica,
+        running(local_config("router", Role.ROUTER, None, primary, **options)) as router,
+    ):
+        index_uid = await create_splits(address(primary), database, "logs", SPLITS)
+        await wait_until_cached(address(router), index_uid, SPLITS)
+
+        async def are_responses_stale() -> bool:
+            elapsed = time.monotonic() - locked_at
+            async with asyncio.timeout(2):
+                listings = [await search(address(node), index_uid) for node in (replica, router)]
+            for listing in listings:
+                assert listing.is_cached
+                assert len(listing.split_ids) == SPLITS
+                assert float(listing.metadata[consistency.LAG]) >= elapsed - 1
+            return all(listing.is_stale for listing in listings)
+
+        async with (
+            database.pair.primary.connection(database.name) as session,
+            session.transaction(),
+        ):
+            await session.execute("LOCK TABLE splits IN ACCESS EXCLUSIVE MODE")
+            locked_at = time.monotonic()
+            await until(are_responses_stale)
+
+
+async def test_newest_stale_cache_serves_all_searches() -> None:
+    async with own_cluster(standbys=2) as cluster:
+        primary = cluster.add_metastore()
+        older = cluster.add_replica(proxy={"max_lag": "2s"})
+        newer = cluster.add_replica(proxy={"max_lag": "2s"})
+        await cluster.start()
+        await cluster.wait_recovered()
+        await cluster.pair.pause_replay()
+        paused_at = time.monotonic()
+        database = Scratch(cluster.pair, DATABASE)
+        index_uid = await create_splits(primary.address, database, "logs", SPLITS)
+
+        async def is_clearly_newer() -> bool:
+            elapsed = time.monotonic() - paused_at
+            listing = await search(newer.address, index_uid)
+            lead = elapsed - float(listing.metadata[consistency.LAG])
+            return listing.is_cached and lead > LAG_TOLERANCE_SECONDS + 0.5
+
+        async def is_stale() -> bool:
+            return (await search(newer.address, index_uid)).is_stale
+
+        await until(is_clearly_newer)
+        await cluster.pair.primary.kill()
+        await until(is_stale)
+        for node in [newer, older] * 10:
+            listing = await search(node.address, index_uid)
+            assert listing.metadata[consistency.SERVED_BY] == newer.node_id
+            assert listing.is_cached
+            assert len(listing.split_ids) == SPLITS
+
+
+async def test_cached_reads_continue_while_dns_hangs(
+    migrated_database: Scratch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database = migrated_database
+    # Enough data for the read to need the cache's own threads.
+    split_count = 600
+    async with running(local_config("primary", Role.METASTORE, database)) as primary:
+        index_uid = await create_splits(address(primary), database, "logs", split_count, 300)
+    uri = parse_postgres_uri(database.standby_uri.replace("127.0.0.1", "localhost"))
+    config = local_config("replica", Role.READ_REPLICA, database, search_only=True)
+    lookup_started = threading.Event()
+    released = threading.Event()
+
+    def hang(*_args: object, **_kwargs: object) -> NoReturn:
+        lookup_started.set()
+        released.wait()
+        raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+
+    async with running(replace(config, metastore_read_replica_uri=uri)) as replica:
+        await wait_until_cached(address(replica), index_uid, split_count)
+        monkeypatch.setattr(socket, "getaddrinfo", hang)
+        try:
+            await database.pair.standby.value(
+                "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE datname = $1",
+                database.name,
+            )
+            await until(lookup_started.is_set)
+            # Occupy all of asyncio's default executor, as accumulating lookups would.
+            for _ in range(32):
+                asyncio.get_running_loop().run_in_executor(None, released.wait)
+            async with asyncio.timeout(10):
+                searches = [search(address(replica), index_uid) for _ in range(10)]
+                listings = await asyncio.gather(*searches)
+        finally:
+            released.set()
+    assert all(listing.is_cached for listing in listings)
+    assert {len(listing.split_ids) for listing in listings} == {split_count}

@@ -1,0 +1,179 @@
+"""Nodes under many concurrent searches, huge filters, large splits and stalled callers."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sqlite3
+import sys
+from collections.abc import AsyncIterator
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from proxy.cli.demo.processes import scratch_directory
+from proxy.roles import Role
+from proxy.server.admission import MAX_ACTIVE_CACHE_READS
+from tests.server.support import (
+    create_splits,
+    read_listing,
+    read_metric,
+    search,
+    start_search,
+    unbuffered_channel,
+    wait_until_cached,
+)
+from tests.support.cluster import cluster_of, scaled
+from tests.support.documents import tag
+from tests.support.plain import PlainClient
+from tests.support.postgres import Scratch, scratch_database
+from tests.support.processes import NodeProcess, PostgresPair
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.xdist_group("heavy_callers")
+
+SMALL_SPLITS = 600
+# Enough to need a cursor on the SQL path.
+LARGE_SPLITS = max(1500, scaled(5000))
+TAGS_PER_LARGE_SPLIT = 300
+
+
+@dataclass(frozen=True)
+class Deployment:
+    """One node for each way of serving a list, and the UIDs of two indexes."""
+
+    database: Scratch
+    nodes: dict[str, NodeProcess]
+    small_index: str
+    large_index: str
+
+
+@pytest.fixture(scope="module")
+async def deployment(pg: PostgresPair, migrated_template: str) -> AsyncIterator[Deployment]:
+    async with (
+        scratch_database(pg, template=migrated_template) as database,
+        cluster_of(pg, scratch_directory()) as cluster,
+    ):
+        primary = cluster.add("primary", Role.METASTORE, database.primary_uri)
+        await cluster.start()
+        small_index = await create_splits(primary.address, database, "small", SMALL_SPLITS)
+        large_index = await create_splits(
+            primary.address, database, "large", LARGE_SPLITS, TAGS_PER_LARGE_SPLIT
+        )
+        await pg.wait_caught_up()
+        replica = cluster.add("replica", Role.READ_REPLICA, database.standby_uri)
+        router = cluster.add_router({"discovery": "static", "primary": [primary.address]})
+        await cluster.start()
+        await wait_until_cached(replica.address, small_index, SMALL_SPLITS)
+        nodes = {"cached": replica, "sql": primary, "forwarded": router}
+        yield Deployment(database, nodes, small_index, large_index)
+
+
+async def test_concurrent_searches_queue_instead_of_failing(deployment: Deployment) -> None:
+    async with PlainClient(deployment.nodes["cached"].address) as client:
+        streams = [
+            start_search(client.channel, deployment.small_index)
+            for _ in range(MAX_ACTIVE_CACHE_READS + 50)
+        ]
+        listings = await asyncio.gather(*map(read_listing, streams))
+    assert all(listing.is_cached for listing in listings)
+    assert {len(listing.split_ids) for listing in listings} == {SMALL_SPLITS}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize("path", ["cached", "sql"])
+async def test_memory_is_bounded_while_listing_large_splits(
+    deployment: Deployment, path: str
+) -> None:
+    node = deployment.nodes[path]
+    process = Path(f"/proc/{node.pid}")
+    # Reset the peak, so that it does not depend on earlier tests.
+    (process / "clear_refs").write_text("5")
+    async with PlainClient(node.address) as client:
+        streams = [start_search(client.channel, deployment.large_index) for _ in range(20)]
+        listings = await asyncio.gather(*map(read_listing, streams))
+    assert {len(listing.split_ids) for listing in listings} == {LARGE_SPLITS}
+    (peak_kib,) = re.findall(r"VmHWM:\s*(\d+)", (process / "status").read_text())
+    assert int(peak_kib) < 256 * 1024
+
+
+@pytest.mark.parametrize("path", ["cached", "sql", "forwarded"])
+async def test_unread_lists_do_not_block_other_callers(deployment: Deployment, path: str) -> None:
+    node = deployment.nodes[path]
+    async with unbuffered_channel(node.address) as channel:
+        unread = [start_search(channel, deployment.large_index) for _ in range(20)]
+        started = [asyncio.create_task(stream.initial_metadata()) for stream in unread]
+        await asyncio.wait(started, return_when=asyncio.FIRST_COMPLETED)
+
+        # Well within the 30 s after which the unread lists time out.
+        async with asyncio.timeout(20):
+            small = await search(node.address, deployment.small_index)
+            large = await search(node.address, deployment.large_index)
+        assert len(small.split_ids) == SMALL_SPLITS
+        assert len(large.split_ids) == LARGE_SPLITS
+
+    async def is_idle() -> bool:
+        return await read_metric(node, "quickwit_grpc_requests_in_flight") == 0
+
+    await until(is_idle)
+    assert "Traceback" not in node.log_tail(1000)
+
+
+async def test_slow_list_keeps_its_snapshot_without_blocking_checkpoints(
+    deployment: Deployment,
+) -> None:
+    replica = deployment.nodes["cached"]
+    database = deployment.database
+    index_uid = await create_splits(deployment.nodes["sql"].address, database, "slow", 300, 300)
+    await wait_until_cached(replica.address, index_uid, 300)
+    async with unbuffered_channel(replica.address) as channel:
+        stream = start_search(channel, index_uid)
+        await stream.initial_metadata()
+        # The second change gives the writer an opportunity to purge what the first one removed.
+        for remaining in (100, 0):
+            await database.value(
+                "UPDATE splits SET split_state = 'MarkedForDeletion', update_timestamp = now()"
+                " WHERE index_uid = $1 AND time_range_start >= $2",
+                index_uid,
+                remaining,
+            )
+            await wait_until_cached(replica.address, index_uid, remaining)
+
+        (wal,) = replica.data_dir.rglob("*-wal")
+        with closing(sqlite3.connect(str(wal).removesuffix("-wal"))) as connection:
+            is_blocked, _, _ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        assert not is_blocked
+        listing = await read_listing(stream)
+    assert listing.is_cached
+    assert sorted(listing.split_ids) == sorted(f"slow-{number}" for number in range(300))
+
+
+@pytest.mark.parametrize("term_count", [2, 1000, 65_536])
+async def test_terms_query_is_served_from_the_cache(
+    deployment: Deployment, term_count: int
+) -> None:
+    tenants = range(0, 100 * term_count, 100)
+    terms = [{"Or": [tag("tenant!", False), tag(f"tenant:{tenant}")]} for tenant in tenants]
+    address = deployment.nodes["cached"].address
+    listing = await search(address, deployment.large_index, tags={"Or": terms})
+    assert listing.is_cached
+    expected = [f"large-{tenant}" for tenant in tenants if tenant < LARGE_SPLITS]
+    assert sorted(listing.split_ids) == sorted(expected)
+
+
+async def test_hits_and_misses_are_counted(deployment: Deployment) -> None:
+    replica = deployment.nodes["cached"]
+    hits = await read_metric(replica, "metastore_proxy_cache_hits_total")
+    misses = await read_metric(replica, "metastore_proxy_cache_misses_total")
+
+    await search(replica.address, deployment.small_index)
+    await search(replica.address, deployment.small_index, limit=1)
+    async with PlainClient(replica.address) as client:
+        await client.call("IndexesMetadata", b"", x_metastore_want_lsn="true")
+
+    assert await read_metric(replica, "metastore_proxy_cache_hits_total") == hits + 1
+    assert await read_metric(replica, "metastore_proxy_cache_misses_total") == misses + 2
+    for reason in ("unsupported", "consistency"):
+        assert await read_metric(replica, "metastore_proxy_cache_misses_total", reason=reason) == 1
