@@ -11,10 +11,11 @@ A call that sets its own lag limit never gets a response that exceeds it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum, auto
 
+from proxy.routing.backends import BackendStatus, Eligibility
 from proxy.routing.cache_status import CacheStatus
 from proxy.routing.consistency import Consistency, RequestHeaders
 from proxy.routing.freshness import Freshness, is_stale, lag_seconds
@@ -40,14 +41,14 @@ class SourceConditions:
         node: The node's state, including its lag limit.
         cache: The state of the cache, or None if it cannot serve the request.
         database: The freshness of the database, or None if unknown.
-        lowest_peer_lag: Returns the lag of the most recent peer. Only called if data is stale.
+        get_peers: Returns the peers' current state. It is called only when local data is stale.
         now: Monotonic time in seconds.
     """
 
     node: NodeState
     cache: CacheStatus | None
     database: Freshness | None
-    lowest_peer_lag: Callable[[], float | None]
+    get_peers: Callable[[], Sequence[BackendStatus]]
     now: float
 
     def freshness(self, source: ReadSource) -> Freshness | None:
@@ -137,6 +138,19 @@ def _rank_of_peers(local_sources: list[ReadSource], conditions: SourceConditions
             continue
         if conditions.node.has_fresh_backend:
             return rank
-        if is_newer(conditions.lowest_peer_lag(), conditions.lag(source)):
+        if any(_is_peer_newer(peer, source, conditions) for peer in conditions.get_peers()):
             return rank
     return len(local_sources)
+
+
+def _is_peer_newer(peer: BackendStatus, source: ReadSource, conditions: SourceConditions) -> bool:
+    local_lag = conditions.lag(source)
+    if not peer.is_serving or peer.reason is Eligibility.FOREIGN or is_newer(local_lag, peer.lag):
+        return False
+    if is_newer(peer.lag, local_lag):
+        return True
+    # The lags are too close to tell apart, but WAL positions are exact.
+    database = conditions.node.report.database
+    if database is None or database.lsn is None or peer.lsn is None:
+        return False
+    return conditions.node.has_database and peer.lsn > database.lsn

@@ -94,8 +94,8 @@ class DatabaseHandler:
         return self._metastore.database.stats().waiting > 0
 
     def _check_schema(self) -> None:
-        report = self._get_state().report.database
-        if report is not None and not report.is_schema_ready:
+        report = self._monitor.report
+        if not report.is_schema_ready:
             reason = report.problem.detail if report.problem else "the schema is incomplete"
             raise errors.Unavailable(f"node {self._config.node_id} is not ready: {reason}")
 

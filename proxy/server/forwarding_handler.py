@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from secrets import token_hex
 from typing import Final
 
@@ -10,7 +11,7 @@ from proxy.client import MetastoreClient, ResponseInfo
 from proxy.config import NodeConfig
 from proxy.roles import Role
 from proxy.routing import consistency
-from proxy.routing.backends import BackendRole
+from proxy.routing.backends import BackendRole, BackendStatus
 from proxy.routing.consistency import Consistency
 from proxy.server.call import ResponseMessages, ServerCall
 from proxy.server.responses import end_to_end_metadata
@@ -40,10 +41,9 @@ class ForwardingHandler:
             config.role is Role.ROUTER and Role.METASTORE.value in config.proxy.router.advertise_as
         )
 
-    def lowest_peer_lag(self) -> float | None:
-        """Return the lowest known lag of any serving backend, in seconds."""
-        lags = [backend.lag for backend in self._client.backends() if backend.is_serving]
-        return min((lag for lag in lags if lag is not None), default=None)
+    def backends(self) -> Sequence[BackendStatus]:
+        """Return the current state of the nodes that calls can be forwarded to."""
+        return self._client.backends()
 
     async def handle(self, call: ServerCall) -> ResponseMessages:
         """Yield the messages of another node's response."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from typing import Final
 
@@ -12,6 +12,7 @@ from proxy import errors
 from proxy.config import NodeConfig
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.routing import consistency
+from proxy.routing.backends import BackendStatus
 from proxy.routing.cache_status import CacheStatus
 from proxy.routing.node_state import NodeState
 from proxy.routing.selection import Route, is_newer
@@ -104,10 +105,9 @@ class HandlerChain:
 
     def _check_database(self, cache: CacheStatus) -> None:
         """Keep a peer that was counting on the cache from waiting for an unusable database."""
-        database = self._get_state().report.database
-        if database is not None and database.problem is not None:
-            reason = database.problem.detail
-            raise errors.Unavailable(f"node {self._node_id} has no database: {reason}")
+        problem = self._monitor.report.problem
+        if problem is not None:
+            raise errors.Unavailable(f"node {self._node_id} has no database: {problem.detail}")
         if cache.is_blocked:
             raise errors.Unavailable(f"node {self._node_id} is waiting for a table lock")
 
@@ -117,12 +117,12 @@ class HandlerChain:
             node=self._get_state(),
             cache=None if cache is None else cache.status,
             database=self._monitor.freshness,
-            lowest_peer_lag=self._lowest_peer_lag,
+            get_peers=self._get_peers,
             now=time.monotonic(),
         )
 
-    def _lowest_peer_lag(self) -> float | None:
-        return None if self._forwarding is None else self._forwarding.lowest_peer_lag()
+    def _get_peers(self) -> Sequence[BackendStatus]:
+        return () if self._forwarding is None else self._forwarding.backends()
 
     async def _first_message(
         self,

@@ -17,6 +17,7 @@ from proxy.routing.sources import SourceConditions, order_sources
 from proxy.rpcs import RPCS
 
 NOW = 1000.0
+LSN = 100
 MAX_LAG_SECONDS = 10.0
 
 
@@ -36,6 +37,7 @@ class Scenario:
     is_blocked: bool = False
     has_primary: bool = True
     peer_lag: float | None = None
+    peer_lsn: int = LSN
 
 
 LAGGING = Scenario(database_lag=30, cache_lag=30.5)
@@ -65,6 +67,7 @@ CASES = [
     # Every source is stale, and the newest wins.
     (replace(NO_PRIMARY, peer_lag=60), "cache database peers"),
     (replace(NO_PRIMARY, peer_lag=30.2), "cache database peers"),
+    (replace(NO_PRIMARY, peer_lag=30.2, peer_lsn=LSN + 1), "peers cache database"),
     (replace(NO_PRIMARY, peer_lag=20), "peers cache database"),
     (replace(NO_PRIMARY, peer_lag=60, has_cache=False), "database peers"),
     (replace(NO_PRIMARY, peer_lag=60, cache_lag=90, is_in_sync=False), "database peers cache"),
@@ -74,7 +77,7 @@ CASES = [
     (OUTAGE, "peers cache"),
     (replace(OUTAGE, cache_lag=1), "cache peers"),
     (replace(OUTAGE, has_primary=False, peer_lag=1), "peers cache"),
-    (replace(OUTAGE, has_primary=False, peer_lag=29), "cache peers"),
+    (replace(OUTAGE, has_primary=False, peer_lag=29.5), "cache peers"),
     (replace(OUTAGE, has_primary=False), "cache database"),
     (replace(OUTAGE, is_forwarded=True), "cache database"),
     (replace(OUTAGE, serve_stale=False), "peers"),
@@ -89,19 +92,20 @@ def _freshness(lag: float | None) -> Freshness | None:
     return None if lag is None else Freshness(NOW - lag, LagSource.WAL)
 
 
-def _backend(role: BackendRole, lag: float | None = None) -> BackendStatus:
+def _backend(role: BackendRole, lag: float | None = None, lsn: int = LSN) -> BackendStatus:
     return BackendStatus(
         address=role.value,
         role=role,
         state=BackendState.SERVING,
         reason=Eligibility.ELIGIBLE,
         lag=lag,
+        lsn=lsn,
     )
 
 
 def _conditions(scenario: Scenario) -> SourceConditions:
     problem = None if scenario.has_database else Problem(ProblemCode.DATABASE_UNREACHABLE, "down")
-    database = DatabaseReport(problem=problem, freshness=_freshness(scenario.database_lag))
+    database = DatabaseReport(problem=problem, lsn=LSN, freshness=_freshness(scenario.database_lag))
     cache = None
     if scenario.has_cache:
         cache = CacheStatus(
@@ -114,7 +118,7 @@ def _conditions(scenario: Scenario) -> SourceConditions:
     if scenario.has_primary:
         backends.append(_backend(BackendRole.PRIMARY))
     if scenario.peer_lag is not None:
-        backends.append(_backend(BackendRole.REPLICA, scenario.peer_lag))
+        backends.append(_backend(BackendRole.REPLICA, scenario.peer_lag, scenario.peer_lsn))
     report = NodeReport(
         database=database,
         cache=cache,
@@ -123,7 +127,7 @@ def _conditions(scenario: Scenario) -> SourceConditions:
         serve_stale=scenario.serve_stale,
     )
     node = evaluate(report, NOW)
-    return SourceConditions(node, cache, database.freshness, lambda: scenario.peer_lag, NOW)
+    return SourceConditions(node, cache, database.freshness, lambda: backends, NOW)
 
 
 @pytest.mark.parametrize(("scenario", "expected"), CASES)

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from proxy.config import parse_postgres_uri
 from proxy.roles import Role
 from proxy.routing import consistency
-from proxy.routing.selection import LAG_TOLERANCE_SECONDS
 from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.cluster import DATABASE, own_cluster
 from tests.support.local import address, local_config, running
@@ -67,20 +66,13 @@ async def test_newest_stale_cache_serves_all_searches() -> None:
         await cluster.start()
         await cluster.wait_recovered()
         await cluster.pair.pause_replay()
-        paused_at = time.monotonic()
         database = Scratch(cluster.pair, DATABASE)
         index_uid = await create_splits(primary.address, database, "logs", SPLITS)
-
-        async def is_clearly_newer() -> bool:
-            elapsed = time.monotonic() - paused_at
-            listing = await search(newer.address, index_uid)
-            lead = elapsed - float(listing.metadata[consistency.LAG])
-            return listing.is_cached and lead > LAG_TOLERANCE_SECONDS + 0.5
 
         async def is_stale() -> bool:
             return (await search(newer.address, index_uid)).is_stale
 
-        await until(is_clearly_newer)
+        await wait_until_cached(newer.address, index_uid, SPLITS)
         await cluster.pair.primary.kill()
         await until(is_stale)
         for node in [newer, older] * 10:
