@@ -26,6 +26,7 @@ from proxy.postgres.errors import DRIVER_ERRORS
 from proxy.postgres.position import read_position
 from proxy.problems import Problem, ProblemCode
 from proxy.routing.cache_status import CacheState, CacheStatus
+from proxy.routing.freshness import Freshness
 
 APPLICATION_NAME: Final = "metastore-proxy-cache"
 COMMAND_TIMEOUT_SECONDS: Final = 30.0
@@ -80,6 +81,11 @@ class Cache:
     def reader(self) -> CacheReader | None:
         """The read side of the cache, or None while it cannot serve."""
         return None if self._contents is None else self._contents.reader
+
+    @property
+    def freshness(self) -> Freshness | None:
+        """How recent the contents of `reader` are, or None if unknown."""
+        return None if self._contents is None else self._contents.freshness
 
     @property
     def status(self) -> CacheStatus:

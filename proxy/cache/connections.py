@@ -47,8 +47,8 @@ class ReadPool:
         self._loop = asyncio.get_running_loop()
         self._idle: deque[sqlite3.Connection] = deque()
         self._is_closed = False
-        self._query_threads = ThreadPoolExecutor(_QUERY_THREADS, "cache-query")
-        self._bulk_thread = ThreadPoolExecutor(1, "cache-bulk")
+        self._executor = ThreadPoolExecutor(_QUERY_THREADS, "cache-query")
+        self._bulk_turn = asyncio.Lock()
 
     async def run(self, read: Read[T], snapshot: sqlite3.Connection | None = None) -> T:
         """Run a read on the event loop or, if it turns out to be expensive, in a thread.
@@ -63,14 +63,17 @@ class ReadPool:
                 read, snapshot, lambda: monotonic() > deadline, _INLINE_CHECK_INSTRUCTIONS
             )
         except _InterruptedError:
-            return await self._run_in_thread(self._query_threads, read, snapshot)
+            return await self._run_in_thread(read, snapshot)
 
     async def run_bulk(self, read: Read[T]) -> T:
         """Run one step of a long transfer.
 
-        All transfers take turns in one thread, which leaves the event loop free for small reads.
+        Transfers take turns, so an iteration of the event loop runs at most one step. The delay
+        that they add to small reads therefore does not grow with their number.
         """
-        return await self._run_in_thread(self._bulk_thread, read, None)
+        async with self._bulk_turn:
+            await asyncio.sleep(0)
+        return await self.run(read)
 
     @contextmanager
     def snapshot(self) -> Iterator[sqlite3.Connection]:
@@ -86,20 +89,17 @@ class ReadPool:
     def close(self) -> None:
         """Close idle connections and interrupt running reads, which then close theirs."""
         self._is_closed = True
-        self._query_threads.shutdown(wait=False)
-        self._bulk_thread.shutdown(wait=False)
+        self._executor.shutdown(wait=False)
         self._close_idle()
 
-    async def _run_in_thread(
-        self, executor: ThreadPoolExecutor, read: Read[T], snapshot: sqlite3.Connection | None
-    ) -> T:
+    async def _run_in_thread(self, read: Read[T], snapshot: sqlite3.Connection | None) -> T:
         self._check_open()
         canceled = threading.Event()
 
         def should_stop() -> bool:
             return canceled.is_set() or self._is_closed
 
-        job = executor.submit(
+        job = self._executor.submit(
             self._execute, read, snapshot, should_stop, _THREAD_CHECK_INSTRUCTIONS
         )
         try:

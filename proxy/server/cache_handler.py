@@ -12,8 +12,10 @@ from proxy.cache.reader import to_cache_query
 from proxy.config import NodeConfig
 from proxy.routing import consistency
 from proxy.routing.cache_status import CacheStatus
+from proxy.routing.consistency import RequestHeaders
 from proxy.routing.freshness import Freshness, is_stale
 from proxy.routing.selection import Route
+from proxy.routing.sources import requires_database
 from proxy.server.admission import CacheAdmission
 from proxy.server.call import ResponseMessages, ServerCall
 from proxy.telemetry.metrics import CacheMiss, Metrics
@@ -35,16 +37,22 @@ class CacheHandler:
         """The current state of the cache."""
         return self._cache.status
 
-    def prepare(self, call: ServerCall) -> bool:
-        """Set `call.cache_query`, and return whether the cache supports the request."""
-        call.cache_query = to_cache_query(call.decode_request())
-        return call.cache_query is not None
+    def prepare(self, call: ServerCall, headers: RequestHeaders) -> None:
+        """Set `call.cache_query` if the cache can serve the call, and count a miss otherwise."""
+        if requires_database(headers):
+            self._metrics.cache_miss(CacheMiss.CONSISTENCY)
+        elif self._cache.reader is None:
+            self._metrics.cache_miss(CacheMiss.UNAVAILABLE)
+        else:
+            call.cache_query = to_cache_query(call.decode_request())
+            if call.cache_query is None:
+                self._metrics.cache_miss(CacheMiss.UNSUPPORTED)
 
     async def handle(self, call: ServerCall) -> ResponseMessages:
         """Yield the response messages for a call that `prepare` has accepted."""
         await self._admission.admit(call.method)
         call.is_blocking_others = self._admission.has_waiters
-        freshness = self.status.freshness
+        freshness = self._cache.freshness
         is_hit = True
         try:
             reader = self._cache.reader
@@ -66,7 +74,7 @@ class CacheHandler:
                 self._metrics.cache_hit()
             # Sync may have committed just before the snapshot was taken. That usually makes the
             # data newer, but after a failover it can make it older.
-            call.set_origin(self._config, _older(freshness, self.status.freshness), _FROM_CACHE)
+            call.set_origin(self._config, _older(freshness, self._cache.freshness), _FROM_CACHE)
 
 
 def _older(first: Freshness | None, second: Freshness | None) -> Freshness | None:

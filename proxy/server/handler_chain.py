@@ -16,7 +16,7 @@ from proxy.routing.backends import BackendStatus
 from proxy.routing.cache_status import CacheStatus
 from proxy.routing.node_state import NodeState
 from proxy.routing.selection import Route, is_newer
-from proxy.routing.sources import ReadSource, SourceConditions, order_sources, requires_database
+from proxy.routing.sources import ReadSource, SourceConditions, order_sources
 from proxy.server.cache_handler import CacheHandler
 from proxy.server.call import QUICKWIT_TIMEOUT_SECONDS, CallHandler, ResponseMessages, ServerCall
 from proxy.server.database_handler import DatabaseHandler
@@ -84,17 +84,8 @@ class HandlerChain:
     def _select_sources(self, call: ServerCall) -> list[ReadSource]:
         """Return the sources to try, and count a miss if the cache is not among them."""
         headers = consistency.read_headers(call.method, call.metadata)
-        miss = None
         if self._cache is not None and call.method.is_stale_tolerant:
-            if requires_database(headers):
-                miss = CacheMiss.CONSISTENCY
-            elif not self._cache.status.is_available:
-                miss = CacheMiss.UNAVAILABLE
-            elif not self._cache.prepare(call):
-                miss = CacheMiss.UNSUPPORTED
-        if miss is not None:
-            self._metrics.cache_miss(miss)
-
+            self._cache.prepare(call, headers)
         conditions = self._conditions(call)
         sources = order_sources(call.method, headers, conditions, is_forwarded=call.is_forwarded)
         if conditions.cache is not None and ReadSource.CACHE not in sources:
