@@ -1,7 +1,7 @@
--- Create the table of indexes and the functions that keep its time of last change.
+-- Create the `indexes` table and the functions that maintain its update timestamp.
 
--- Databases of Quickwit before 0.4 kept their history in a table of the Diesel library. Such a
--- database can be taken over only from the last of those versions; an older one is refused.
+-- Before 0.4, Quickwit tracked migrations with the Diesel library. Such a database can be upgraded
+-- only from the last Diesel migration. Older ones are rejected.
 DO $takeover$
 DECLARE
     is_latest boolean;
@@ -26,7 +26,7 @@ CREATE TABLE IF NOT EXISTS indexes (
     update_timestamp    timestamp   NOT NULL DEFAULT (CURRENT_TIMESTAMP AT TIME ZONE 'UTC')
 );
 
--- An update that does not itself set `update_timestamp` sets it to the time of the transaction.
+-- Set `update_timestamp` to the transaction time, unless the UPDATE sets it explicitly.
 CREATE OR REPLACE FUNCTION quickwit_set_update_timestamp() RETURNS trigger
 LANGUAGE plpgsql AS $body$
 BEGIN
@@ -39,7 +39,7 @@ BEGIN
 END
 $body$;
 
--- The parameter keeps its name: PostgreSQL refuses to replace a function under another one.
+-- Keep the parameter name: CREATE OR REPLACE FUNCTION cannot rename a parameter.
 CREATE OR REPLACE FUNCTION quickwit_manage_update_timestamp(_tbl regclass) RETURNS void
 LANGUAGE plpgsql AS $body$
 BEGIN
@@ -52,7 +52,7 @@ BEGIN
 END
 $body$;
 
--- For a trigger on `splits`: a change of a split counts as a change of its index.
+-- Trigger function that updates an index's timestamp when one of its splits changes.
 CREATE OR REPLACE FUNCTION set_index_update_timestamp_for_split() RETURNS trigger
 LANGUAGE plpgsql AS $body$
 BEGIN

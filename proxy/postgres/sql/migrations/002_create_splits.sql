@@ -1,4 +1,4 @@
--- Create the table of splits; a change of a split touches its index.
+-- Create the `splits` table, with a trigger that updates the timestamp of the parent index.
 
 CREATE TABLE IF NOT EXISTS splits (
     split_id            varchar(50) PRIMARY KEY,

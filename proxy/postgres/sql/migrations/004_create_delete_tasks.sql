@@ -1,4 +1,4 @@
--- Create the table of delete tasks, numbered by their opstamp.
+-- Create the `delete_tasks` table, keyed by opstamp.
 
 CREATE TABLE IF NOT EXISTS delete_tasks (
     create_timestamp  timestamp   NOT NULL DEFAULT (CURRENT_TIMESTAMP AT TIME ZONE 'UTC'),

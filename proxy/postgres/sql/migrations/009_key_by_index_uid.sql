@@ -1,4 +1,4 @@
--- Key indexes and what belongs to them by index UID; an index keeps its ID as its first UID.
+-- Key indexes and their dependent rows by index UID. Existing indexes use their ID as their UID.
 
 ALTER TABLE indexes RENAME COLUMN index_id TO index_uid;
 ALTER TABLE indexes ADD COLUMN index_id varchar(50) NOT NULL DEFAULT '';

@@ -1,4 +1,4 @@
--- Make room for index IDs of 255 characters, and for the UIDs that contain them.
+-- Widen the ID and UID columns to allow index IDs of 255 characters.
 
 ALTER TABLE indexes
     ALTER COLUMN index_uid TYPE varchar(282),

@@ -1,4 +1,4 @@
--- Record when a split stops being a candidate for merges; the epoch means that it already has.
+-- Record when a split stops being eligible for merges. The epoch means that it is already mature.
 
--- The default is a time with zone: as for every statement here, the session must run in UTC.
+-- The default has a time zone, so the session must use UTC, as for all of our statements.
 ALTER TABLE splits ADD COLUMN maturity_timestamp timestamp DEFAULT to_timestamp(0);

@@ -1,4 +1,4 @@
--- Create the table of shards and the type of their state.
+-- Create the `shards` table and the enum type for shard states.
 
 CREATE TYPE shard_state AS ENUM ('unspecified', 'open', 'unavailable', 'closed');
 

@@ -1,4 +1,4 @@
--- Turn shard IDs into text, give new shards a state and position, and delete them with their index.
+-- Convert shard IDs to text, add defaults for state and position, and cascade index deletion.
 
 ALTER TABLE shards DROP CONSTRAINT shards_index_uid_fkey;
 ALTER TABLE shards

@@ -1,4 +1,4 @@
--- Create the table of index templates.
+-- Create the `index_templates` table.
 
 CREATE TABLE IF NOT EXISTS index_templates (
     template_id                varchar(255)   PRIMARY KEY,

@@ -1,3 +1,3 @@
--- Find the splits of an index without reading the whole table.
+-- Index splits by index UID.
 
 CREATE INDEX IF NOT EXISTS splits_index_uid_idx ON splits USING hash (index_uid);

@@ -1,3 +1,3 @@
--- Drop an index on shards that their primary key makes superfluous.
+-- Drop an index on shards that is redundant with the primary key.
 
 DROP INDEX IF EXISTS shards_index_uid_idx;

@@ -1,4 +1,4 @@
--- Copy the node that made a split from its metadata into a column, and find splits by it.
+-- Copy each split's node ID from its metadata into an indexed column.
 
 ALTER TABLE splits ADD COLUMN node_id varchar(253);
 

@@ -1,4 +1,4 @@
--- Record the doc mapping a shard was opened with; for the shards there are, the nil ULID.
+-- Record the doc mapping that a shard was opened with. Existing shards get the nil ULID.
 
 ALTER TABLE shards ADD COLUMN IF NOT EXISTS doc_mapping_uid varchar(26);
 

@@ -1,4 +1,4 @@
--- Record when a shard was last changed; a fixed date stands for the time before this was known.
+-- Record when a shard was last updated. Existing shards get a fixed placeholder date.
 
 ALTER TABLE shards
     ADD COLUMN IF NOT EXISTS update_timestamp timestamp NOT NULL

@@ -1,4 +1,4 @@
--- Let split IDs be unique per index only; the new key also serves to find an index's splits.
+-- Make split IDs unique per index. The new primary key also supports lookups by index UID.
 
 ALTER TABLE splits
     DROP CONSTRAINT splits_pkey,

@@ -1,4 +1,4 @@
--- Create a table for single values of the cluster, such as its identity.
+-- Create a key-value table for cluster-wide values, such as the cluster identity.
 
 CREATE TABLE IF NOT EXISTS kv (
     key   varchar(50) PRIMARY KEY,

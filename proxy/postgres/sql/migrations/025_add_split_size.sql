@@ -1,4 +1,4 @@
--- Derive the size of a split from its metadata, and sum it up per index and state from an index.
+-- Add a generated column for split size, and a covering index for totals by index UID and state.
 
 ALTER TABLE splits
     ADD COLUMN IF NOT EXISTS split_size_bytes bigint NOT NULL

@@ -1,4 +1,4 @@
--- Create the table of metrics splits (Parquet files), searchable by time, metric and common tags.
+-- Create the `metrics_splits` table (Parquet files), searchable by time, metric and common tags.
 
 CREATE TABLE IF NOT EXISTS metrics_splits (
     split_id                  varchar(50)  PRIMARY KEY,
@@ -8,7 +8,7 @@ CREATE TABLE IF NOT EXISTS metrics_splits (
     time_range_start          bigint       NOT NULL,
     time_range_end            bigint       NOT NULL,
     metric_names              text[]       NOT NULL,
-    -- NULL: no row of the split has the tag.
+    -- NULL means that no row in the split has the tag.
     tag_service               text[],
     tag_env                   text[],
     tag_datacenter            text[],

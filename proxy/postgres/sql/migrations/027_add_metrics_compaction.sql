@@ -1,4 +1,4 @@
--- Add to metrics splits what their compaction plans with, and stamp them when they are published.
+-- Add compaction metadata to metrics splits, and record when they are published.
 
 ALTER TABLE metrics_splits
     ADD COLUMN IF NOT EXISTS window_start bigint,

@@ -1,4 +1,4 @@
--- Create the table of sketch splits (Parquet files with DDSketch data), built like metrics splits.
+-- Create the `sketch_splits` table (Parquet files with DDSketch data), modeled on `metrics_splits`.
 
 CREATE TABLE IF NOT EXISTS sketch_splits (
     split_id                  varchar(50)  PRIMARY KEY,
@@ -8,7 +8,7 @@ CREATE TABLE IF NOT EXISTS sketch_splits (
     time_range_start          bigint       NOT NULL,
     time_range_end            bigint       NOT NULL,
     metric_names              text[]       NOT NULL,
-    -- NULL: no row of the split has the tag.
+    -- NULL means that no row in the split has the tag.
     tag_service               text[],
     tag_env                   text[],
     tag_datacenter            text[],

@@ -1,4 +1,4 @@
--- Find the splits still to be merged, soonest mature first, without blocking writers meanwhile.
+-- Index splits by maturity timestamp for merge planning, without blocking writers.
 
 -- One statement, because a concurrent build cannot run inside a transaction.
 CREATE INDEX CONCURRENTLY IF NOT EXISTS splits_maturity_timestamp_idx
