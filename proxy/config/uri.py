@@ -227,6 +227,7 @@ def _parse_query(query: str) -> tuple[dict[str, str], list[str]]:
             warnings.append(f"query parameter number {number} is ignored")
         else:
             warnings.append(f"query parameter `{name}` is ignored")
+            follows_secret = "password" in name.lower()
     return {name: value for name, value in parameters.items() if value}, warnings
 
 
@@ -238,8 +239,11 @@ def _reject_misplaced_password(parameters: dict[str, str]) -> None:
                 f"`{name}` contains another parameter: start the parameters with `?`, and "
                 "separate them with `&`"
             )
-    if ":" in parameters["user"] and not parameters["password"]:
-        raise ConfigError("the `:` between the user and the password must not be percent-encoded")
+    if ":" in parameters["user"]:
+        raise ConfigError(
+            "the user contains `:`. Do not percent-encode the `:` before the password, or set "
+            "PGUSER if it is part of the name"
+        )
     if "@" in parameters["host"] and not parameters["host"].startswith("/"):
         raise ConfigError("the `@` before the host must not be percent-encoded")
 

@@ -107,6 +107,9 @@ class SchemaHealth:
         if any(table["name"] in required and not table["can_read"] for table in denied):
             code = ProblemCode.PRIVILEGES_MISSING
         if await connection.fetchval(read_query("proxy.postgres", "health/role_is_dropped")):
+            # Sessions remain tied to the old role even if one with the same name is created.
+            for orphaned in self._database.connector.open_connections:
+                orphaned.terminate()
             return Problem(code, "the node's database role was dropped: recreate it and its grants")
         if denied[0]["can_use_schema"]:
             tables = ", ".join(f"{table['schema']}.{table['name']}" for table in denied)

@@ -34,6 +34,8 @@ from proxy.routing.replication import PrimaryHistory, ReplicationReport, WalHist
 HEARTBEAT_EXPIRY_SECONDS: Final = 120.0
 # On the database that it is written to, a heartbeat cannot be delayed, so it expires sooner.
 LOCAL_HEARTBEAT_EXPIRY_SECONDS: Final = 10.0
+# How long a report from a primary node vouches for the database.
+CONFIRMATION_TTL_SECONDS: Final = 10.0
 # How long an observed clock skew is assumed to persist.
 CLOCK_SKEW_WINDOW_SECONDS: Final = 600.0
 CLOCK_SKEW_WARNING_SECONDS: Final = 5.0
@@ -164,7 +166,8 @@ class LagEstimator:
         if primary.is_on_other_timeline(report) and not position.in_recovery:
             # A standby is given time to follow the new timeline. Until then, its lag is unknown.
             return LagEstimate(None, _OTHER_TIMELINE)
-        if primary.is_current(sample.requested_at) and primary.replayed_lsn(report) is not None:
+        is_primary_reporting = primary.is_current(sample.requested_at, CONFIRMATION_TTL_SECONDS)
+        if is_primary_reporting and primary.replayed_lsn(report) is not None:
             return LagEstimate(primary.freshness(report))
         if local.problem is not None and local.problem.code is ProblemCode.DATABASE_DIVERGED:
             return local

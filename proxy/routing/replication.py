@@ -157,10 +157,10 @@ class PrimaryHistory:
         """Return whether a database is known to be neither the primary nor one of its standbys."""
         return bool(report.identity and self.identity) and report.identity != self.identity
 
-    def is_current(self, now: float) -> bool:
-        """Return whether a primary node has reported a position recently."""
+    def is_current(self, now: float, max_age: float = PRIMARY_TIMEOUT_SECONDS) -> bool:
+        """Return whether a primary node has reported a position in the last `max_age` seconds."""
         samples = self.wal.samples
-        return bool(samples) and now - samples[-1].last_seen_at < PRIMARY_TIMEOUT_SECONDS
+        return bool(samples) and now - samples[-1].last_seen_at < max_age
 
     def is_on_other_timeline(self, report: ReplicationReport) -> bool:
         """Return whether a promotion has separated a database from the current primary."""
