@@ -24,7 +24,7 @@ import hypothesis
 import pytest
 
 from tests.support.metastore import empty_tables
-from tests.support.pairs import ConfiguredPair
+from tests.support.pairs import ConfiguredPair, QuickPair
 from tests.support.postgres import (
     Credentials,
     Scratch,
@@ -167,3 +167,17 @@ async def clean(
     """The shared database, every table of it empty at the start of the test."""
     await empty_tables(shared_connection)
     return shared_scratch
+
+
+@pytest.fixture(scope="module")
+async def module_pair() -> AsyncIterator[PostgresPair]:
+    """A pair shared within a module. Tests may stop or freeze it, but must restore it."""
+    async with QuickPair() as pair:
+        yield pair
+
+
+@pytest.fixture
+async def own_pair() -> AsyncIterator[PostgresPair]:
+    """A private pair that the test may promote or destroy."""
+    async with QuickPair() as pair:
+        yield pair

@@ -55,7 +55,7 @@ def test_rendered_values_round_trip(number: int) -> None:
             "postgresql://u:quickwit@h/quickwit quickwit",
             f"postgresql://u:{REDACTED}@h/quickwit quickwit",
         ),
-        ("to pg://u:p@ss/x@h:1/d?a=b, then", f"to pg://u:{REDACTED}@h:1/d?a=b, then"),
+        ("to pg://u:p@ss/x@h:1/d?user=b, then", f"to pg://u:{REDACTED}@h:1/d?user=b, then"),
         ("a://u:p@h,b://v:q@i", f"a://u:{REDACTED}@h,b://v:{REDACTED}@i"),
         ("pg://h/d?password=p&user=u", f"pg://h/d?password={REDACTED}&user=u"),
         ("http://host:7280/path at 10:30", "http://host:7280/path at 10:30"),

@@ -1,4 +1,4 @@
-"""The schema of a database as its catalog tells it, in the form of `schema.json`."""
+"""Reads a database's schema from its catalog, in the format of `schema.json`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _QUERIES = {
             AND i.indisvalid AND i.indisready
         ORDER BY 1, 2
     """,
-    # PostgreSQL 18 lists NOT NULL here too; the file has it with the columns.
+    # PostgreSQL 18 also lists NOT NULL constraints here, but `schema.json` has them per column.
     "constraints": """
         SELECT conrelid::regclass::text AS table, conname AS name,
             pg_get_constraintdef(oid) AS definition
@@ -68,13 +68,13 @@ _COLUMNS = """
 
 
 async def read_catalog(connection: asyncpg.Connection[asyncpg.Record]) -> dict[str, Any]:
-    """Return the sections of `schema.json` as a database has them."""
-    found: dict[str, Any] = {
+    """Return the database's value for each section of `schema.json`."""
+    catalog: dict[str, Any] = {
         name: [dict(row) for row in await connection.fetch(sql)] for name, sql in _QUERIES.items()
     }
-    found["functions"] = [row[0] for row in await connection.fetch(_FUNCTIONS)]
+    catalog["functions"] = [row[0] for row in await connection.fetch(_FUNCTIONS)]
     tables: dict[str, list[Any]] = {}
     for row in await connection.fetch(_COLUMNS):
         column = dict(row)
         tables.setdefault(column.pop("table"), []).append(column)
-    return {**found, "tables": tables}
+    return {**catalog, "tables": tables}

@@ -26,10 +26,12 @@ PACKAGES = ("pgbouncer", "libc-ares2")
 async def pgbouncer(
     *uris: str, pool_size: int, ignored: str = ""
 ) -> AsyncIterator[tuple[str, ...]]:
-    """Run a pooler with `pool_size` connections for each URI; yield the URIs that lead through it.
+    """Run PgBouncer and yield a pooled URI for each database. Skip the test if it is unavailable.
 
-    `ignored` names start-up settings that it takes and does not pass on. All are of one user. Skips
-    the test where PgBouncer cannot be had.
+    Args:
+        *uris: The databases, all with the same user.
+        pool_size: Server connections per database.
+        ignored: The value of `ignore_startup_parameters`.
     """
     program = await asyncio.to_thread(_find_program)
     directory = Path(tempfile.mkdtemp(prefix="metastore-proxy-pgbouncer-"))
@@ -55,7 +57,7 @@ def _start(
     pool_size: int,
     ignored: str,
 ) -> subprocess.Popen[bytes]:
-    # As root it becomes another user.
+    # When started as root, PgBouncer switches to an unprivileged user.
     directory.chmod(0o755)
     users = directory / "users"
     users.write_text(f'"{targets[0].username}" "{targets[0].password}"\n')
@@ -90,8 +92,8 @@ def _start(
 
 
 def _find_program() -> str:
-    if found := shutil.which("pgbouncer"):
-        return found
+    if installed := shutil.which("pgbouncer"):
+        return installed
     program = CACHE / "usr" / "sbin" / "pgbouncer"
     if not program.exists():
         CACHE.parent.mkdir(parents=True, exist_ok=True)
@@ -103,12 +105,12 @@ def _find_program() -> str:
                 for archive in Path(directory).glob("*.deb"):
                     subprocess.run(["dpkg-deb", "-x", str(archive), str(unpacked)], check=True)
             except (OSError, subprocess.SubprocessError) as error:
-                pytest.skip(f"no pgbouncer in PATH, and none from Debian: {error}")
-            # In one step, as other processes look for the program meanwhile.
+                pytest.skip(f"pgbouncer is not on PATH and could not be downloaded: {error}")
+            # Install atomically, because other test processes may be doing the same.
             try:
                 unpacked.rename(CACHE)
             except OSError:
-                # Another one was faster.
+                # Ignore the error if another process won the race.
                 if not program.exists():
                     raise
     return str(program)

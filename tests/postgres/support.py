@@ -1,22 +1,38 @@
-"""Pools of tests, and a network between them and the database that fails as a test says."""
+"""Helpers for database tests, including a TCP proxy that injects network faults."""
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from urllib.parse import urlsplit
 
 from proxy.config import PoolSettings, parse_postgres_uri
 from proxy.postgres import Database
+from proxy.postgres.position import ServerPosition
 from tests.support.postgres import Scratch
+from tests.support.processes import PostgresServer
 
-SMALL = PoolSettings(max_connections=2, acquire_timeout=5.0)
+SMALL_POOL = PoolSettings(max_connections=2, acquire_timeout=5.0)
+PRIMARY_POSITION = ServerPosition(
+    in_recovery=False,
+    lsn=100,
+    timeline=1,
+    identity="1/5",
+    incarnation="",
+    backend_pid=1,
+    is_read_only=False,
+    clock=1000.0,
+)
+
+# The PID field of the protocol's BackendKeyData message.
+_BACKEND_KEY_PID = re.compile(rb"(?<=K\0\0\0\x0c).{4}", re.DOTALL)
 
 
 def database_at(
     uri: str,
-    settings: PoolSettings = SMALL,
+    settings: PoolSettings = SMALL_POOL,
     *,
     read_only: bool = False,
     needs_primary: bool = False,
@@ -30,12 +46,12 @@ def database_at(
 @asynccontextmanager
 async def opened(
     uri: str,
-    settings: PoolSettings = SMALL,
+    settings: PoolSettings = SMALL_POOL,
     *,
     read_only: bool = False,
     needs_primary: bool = False,
 ) -> AsyncIterator[Database]:
-    """Lend an open database."""
+    """Open a database for the duration of the context."""
     database = database_at(uri, settings, read_only=read_only, needs_primary=needs_primary)
     await database.open()
     try:
@@ -45,64 +61,109 @@ async def opened(
 
 
 async def count_sessions(scratch: Scratch, condition: str = "true") -> int:
-    """Return how many sessions of a database on the primary meet a condition."""
-    found = await scratch.pair.primary.value(
+    """Count the database's sessions on the primary that match a SQL condition."""
+    count = await scratch.pair.primary.value(
         f"SELECT count(*) FROM pg_stat_activity WHERE datname = $1 AND {condition}", scratch.name
     )
-    return int(str(found))
+    return int(str(count))
 
 
 async def has_no_sessions(scratch: Scratch) -> bool:
-    """Return whether nobody is connected to a database on the primary."""
+    """Return whether the database has no sessions on the primary."""
     return await count_sessions(scratch) == 0
 
 
-class Network:
-    """A TCP proxy in front of PostgreSQL servers; each new connection goes to the next target.
+async def terminate_sessions(scratch: Scratch, condition: str = "true") -> int:
+    """Terminate the database's sessions on the primary that match a condition, and count them."""
+    count = await scratch.pair.primary.value(
+        "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity"
+        f" WHERE datname = $1 AND {condition}",
+        scratch.name,
+    )
+    return int(count)
 
-    `delay` is how long the network takes in each direction, in seconds.
+
+@asynccontextmanager
+async def synchronous_standbys(server: PostgresServer, names: str) -> AsyncIterator[None]:
+    """Set `synchronous_standby_names` for the duration of the context."""
+    await server.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{names}'")
+    await server.execute("SELECT pg_reload_conf()")
+    await server.wait_until(f"SELECT current_setting('synchronous_standby_names') = '{names}'")
+    try:
+        yield
+    finally:
+        await server.execute("ALTER SYSTEM RESET synchronous_standby_names")
+        await server.execute("SELECT pg_reload_conf()")
+
+
+@asynccontextmanager
+async def unresponsive_server() -> AsyncIterator[tuple[str, int]]:
+    """Yield the address of a server that accepts connections but never responds."""
+
+    async def discard_input(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read()
+        writer.close()
+
+    async with await asyncio.start_server(discard_input, "127.0.0.1", 0) as server:
+        yield server.sockets[0].getsockname()
+
+
+class Network:
+    """A TCP proxy that distributes connections across PostgreSQL servers in round-robin order.
+
+    Args:
+        *uris: The servers.
+        delay: One-way latency in seconds.
+        rewrites_pid: Whether to replace the backend PID at login, as some cloud proxies do.
     """
 
-    def __init__(self, *uris: str, delay: float = 0.0) -> None:
+    def __init__(self, *uris: str, delay: float = 0.0, rewrites_pid: bool = False) -> None:
         self.uri = ""
         self._delay = delay
+        self._rewrites_pid = rewrites_pid
         self.targets = [self.target(uri) for uri in uris]
         self._template = uris[0]
         self._connections = 0
-        # While it is clear, no byte of the connections that exist passes, and nobody is told.
-        self._passes = asyncio.Event()
-        self._passes.set()
+        # Shared by the current connections. Once it is cleared, their traffic is discarded.
+        self._is_forwarding = asyncio.Event()
+        self._is_forwarding.set()
 
     @staticmethod
     def target(uri: str) -> tuple[str, int]:
-        """Return where the server of a URI listens."""
+        """Return the host and port of a URI."""
         parts = urlsplit(uri)
         return str(parts.hostname), int(parts.port or 5432)
 
     def drop_connections(self) -> None:
-        """Forget the connections that exist without a word, as a NAT does."""
-        self._passes.clear()
-        self._passes = asyncio.Event()
-        self._passes.set()
+        """Blackhole the existing connections, like a NAT gateway that has lost its state."""
+        self._is_forwarding.clear()
+        self._is_forwarding = asyncio.Event()
+        self._is_forwarding.set()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         host, port = self.targets[self._connections % len(self.targets)]
         self._connections += 1
-        passes = self._passes
+        is_forwarding = self._is_forwarding
         with suppress(OSError, asyncio.CancelledError):
-            inner_reader, inner_writer = await asyncio.open_connection(host, port)
+            server_reader, server_writer = await asyncio.open_connection(host, port)
             await asyncio.gather(
-                self._carry(reader, inner_writer, passes), self._carry(inner_reader, writer, passes)
+                self._relay(reader, server_writer, is_forwarding),
+                self._relay(server_reader, writer, is_forwarding),
             )
         writer.close()
 
-    async def _carry(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, passes: asyncio.Event
+    async def _relay(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        is_forwarding: asyncio.Event,
     ) -> None:
         try:
             while data := await reader.read(65536):
                 await asyncio.sleep(self._delay)
-                if passes.is_set():
+                if self._rewrites_pid:
+                    data = _BACKEND_KEY_PID.sub(b"\0\0\0\1", data)
+                if is_forwarding.is_set():
                     writer.write(data)
                     await writer.drain()
         finally:
@@ -110,7 +171,7 @@ class Network:
 
     @asynccontextmanager
     async def run(self) -> AsyncIterator[Network]:
-        """Carry connections until the end."""
+        """Run the proxy for the duration of the context."""
         server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
         self.uri = self._template.replace(f":{urlsplit(self._template).port}/", f":{port}/")

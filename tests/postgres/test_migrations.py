@@ -1,4 +1,4 @@
-"""Migrations: the schema that they leave, several nodes at once, failures, and the check."""
+"""Migrations: the resulting schema, concurrency, failures and validation."""
 
 from __future__ import annotations
 
@@ -11,26 +11,33 @@ import pytest
 
 from proxy import errors
 from proxy.postgres import migrations
-from proxy.postgres.migrations import DeferredOutcome, Migration, State, known_migrations
+from proxy.postgres.migrations import DeferredOutcome, MigrationProgress
+from proxy.postgres.schema import (
+    SYNC_INDEXES,
+    Migration,
+    MigrationState,
+    inspect_schema,
+    known_migrations,
+)
 from tests.postgres.catalog import EXPECTED, SECTIONS, read_catalog
-from tests.postgres.support import Network, count_sessions, database_at, has_no_sessions, opened
+from tests.postgres.support import Network, count_sessions, database_at, has_no_sessions
 from tests.support.postgres import Credentials, Scratch
 from tests.support.waiting import until
 
 REQUIRED = known_migrations(deferred=False)
 VERSIONS = "SELECT array_agg(version::int ORDER BY version) FROM _sqlx_migrations"
-REMEDY = "run `metastore-proxy migrate` or start a metastore node on the primary"
+MIGRATE_HINT = "run `metastore-proxy migrate` or start a metastore node on the primary"
 INDEX = "splits_maturity_timestamp_idx"
 INDEX_IS_VALID = f"SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass('{INDEX}')"
 
 
 def _migration(sql: str, version: int = 1) -> Migration:
-    return Migration(version, "mine", b"\x01" * 48, is_deferred=False, sql=sql)
+    return Migration(version, "custom", b"\x01" * 48, is_deferred=False, sql=sql)
 
 
 @pytest.fixture
 async def required_database(migrated_database: Scratch) -> Scratch:
-    """A database with the required migrations alone."""
+    """A database without the deferred migration."""
     await migrated_database.execute(
         f"DROP INDEX {INDEX}; DELETE FROM _sqlx_migrations WHERE version = 29"
     )
@@ -46,60 +53,56 @@ async def _session(scratch: Scratch) -> AsyncIterator[asyncpg.Connection[asyncpg
         await connection.close()
 
 
-class TestApplying:
-    @pytest.mark.parametrize("stop", [0, 1, 9, 18, 24, 27])
-    async def test_a_database_at_any_version_gets_quickwits_schema(
-        self, fresh_database: Scratch, stop: int
+class TestApply:
+    @pytest.mark.parametrize("version", [0, 1, 9, 18, 24, 27])
+    async def test_upgrade_from_any_version_produces_quickwits_schema(
+        self, fresh_database: Scratch, version: int
     ) -> None:
         database = database_at(fresh_database.primary_uri)
-        first = await migrations.apply(database, migrations=REQUIRED[:stop])
+        first = await migrations.apply(database, migrations=REQUIRED[:version])
         rest = await migrations.apply(database, from_0_8=True)
-        assert (first, rest) == (REQUIRED[:stop], REQUIRED[stop:])
+        assert (first, rest) == (REQUIRED[:version], REQUIRED[version:])
         assert await migrations.apply_deferred(database) is DeferredOutcome.APPLIED
         assert database.stats().open == 0
         async with _session(fresh_database) as connection:
-            found = await read_catalog(connection)
+            catalog = await read_catalog(connection)
             assert await connection.fetchval("SELECT min(execution_time) FROM _sqlx_migrations") > 0
-        ours = [one for one in found["indexes"] if one["name"] == migrations.CHANGES_INDEX]
-        assert len(ours) == 1
-        found["indexes"].remove(ours[0])
+        for name in SYNC_INDEXES:
+            (sync_index,) = [index for index in catalog["indexes"] if index["name"] == name]
+            catalog["indexes"].remove(sync_index)
         for section in SECTIONS:
-            assert found[section] == EXPECTED[section]
+            assert catalog[section] == EXPECTED[section]
 
-    async def test_a_migrated_database_needs_no_right_to_write(
+    async def test_up_to_date_database_needs_no_write_privilege(
         self, migrated_database: Scratch, readonly_user: Credentials
     ) -> None:
         database = database_at(migrated_database.uris_as(readonly_user)[0])
         assert await migrations.apply(database) == ()
 
-    async def test_a_missing_version_below_others_is_applied(
-        self, migrated_database: Scratch
-    ) -> None:
+    async def test_gap_in_recorded_versions_is_filled(self, migrated_database: Scratch) -> None:
         await migrated_database.execute(
             """
             DROP TABLE kv;
             DELETE FROM _sqlx_migrations WHERE version = 24;
-            INSERT INTO _sqlx_migrations VALUES (30, 'of-a-newer-one', now(), true, '\\x00', 1);
+            INSERT INTO _sqlx_migrations VALUES (30, 'newer-release', now(), true, '\\x00', 1);
             """
         )
         applied = await migrations.apply(database_at(migrated_database.primary_uri))
-        assert [each.version for each in applied] == [24]
+        assert [migration.version for migration in applied] == [24]
 
-    async def test_a_failure_leaves_nothing_behind(self, fresh_database: Scratch) -> None:
-        steps = [_migration("CREATE TABLE one ()"), _migration("SELECT 1 / 0", version=2)]
+    async def test_failure_rolls_back_all_migrations(self, fresh_database: Scratch) -> None:
+        steps = [_migration("CREATE TABLE example ()"), _migration("SELECT 1 / 0", version=2)]
         database = database_at(fresh_database.primary_uri)
         with pytest.raises(errors.Internal) as caught:
             await migrations.apply(database, migrations=steps)
         assert caught.value.message == "failed to run PostgreSQL migrations"
-        assert caught.value.cause == "migration 2 (mine) failed: division by zero"
-        assert await fresh_database.value("SELECT to_regclass('one')::text") is None
+        assert caught.value.cause == "migration 2 (custom) failed: division by zero"
+        assert await fresh_database.value("SELECT to_regclass('example')::text") is None
         assert await migrations.apply(database) == REQUIRED
 
-    async def test_a_cancelled_migration_leaves_nothing_behind(
-        self, fresh_database: Scratch
-    ) -> None:
+    async def test_cancellation_rolls_back_all_migrations(self, fresh_database: Scratch) -> None:
         database = database_at(fresh_database.primary_uri)
-        slow = _migration("CREATE TABLE one (); SELECT pg_sleep(600)")
+        slow = _migration("CREATE TABLE example (); SELECT pg_sleep(600)")
         task = asyncio.create_task(migrations.apply(database, migrations=[slow]))
         await until(lambda: count_sessions(fresh_database, "wait_event = 'PgSleep'"))
         task.cancel()
@@ -107,10 +110,12 @@ class TestApplying:
             await task
         assert await migrations.apply(database) == REQUIRED
 
-    async def test_a_lost_connection_is_no_failed_migration(self, fresh_database: Scratch) -> None:
-        dying = _migration("SELECT pg_terminate_backend(pg_backend_pid())")
-        with pytest.raises(errors.Connection, match=r"migration 1 \(mine\) failed"):
-            await migrations.apply(database_at(fresh_database.primary_uri), migrations=[dying])
+    async def test_lost_connection_is_a_connection_error(self, fresh_database: Scratch) -> None:
+        disconnecting = _migration("SELECT pg_terminate_backend(pg_backend_pid())")
+        with pytest.raises(errors.Connection, match=r"migration 1 \(custom\) failed"):
+            await migrations.apply(
+                database_at(fresh_database.primary_uri), migrations=[disconnecting]
+            )
 
     @pytest.mark.parametrize(
         ("change", "cause"),
@@ -122,7 +127,7 @@ class TestApplying:
             ),
         ],
     )
-    async def test_a_wrong_record_is_refused_before_anything_is_applied(
+    async def test_conflicting_record_is_rejected_before_any_change(
         self, migrated_database: Scratch, change: str, cause: str
     ) -> None:
         await migrated_database.execute(
@@ -132,7 +137,7 @@ class TestApplying:
         with pytest.raises(errors.Internal, match=cause):
             await migrations.apply(database_at(migrated_database.primary_uri))
 
-    async def test_a_standby_and_a_read_only_session_are_refused(
+    async def test_standby_and_read_only_session_are_rejected(
         self, fresh_database: Scratch
     ) -> None:
         standby = database_at(fresh_database.standby_uri)
@@ -142,9 +147,7 @@ class TestApplying:
         with pytest.raises(errors.Internal, match="unset `QW_POSTGRES_READ_ONLY`"):
             await migrations.apply(read_only)
 
-    async def test_a_user_who_may_not_create_tables_is_told_the_grant(
-        self, fresh_database: Scratch
-    ) -> None:
+    async def test_missing_create_privilege_suggests_a_grant(self, fresh_database: Scratch) -> None:
         await fresh_database.execute("CREATE ROLE no_creator LOGIN PASSWORD 'secret'")
         uri = fresh_database.pair.primary_uri(
             fresh_database.name, user="no_creator", password="secret"
@@ -159,12 +162,12 @@ class TestApplying:
             await fresh_database.execute("DROP ROLE no_creator")
 
 
-class TestSeveralNodes:
+class TestConcurrentNodes:
     @pytest.mark.parametrize(("name", "key"), [("quickwit-metastore", 4209402429826479886)])
-    def test_the_lock_is_the_one_of_quickwit(self, name: str, key: int) -> None:
+    def test_lock_key_matches_quickwits(self, name: str, key: int) -> None:
         assert migrations.lock_key(name) == key
 
-    async def test_nodes_that_start_at_once_migrate_once(self, fresh_database: Scratch) -> None:
+    async def test_concurrent_nodes_migrate_once(self, fresh_database: Scratch) -> None:
         databases = [database_at(fresh_database.primary_uri) for _ in range(4)]
         applied = await asyncio.gather(*map(migrations.apply, databases))
         assert sorted(map(len, applied)) == [0, 0, 0, 28]
@@ -173,19 +176,17 @@ class TestSeveralNodes:
         assert DeferredOutcome.FAILED not in outcomes
         assert await fresh_database.value(VERSIONS) == list(range(1, 30))
 
-    async def test_a_node_of_quickwit_is_waited_for_beyond_the_timeouts_of_the_role(
+    async def test_wait_for_quickwits_lock_ignores_configured_timeouts(
         self, fresh_database: Scratch
     ) -> None:
         await fresh_database.execute(
             f"ALTER DATABASE {fresh_database.name} SET statement_timeout = '1s';"
             f"ALTER DATABASE {fresh_database.name} SET lock_timeout = '200ms'"
         )
-        database, key = (
-            database_at(fresh_database.primary_uri),
-            migrations.lock_key(fresh_database.name),
-        )
+        database = database_at(fresh_database.primary_uri)
+        key = migrations.lock_key(fresh_database.name)
         async with _session(fresh_database) as other:
-            # As sqlx does, for the session.
+            # sqlx takes a session-level lock.
             await other.execute("SELECT pg_advisory_lock($1)", key)
             waiting = asyncio.create_task(migrations.apply(database, from_0_8=True))
             overdue = (
@@ -196,10 +197,10 @@ class TestSeveralNodes:
             await other.execute("SELECT pg_advisory_unlock($1)", key)
             assert await waiting == REQUIRED[1:]
 
-    async def test_a_wait_for_another_node_ends_when_the_network_forgets_it(
+    async def test_lock_wait_fails_if_the_connection_is_blackholed(
         self, fresh_database: Scratch, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(migrations, "LOCK_TIMEOUT", 0.5)
+        monkeypatch.setattr(migrations, "LOCK_QUERY_TIMEOUT_SECONDS", 0.5)
         async with (
             _session(fresh_database) as other,
             Network(fresh_database.primary_uri).run() as network,
@@ -214,7 +215,7 @@ class TestSeveralNodes:
 
 
 class TestDeferred:
-    async def test_an_interrupted_build_is_repaired(self, required_database: Scratch) -> None:
+    async def test_interrupted_build_is_repaired(self, required_database: Scratch) -> None:
         database = database_at(required_database.primary_uri)
         async with _writer(required_database):
             build = asyncio.create_task(migrations.apply_deferred(database))
@@ -233,9 +234,7 @@ class TestDeferred:
         assert await required_database.value(INDEX_IS_VALID) is True
         assert await migrations.apply_deferred(database) is DeferredOutcome.UP_TO_DATE
 
-    async def test_an_index_that_somebody_builds_by_hand_is_left_alone(
-        self, required_database: Scratch
-    ) -> None:
+    async def test_manual_build_is_left_alone(self, required_database: Scratch) -> None:
         sql = f"CREATE INDEX CONCURRENTLY {INDEX} ON splits (maturity_timestamp, split_id)"
         database = database_at(required_database.primary_uri)
         async with _session(required_database) as operator:
@@ -246,12 +245,26 @@ class TestDeferred:
             await build
         assert await migrations.apply_deferred(database) is DeferredOutcome.APPLIED
 
-    async def test_a_failure_is_logged(
+    async def test_progress_is_reported(self, fresh_database: Scratch) -> None:
+        database = database_at(fresh_database.primary_uri)
+        updates: list[MigrationProgress] = []
+        await migrations.apply(database, on_progress=updates.append)
+        assert updates[0] == MigrationProgress("migration 1 (create-indexes)", 0, 28)
+        assert [update.completed for update in updates] == list(range(28))
+        async with _writer(fresh_database):
+            build = asyncio.create_task(
+                migrations.apply_deferred(database, on_progress=updates.append)
+            )
+            await until(lambda: updates[-1].phase == "waiting for writers before build")
+            assert updates[-1].step == f"index {INDEX}"
+        assert await build is DeferredOutcome.APPLIED
+
+    async def test_failure_is_logged(
         self, fresh_database: Scratch, caplog: pytest.LogCaptureFixture
     ) -> None:
         database = database_at(fresh_database.primary_uri)
         assert await migrations.apply_deferred(database) is DeferredOutcome.FAILED
-        (record,) = [each for each in caplog.records if "deferred" in each.message]
+        (record,) = [record for record in caplog.records if "deferred" in record.message]
         assert 'relation "splits" does not exist' in vars(record)["error"]
 
 
@@ -267,55 +280,55 @@ async def _is_invalid(scratch: Scratch) -> bool:
     return await scratch.value(INDEX_IS_VALID) is False
 
 
-class TestChecking:
-    async def test_a_user_with_nothing_but_select_can_check_both_servers(
+class TestInspect:
+    async def test_select_privilege_suffices_on_both_servers(
         self, migrated_database: Scratch, readonly_user: Credentials
     ) -> None:
         for uri in migrated_database.uris_as(readonly_user):
-            async with opened(uri, read_only=True) as database, database.acquire() as connection:
-                states = await migrations.status(connection)
-                assert (len(states), migrations.find_problem(states)) == (29, "")
+            status = await inspect_schema(database_at(uri, read_only=True))
+            assert len(status.migrations) == 29
+            assert status.problem is None
+            assert status.index_problem is None
 
     @pytest.mark.parametrize(
         ("change", "state", "cause"),
         [
             (
                 "DELETE FROM _sqlx_migrations WHERE version = 9",
-                State.MISSING,
-                f"missing required migration 9: {REMEDY}",
+                MigrationState.MISSING,
+                f"missing required migration 9: {MIGRATE_HINT}",
             ),
             (
                 "DELETE FROM _sqlx_migrations WHERE version IN (9, 27, 28)",
-                State.MISSING,
-                f"missing required migration 9, 27, 28: {REMEDY}",
+                MigrationState.MISSING,
+                f"missing required migration 9, 27, 28: {MIGRATE_HINT}",
             ),
             (
                 "UPDATE _sqlx_migrations SET success = false WHERE version = 9",
-                State.DIRTY,
+                MigrationState.DIRTY,
                 "migration 9 is dirty (",
             ),
             (
                 "UPDATE _sqlx_migrations SET checksum = '\\xbeef' WHERE version = 9",
-                State.MISMATCH,
+                MigrationState.MISMATCH,
                 "the checksum of migration 9 (",
             ),
             (
                 "DROP TABLE _sqlx_migrations",
-                State.MISSING,
-                f"the schema was never created: {REMEDY}",
+                MigrationState.MISSING,
+                f"the schema was never created: {MIGRATE_HINT}",
             ),
         ],
     )
-    async def test_what_is_wrong_is_named(
-        self, migrated_database: Scratch, change: str, state: State, cause: str
+    async def test_schema_problem_is_described(
+        self, migrated_database: Scratch, change: str, state: MigrationState, cause: str
     ) -> None:
         await migrated_database.execute(change)
-        async with _session(migrated_database) as connection:
-            states = await migrations.status(connection)
-        assert migrations.find_problem(states).startswith(cause)
-        assert [each.state for each in states if each.version == 9] == [state]
+        status = await inspect_schema(database_at(migrated_database.primary_uri))
+        assert status.problem.detail.startswith(cause)
+        assert {migration.version: migration.state for migration in status.migrations}[9] is state
 
-    async def test_unknown_versions_and_deferred_ones_do_not_matter(
+    async def test_unknown_and_deferred_migrations_do_not_block_serving(
         self, required_database: Scratch
     ) -> None:
         await required_database.execute(
@@ -325,19 +338,20 @@ class TestChecking:
                 (999999, 'later', now(), true, '\\x00', 1)
             """
         )
-        async with _session(required_database) as connection:
-            found = await migrations.status(connection)
-        states = [each.state for each in found]
-        assert states == [State.APPLIED] * 28 + [State.MISMATCH, State.UNKNOWN]
-        assert migrations.find_problem(found) == ""
+        status = await inspect_schema(database_at(required_database.primary_uri))
+        states = [migration.state for migration in status.migrations]
+        assert states == [MigrationState.APPLIED] * 28 + [
+            MigrationState.MISMATCH,
+            MigrationState.UNKNOWN,
+        ]
+        assert status.problem is None
 
-    async def test_a_user_who_may_not_read_the_record_is_told_the_grant(
+    async def test_unreadable_migrations_table_suggests_a_grant(
         self, migrated_database: Scratch, readonly_user: Credentials
     ) -> None:
         await migrated_database.execute(
             f'REVOKE SELECT ON _sqlx_migrations FROM "{readonly_user.user}"'
         )
         uri, _ = migrated_database.uris_as(readonly_user)
-        async with opened(uri, read_only=True) as database, database.acquire() as connection:
-            with pytest.raises(errors.Internal, match="run `GRANT SELECT ON ALL TABLES IN SCHEMA"):
-                await migrations.status(connection)
+        with pytest.raises(errors.Internal, match="run `GRANT SELECT ON TABLE _sqlx_migrations"):
+            await inspect_schema(database_at(uri, read_only=True))

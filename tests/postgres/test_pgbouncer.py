@@ -1,4 +1,4 @@
-"""Databases behind a PgBouncer in transaction mode that has two servers for all callers."""
+"""Database access through PgBouncer in transaction mode."""
 
 from __future__ import annotations
 
@@ -8,19 +8,22 @@ from contextlib import aclosing
 import asyncpg
 import pytest
 
+from proxy import errors
 from proxy.config import PoolSettings, parse_postgres_uri
-from proxy.postgres import migrations
-from proxy.postgres.pool import Database, session_settings
+from proxy.postgres import Database, migrations
+from proxy.postgres.errors import translate
+from proxy.postgres.parameters import session_settings
 from proxy.roles import Role
-from tests.postgres.monitoring import lag_is, monitoring
 from tests.postgres.pgbouncer import pgbouncer
 from tests.postgres.support import database_at, opened
+from tests.replication.support import monitoring, wait_for_lag
 from tests.support.postgres import Scratch
 
 URI = parse_postgres_uri("postgresql://localhost")
-MANY = PoolSettings(max_connections=20)
-# What a caller could leave behind on a server, for the next one.
-LEFT_BEHIND = """
+STARTUP_SETTINGS = ",".join([*session_settings(URI, read_only=True), "options", "work_mem"])
+LARGE_POOL = PoolSettings(max_connections=20)
+# Session state that could leak from one client to the next.
+SESSION_STATE = """
     SELECT count(*) FROM pg_prepared_statements WHERE name <> ''
     UNION ALL SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()
     UNION ALL SELECT count(*) FROM pg_settings
@@ -31,21 +34,21 @@ LEFT_BEHIND = """
 async def test_nodes_work_through_a_pooler(fresh_database: Scratch) -> None:
     async with (
         pgbouncer(fresh_database.primary_uri, fresh_database.standby_uri, pool_size=2) as uris,
-        # It migrates the database first.
+        # The primary node also runs the migrations.
         monitoring(Role.METASTORE, uris[0]) as (database, primary),
         monitoring(Role.READ_REPLICA, uris[1]) as (_, replica),
     ):
-        await lag_is(replica, lambda lag: lag < 2)
+        await wait_for_lag(replica, lambda lag: lag < 2)
         position = await primary.read_position()
         assert position.lsn is not None
         assert await replica.wait_for_position(position.lsn, 10.0)
         assert await database.fetchval("SHOW TimeZone") == "UTC"
 
 
-async def test_many_callers_share_two_servers_and_leave_nothing_behind(
+async def test_concurrent_clients_leave_no_session_state(
     migrated_database: Scratch,
 ) -> None:
-    async def work(database: Database, number: int) -> int:
+    async def write_and_stream(database: Database, number: int) -> int:
         async with database.transaction() as connection:
             await connection.execute("INSERT INTO kv VALUES ($1, 'x')", f"key-{number}")
         rows = 0
@@ -57,15 +60,17 @@ async def test_many_callers_share_two_servers_and_leave_nothing_behind(
 
     async with (
         pgbouncer(migrated_database.primary_uri, pool_size=2) as (uri,),
-        opened(uri, MANY) as database,
+        opened(uri, LARGE_POOL) as database,
     ):
-        assert await asyncio.gather(*(work(database, n) for n in range(60))) == [25] * 60
+        assert (
+            await asyncio.gather(*(write_and_stream(database, n) for n in range(60))) == [25] * 60
+        )
         for _ in range(4):
-            assert [row[0] for row in await database.fetch(LEFT_BEHIND)] == [0, 0, 0]
+            assert [row[0] for row in await database.fetch(SESSION_STATE)] == [0, 0, 0]
     assert await migrated_database.value("SELECT count(*) FROM kv") == 60
 
 
-async def test_a_read_only_database_writes_nothing_on_a_primary(migrated_database: Scratch) -> None:
+async def test_read_only_database_rejects_writes_on_a_primary(migrated_database: Scratch) -> None:
     insert = "INSERT INTO kv VALUES ('a', 'b')"
     async with (
         pgbouncer(migrated_database.primary_uri, pool_size=2) as (uri,),
@@ -79,11 +84,11 @@ async def test_a_read_only_database_writes_nothing_on_a_primary(migrated_databas
                 await connection.execute(insert)
 
 
-async def test_migrations_through_a_pooler_and_past_it_wait_for_one_another(
+async def test_pooled_and_direct_migrations_share_one_lock(
     fresh_database: Scratch,
 ) -> None:
     async with pgbouncer(fresh_database.primary_uri, pool_size=4) as (uri,):
-        databases = [database_at(each) for each in (uri, uri, fresh_database.primary_uri)]
+        databases = [database_at(target) for target in (uri, uri, fresh_database.primary_uri)]
         applied = await asyncio.gather(*map(migrations.apply, databases))
         assert sorted(map(len, applied)) == [0, 0, 28]
         outcomes = await asyncio.gather(*map(migrations.apply_deferred, databases))
@@ -91,15 +96,24 @@ async def test_migrations_through_a_pooler_and_past_it_wait_for_one_another(
     assert await fresh_database.value("SELECT count(*) FROM _sqlx_migrations") == 29
 
 
-@pytest.mark.parametrize("ignored", ["", ",".join(session_settings(URI, read_only=True))])
-async def test_a_pooler_that_the_uri_does_not_name_is_noticed(
-    migrated_database: Scratch, ignored: str
-) -> None:
-    async with (
-        pgbouncer(migrated_database.primary_uri, pool_size=2, ignored=ignored) as (uri,),
-        opened(uri.removesuffix("?pgbouncer=true"), MANY, read_only=True) as database,
-    ):
-        calls = (database.fetchval("SELECT $1::int", number) for number in range(100))
-        assert await asyncio.gather(*calls) == [*range(100)]
-        with pytest.raises(asyncpg.ReadOnlySQLTransactionError):
-            await database.execute("INSERT INTO kv VALUES ('a', 'b')")
+@pytest.mark.parametrize("ignored", ["", STARTUP_SETTINGS], ids=["rejected", "ignored"])
+async def test_settings_are_never_dropped_silently(fresh_database: Scratch, ignored: str) -> None:
+    async with pgbouncer(fresh_database.primary_uri, pool_size=2, ignored=ignored) as (uri,):
+        undeclared = uri.removesuffix("?pgbouncer=true")
+        for database in (
+            database_at(undeclared, read_only=True),
+            database_at(f"{undeclared}?options=-cwork_mem=7MB"),
+            database_at(f"{uri}&options[work_mem]=7MB"),
+        ):
+            with pytest.raises(errors.Connection, match=r"`pgbouncer=true`.*ALTER ROLE"):
+                await database.open()
+
+
+async def test_lost_prepared_statement_suggests_the_pgbouncer_flag(fresh_database: Scratch) -> None:
+    async with opened(fresh_database.primary_uri) as database, database.acquire() as connection:
+        await connection.fetchval("SELECT 1")
+        # This has the same effect as being moved to another server session.
+        await connection.execute("DEALLOCATE ALL")
+        with pytest.raises(asyncpg.InvalidSQLStatementNameError) as caught:
+            await connection.fetchval("SELECT 1")
+    assert "add `pgbouncer=true`" in str(translate(caught.value))

@@ -1,0 +1,351 @@
+"""Session settings, transactions, pool limits and streams."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import aclosing
+
+import asyncpg
+import pytest
+
+from proxy import errors
+from proxy.config import PoolSettings
+from proxy.postgres import Database
+from proxy.postgres.errors import CONNECTION_LOST, translate
+from proxy.postgres.pool import PoolStats
+from proxy.telemetry.calls import CallRecord, current_call
+from tests.postgres.support import (
+    count_sessions,
+    database_at,
+    has_no_sessions,
+    opened,
+    terminate_sessions,
+    unresponsive_server,
+)
+from tests.support.postgres import Scratch
+from tests.support.waiting import until
+
+SINGLE_CONNECTION = PoolSettings(max_connections=1, acquire_timeout=5.0)
+IS_SLEEPING = "wait_event = 'PgSleep'"
+
+
+class TestSettings:
+    async def test_required_settings_override_uri_and_database_defaults(
+        self, fresh_database: Scratch
+    ) -> None:
+        await fresh_database.execute(
+            f"ALTER DATABASE {fresh_database.name} SET timezone = 'Asia/Tokyo';"
+            f"ALTER DATABASE {fresh_database.name} SET default_transaction_isolation = serializable"
+        )
+        uri = (
+            f"{fresh_database.primary_uri}?application_name=other"
+            "&options[DateStyle]=German&options[work_mem]=7MB"
+            "&options=-c%20default_transaction_read_only%3Doff"
+        )
+        async with opened(uri, read_only=True) as database:
+            rows = await database.fetch("SELECT name, setting FROM pg_settings")
+        actual = {row["name"]: row["setting"] for row in rows}
+        expected = {
+            "application_name": "quickwit-metastore",
+            "TimeZone": "UTC",
+            "DateStyle": "ISO, MDY",
+            "client_encoding": "UTF8",
+            "extra_float_digits": "2",
+            "default_transaction_read_only": "on",
+            "default_transaction_isolation": "read committed",
+            "idle_in_transaction_session_timeout": "60000",
+            "random_page_cost": "1.1",
+            "work_mem": str(7 * 1024),
+        }
+        assert {name: actual[name] for name in expected} == expected
+
+    async def test_read_only_database_rejects_writes_on_a_primary(
+        self, fresh_database: Scratch
+    ) -> None:
+        async with opened(fresh_database.primary_uri, read_only=True) as database:
+            with pytest.raises(asyncpg.ReadOnlySQLTransactionError):
+                await database.execute("CREATE TABLE t (n int)")
+            with pytest.raises(asyncpg.ReadOnlySQLTransactionError):
+                async with database.transaction() as connection:
+                    await connection.execute("CREATE TABLE t (n int)")
+
+
+class TestTransactions:
+    async def test_transaction_commits_on_success_and_rolls_back_on_error(
+        self, fresh_database: Scratch
+    ) -> None:
+        async def insert(database: Database, error: Exception | None) -> None:
+            async with database.transaction() as connection:
+                await connection.execute("INSERT INTO t VALUES (1)")
+                if error is not None:
+                    raise error
+
+        await fresh_database.execute("CREATE TABLE t (n int)")
+        async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
+            await insert(database, None)
+            with pytest.raises(ValueError, match="injected"):
+                await insert(database, ValueError("injected"))
+            assert await database.fetchval("SELECT count(*) FROM t") == 1
+
+    async def test_cancellation_rolls_back_and_releases_the_connection(
+        self, fresh_database: Scratch
+    ) -> None:
+        await fresh_database.execute("CREATE TABLE t (n int)")
+        async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
+
+            async def run_transaction() -> None:
+                async with database.transaction() as connection:
+                    await connection.execute("INSERT INTO t VALUES (1)")
+                    await connection.execute("SELECT pg_sleep(60)")
+
+            backend_pid = await database.fetchval("SELECT pg_backend_pid()")
+            task = asyncio.create_task(run_transaction())
+            await until(lambda: count_sessions(fresh_database, IS_SLEEPING))
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            assert await database.fetchval("SELECT count(*) FROM t") == 0
+            assert await database.fetchval("SELECT pg_backend_pid()") == backend_pid
+            assert database.stats() == PoolStats(open=1, idle=1, max=1, waiting=0)
+
+    async def test_cancellation_at_any_point_leaks_no_connection(
+        self, fresh_database: Scratch, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        settings = PoolSettings(min_connections=2, max_connections=2, acquire_timeout=5.0)
+        async with opened(fresh_database.primary_uri, settings) as database:
+
+            async def run_transaction() -> None:
+                async with database.transaction() as connection:
+                    await connection.fetchval("SELECT 1")
+
+            for delay in range(100):
+                tasks = [asyncio.create_task(run_transaction()) for _ in range(4)]
+                await asyncio.sleep(delay * 0.00008)
+                for task in tasks:
+                    task.cancel()
+                for outcome in await asyncio.gather(*tasks, return_exceptions=True):
+                    assert outcome is None or isinstance(outcome, asyncio.CancelledError)
+            async with database.acquire() as first, database.acquire() as second:
+                assert await first.fetchval("SELECT 1") == await second.fetchval("SELECT 1") == 1
+            assert database.stats() == PoolStats(open=2, idle=2, max=2, waiting=0)
+        # asyncpg reports transactions that were left open through the asyncio logger.
+        assert not [record for record in caplog.records if record.name == "asyncio"]
+
+    async def test_deferred_constraint_fails_the_commit(self, fresh_database: Scratch) -> None:
+        await fresh_database.execute(
+            "CREATE TABLE t (n int UNIQUE DEFERRABLE INITIALLY DEFERRED); INSERT INTO t VALUES (1)"
+        )
+        async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
+            with pytest.raises(asyncpg.UniqueViolationError):
+                async with database.transaction() as connection:
+                    await connection.execute("INSERT INTO t VALUES (1)")
+            assert await database.fetchval("SELECT count(*) FROM t") == 1
+
+    @pytest.mark.parametrize("error_type", [ValueError, asyncio.CancelledError])
+    async def test_broken_connection_does_not_mask_the_original_error(
+        self, fresh_database: Scratch, error_type: type[BaseException]
+    ) -> None:
+        async with opened(fresh_database.primary_uri) as database:
+
+            async def run_transaction() -> None:
+                async with database.transaction() as connection:
+                    backend_pid = connection.get_server_pid()
+                    await fresh_database.value("SELECT pg_terminate_backend($1, 5000)", backend_pid)
+                    raise error_type("injected")
+
+            with pytest.raises(error_type, match="injected"):
+                await run_transaction()
+            assert await database.fetchval("SELECT 1") == 1
+
+    async def test_lost_connection_raises_a_driver_error(self, fresh_database: Scratch) -> None:
+        async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
+            with pytest.raises(asyncpg.PostgresConnectionError):
+                await database.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+            assert await database.fetchval("SELECT 1") == 1
+
+
+class TestPoolLimits:
+    async def test_exhausted_pool_uses_quickwits_error_message(
+        self, fresh_database: Scratch
+    ) -> None:
+        settings = PoolSettings(max_connections=2, acquire_timeout=1.5)
+        async with opened(fresh_database.primary_uri, settings) as database:
+            async with database.acquire(), database.acquire():
+                with pytest.raises(errors.Db) as caught:
+                    await database.fetchval("SELECT 1")
+            assert caught.value.message == "pool timed out while waiting for an open connection"
+            assert await database.fetchval("SELECT 1") == 1
+
+    async def test_waiter_gets_the_released_connection(self, fresh_database: Scratch) -> None:
+        async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
+            async with database.acquire():
+                canceled = asyncio.create_task(database.fetchval("SELECT 5"))
+                served = asyncio.create_task(database.fetchval("SELECT 5"))
+                await until(lambda: database.stats().waiting == 2)
+                canceled.cancel()
+                await until(lambda: database.stats().waiting == 1)
+            assert await served == 5
+
+    async def test_idle_connections_above_the_minimum_are_closed(
+        self, fresh_database: Scratch
+    ) -> None:
+        settings = PoolSettings(min_connections=1, max_connections=3, idle_timeout=0.1)
+        async with opened(fresh_database.primary_uri, settings) as database:
+            async with database.acquire(), database.acquire(), database.acquire():
+                assert database.stats().open == 3
+            await until(lambda: database.stats().open == 1)
+
+    async def test_connection_is_replaced_after_its_lifetime(self, fresh_database: Scratch) -> None:
+        settings = PoolSettings(max_connections=1, max_lifetime=0.3)
+        async with opened(fresh_database.primary_uri, settings) as database:
+            backend_pid = await database.fetchval("SELECT pg_backend_pid()")
+
+            async def is_replaced() -> bool:
+                return bool(await database.fetchval("SELECT pg_backend_pid()") != backend_pid)
+
+            await until(is_replaced)
+
+    async def test_timings_are_recorded_for_the_current_call(self, fresh_database: Scratch) -> None:
+        call = CallRecord("ListSplits")
+        async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
+            async with database.acquire():
+                token = current_call.set(call)
+                waiting = asyncio.create_task(database.execute("SELECT pg_sleep(0.1)"))
+                current_call.reset(token)
+                await until(lambda: database.stats().waiting == 1)
+                await asyncio.sleep(0.05)
+            await waiting
+        assert call.pool_wait > 0.04
+        assert call.database_time > 0.09
+
+
+class TestStreams:
+    async def test_batches_come_from_one_snapshot(self, fresh_database: Scratch) -> None:
+        await fresh_database.execute("CREATE TABLE t AS SELECT generate_series(1, 10) AS n")
+        async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
+            sizes = []
+            async for batch in database.stream(
+                "SELECT n FROM t WHERE n > $1 ORDER BY n", 2, batch_rows=3
+            ):
+                sizes.append(len(batch))
+                await fresh_database.execute("DELETE FROM t")
+            assert sizes == [3, 3, 2]
+
+    async def test_connection_is_released_before_the_last_batch(
+        self, fresh_database: Scratch
+    ) -> None:
+        async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
+            async for batch in database.stream("SELECT generate_series(1, 2)", batch_rows=3):
+                assert len(batch) == 2
+                assert database.stats().idle == 1
+                assert await database.fetchval("SELECT 1") == 1
+
+    async def test_streams_leave_two_connections_for_short_reads(
+        self, fresh_database: Scratch
+    ) -> None:
+        settings = PoolSettings(min_connections=4, max_connections=4, acquire_timeout=2.0)
+        long_query = "SELECT generate_series(1, 1000)"
+        async with opened(fresh_database.primary_uri, settings) as database:
+            async with (
+                aclosing(database.stream(long_query, batch_rows=1)) as first_stream,
+                aclosing(database.stream(long_query, batch_rows=1)) as second_stream,
+                aclosing(database.stream(long_query, batch_rows=1)) as third_stream,
+            ):
+                await anext(first_stream)
+                await anext(second_stream)
+                with pytest.raises(errors.Db, match="pool timed out"):
+                    await anext(third_stream)
+                async with database.acquire() as first, database.acquire() as second:
+                    assert await first.fetchval("SELECT 1") == await second.fetchval("SELECT 1")
+            assert database.stats().idle == database.stats().open
+            async with aclosing(database.stream(long_query, batch_rows=1)) as later_stream:
+                assert await anext(later_stream)
+
+    async def test_error_includes_the_reason_for_a_terminated_session(
+        self, fresh_database: Scratch, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        reason = "terminating connection due to administrator command"
+        async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
+            batches = database.stream("SELECT generate_series(1, 9)", batch_rows=2)
+            await anext(batches)
+            await terminate_sessions(fresh_database)
+            with pytest.raises(CONNECTION_LOST) as caught:
+                await anext(batches)
+            assert await database.fetchval("SELECT 1") == 1
+        assert reason in str(translate(caught.value))
+        assert reason in [vars(record).get("reason") for record in caplog.records]
+
+
+class TestLifecycle:
+    @pytest.mark.parametrize(
+        ("login", "reason"),
+        [
+            ({"password": "not-the-pass%word"}, "password authentication failed"),
+            ({"database": "no_such_database"}, 'database "no_such_database" does not exist'),
+        ],
+    )
+    async def test_login_error_omits_the_password(
+        self, fresh_database: Scratch, login: dict[str, str], reason: str
+    ) -> None:
+        uri = fresh_database.pair.primary_uri(**login)
+        database = database_at(uri)
+        with pytest.raises(errors.Connection, match=reason) as caught:
+            await database.open()
+        assert database.uri.redacted in str(caught.value)
+        assert login.get("password", fresh_database.pair.password) not in str(caught.value)
+
+    async def test_unresponsive_server_times_out(self) -> None:
+        settings = PoolSettings(acquire_timeout=0.3)
+        async with unresponsive_server() as (host, port):
+            started = time.monotonic()
+            with pytest.raises(errors.Connection, match="did not respond in time"):
+                await database_at(f"postgresql://user@{host}:{port}/db", settings).open()
+            assert time.monotonic() - started < 3
+
+    async def test_open_and_close_are_repeatable(self, fresh_database: Scratch) -> None:
+        database = database_at(fresh_database.primary_uri)
+        for _ in range(2):
+            with pytest.raises(errors.Unavailable, match="not connected yet"):
+                await database.fetchval("SELECT 1")
+            await database.open()
+            await database.open()
+            assert database.stats().open == 1
+            await database.close()
+            await database.close()
+        await until(lambda: has_no_sessions(fresh_database))
+
+    async def test_close_waits_for_queries_until_its_timeout(self, fresh_database: Scratch) -> None:
+        other = await asyncpg.connect(fresh_database.primary_uri)
+        await other.execute("SELECT pg_advisory_lock(1)")
+        async with opened(fresh_database.primary_uri) as database:
+            short = asyncio.create_task(database.execute("SELECT pg_advisory_xact_lock(1)"))
+            long = asyncio.create_task(database.execute("SELECT pg_sleep(60)"))
+            await until(lambda: count_sessions(fresh_database, "wait_event = 'advisory'"))
+            await until(lambda: count_sessions(fresh_database, IS_SLEEPING))
+            started = time.monotonic()
+            closing = asyncio.create_task(database.close(timeout=2.0))
+            await asyncio.sleep(0)
+            await other.close()
+            await short
+            assert not closing.done()
+            await closing
+            assert time.monotonic() - started < 6
+            with pytest.raises((asyncpg.PostgresError, asyncpg.InterfaceError, OSError)):
+                await long
+
+    async def test_slow_acquire_is_logged(
+        self,
+        fresh_database: Scratch,
+        caplog: pytest.LogCaptureFixture,
+        monkeypatch: pytest.MonkeyPatch,
+    ) -> None:
+        monkeypatch.setattr("proxy.postgres.pool.SLOW_ACQUIRE_SECONDS", 0.0)
+        async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
+            with caplog.at_level(logging.WARNING):
+                async with database.acquire():
+                    waiting = asyncio.create_task(database.fetchval("SELECT 1"))
+                    await until(lambda: database.stats().waiting == 1)
+                await waiting
+        assert "slow to acquire a database connection" in caplog.text

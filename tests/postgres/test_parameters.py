@@ -1,0 +1,111 @@
+"""Translation of URIs, password files and TLS settings into asyncpg's arguments."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography.hazmat.primitives import serialization
+
+from proxy.config import parse_postgres_uri
+from proxy.postgres.parameters import connect_arguments, find_password
+from proxy.redaction import REDACTED
+from tests.support.certificates import Authority
+
+# The expected arguments for each URI, in addition to the default statement cache size.
+ARGUMENTS: dict[str, dict[str, Any]] = {
+    "postgresql://": {},
+    "postgres:///db": {"database": "db"},
+    "PG://h:5433\n": {"host": ["h"], "port": [5433]},
+    "postgresql://:p@h": {"password": "p", "host": ["h"]},
+    "postgresql://u:p@ss:w#@h": {"user": "u", "password": "p@ss:w#", "host": ["h"]},
+    "postgresql://us%40er:p%3A%2F%25%23%3F@/d%2Fb": {
+        "user": "us@er",
+        "password": "p:/%#?",
+        "database": "d/b",
+    },
+    "postgresql://u:100%@h": {"user": "u", "password": "100%", "host": ["h"]},
+    "postgresql://%2Fvar%2Frun:6/d": {"host": ["/var/run"], "port": [6], "database": "d"},
+    "postgresql://h:6000/?host=/sock": {"host": ["/sock"], "port": [6000]},
+    "postgresql://h?hostaddr=10.0.0.1": {"host": ["10.0.0.1"]},
+    "postgresql://?port=6000": {"port": 6000},
+    "postgresql://a,[::1]:2,c": {"host": ["a", "::1", "c"], "port": [5432, 2, 5432]},
+    "postgresql://a,b/?port=1": {"host": ["a", "b"], "port": [1, 1]},
+    "postgresql://a,b/?port=1,2": {"host": ["a", "b"], "port": [1, 2]},
+    "postgresql://a:b@/c?user=u@x&password=a+b%2B&dbname=d": {
+        "user": "u@x",
+        "password": "a b+",
+        "database": "d",
+    },
+    "postgresql://h?user=&dbname=&port=&host=&sslmode=": {"host": ["h"]},
+    "postgresql://?ssl-mode=VERIFY-FULL": {"dsn": "postgresql://?sslmode=verify-full"},
+    "postgresql://?ssl-ca=/c%20a&ssl-cert=/b&sslkey=/k": {
+        "dsn": "postgresql://?sslcert=%2Fb&sslkey=%2Fk&sslrootcert=%2Fc+a"
+    },
+    "postgresql://?statement-cache-capacity=7": {"statement_cache_size": 7},
+    "postgresql://?pgbouncer=True": {"statement_cache_size": 0},
+    "postgresql://?pgbouncer=false&application_name=x": {},
+    "postgresql://?target_session_attrs=standby": {"target_session_attrs": "standby"},
+}
+
+
+@pytest.mark.parametrize("text", ARGUMENTS)
+def test_connect_arguments(text: str) -> None:
+    uri = parse_postgres_uri(text)
+    expected = {"statement_cache_size": 100, **ARGUMENTS[text]}
+    assert connect_arguments(uri) == expected
+    assert uri.warnings == ()
+
+    # Apart from the password, the redacted URI is equivalent.
+    if "password" in expected:
+        expected["password"] = REDACTED
+    assert connect_arguments(parse_postgres_uri(uri.redacted)) == expected
+
+
+@pytest.mark.parametrize(
+    ("contents", "expected"),
+    [
+        (r"\:\:1:5432:db:app:a\:b\\c", r"a:b\c"),
+        ("*:*:*:other:no\n*:*:*:app:first\n*:*:*:*:second", "first"),
+        ("#*:*:*:*:comment\nmalformed\n\n*:*:*:*: spaces ", " spaces "),
+        ("*:*:*:*:password:ignored", "password"),
+        ("*:*:*:*:trailing\\", "trailing\\"),
+        (r"\*:*:*:*:literal-asterisk", None),
+    ],
+)
+def test_password_file_follows_libpq(contents: str, expected: str | None) -> None:
+    assert find_password(contents, ("::1", "5432", "db", "app")) == expected
+
+
+async def test_system_roots_work_with_an_encrypted_client_key(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ca = Authority(tmp_path)
+    monkeypatch.setenv("SSL_CERT_FILE", str(ca.ca))
+    issued = ca.issue("peer")
+    server_context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=ca.ca)
+    server_context.load_cert_chain(issued.cert, issued.key)
+    server_context.verify_mode = ssl.CERT_REQUIRED
+    key = serialization.load_pem_private_key(issued.key.read_bytes(), None)
+    encryption = serialization.BestAvailableEncryption(b"s3cret")
+    issued.key.write_bytes(
+        key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption)
+    )
+    uri = parse_postgres_uri(
+        f"pg://h?sslrootcert=system&sslcert={issued.cert}&sslkey={issued.key}&sslpassword=s3cret"
+    )
+    context = connect_arguments(uri)["ssl"]
+    assert context.check_hostname
+
+    def greet(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"authenticated")
+        writer.close()
+
+    async with await asyncio.start_server(greet, "127.0.0.1", 0, ssl=server_context) as server:
+        host, port = server.sockets[0].getsockname()
+        reader, writer = await asyncio.open_connection(host, port, ssl=context)
+        assert await reader.read() == b"authenticated"
+        writer.close()
