@@ -14,8 +14,9 @@ from typing import Final
 _DNS_SCHEME: Final = "dns:///"
 TARGET_FORMATS: Final = "`host:port`, `[v6]:port` or `dns:///name:port`"
 _NAME: Final = r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,252}[A-Za-z0-9_.])?"
+_IPV6: Final = r"[0-9A-Fa-f:.]+(?:%[A-Za-z0-9_.-]+)?"
 _TARGET: Final = re.compile(
-    rf"(?P<scheme>dns:///)?(?:\[(?P<ipv6>[^]]+)\]|(?P<name>{_NAME})):(?P<port>[0-9]{{1,5}})"
+    rf"(?P<scheme>dns:///)?(?:\[(?P<ipv6>{_IPV6})\]|(?P<name>{_NAME})):(?P<port>[0-9]{{1,5}})"
 )
 
 
