@@ -1,6 +1,7 @@
-"""The tests. They start PostgreSQL from a process in which gRPC is at work."""
+"""The test suite."""
 
 import os
 
-# gRPC's handlers for fork break a child between fork and exec now and then, before it can say why.
+# Tests spawn PostgreSQL while gRPC is active, and gRPC's fork handlers occasionally crash the child
+# between fork and exec without any error message.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "false")

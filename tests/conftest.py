@@ -1,15 +1,15 @@
-"""Fixtures on a real PostgreSQL primary and its streaming standby, started once for a run.
+"""Fixtures backed by a real PostgreSQL primary and streaming standby, started once per session.
 
-Which database to take, fastest first:
+Choose the first database fixture that fits; they are listed from fastest to slowest:
 
-- `clean`: the run's shared database with Quickwit's schema, all tables emptied.
-- `migrated_database`: a database with the schema, of the test's own.
-- `fresh_database`: an empty database of the test's own, for tests of the schema.
-- a `PostgresPair` of the test's own, for tests that stop, kill or promote a server.
+- `clean_database`: a shared database with Quickwit's schema, emptied before the test.
+- `migrated_database`: a private database with the schema.
+- `fresh_database`: a private database without the schema, for migration tests.
+- A private `PostgresPair`, for tests that stop, kill or promote a server.
 
-Replay on the standby runs on its own: after a write call `await pg.wait_caught_up()` before
-looking at the standby, and `wait_copied` before asking a replica's node. Who calls
-`pg.pause_replay()` must call `pg.resume_replay()`.
+Replication is asynchronous. After a write, await `pg.wait_caught_up()` before querying the
+standby, and `wait_copied()` before querying a replica node. A test that calls
+`pg.pause_replay()` must also call `pg.resume_replay()`.
 """
 
 from __future__ import annotations
@@ -91,12 +91,12 @@ def pytest_runtest_makereport(
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add `--fail-on-skip`, and the options that point `tests/contract` at another metastore."""
     parser.addoption("--fail-on-skip", action="store_true", help="treat skipped tests as failures")
-    group = parser.getgroup("metastore", "the metastore that tests/contract calls")
+    group = parser.getgroup("metastore", "external metastore for tests/contract")
     group.addoption(
         "--metastore",
         metavar="HOST:PORT",
         action="append",
-        help="gRPC address of a running metastore; give it twice for two nodes on one database",
+        help="gRPC address of a running metastore; repeat for a second node on the same database",
     )
     group.addoption(
         "--database",
@@ -107,52 +107,52 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.fixture(scope="session")
 async def pg() -> AsyncIterator[ConfiguredPair]:
-    """The run's pair, set up by `config/postgres`. Do not stop, kill or promote its servers."""
+    """The shared pair, configured from `config/postgres`. Never stop, kill or promote it."""
     async with ConfiguredPair() as pair:
         yield pair
 
 
 @pytest.fixture(scope="session")
 async def migrated_template(pg: PostgresPair) -> AsyncIterator[str]:
-    """The name of a database with the schema, to be copied; nobody connects to it."""
-    async with scratch_database(pg) as scratch:
-        await create_schema(scratch.primary_uri)
-        yield scratch.name
+    """The name of a template database with the schema. Connecting to it would block cloning."""
+    async with scratch_database(pg) as database:
+        await create_schema(database.primary_uri)
+        yield database.name
 
 
 @pytest.fixture
 async def fresh_database(pg: PostgresPair) -> AsyncIterator[Scratch]:
-    """An empty database."""
-    async with scratch_database(pg) as scratch:
-        yield scratch
+    """A private database without any tables."""
+    async with scratch_database(pg) as database:
+        yield database
 
 
 @pytest.fixture
 async def migrated_database(pg: PostgresPair, migrated_template: str) -> AsyncIterator[Scratch]:
-    """A database with the schema and no data."""
-    async with scratch_database(pg, template=migrated_template) as scratch:
-        yield scratch
+    """A private database with the schema and no data."""
+    async with scratch_database(pg, template=migrated_template) as database:
+        yield database
 
 
 @pytest.fixture
 async def readonly_user(migrated_database: Scratch) -> AsyncIterator[Credentials]:
-    """A user with nothing but SELECT on `migrated_database`: see `Scratch.uris_as`."""
-    async with select_only_user(migrated_database) as who:
-        yield who
+    """A user with only SELECT on `migrated_database`, for `Scratch.uris_as`."""
+    async with select_only_user(migrated_database) as credentials:
+        yield credentials
 
 
 @pytest.fixture(scope="session")
 async def shared_scratch(pg: PostgresPair, migrated_template: str) -> AsyncIterator[Scratch]:
-    """The run's shared database with the schema; take it through `clean`."""
-    async with scratch_database(pg, template=migrated_template) as scratch:
-        yield scratch
+    """The session-wide database. Tests should request `clean_database` instead."""
+    async with scratch_database(pg, template=migrated_template) as database:
+        yield database
 
 
 @pytest.fixture(scope="session")
 async def shared_connection(
     shared_scratch: Scratch,
 ) -> AsyncIterator[asyncpg.Connection[asyncpg.Record]]:
-    """A connection to the shared database, in UTC: connecting takes longer than cleaning."""
+    """A UTC session on the shared database, reused because connecting is slower than cleanup."""
     connection = await asyncpg.connect(
         shared_scratch.primary_uri, server_settings={"timezone": "UTC"}
     )
@@ -164,7 +164,7 @@ async def shared_connection(
 async def clean(
     shared_scratch: Scratch, shared_connection: asyncpg.Connection[asyncpg.Record]
 ) -> Scratch:
-    """The shared database, every table of it empty at the start of the test."""
+    """The shared database, with all tables emptied before the test."""
     await empty_tables(shared_connection)
     return shared_scratch
 

@@ -1,7 +1,7 @@
-"""The machine of a reader who follows the documentation, with a PostgreSQL pair and a checkout.
+"""A sandbox with a checkout and a PostgreSQL pair, for running the documentation's examples.
 
-Commands and programs run as printed, but for what belongs to the reader: the databases on the hosts
-`primary` and `replica` are on this machine, and free ports stand in for 7280 and so on.
+Examples run verbatim, except that the database hosts `primary` and `replica` are mapped to local
+servers, and documented ports such as 7280 are mapped to free ones.
 """
 
 from __future__ import annotations
@@ -27,57 +27,59 @@ from tests.support.processes import PostgresPair
 from tests.support.programs import find_program
 from tests.support.waiting import until
 
-# `run` goes on in the background, as it does in a terminal of its own.
-_PROGRAM: Final = """#!/bin/sh
+# Starts `run` in the background, as if the reader had opened another terminal.
+_WRAPPER_SCRIPT: Final = """#!/bin/sh
 [ "$1" = run ] || exec {python} -m proxy "$@"
 {python} -m proxy "$@" >>{directory}/nodes.log 2>&1 </dev/null &
 echo $! >>{directory}/nodes
 """
-_TIMEOUT: Final = 60.0
+_TIMEOUT_SECONDS: Final = 60.0
 
 
 class Machine:
-    """Runs blocks of the documentation, each once."""
+    """Runs code blocks from the documentation, at most once each."""
 
     def __init__(self, pair: PostgresPair) -> None:
         self._pair = pair
         self._directory = pair.directory
         self._checkout = pair.directory / "checkout"
         self._ports: dict[str, int] = {}
-        self._has_run: set[Block] = set()
+        self._executed: set[Block] = set()
 
     def localize(self, text: str) -> str:
-        """Return a text of the documentation with the hosts and ports of this machine."""
+        """Replace the documented hosts and ports with local ones."""
         text = text.replace("primary:5432", f"127.0.0.1:{self._pair.primary.port}")
         text = text.replace("replica:5432", f"127.0.0.1:{self._pair.standby.port}")
         return re.sub(r"\b7[2-4]8[01]\b", lambda match: str(self._port(match[0])), text)
 
-    def _port(self, printed: str) -> int:
-        """Return the port for a printed one. A node's gRPC port is that of HTTP plus 1."""
-        if printed not in self._ports:
-            http, grpc = free_port(), free_port()
-            while grpc != http + 1:
-                http, grpc = grpc, free_port()
-            self._ports |= {f"{printed[:3]}0": http, f"{printed[:3]}1": grpc}
-        return self._ports[printed]
+    def _port(self, documented: str) -> int:
+        """Map a documented port to a free one, keeping each gRPC port at its HTTP port plus 1."""
+        if documented not in self._ports:
+            http_port = free_port()
+            grpc_port = free_port()
+            while grpc_port != http_port + 1:
+                http_port = grpc_port
+                grpc_port = free_port()
+            self._ports |= {f"{documented[:3]}0": http_port, f"{documented[:3]}1": grpc_port}
+        return self._ports[documented]
 
     def check_out(self) -> None:
-        """Make a checkout with an installation."""
+        """Create a minimal checkout with the example configs and a `metastore-proxy` command."""
         programs = self._checkout / ".venv" / "bin"
         programs.mkdir(parents=True)
         program = programs / "metastore-proxy"
-        program.write_text(_PROGRAM.format(python=sys.executable, directory=self._directory))
+        program.write_text(_WRAPPER_SCRIPT.format(python=sys.executable, directory=self._directory))
         program.chmod(0o755)
         shutil.copytree(ROOT / "config", self._checkout / "config")
         for file in (self._checkout / "config").glob("*.yaml"):
             file.write_text(self.localize(file.read_text()))
 
     async def run(self, block: Block) -> None:
-        """Run a block, unless it has run. `AssertionError`, with what it wrote, if it fails."""
-        if block in self._has_run:
+        """Run a block unless it has already run, and fail with its output on a nonzero exit."""
+        if block in self._executed:
             return
-        self._has_run.add(block)
-        file = self._checkout / f"block-{len(self._has_run)}"
+        self._executed.add(block)
+        file = self._checkout / f"block-{len(self._executed)}"
         file.write_text(self.localize(block.text))
         command = [sys.executable] if block.language == "python" else ["bash", "-eu"]
         programs = [self._checkout / ".venv" / "bin", self._pair.binaries]
@@ -90,14 +92,14 @@ class Machine:
         }
         process = ChildProcess(file.name, self._directory)
         process.launch(["env", "-C", self._checkout, *command, file], environment)
-        status = await process.wait(_TIMEOUT)
+        status = await process.wait(_TIMEOUT_SECONDS)
         assert status == 0, f"{file.read_text()}\n{process.log_tail()}"
 
-    async def wait_until_all_is_well(self) -> None:
-        """Wait until the status page of every node that the documentation has finds no problem."""
-        ports = [port for printed, port in self._ports.items() if printed.endswith("0")]
+    async def wait_until_healthy(self) -> None:
+        """Wait until none of the documented nodes reports a diagnostic."""
+        ports = [port for documented, port in self._ports.items() if documented.endswith("0")]
 
-        async def is_well() -> bool:
+        async def is_healthy() -> bool:
             for port in ports:
                 try:
                     async with http.get(f"http://127.0.0.1:{port}/status.json") as response:
@@ -109,7 +111,9 @@ class Machine:
             return True
 
         async with aiohttp.ClientSession() as http:
-            await until(is_well, (self._directory / "nodes.log").read_text, timeout=_TIMEOUT)
+            await until(
+                is_healthy, (self._directory / "nodes.log").read_text, timeout=_TIMEOUT_SECONDS
+            )
 
     async def fill(self) -> None:
         """Create the index `hdfs-logs`, with splits."""
@@ -118,7 +122,7 @@ class Machine:
         await wait_copied(self.localize("localhost:7381"))
 
     def kill_nodes(self) -> None:
-        """End all nodes at once."""
+        """Kill all nodes that the examples started."""
         with suppress(FileNotFoundError):
             for pid in (self._directory / "nodes").read_text().split():
                 with suppress(ProcessLookupError):
@@ -127,7 +131,7 @@ class Machine:
 
 @asynccontextmanager
 async def reader_machine() -> AsyncIterator[Machine]:
-    """Lend a machine whose database has the user `quickwit` with the password `secret`."""
+    """Yield a sandbox whose database has the user `quickwit` with the password `secret`."""
     async with PostgresPair() as pair:
         await pair.primary.execute("CREATE ROLE quickwit LOGIN PASSWORD 'secret'")
         await pair.primary.execute("CREATE DATABASE quickwit OWNER quickwit")

@@ -1,6 +1,6 @@
-"""The documentation as its readers get it: pages with links and blocks of code.
+"""Extracts code blocks, links and anchors from the Markdown documentation.
 
-A block that no test can run has a comment in front of it, which says what it needs:
+To exclude a block from the tests, precede it with a comment that names its prerequisite:
 `<!-- not run: a Kubernetes cluster -->`.
 """
 
@@ -20,45 +20,48 @@ _LINK = re.compile(r"\]\(([^)\s]+)\)|\b(?:src|srcset|href)=\"([^\"]+)\"")
 
 @dataclass(frozen=True)
 class Block:
-    """A block of code; `needs` is what a test lacks to run it, "" for one that runs."""
+    """A fenced code block. `needs` is the prerequisite from its `not run` comment, if any."""
 
     page: str
     line: int
     language: str
     text: str
-    needs: str
+    needs: str | None
 
     def __str__(self) -> str:
         return f"{self.page}:{self.line}"
 
 
 def blocks(page: Path) -> list[Block]:
-    """Return the blocks of a page."""
+    """Return a page's code blocks in order."""
     text = page.read_text("utf-8")
     return [
         Block(
-            page.relative_to(ROOT).as_posix(),
-            text.count("\n", 0, match.start(2)) + 1,
-            match[2],
-            match[3],
-            match[1] or "",
+            page=page.relative_to(ROOT).as_posix(),
+            line=text.count("\n", 0, match.start(2)) + 1,
+            language=match[2],
+            text=match[3],
+            needs=match[1],
         )
         for match in _BLOCK.finditer(text)
     ]
 
 
 def prose(page: Path) -> str:
-    """Return a page without its blocks of code."""
+    """Return a page's text without its code blocks."""
     return _BLOCK.sub("", page.read_text("utf-8"))
 
 
 def links(page: Path) -> set[str]:
-    """Return where the links and pictures of a page lead."""
-    return {one or other for one, other in _LINK.findall(prose(page))}
+    """Return the targets of a page's links and images."""
+    return {
+        markdown_target or html_target
+        for markdown_target, html_target in _LINK.findall(prose(page))
+    }
 
 
 def anchors(page: Path) -> set[str]:
-    """Return the anchors of a page's headings, as GitHub makes them."""
+    """Return the anchors that GitHub generates for a page's headings."""
     headings = re.findall(r"^#+ (.+)$", prose(page), re.MULTILINE)
     plain = (re.sub(r"[^\w\- ]", "", heading.lower()) for heading in headings)
     return {text.replace(" ", "-") for text in plain}

@@ -1,4 +1,4 @@
-"""One cluster for the tests that leave it as it was, and the ways to disturb its database."""
+"""The cluster shared by the end-to-end tests, and helpers for table locks and readiness."""
 
 from __future__ import annotations
 
@@ -14,52 +14,52 @@ from tests.support.waiting import until
 
 @pytest.fixture(scope="package")
 async def shared_cluster() -> AsyncIterator[Cluster]:
-    """Two nodes on the primary, two on the standby, and a router; with the index `web-logs`.
+    """Two primary nodes, two replica nodes and a router, with the index `web-logs`.
 
-    The replicas' nodes forward what they cannot serve; the second has no local copy. A test that
-    stops a node or a server starts it again.
+    Both replica nodes forward requests that they cannot serve, and the second has no cache.
+    Tests must restart any node or server that they stop.
     """
-    async with own_cluster() as made:
-        made.add_metastore()
-        made.add_metastore()
-        made.add_replica()
-        made.add_replica(proxy={"cache": {"enabled": False}})
-        made.add_router()
-        await made.start()
-        async with made.client() as client:
-            await made.create_index(client)
-        yield made
+    async with own_cluster() as cluster:
+        cluster.add_metastore()
+        cluster.add_metastore()
+        cluster.add_replica()
+        cluster.add_replica(proxy={"cache": {"enabled": False}})
+        cluster.add_router()
+        await cluster.start()
+        async with cluster.client() as client:
+            await cluster.create_index(client)
+        yield cluster
 
 
 @pytest.fixture
 async def cluster(shared_cluster: Cluster) -> Cluster:
-    """The shared cluster, once it has got over what the last test did."""
+    """The shared cluster, after it has recovered from the previous test."""
     await shared_cluster.wait_recovered()
     return shared_cluster
 
 
 @asynccontextmanager
 async def locked(cluster: Cluster, table: str = "indexes") -> AsyncIterator[None]:
-    """Have every statement on a table wait until the end of the block."""
+    """Hold an exclusive lock on a table during the block."""
     async with cluster.pair.primary.connection(DATABASE) as session, session.transaction():
         await session.execute(f"LOCK TABLE {table} IN ACCESS EXCLUSIVE MODE")
         yield
 
 
 async def wait_reason(node: NodeProcess, text: str) -> str:
-    """Wait until a node is not ready for a reason with this text; return all that it says."""
-    answer = ""
+    """Wait until the readiness check fails with `text` in its body, and return the body."""
+    body = ""
 
-    async def is_given() -> bool:
-        nonlocal answer
-        answer = await node.wait_status(503)
-        return text in answer
+    async def has_reason() -> bool:
+        nonlocal body
+        body = await node.wait_status(503)
+        return text in body
 
-    await until(is_given, lambda: answer, timeout=30)
-    return answer
+    await until(has_reason, lambda: body, timeout=30)
+    return body
 
 
 async def count_waiting(cluster: Cluster) -> int:
-    """Return how many statements wait for a lock on the primary."""
-    waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
-    return int(await cluster.pair.primary.value(waiting))
+    """Return the number of sessions that are waiting for a lock on the primary database."""
+    query = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
+    return int(await cluster.pair.primary.value(query))

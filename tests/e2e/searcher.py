@@ -1,7 +1,7 @@
-"""Searchers as Quickwit's are: how they find the nodes that they read from, and how they read.
+"""Simulates the service discovery, load balancing and retries of a Quickwit searcher.
 
-Source: `compute_cluster_change_events` of `quickwit-cluster`, `balance_channel_for_service` of
-`quickwit-serve`, and the retries of `quickwit-metastore`.
+The behavior follows `compute_cluster_change_events` in `quickwit-cluster`,
+`balance_channel_for_service` in `quickwit-serve`, and the retry policy in `quickwit-metastore`.
 """
 
 from __future__ import annotations
@@ -23,23 +23,27 @@ from tests.gossip.support import running
 from tests.support.cluster import Cluster
 from tests.support.waiting import until
 
-# How Quickwit's clients try again; seconds.
-ATTEMPTS: Final = 3
-TIMEOUT: Final = 10.0
-FIRST_PAUSE: Final = 1.0
-# The calls of one client at once; others wait for their turn, and that counts for their timeout.
+# Quickwit's retry policy.
+MAX_ATTEMPTS: Final = 3
+TIMEOUT_SECONDS: Final = 10.0
+INITIAL_BACKOFF_SECONDS: Final = 1.0
+# Concurrent calls per client. Time spent in the queue counts toward the timeout.
 CONCURRENCY: Final = 6
-INTERVAL: Final = 0.1
+SEARCH_INTERVAL_SECONDS: Final = 0.1
 
 INDEX = pb.IndexMetadataRequest(index_id="web-logs").SerializeToString()
 
 
 class ServicePool:
-    """The addresses of one service that a Quickwit node calls.
+    """The addresses that a Quickwit node would use for one service.
 
-    Searchers with `use_metastore_read_replica: true` read from those of `metastore_read_replica`. A
-    member joins when it becomes ready, with the services that it has then, and leaves with its
-    address when it ceases to be. `changes` are the pools since the start, with their times.
+    Searchers with `use_metastore_read_replica: true` use the `metastore_read_replica` service.
+    An address is added when its member becomes ready, based on the services advertised at that
+    time, and removed when the member is no longer ready.
+
+    Attributes:
+        addresses: The current gRPC addresses.
+        changes: The history of `addresses`, with monotonic timestamps.
     """
 
     def __init__(self, service: str = "metastore_read_replica") -> None:
@@ -49,21 +53,23 @@ class ServicePool:
         self._ready: dict[str, MemberView] = {}
 
     def update(self, view: ClusterView) -> None:
-        """Follow a change of the cluster. Quickwit knows nothing of stand-ins."""
+        """Apply a membership change. To Quickwit, fallback members are ordinary members."""
         members = {
-            one.node_id: one for one in (*view.members, *view.fallback_members) if one.is_ready
+            member.node_id: member
+            for member in (*view.members, *view.fallback_members)
+            if member.is_ready
         }
         addresses = set(self.addresses)
-        for node_id, old in tuple(self._ready.items()):
-            new = members.get(node_id)
-            if new is None or new.generation != old.generation:
+        for node_id, previous in tuple(self._ready.items()):
+            current = members.get(node_id)
+            if current is None or current.generation != previous.generation:
                 del self._ready[node_id]
-                addresses -= self._addresses_of(old)
-        for node_id, new in members.items():
-            # Of a member that stays ready nothing is read again.
+                addresses -= self._addresses_of(previous)
+        for node_id, current in members.items():
+            # Quickwit ignores changes to a member for as long as it stays ready.
             if node_id not in self._ready:
-                self._ready[node_id] = new
-                addresses |= self._addresses_of(new)
+                self._ready[node_id] = current
+                addresses |= self._addresses_of(current)
         if addresses != self.addresses:
             self.addresses = frozenset(addresses)
             self.changes.append((time.monotonic(), self.addresses))
@@ -76,7 +82,7 @@ class ServicePool:
 async def service_pool(
     cluster: Cluster, interval: float, *service: str
 ) -> AsyncIterator[ServicePool]:
-    """Follow a cluster by gossip, as a member of it."""
+    """Join the cluster as a searcher and yield a pool that gossip keeps up to date."""
     pool = ServicePool(*service)
     keys = {
         "enabled_services": "searcher",
@@ -84,7 +90,7 @@ async def service_pool(
         "readiness": "READY",
     }
     async with running(
-        # Two members with one ID would be an error of the cluster.
+        # Each pool needs its own node ID, or the cluster would report a duplicate.
         "-".join(("searcher", *service)),
         *(node.gossip_address for node in cluster.nodes),
         keys=keys,
@@ -96,17 +102,21 @@ async def service_pool(
 
 
 class Search(NamedTuple):
-    """What the metastore cost a search: seconds from its start, and the error if it failed."""
+    """The start time, latency and error, if any, of a search's metastore request."""
 
     started: float
     seconds: float
-    error: str = ""
+    error: str | None = None
 
 
 class Searcher:
-    """Begins a search every 100 ms, whatever became of the others.
+    """Starts a search every 100 ms, whether or not earlier searches have finished.
 
-    It reads from `addresses`, or from those of a pool. `served` counts answers by node.
+    Requests go to the static `addresses`, or to those in `pool` if it is given.
+
+    Attributes:
+        searches: The completed searches.
+        served: Response counts by node ID.
     """
 
     def __init__(self, *addresses: str, pool: ServicePool | None = None) -> None:
@@ -116,51 +126,52 @@ class Searcher:
         self._pool = pool
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._in_flight: Counter[str] = Counter()
-        self._turns = asyncio.Semaphore(CONCURRENCY)
+        self._semaphore = asyncio.Semaphore(CONCURRENCY)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Searcher]:
-        """Search until the end of the block; the last searches are waited for."""
-        is_ending = asyncio.Event()
+        """Run searches during the block, and wait for in-flight searches on exit."""
+        stopping = asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._begin_searches(tasks, is_ending))
+            tasks.create_task(self._start_searches(tasks, stopping))
             try:
                 yield self
             finally:
-                is_ending.set()
+                stopping.set()
         for channel in self._channels.values():
             await channel.close()
 
-    async def _begin_searches(self, tasks: asyncio.TaskGroup, is_ending: asyncio.Event) -> None:
-        while not is_ending.is_set():
+    async def _start_searches(self, tasks: asyncio.TaskGroup, stopping: asyncio.Event) -> None:
+        while not stopping.is_set():
             tasks.create_task(self._search())
-            await asyncio.sleep(INTERVAL)
+            await asyncio.sleep(SEARCH_INTERVAL_SECONDS)
 
     async def _search(self) -> None:
-        started, error = time.monotonic(), ""
-        for attempt in range(ATTEMPTS):
+        started = time.monotonic()
+        error = None
+        for attempt in range(MAX_ATTEMPTS):
             try:
-                # No deadline: a caller that has waited for too long resets the stream.
-                async with asyncio.timeout(TIMEOUT), self._turns:
+                # Quickwit sends no gRPC deadline. It resets the stream on timeout.
+                async with asyncio.timeout(TIMEOUT_SECONDS), self._semaphore:
                     await self._call()
             except TimeoutError:
-                error = f"no answer within {TIMEOUT:g} s"
+                error = f"no response within {TIMEOUT_SECONDS:g} s"
             except grpc.aio.AioRpcError as failure:
                 error = f"{failure.code().name} {failure.details()}"
             else:
-                error = ""
+                error = None
                 break
-            if attempt + 1 < ATTEMPTS:
-                await asyncio.sleep(FIRST_PAUSE * 2**attempt * random.uniform(0.5, 1.0))
+            if attempt + 1 < MAX_ATTEMPTS:
+                await asyncio.sleep(INITIAL_BACKOFF_SECONDS * 2**attempt * random.uniform(0.5, 1.0))
         self.searches.append(Search(started, time.monotonic() - started, error))
 
     async def _call(self) -> None:
         if self._pool is not None:
             pool = self._pool
-            await until(lambda: pool.addresses, timeout=TIMEOUT + 1)
+            await until(lambda: pool.addresses, timeout=TIMEOUT_SECONDS + 1)
             self._addresses = tuple(pool.addresses)
-        two = random.sample(self._addresses, min(2, len(self._addresses)))
-        address = min(two, key=lambda one: self._in_flight[one])
+        candidates = random.sample(self._addresses, min(2, len(self._addresses)))
+        address = min(candidates, key=lambda candidate: self._in_flight[candidate])
         self._in_flight[address] += 1
         try:
             method: Any = self._channel(address).unary_unary(RPCS["IndexMetadata"].path)
@@ -173,22 +184,22 @@ class Searcher:
 
     def _channel(self, address: str) -> grpc.aio.Channel:
         if address not in self._channels:
-            # Theirs connects again with each call.
-            options = [(f"grpc.{which}_reconnect_backoff_ms", 100) for which in ("initial", "max")]
+            # Approximate Quickwit, which tries to reconnect on every call.
+            options = [(f"grpc.{kind}_reconnect_backoff_ms", 100) for kind in ("initial", "max")]
             self._channels[address] = grpc.aio.insecure_channel(address, options=options)
         return self._channels[address]
 
-    def since(self, moment: float) -> list[Search]:
-        """Return the searches that began after a moment and have ended."""
-        return [search for search in self.searches if search.started >= moment]
+    def since(self, start_time: float) -> list[Search]:
+        """Return the completed searches that started at or after the given monotonic time."""
+        return [search for search in self.searches if search.started >= start_time]
 
-    def cost(self, moment: float) -> str:
-        """Return what searches cost since a moment, for the log."""
-        searches = self.since(moment)
+    def cost(self, start_time: float) -> str:
+        """Summarize failures and latency since the given monotonic time, for logging."""
+        searches = self.since(start_time)
         failed = [search for search in searches if search.error]
-        late = [search for search in searches if search.seconds > 0.5]
+        slow = [search for search in searches if search.seconds > 0.5]
         slowest = max((search.seconds for search in searches), default=0.0)
         return (
-            f"{len(searches)} searches, {len(failed)} failed, {len(late)} took over 0.5 s, "
+            f"{len(searches)} searches, {len(failed)} failed, {len(slow)} took over 0.5 s, "
             f"slowest {slowest:.2f} s {failed[:2]}"
         )

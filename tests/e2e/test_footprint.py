@@ -19,17 +19,17 @@ pytestmark = pytest.mark.background
 
 log = logging.getLogger(__name__)
 
-TICKS: Final = os.sysconf("SC_CLK_TCK")
+TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 # Quickwit's gossip interval, and our own defaults.
 GOSSIP_INTERVAL_MS: Final = 1000
-PROXY: Final = {"heartbeat_interval": "1s", "probe_interval": "1s", "max_lag": "10s"}
+PROXY_SETTINGS: Final = {"heartbeat_interval": "1s", "probe_interval": "1s", "max_lag": "10s"}
 
 
 def cpu_seconds(node: NodeProcess) -> float:
     """Return the CPU time that a node has used so far."""
     with open(f"/proc/{node.pid}/stat", encoding="ascii") as stat:
         fields = stat.read().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS
+    return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND
 
 
 def baseline_cpu_seconds() -> float:
@@ -42,13 +42,17 @@ def baseline_cpu_seconds() -> float:
 
 async def test_node_startup_cpu_time() -> None:
     async with own_cluster(gossip_interval_ms=GOSSIP_INTERVAL_MS) as cluster:
-        nodes = [cluster.add_metastore(proxy=PROXY), cluster.add_replica(proxy=PROXY)]
+        nodes = [
+            cluster.add_metastore(proxy=PROXY_SETTINGS),
+            cluster.add_replica(proxy=PROXY_SETTINGS),
+        ]
         baseline = baseline_cpu_seconds()
         for node in nodes:
             started = time.monotonic()
             node.start()
             await node.wait_ready()
-            used, seconds = cpu_seconds(node), time.monotonic() - started
-            log.info("%s: ready after %.2f s, %.2f s of CPU", node.name, seconds, used)
+            used = cpu_seconds(node)
+            elapsed = time.monotonic() - started
+            log.info("%s: ready after %.2f s, %.2f s of CPU", node.name, elapsed, used)
             assert used < 6 * baseline, baseline
     log.info("baseline: %.2f s of CPU", baseline)

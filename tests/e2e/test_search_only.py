@@ -1,4 +1,4 @@
-"""A cluster that only searches, on the database of another one; and a router for writers."""
+"""Search-only nodes and routers that advertise themselves as the `metastore` service."""
 
 from __future__ import annotations
 
@@ -22,58 +22,63 @@ from tests.support.waiting import until
 
 log = logging.getLogger(__name__)
 
-# Quickwit's, in seconds.
-INTERVAL = 1.0
+# Quickwit's default.
+GOSSIP_INTERVAL_SECONDS = 1.0
 
 
-async def test_a_replica_node_alone_is_the_metastore_of_a_cluster_that_searches(
+async def test_search_only_node_acts_as_read_only_metastore(
     cluster: Cluster,
 ) -> None:
-    """Quickwit's searchers start only once a member offers the service `metastore`."""
-    uri, interval = cluster.pair.standby_uri("quickwit"), round(1000 * INTERVAL)
-    async with cluster_of(cluster.pair, scratch_directory(), gossip_interval_ms=interval) as made:
-        node = made.add("search-1", Role.READ_REPLICA, uri, proxy={"search_only": True})
+    """Quickwit searchers do not start until a member advertises the `metastore` service."""
+    uri = cluster.pair.standby_uri("quickwit")
+    interval_ms = round(1000 * GOSSIP_INTERVAL_SECONDS)
+    async with cluster_of(
+        cluster.pair, scratch_directory(), gossip_interval_ms=interval_ms
+    ) as search_cluster:
+        node = search_cluster.add("search-1", Role.READ_REPLICA, uri, proxy={"search_only": True})
         async with (
-            service_pool(made, INTERVAL, "metastore") as writers,
-            service_pool(made, INTERVAL, "metastore_read_replica") as readers,
+            service_pool(search_cluster, GOSSIP_INTERVAL_SECONDS, "metastore") as writers,
+            service_pool(
+                search_cluster, GOSSIP_INTERVAL_SECONDS, "metastore_read_replica"
+            ) as readers,
             PlainClient(node.address) as client,
         ):
             node.start()
             await node.wait_ready()
             started = time.monotonic()
             await until(lambda: writers.addresses == readers.addresses == {node.address})
-            log.info("offers both services after %.2f s", time.monotonic() - started)
+            log.info("both services advertised after %.2f s", time.monotonic() - started)
             _, facts = await client.call("IndexMetadata", INDEX)
             assert facts["x-metastore-served-by"] == "search-1"
             assert float(facts["x-metastore-lag"]) < 5
             assert "x-metastore-route" not in facts
-            with pytest.raises(grpc.aio.AioRpcError, match="is search-only") as refused:
+            with pytest.raises(grpc.aio.AioRpcError, match="is search-only") as caught:
                 await client.call("CreateIndex", create_request("none"))
-            # Quickwit's nodes do not repeat such a call.
-            assert refused.value.code() is grpc.StatusCode.PERMISSION_DENIED
+            # Quickwit does not retry this status code.
+            assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
             command = [sys.executable, "-m", "proxy", "status", "--node", node.gossip_address]
-            shown = await asyncio.to_thread(
+            result = await asyncio.to_thread(
                 subprocess.run, command, capture_output=True, text=True, check=False
             )
-            assert shown.returncode == 0, shown
-            assert "This cluster is search-only" in shown.stdout
-            assert "No problems detected." in shown.stdout
-            # The alert for a lost primary looks at nodes that have this series.
-            async with aiohttp.request("GET", f"{node.rest_url}/metrics") as answer:
-                assert "metastore_proxy_fallbacks_in_flight" not in await answer.text()
+            assert result.returncode == 0, result
+            assert "This cluster is search-only" in result.stdout
+            assert "No problems detected." in result.stdout
+            # This series marks nodes that forward to a primary, which this one never does.
+            async with aiohttp.request("GET", f"{node.rest_url}/metrics") as response:
+                assert "metastore_proxy_fallbacks_in_flight" not in await response.text()
 
 
-async def test_a_router_that_offers_metastore_answers_from_the_primary(cluster: Cluster) -> None:
-    """As its callers read right after they write."""
+async def test_router_advertised_as_metastore_reads_from_primary(cluster: Cluster) -> None:
+    """Clients of the `metastore` service expect to read their own writes."""
     router = cluster.add_router({"router": {"advertise_as": "metastore"}})
     try:
         router.start()
         await router.wait_ready()
         async with PlainClient(router.address) as client:
             await cluster.pair.pause_replay()
-            await client.call("CreateIndex", create_request("just-made"))
+            await client.call("CreateIndex", create_request("unreplicated"))
             for _ in range(5):
-                await client.call("IndexMetadata", pb.IndexMetadataRequest(index_id="just-made"))
+                await client.call("IndexMetadata", pb.IndexMetadataRequest(index_id="unreplicated"))
     finally:
         await cluster.pair.resume_replay()
         router.kill()

@@ -1,4 +1,4 @@
-"""`metastore` nodes stand in for the nodes of replicas, as a Quickwit searcher sees it."""
+"""Quickwit searchers fall back to the primary nodes while no replica node is available."""
 
 from __future__ import annotations
 
@@ -21,67 +21,69 @@ log = logging.getLogger(__name__)
 
 # Quickwit's default.
 GOSSIP_INTERVAL_MS = 1000
-# A machine that runs other tests as well is late.
-LATE = 1.0 if SCALE >= 1 else 2.0
+# Scaled-down runs share the machine with other tests, so they get more time.
+TIME_LIMIT_FACTOR = 1.0 if SCALE >= 1 else 2.0
 
 
-async def wait_said(node: NodeProcess, path: str, text: str) -> None:
-    """Wait until a node says something over HTTP: its status is a second old at most."""
+async def wait_for_text(node: NodeProcess, path: str, text: str) -> None:
+    """Wait until an HTTP endpoint returns `text`. The status can be up to a second old."""
     async with aiohttp.ClientSession() as http:
 
-        async def is_said() -> bool:
-            async with http.get(f"{node.rest_url}/{path}") as answer:
-                return text in await answer.text()
+        async def has_text() -> bool:
+            async with http.get(f"{node.rest_url}/{path}") as response:
+                return text in await response.text()
 
-        await until(is_said)
+        await until(has_text)
 
 
-async def test_searchers_always_have_a_node_to_read_from() -> None:
+async def test_searchers_switch_between_replica_and_primary_nodes() -> None:
     async with own_cluster(gossip_interval_ms=GOSSIP_INTERVAL_MS) as cluster:
-        metastores = [cluster.add_metastore(), cluster.add_metastore()]
+        primary_nodes = [cluster.add_metastore(), cluster.add_metastore()]
         replica = cluster.add_replica()
-        for node in metastores:
+        for node in primary_nodes:
             node.start()
-        for node in metastores:
+        for node in primary_nodes:
             await node.wait_ready()
-        async with PlainClient(metastores[0].address) as client:
+        async with PlainClient(primary_nodes[0].address) as client:
             await client.call("CreateIndex", create_request("web-logs"))
-        primaries = {node.address for node in metastores}
+        primary_addresses = {node.address for node in primary_nodes}
         async with service_pool(cluster, GOSSIP_INTERVAL_MS / 1000) as pool:
 
-            async def wait_for(addresses: set[str], seconds: float, why: str) -> None:
+            async def expect_pool(addresses: set[str], limit_seconds: float, phase: str) -> None:
                 started = time.monotonic()
                 await until(lambda: pool.addresses == addresses, lambda: pool.changes, timeout=60)
-                taken = pool.changes[-1][0] - started
-                log.info("%s: %.1f s; %s", why, taken, searcher.cost(started))
-                assert taken < LATE * seconds, why
+                elapsed = pool.changes[-1][0] - started
+                log.info("%s: %.1f s; %s", phase, elapsed, searcher.cost(started))
+                assert elapsed < TIME_LIMIT_FACTOR * limit_seconds, phase
 
             searcher = Searcher(pool=pool)
-            await wait_for(primaries, 10, "there never was a replica's node")
+            await expect_pool(primary_addresses, 10, "no replica node yet")
             async with searcher.running():
                 replica.start()
                 await replica.wait_ready()
-                await wait_for({replica.address}, 5, "the first replica's node is ready")
+                await expect_pool({replica.address}, 5, "replica node started")
 
                 stopping = asyncio.create_task(replica.terminate())
-                await wait_for(primaries, 3, "the last replica's node was stopped")
+                await expect_pool(primary_addresses, 3, "replica node stopped")
                 assert await stopping == 0
-                for node in metastores:
-                    await wait_said(
+                for node in primary_nodes:
+                    await wait_for_text(
                         node, "status.txt", "Searches are served by the primary database"
                     )
-                    await wait_said(node, "metrics", "metastore_proxy_searcher_fallback 1.0")
+                    await wait_for_text(node, "metrics", "metastore_proxy_searcher_fallback 1.0")
 
                 replica.start()
                 await replica.wait_ready()
-                await wait_for({replica.address}, 5, "it is back")
+                await expect_pool({replica.address}, 5, "replica node restarted")
                 assert not any(search.error for search in searcher.searches)
-                await wait_said(metastores[0], "metrics", "metastore_proxy_searcher_fallback 0.0")
+                await wait_for_text(
+                    primary_nodes[0], "metrics", "metastore_proxy_searcher_fallback 0.0"
+                )
 
                 replica.kill()
-                await wait_for(primaries, 12, "it crashed")
-        for node in metastores:
+                await expect_pool(primary_addresses, 12, "replica node crashed")
+        for node in primary_nodes:
             lines = [line for line in node.log_tail(1000).splitlines() if "searchers read" in line]
             assert len(lines) == 5, lines
-            # A cluster that never had such a node has lost nothing.
+            # Falling back is a warning only if the cluster previously had a replica node.
             assert [" WARN" in line for line in lines] == [False, False, True, False, True]

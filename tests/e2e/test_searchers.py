@@ -1,4 +1,4 @@
-"""Searches go on while databases are away: calls as Quickwit's nodes send them."""
+"""Simulated Quickwit searchers keep working through database outages and replication lag."""
 
 from __future__ import annotations
 
@@ -24,21 +24,20 @@ pytestmark = pytest.mark.timing
 
 log = logging.getLogger(__name__)
 
-# Seconds.
-RESTART: Final = 3.0
-OUTAGE: Final = max(6, scaled(60))
-# The bound of the lag where there is no heartbeat; 10 s is what configurations have.
-MAX_LAG: Final = 10 if SCALE >= 1 else 1
-# The calls that wait for a database at once.
-MAX_WAITING: Final = 100
+RESTART_SECONDS: Final = 3.0
+OUTAGE_SECONDS: Final = max(6, scaled(60))
+# The lag limit for the test without a heartbeat. Production configurations use 10 s.
+MAX_LAG_SECONDS: Final = 10 if SCALE >= 1 else 1
+# The number of calls that a node queues while its database is unavailable.
+MAX_WAITING_CALLS: Final = 100
 
 
 @pytest.fixture
-async def lonely(cluster: Cluster) -> AsyncIterator[NodeProcess]:
-    """A replica's node that knows no other, and has no local copy."""
+async def isolated_node(cluster: Cluster) -> AsyncIterator[NodeProcess]:
+    """A replica node with no peers and no cache."""
     uri = cluster.pair.standby_uri("quickwit")
     node = cluster.add(
-        "lonely", Role.READ_REPLICA, uri, proxy={"gossip": False, "cache": {"enabled": False}}
+        "isolated", Role.READ_REPLICA, uri, proxy={"gossip": False, "cache": {"enabled": False}}
     )
     try:
         node.start()
@@ -49,8 +48,8 @@ async def lonely(cluster: Cluster) -> AsyncIterator[NodeProcess]:
         cluster.nodes.remove(node)
 
 
-async def test_calls_wait_for_a_database_that_restarts(
-    cluster: Cluster, lonely: NodeProcess
+async def test_calls_are_queued_during_database_restart(
+    cluster: Cluster, isolated_node: NodeProcess
 ) -> None:
     first, second = cluster.of(Role.METASTORE)
     servers = cluster.pair.primary, cluster.pair.standby
@@ -58,82 +57,91 @@ async def test_calls_wait_for_a_database_that_restarts(
         method: Any = client.channel.unary_unary(
             "/quickwit.metastore.MetastoreService/IndexMetadata"
         )
-        callers = [Searcher(node.address) for node in (second, lonely)]
-        async with callers[0].running(), callers[1].running():
-            await until(lambda: all(caller.searches for caller in callers))
+        searchers = [Searcher(node.address) for node in (second, isolated_node)]
+        async with searchers[0].running(), searchers[1].running():
+            await until(lambda: all(searcher.searches for searcher in searchers))
             for server in servers:
                 await server.stop()
-            stopped = time.monotonic()
-            writing = asyncio.create_task(client.call("CreateIndex", create_request("meanwhile")))
-            # One notices, and then more come than a node would take of one RPC otherwise.
+            stopped_at = time.monotonic()
+            write = asyncio.create_task(client.call("CreateIndex", create_request("mid-restart")))
+            # The first call detects the outage. The rest exceed the usual per-RPC limit.
             calls = [method(INDEX)]
             await asyncio.sleep(1.5)
-            calls += [method(INDEX) for _ in range(MAX_WAITING + 9)]
-            await asyncio.sleep(stopped + RESTART - time.monotonic())
+            calls += [method(INDEX) for _ in range(MAX_WAITING_CALLS + 9)]
+            await asyncio.sleep(stopped_at + RESTART_SECONDS - time.monotonic())
             await until(lambda: sum(call.done() for call in calls) >= 9)
             for server in servers:
                 await server.start()
-            answers = await asyncio.gather(*calls, return_exceptions=True)
-            await writing
-        refused = [answer for answer in answers if isinstance(answer, BaseException)]
-        # Other nodes forward calls to this one, too, and those that came first do not count.
-        assert 9 <= len(refused) < 30
-        for error in refused:
+            results = await asyncio.gather(*calls, return_exceptions=True)
+            await write
+        rejections = [result for result in results if isinstance(result, BaseException)]
+        # The count is inexact: other nodes also forward calls to this one, and calls that arrived
+        # before the outage was detected do not count toward the limit.
+        assert 9 <= len(rejections) < 30
+        for error in rejections:
             assert isinstance(error, grpc.aio.AioRpcError)
             assert error.code() is grpc.StatusCode.UNAVAILABLE
-            assert f"{MAX_WAITING} calls wait for the database already" in str(error.details())
-    for caller in callers:
-        log.info("%s", caller.cost(stopped))
-        assert not [search for search in caller.searches if search.error]
-        # By the first of three attempts.
-        assert RESTART - 1 < max(search.seconds for search in caller.since(stopped)) < 9
+            assert f"{MAX_WAITING_CALLS} calls wait for the database already" in str(
+                error.details()
+            )
+    for searcher in searchers:
+        log.info("%s", searcher.cost(stopped_at))
+        assert not [search for search in searcher.searches if search.error]
+        # Every search succeeded on the first of its three attempts.
+        assert (
+            RESTART_SECONDS - 1 < max(search.seconds for search in searcher.since(stopped_at)) < 9
+        )
 
 
-async def test_searches_do_not_notice_that_the_standby_is_away(cluster: Cluster) -> None:
+async def test_standby_outage_does_not_affect_searches(cluster: Cluster) -> None:
     replicas = cluster.of(Role.READ_REPLICA)
-    names = {node.node_id for node in replicas}
+    replica_ids = {node.node_id for node in replicas}
     async with Searcher(*(node.address for node in replicas)).running() as searcher:
         await until(lambda: len(searcher.searches) >= 20)
-        usual = max(search.seconds for search in searcher.searches)
-        assert searcher.served.keys() == names
-        stopped = time.monotonic()
+        baseline = max(search.seconds for search in searcher.searches)
+        assert searcher.served.keys() == replica_ids
+        stopped_at = time.monotonic()
         await cluster.pair.standby.stop()
         try:
-            await asyncio.sleep(OUTAGE)
+            await asyncio.sleep(OUTAGE_SECONDS)
             searcher.served.clear()
         finally:
             await cluster.pair.standby.start()
-        await until(lambda: names <= searcher.served.keys(), lambda: searcher.served)
-    log.info("standby away for %d s: %s", OUTAGE, searcher.cost(stopped))
-    searches = searcher.since(stopped)
+        await until(lambda: replica_ids <= searcher.served.keys(), lambda: searcher.served)
+    log.info("standby down for %d s: %s", OUTAGE_SECONDS, searcher.cost(stopped_at))
+    searches = searcher.since(stopped_at)
     assert not [search for search in searches if search.error]
-    assert max(search.seconds for search in searches) < usual + 0.5
+    assert max(search.seconds for search in searches) < baseline + 0.5
 
 
-async def test_a_replica_judges_its_lag_beside_quickwits_own_primaries(cluster: Cluster) -> None:
-    """These write no heartbeat."""
-    database, pair = "plain", cluster.pair
+async def test_replica_measures_lag_without_heartbeat(cluster: Cluster) -> None:
+    """Quickwit's own primary nodes do not write a heartbeat."""
+    database = "plain"
+    pair = cluster.pair
     await pair.create_database(database)
     await create_schema(pair.primary_uri(database))
-    async with cluster_of(pair, scratch_directory()) as plain:
-        proxy = {"heartbeat_interval": "0s", "max_lag": f"{MAX_LAG}s"}
-        uris = pair.primary_uri(database), pair.standby_uri(database)
-        primary = plain.add("primary", Role.METASTORE, uris[0], proxy=proxy)
-        replica = plain.add("replica", Role.READ_REPLICA, uris[1], proxy=proxy)
-        await plain.start()
+    async with cluster_of(pair, scratch_directory()) as second_cluster:
+        proxy = {"heartbeat_interval": "0s", "max_lag": f"{MAX_LAG_SECONDS}s"}
+        primary = second_cluster.add(
+            "primary", Role.METASTORE, pair.primary_uri(database), proxy=proxy
+        )
+        replica = second_cluster.add(
+            "replica", Role.READ_REPLICA, pair.standby_uri(database), proxy=proxy
+        )
+        await second_cluster.start()
         async with PlainClient(primary.address) as client:
             await client.call("CreateIndex", create_request("web-logs"))
             await pair.wait_caught_up()
             async with Searcher(replica.address).running() as searcher:
-                # Nothing is written for longer than the bound.
+                # A database that is idle for longer than `max_lag` must not appear stale.
                 await until(lambda: searcher.served["replica"] > 10)
                 searcher.served.clear()
-                await asyncio.sleep(2 * MAX_LAG)
+                await asyncio.sleep(2 * MAX_LAG_SECONDS)
                 assert searcher.served.keys() == {"replica"}
                 await pair.pause_replay()
                 try:
-                    paused = time.monotonic()
-                    for number in range(10 * 2 * MAX_LAG):
+                    paused_at = time.monotonic()
+                    for number in range(10 * 2 * MAX_LAG_SECONDS):
                         await client.call("CreateIndex", create_request(f"unseen-{number}"))
                         await asyncio.sleep(0.1)
                     searcher.served.clear()
@@ -143,5 +151,5 @@ async def test_a_replica_judges_its_lag_beside_quickwits_own_primaries(cluster: 
                     await pair.resume_replay()
                 searcher.served.clear()
                 await until(lambda: searcher.served["replica"])
-        log.info("replay paused: %s", searcher.cost(paused))
+        log.info("replay paused: %s", searcher.cost(paused_at))
         assert not [search for search in searcher.searches if search.error]

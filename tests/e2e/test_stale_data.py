@@ -1,4 +1,4 @@
-"""Replica nodes whose data is older than `proxy.max_lag` allows."""
+"""Behavior of replica nodes whose lag exceeds `proxy.max_lag`."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
-BOUND = {"max_lag": "2s"}
+LAG_LIMIT = {"max_lag": "2s"}
 INDEX = pb.IndexMetadataRequest(index_id="web-logs")
 
 
 @pytest.fixture
-async def paused(cluster: Cluster) -> AsyncIterator[Cluster]:
-    """The cluster without replay."""
+async def paused_cluster(cluster: Cluster) -> AsyncIterator[Cluster]:
+    """The shared cluster with WAL replay paused."""
     await cluster.pair.pause_replay()
     try:
         yield cluster
@@ -42,88 +42,91 @@ async def _restart(node: NodeProcess) -> None:
     node.start()
 
 
-def _count_old(node: NodeProcess) -> int:
-    """Return how often a node has found its data old, in all of its runs."""
+def _count_stale_warnings(node: NodeProcess) -> int:
+    """Count the staleness warnings in a node's log, across restarts."""
     return node.log_tail(1000).count("replica data is stale")
 
 
-async def test_a_node_that_cannot_forward_is_not_ready_until_its_data_is_young(
-    paused: Cluster,
+async def test_stale_node_without_forwarding_is_not_ready(
+    paused_cluster: Cluster,
 ) -> None:
-    uri = paused.pair.standby_uri(DATABASE)
-    node = paused.add("bounded", Role.READ_REPLICA, uri, proxy={**BOUND, "forward": False})
+    uri = paused_cluster.pair.standby_uri(DATABASE)
+    node = paused_cluster.add(
+        "no-forwarding", Role.READ_REPLICA, uri, proxy={**LAG_LIMIT, "forward": False}
+    )
     try:
         node.start()
         await wait_reason(node, "`proxy.max_lag` allows 2 s")
         await _restart(node)
         await wait_reason(node, "`proxy.max_lag` allows 2 s")
-        await paused.pair.resume_replay()
+        await paused_cluster.pair.resume_replay()
         await node.wait_ready()
-        await paused.pair.pause_replay()
+        await paused_cluster.pair.pause_replay()
         await node.wait_status(503)
-        logged = re.compile("WARN.* s old, and `proxy.max_lag` allows 2 s")
-        await until(lambda: logged.search(node.log_tail()), node.log_tail)
+        warning = re.compile("WARN.* s old, and `proxy.max_lag` allows 2 s")
+        await until(lambda: warning.search(node.log_tail()), node.log_tail)
     finally:
         await node.terminate()
-        paused.nodes.remove(node)
+        paused_cluster.nodes.remove(node)
 
 
-async def test_a_node_that_forwards_answers_with_the_data_of_the_primary(paused: Cluster) -> None:
-    uri = paused.pair.standby_uri(DATABASE)
-    node = paused.add("forwarding", Role.READ_REPLICA, uri, proxy=BOUND)
-    async with PlainClient(paused.nodes[0].address) as client:
+async def test_stale_node_forwards_reads_to_primary(paused_cluster: Cluster) -> None:
+    uri = paused_cluster.pair.standby_uri(DATABASE)
+    node = paused_cluster.add("forwarding", Role.READ_REPLICA, uri, proxy=LAG_LIMIT)
+    async with PlainClient(paused_cluster.nodes[0].address) as client:
         await client.call("CreateIndex", create_request("too-new"))
     try:
         node.start()
-        await until(lambda: _count_old(node) == 1)
+        await until(lambda: _count_stale_warnings(node) == 1)
         await _restart(node)
         await node.wait_ready()
         async with PlainClient(node.address) as client:
             await client.call("IndexMetadata", pb.IndexMetadataRequest(index_id="too-new"))
-        # Until it has measured the age it would not notice that the data became fresh.
-        await until(lambda: _count_old(node) == 2)
-        await paused.pair.resume_replay()
+        # The node logs a recovery only if it has seen stale data since its restart.
+        await until(lambda: _count_stale_warnings(node) == 2)
+        await paused_cluster.pair.resume_replay()
         await until(lambda: "replica data is fresh again" in node.log_tail())
     finally:
         await node.terminate()
-        paused.nodes.remove(node)
+        paused_cluster.nodes.remove(node)
 
 
-async def test_reads_stay_with_a_replica_while_the_primary_is_read_only(cluster: Cluster) -> None:
-    """As when its disk is nearly full. Nobody can write the heartbeat then."""
-    primary, uri = cluster.pair.primary, cluster.pair.standby_uri(DATABASE)
-    node = cluster.add("follower", Role.READ_REPLICA, uri, proxy=BOUND)
+async def test_replica_keeps_serving_while_primary_is_read_only(cluster: Cluster) -> None:
+    """A primary may become read-only when its disk is nearly full, which stops the heartbeat."""
+    primary = cluster.pair.primary
+    uri = cluster.pair.standby_uri(DATABASE)
+    node = cluster.add("follower", Role.READ_REPLICA, uri, proxy=LAG_LIMIT)
     writer = cluster.of(Role.METASTORE)[0]
     try:
         node.start()
-        # It may be ready sooner, by forwarding.
+        # Readiness is not enough, because a node that can forward is ready earlier.
         await until(lambda: "the cache is in sync" in node.log_tail(100))
         await cluster.wait_recovered()
         await primary.execute("ALTER SYSTEM SET default_transaction_read_only = on")
         await primary.execute("SELECT pg_reload_conf()")
         async with PlainClient(writer.address) as client:
 
-            async def is_refused() -> bool:
+            async def is_write_rejected() -> bool:
                 try:
-                    await client.call("CreateIndex", create_request("refused"))
+                    await client.call("CreateIndex", create_request("rejected"))
                 except grpc.aio.AioRpcError as error:
                     text = error.details() or ""
                     return error.code() is grpc.StatusCode.UNAVAILABLE and "read-only now" in text
                 return False
 
-            await until(is_refused)
-        # A refused call may have pruned a page. No commit takes that WAL to the standby.
+            await until(is_write_rejected)
+        # A rejected write may prune a page, creating WAL that no commit flushes to the standby.
         await primary.execute("BEGIN; SELECT pg_logical_emit_message(false, 'test', ''); ROLLBACK")
-        ends = time.monotonic() + 4
+        deadline = time.monotonic() + 4
         async with PlainClient(node.address) as client:
-            while time.monotonic() < ends:
+            while time.monotonic() < deadline:
                 _, facts = await client.call("IndexMetadata", INDEX)
                 assert facts["x-metastore-served-by"] == node.node_id
                 assert "x-metastore-route" not in facts
                 await asyncio.sleep(0.1)
         page = f"{writer.rest_url}/status.txt"
-        async with aiohttp.ClientSession() as http, http.get(page) as answer:
-            assert "The primary database is read-only." in await answer.text()
+        async with aiohttp.ClientSession() as http, http.get(page) as response:
+            assert "The primary database is read-only." in await response.text()
     finally:
         await primary.execute("ALTER SYSTEM RESET default_transaction_read_only")
         await primary.execute("SELECT pg_reload_conf()")
@@ -131,40 +134,43 @@ async def test_reads_stay_with_a_replica_while_the_primary_is_read_only(cluster:
         cluster.nodes.remove(node)
 
 
-async def test_beside_quickwits_node_replicas_serve_and_tell_one_age() -> None:
-    """Quickwit's node writes no heartbeat, and tells no position."""
+async def test_lag_is_reported_consistently_with_quickwit_primary() -> None:
+    """Quickwit's node neither writes a heartbeat nor reports its WAL position."""
     request = pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
     async with own_cluster() as cluster, FakeNode("quickwit") as quickwit:
-        known = {"discovery": "static", "primary": [quickwit.address], "probe_interval": "1s"}
-        replica = cluster.add_replica(proxy=known)
-        router = cluster.add_router(known | {"replicas": [replica.address]})
+        discovery = {"discovery": "static", "primary": [quickwit.address], "probe_interval": "1s"}
+        replica = cluster.add_replica(proxy=discovery)
+        router = cluster.add_router(discovery | {"replicas": [replica.address]})
         await cluster.start()
 
         async def read_status(node: NodeProcess) -> Any:
-            async with aiohttp.request("GET", f"{node.rest_url}/status.json") as answer:
-                return await answer.json()
+            async with aiohttp.request("GET", f"{node.rest_url}/status.json") as response:
+                return await response.json()
 
-        async def is_well() -> bool:
+        async def is_healthy() -> bool:
             return not any([(await read_status(node))["diagnostics"] for node in cluster.nodes])
 
-        await until(is_well)
+        await until(is_healthy)
         async with PlainClient(router.address) as routed, PlainClient(replica.address) as direct:
-            ask = direct.channel.unary_unary("/metastore.proxy.v1.ProxyService/GetReplication")
+            get_replication = direct.channel.unary_unary(
+                "/metastore.proxy.v1.ProxyService/GetReplication"
+            )
 
-            async def has_copy() -> bool:
+            async def is_cache_fresh() -> bool:
                 _, facts = await routed.call("ListIndexesMetadata", request)
-                # Until its second probe a standby counts as being as old as its last commit.
+                # Until the second probe, a standby's lag is the age of its last commit.
                 return "x-metastore-cache" in facts and float(facts["x-metastore-lag"]) < 2
 
-            await until(has_copy)
+            await until(is_cache_fresh)
             for _ in range(100):
                 started = time.monotonic()
-                before = GetReplicationResponse.FromString(await ask(b"")).lag
+                before = GetReplicationResponse.FromString(await get_replication(b"")).lag
                 _, facts = await routed.call("ListIndexesMetadata", request)
-                (own,) = (one for one in (await read_status(replica))["nodes"] if one["is_self"])
-                after = GetReplicationResponse.FromString(await ask(b"")).lag
+                status = await read_status(replica)
+                (replica_status,) = (node for node in status["nodes"] if node["is_self"])
+                after = GetReplicationResponse.FromString(await get_replication(b"")).lag
                 assert facts["x-metastore-served-by"] == replica.node_id
-                # An age grows with the time, and falls with each probe.
-                slack = 0.1 + time.monotonic() - started
-                for lag in (own["lag"], float(facts["x-metastore-lag"])):
-                    assert after - slack < lag < before + slack
+                # Lag grows between probes and drops after each one.
+                tolerance = 0.1 + time.monotonic() - started
+                for lag in (replica_status["lag"], float(facts["x-metastore-lag"])):
+                    assert after - tolerance < lag < before + tolerance

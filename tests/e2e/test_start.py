@@ -1,4 +1,4 @@
-"""Nodes that cannot do their work say why in one line, and never show a password."""
+"""Startup failures are reported concisely and never reveal a password."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from tests.support.waiting import until
 
 
 @contextmanager
-def one_more_node(cluster: Cluster, uri: str) -> Iterator[NodeProcess]:
-    """Lend a node that is not started yet."""
-    node = cluster.add("alone", Role.METASTORE, uri, proxy={"gossip": False})
+def extra_node(cluster: Cluster, uri: str) -> Iterator[NodeProcess]:
+    """Yield a temporary primary node that has not been started."""
+    node = cluster.add("extra", Role.METASTORE, uri, proxy={"gossip": False})
     try:
         yield node
     finally:
@@ -34,10 +34,8 @@ def one_more_node(cluster: Cluster, uri: str) -> Iterator[NodeProcess]:
 
 
 @pytest.mark.parametrize("protocol", ["HTTP", "gRPC"])
-async def test_a_node_whose_port_is_taken_ends_with_one_line(
-    cluster: Cluster, protocol: str
-) -> None:
-    with one_more_node(cluster, cluster.pair.primary_uri(DATABASE)) as node:
+async def test_port_conflict_exits_with_one_line_error(cluster: Cluster, protocol: str) -> None:
+    with extra_node(cluster, cluster.pair.primary_uri(DATABASE)) as node:
         port = node.rest_port if protocol == "HTTP" else node.grpc_port
         with socket.create_server((node.host, port)):
             node.start()
@@ -55,46 +53,46 @@ async def test_a_node_whose_port_is_taken_ends_with_one_line(
         (DATABASE, "wrong-secret", 'password authentication failed for user "postgres"'),
     ],
 )
-async def test_a_node_that_its_database_refuses_says_why(
+async def test_rejected_login_is_reported_without_password(
     cluster: Cluster, database: str, password: str | None, reason: str
 ) -> None:
     uri = cluster.pair.primary_uri(database, password=password)
     async with aiohttp.ClientSession() as http:
 
-        async def status() -> str | None:
-            async with http.get(f"{node.rest_url}/status.txt") as answer:
-                text = await answer.text()
+        async def status_with_reason() -> str | None:
+            async with http.get(f"{node.rest_url}/status.txt") as response:
+                text = await response.text()
             return text if reason in text else None
 
-        with one_more_node(cluster, uri) as node:
+        with extra_node(cluster, uri) as node:
             node.start()
             await node.wait_status(503)
-            shown = [str(await until(status))]
+            outputs = [str(await until(status_with_reason))]
             async with PlainClient(node.address) as client:
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
                     await client.call("IndexMetadata", pb.IndexMetadataRequest(index_id="web-logs"))
             assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
-            shown += [await node.wait_status(503), caught.value.details() or ""]
-            shown.append(node.log_tail(1000))
-    for text in shown:
+            outputs += [await node.wait_status(503), caught.value.details() or ""]
+            outputs.append(node.log_tail(1000))
+    for text in outputs:
         assert reason in text.replace('\\"', '"')
         assert (password or cluster.pair.password) not in text
-    assert "Traceback" not in shown[-1]
+    assert "Traceback" not in outputs[-1]
 
 
 async def wait_for_error(node: NodeProcess, cause: str) -> None:
-    """Wait until `status` exits with 1, and its first finding names the cause."""
+    """Wait until the first diagnostic is an error naming `cause`, and check that `status` fails."""
     command = [sys.executable, "-m", "proxy", "status", "--node", node.gossip_address]
-    shown = ""
+    status_text = ""
 
-    async def is_shown() -> bool:
-        nonlocal shown
-        async with aiohttp.request("GET", f"{node.rest_url}/status.txt") as answer:
-            shown = await answer.text()
-        first = shown.split("\n", 2)[2].partition("  -> ")[0]
-        return first.startswith("ERROR") and cause in first
+    async def is_reported() -> bool:
+        nonlocal status_text
+        async with aiohttp.request("GET", f"{node.rest_url}/status.txt") as response:
+            status_text = await response.text()
+        first_diagnostic = status_text.split("\n", 2)[2].partition("  -> ")[0]
+        return first_diagnostic.startswith("ERROR") and cause in first_diagnostic
 
-    await until(is_shown, lambda: shown, timeout=30)
+    await until(is_reported, lambda: status_text, timeout=30)
     assert (await asyncio.to_thread(subprocess.run, command, capture_output=True)).returncode == 1
 
 
@@ -106,9 +104,7 @@ async def wait_for_error(node: NodeProcess, cause: str) -> None:
     ],
     ids=["password", "grants"],
 )
-async def test_a_replica_node_that_only_ever_forwarded_is_an_error_with_its_cause(
-    password: str, cause: str
-) -> None:
+async def test_forwarding_does_not_hide_database_access_error(password: str, cause: str) -> None:
     async with own_cluster() as cluster:
         await cluster.pair.primary.execute("CREATE ROLE reader LOGIN PASSWORD 'right-secret'")
         await cluster.pair.wait_caught_up()

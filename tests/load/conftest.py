@@ -1,4 +1,4 @@
-"""One cluster for all tests under load: two primaries' nodes, two replicas' nodes, a router."""
+"""The cluster shared by the load tests: two primary nodes, two replica nodes and a router."""
 
 from __future__ import annotations
 
@@ -12,24 +12,25 @@ from tests.support.cluster import Cluster, own_cluster
 
 @pytest.fixture(scope="package")
 async def cluster() -> AsyncIterator[Cluster]:
-    """A cluster on a primary and two standbys, with the index `web-logs`.
+    """A cluster with two standbys and the index `web-logs`.
 
-    A test that stops a node or a replay leaves both running.
+    Tests must restart any node that they stop, and resume replay if they pause it.
     """
-    async with own_cluster(standbys=2) as made:
-        for add in (made.add_metastore, made.add_replica):
-            add()
-            add()
-        made.add_router()
-        await made.start()
-        async with made.client() as client:
-            await made.create_index(client)
-        yield made
+    async with own_cluster(standbys=2) as cluster:
+        cluster.add_metastore()
+        cluster.add_metastore()
+        cluster.add_replica()
+        cluster.add_replica()
+        cluster.add_router()
+        await cluster.start()
+        async with cluster.client() as client:
+            await cluster.create_index(client)
+        yield cluster
 
 
 @pytest.fixture
 async def client(cluster: Cluster) -> AsyncIterator[MetastoreClient]:
-    """A client of all nodes, connected to all of them."""
-    async with cluster.client() as made:
-        await cluster.wait_connected(made)
-        yield made
+    """A client that is connected to every primary and replica node."""
+    async with cluster.client() as client:
+        await cluster.wait_connected(client)
+        yield client

@@ -1,4 +1,4 @@
-"""Nodes are killed, frozen and restarted while callers go on: not one call may fail."""
+"""Availability under load while nodes are killed, frozen or restarted, or their databases fail."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ READS = 20_000
 INDEX = pb.IndexMetadataRequest(index_id="web-logs")
 
 
-def reader(client: MetastoreClient, **options: Any) -> Callable[[int], Awaitable[Response[Any]]]:
+def make_reader(
+    client: MetastoreClient, **options: Any
+) -> Callable[[int], Awaitable[Response[Any]]]:
     async def read(_number: int) -> Response[pb.IndexMetadataResponse]:
         return await client.rpc.index_metadata(INDEX, timeout=10, **options)
 
@@ -47,17 +49,18 @@ async def test_no_read_fails_while_replicas_are_killed_and_frozen(
     async def wait_until_serving(node: NodeProcess, expected: bool) -> None:
         await client.wait_until(
             lambda backends: any(
-                one.address == node.address and (one.reason == "eligible") is expected
-                for one in backends
+                backend.address == node.address and (backend.reason == "eligible") is expected
+                for backend in backends
             ),
             timeout=60,
         )
 
-    async with Load(reader(client)).running() as load:
-        turns = 0
-        while turns < len(replicas) or load.calls < scaled(READS):
-            node, other = (replicas[(turns + offset) % len(replicas)] for offset in (0, 1))
-            turns += 1
+    async with Load(make_reader(client)).running() as load:
+        rounds = 0
+        while rounds < len(replicas) or load.calls < scaled(READS):
+            node = replicas[rounds % len(replicas)]
+            other = replicas[(rounds + 1) % len(replicas)]
+            rounds += 1
             node.kill()
             await wait_until_serving(node, expected=False)
             await load.go_on()
@@ -72,7 +75,7 @@ async def test_no_read_fails_while_replicas_are_killed_and_frozen(
             finally:
                 other.thaw()
             await wait_until_serving(other, expected=True)
-    log.info("killed and frozen %d times: %s", turns, load)
+    log.info("killed and frozen %d times: %s", rounds, load)
     assert load.failures == []
     assert load.calls >= scaled(READS)
     assert load.routes()["replica"] > 0.8 * load.calls
@@ -80,11 +83,11 @@ async def test_no_read_fails_while_replicas_are_killed_and_frozen(
 
 @asynccontextmanager
 async def gossip_client(cluster: Cluster) -> AsyncIterator[MetastoreClient]:
-    """Lend a client that finds the nodes as a router does: as a member of their cluster."""
+    """Yield a client that discovers its backends through gossip, as a router does."""
     config = NodeConfig(
         Role.ROUTER,
         cluster_id=cluster.cluster_id,
-        node_id="finder",
+        node_id="gossip-client",
         gossip_interval=0.25,
         gossip_listen_port=0,
         peer_seeds=tuple(node.gossip_address for node in cluster.nodes[:2]),
@@ -92,45 +95,46 @@ async def gossip_client(cluster: Cluster) -> AsyncIterator[MetastoreClient]:
     membership = Membership(config)
     await membership.open()
     try:
-        members = MembershipDiscovery(membership)
-        async with MetastoreClient(backend_source=members, allow_writes=True) as client:
+        discovery = MembershipDiscovery(membership)
+        async with MetastoreClient(backend_source=discovery, allow_writes=True) as client:
             yield client
     finally:
         await membership.close()
 
 
-async def test_no_call_fails_while_all_nodes_are_restarted(
+async def test_no_call_fails_during_rolling_restart(
     cluster: Cluster, client: MetastoreClient
 ) -> None:
-    async with gossip_client(cluster) as finder:
-        await cluster.wait_connected(finder)
+    async with gossip_client(cluster) as discovering_client:
+        await cluster.wait_connected(discovering_client)
         numbers = itertools.count()
 
-        def read_and_write(by: MetastoreClient) -> Callable[[int], Awaitable[Response[object]]]:
+        def read_and_write(caller: MetastoreClient) -> Callable[[int], Awaitable[Response[object]]]:
             async def call(number: int) -> Response[object]:
                 if number % 4:
-                    return await by.rpc.index_metadata(INDEX, timeout=10)
+                    return await caller.rpc.index_metadata(INDEX, timeout=10)
                 request = create_request(f"restart-{next(numbers)}")
-                return await by.rpc.create_index(request, timeout=10)
+                return await caller.rpc.create_index(request, timeout=10)
 
             return call
 
-        fixed, found = (Load(read_and_write(by), callers=8) for by in (client, finder))
-        async with fixed.running(), found.running():
+        static_load = Load(read_and_write(client), callers=8)
+        gossip_load = Load(read_and_write(discovering_client), callers=8)
+        async with static_load.running(), gossip_load.running():
             for node in cluster.nodes:
                 assert await node.terminate() == 0, node.log_tail()
                 node.start()
                 await node.wait_ready(60)
-                await fixed.go_on()
-                await found.go_on()
-    log.info("fixed addresses: %s", fixed)
-    log.info("found by gossip: %s", found)
-    assert fixed.failures == []
-    assert found.failures == []
+                await static_load.go_on()
+                await gossip_load.go_on()
+    log.info("static backends: %s", static_load)
+    log.info("gossip discovery: %s", gossip_load)
+    assert static_load.failures == []
+    assert gossip_load.failures == []
 
 
-# All tables but the one that reads need.
-_PARTIAL = """
+# A schema that exposes every table except `indexes`, which the reads need.
+_CREATE_PARTIAL_SCHEMA = """
 DO $$ DECLARE name text; BEGIN
     CREATE SCHEMA IF NOT EXISTS partial;
     FOR name IN SELECT tablename FROM pg_tables WHERE schemaname = 'public' LOOP
@@ -143,9 +147,9 @@ END $$
 
 
 @asynccontextmanager
-async def failing(cluster: Cluster, *servers: PostgresServer) -> AsyncIterator[None]:
-    """Have servers answer the questions that nodes check them by, and fail every read."""
-    await cluster.pair.primary.execute(_PARTIAL, database=DATABASE)
+async def failing_reads(cluster: Cluster, *servers: PostgresServer) -> AsyncIterator[None]:
+    """Make index reads fail on the given servers while their health probes still succeed."""
+    await cluster.pair.primary.execute(_CREATE_PARTIAL_SCHEMA, database=DATABASE)
     await cluster.pair.wait_caught_up()
     for server in servers:
         await server.execute("ALTER SYSTEM SET search_path = 'partial'")
@@ -159,22 +163,23 @@ async def failing(cluster: Cluster, *servers: PostgresServer) -> AsyncIterator[N
             await server.execute("SELECT pg_reload_conf()")
 
 
-async def test_failing_databases_cause_neither_a_storm_nor_flapping(cluster: Cluster) -> None:
-    # With a bound the client judges replicas, and their nodes do not repeat reads themselves.
-    observer, options = create_autospec(ClientObserver, instance=True), ClientOptions(max_lag=10.0)
+async def test_database_errors_cause_no_retry_storm_or_flapping(cluster: Cluster) -> None:
+    # With `max_lag` set, the client selects replicas and the nodes do not retry reads.
+    observer = create_autospec(ClientObserver, instance=True)
+    options = ClientOptions(max_lag=10.0)
     async with cluster.client(observer=observer, options=options) as client:
         await cluster.wait_connected(client)
-        # The local copy would answer other reads.
-        read = reader(client, metadata=[("x-metastore-want-lsn", "true")])
+        # Requesting the LSN bypasses the cache.
+        read = make_reader(client, metadata=[("x-metastore-want-lsn", "true")])
         for servers in (cluster.pair.standbys[:1], (*cluster.pair.standbys, cluster.pair.primary)):
             observer.reset_mock()
             started = time.monotonic()
-            async with failing(cluster, *servers), Load(read).running() as load:
+            async with failing_reads(cluster, *servers), Load(read).running() as load:
                 await load.reach(scaled(READS) // 4)
             attempts = observer.attempt_finished.call_count
             ejections = observer.ejected.call_count
             log.info(
-                "%d servers fail: %d attempts, %d ejections, %s",
+                "%d failing servers: %d attempts, %d ejections, %s",
                 len(servers),
                 attempts,
                 ejections,
@@ -182,9 +187,9 @@ async def test_failing_databases_cause_neither_a_storm_nor_flapping(cluster: Clu
             )
             if len(servers) == 1:
                 assert load.failures == []
-                # The first ones are in flight together.
+                # Allow for the calls that were already in flight before the first ejection.
                 assert attempts < 1.02 * load.calls + 30
-                # Each ejection is twice as long as the last one, up to the longest.
+                # The ejection time doubles until it reaches the maximum backoff.
                 assert 0 < ejections < 8 + (time.monotonic() - started) / (MAX_BACKOFF_SECONDS / 2)
             else:
                 assert attempts < 1.2 * load.calls + 3 * MAX_BACKEND_FAILURES

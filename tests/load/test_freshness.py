@@ -1,4 +1,4 @@
-"""What reads show while replicas lag, proved by the data and not by what nodes say of it."""
+"""Consistency under replication lag, verified from the returned data rather than reported lag."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ pytestmark = pytest.mark.timing
 log = logging.getLogger(__name__)
 
 READS = 20_000
-PAIRS = 2_000
-BOUND = 1.0
+WRITE_READ_PAIRS = 2_000
+MAX_LAG_SECONDS = 1.0
 INDEX = pb.IndexMetadataRequest(index_id="web-logs")
 
-# A setting that every answer shows, and that no node looks at.
-_SET = """
+# Stores the counter in a setting that appears in every response but has no effect on nodes.
+_SET_COUNTER = """
 UPDATE indexes SET index_metadata_json = jsonb_set(
     index_metadata_json::jsonb,
     '{index_config,indexing_settings,commit_timeout_secs}',
@@ -40,38 +40,39 @@ UPDATE indexes SET index_metadata_json = jsonb_set(
 """
 
 
-class Counter:
-    """Counts up in the metadata of `web-logs`, by SQL on the primary."""
+class CommitCounter:
+    """A counter in the metadata of `web-logs`, incremented directly on the primary database."""
 
     def __init__(self, connection: asyncpg.Connection[asyncpg.Record]) -> None:
         self._connection = connection
-        # When each value, from 1 on, was known to be committed.
-        self._committed: list[float] = []
+        # Element N is the time at which the commit of value N + 1 was acknowledged.
+        self._commit_times: list[float] = []
 
-    async def count(self) -> None:
-        await self._connection.execute(_SET, len(self._committed) + 1)
-        self._committed.append(time.monotonic())
+    async def increment(self) -> None:
+        await self._connection.execute(_SET_COUNTER, len(self._commit_times) + 1)
+        self._commit_times.append(time.monotonic())
 
-    async def keep_counting(self) -> None:
+    async def run(self) -> None:
         while True:
-            await self.count()
+            await self.increment()
             await asyncio.sleep(0.02)
 
-    def age(self, answer: Response[pb.IndexMetadataResponse], called_at: float) -> float:
-        """Return how long what the answer lacks had been committed when it was asked for."""
-        metadata = json.loads(answer.message.index_metadata_serialized_json)
+    def staleness(self, response: Response[pb.IndexMetadataResponse], called_at: float) -> float:
+        """Return the age at `called_at` of the oldest commit missing from the response, or 0."""
+        metadata = json.loads(response.message.index_metadata_serialized_json)
         value = metadata["index_config"]["indexing_settings"]["commit_timeout_secs"]
-        assert 1 <= value <= len(self._committed) + 1
-        return called_at - self._committed[value] if value < len(self._committed) else 0.0
+        assert 1 <= value <= len(self._commit_times) + 1
+        return called_at - self._commit_times[value] if value < len(self._commit_times) else 0.0
 
 
 @asynccontextmanager
-async def counting(cluster: Cluster) -> AsyncIterator[Counter]:
+async def running_counter(cluster: Cluster) -> AsyncIterator[CommitCounter]:
+    """Yield a counter that is incremented in the background."""
     connection = await asyncpg.connect(cluster.pair.primary_uri(DATABASE))
-    counter = Counter(connection)
-    await counter.count()
+    counter = CommitCounter(connection)
+    await counter.increment()
     await cluster.wait_caught_up()
-    task = asyncio.create_task(counter.keep_counting())
+    task = asyncio.create_task(counter.run())
     try:
         yield counter
     finally:
@@ -81,17 +82,17 @@ async def counting(cluster: Cluster) -> AsyncIterator[Counter]:
         assert task.cancelled()
 
 
-async def test_no_read_is_older_than_its_bound_while_replay_pauses(cluster: Cluster) -> None:
-    options = ClientOptions(max_lag=BOUND)
-    async with cluster.client(options=options) as client, counting(cluster) as counter:
+async def test_reads_respect_max_lag_while_replay_is_paused(cluster: Cluster) -> None:
+    options = ClientOptions(max_lag=MAX_LAG_SECONDS)
+    async with cluster.client(options=options) as client, running_counter(cluster) as counter:
         await cluster.wait_connected(client)
         ages: list[float] = []
 
         async def read(_number: int) -> Response[pb.IndexMetadataResponse]:
             called_at = time.monotonic()
-            answer = await client.rpc.index_metadata(INDEX, timeout=10)
-            ages.append(counter.age(answer, called_at))
-            return answer
+            response = await client.rpc.index_metadata(INDEX, timeout=10)
+            ages.append(counter.staleness(response, called_at))
+            return response
 
         pauses = 0
         async with Load(read).running() as load:
@@ -101,71 +102,72 @@ async def test_no_read_is_older_than_its_bound_while_replay_pauses(cluster: Clus
                 for standby in standbys:
                     await standby.execute("SELECT pg_wal_replay_pause()")
                 try:
-                    await wait_too_old(client, len(standbys))
+                    await wait_for_stale_replicas(client, len(standbys))
                     await load.go_on()
                 finally:
                     for standby in standbys:
                         await standby.execute("SELECT pg_wal_replay_resume()")
-                await wait_too_old(client, 0)
+                await wait_for_stale_replicas(client, 0)
                 await load.go_on()
-    log.info("paused %d times, oldest answer %.3f s: %s", pauses, max(ages), load)
+    log.info("paused %d times, maximum staleness %.3f s: %s", pauses, max(ages), load)
     assert load.failures == []
-    assert max(ages) <= BOUND
+    assert max(ages) <= MAX_LAG_SECONDS
     assert load.calls >= scaled(READS)
     assert load.routes().keys() == {"replica", "fallback"}
 
 
-async def wait_too_old(client: MetastoreClient, count: int) -> None:
-    """Wait until the data of so many replicas is over the client's bound."""
+async def wait_for_stale_replicas(client: MetastoreClient, count: int) -> None:
+    """Wait until exactly `count` replicas exceed the client's `max_lag`."""
     await client.wait_until(
-        lambda backends: [one.reason for one in backends].count("too_old") == count, timeout=60
+        lambda backends: [backend.reason for backend in backends].count("too_old") == count,
+        timeout=60,
     )
 
 
 async def delay_replay(standby: PostgresServer, delay: str) -> None:
-    """Have a standby apply each commit so much later."""
+    """Delay the replay of every commit by a PostgreSQL duration such as `300ms`."""
     await standby.execute(f"ALTER SYSTEM SET recovery_min_apply_delay = '{delay}'")
     await standby.execute("SELECT pg_reload_conf()")
 
 
-async def test_a_read_with_the_token_of_a_write_sees_it(
+async def test_lsn_token_guarantees_read_your_writes(
     cluster: Cluster, client: MetastoreClient
 ) -> None:
-    """Three ways to use a token, and none; one of the two replicas is late."""
-    own = cluster.client(consistency=Consistency.SESSION)
+    """Compare three ways of passing the token with a read without one, while one standby lags."""
+    session_client = cluster.client(consistency=Consistency.SESSION)
     (router,) = cluster.of(Role.ROUTER)
-    stale = {"by_client": 0, "by_call": 0, "by_router": 0, "without": 0}
-    routes = {name: set[str]() for name in stale}
-    numbers = itertools.count()
-    async with own, MetastoreClient(primaries=[router.address]) as routed:
-        await cluster.wait_connected(own)
+    stale_reads = {"session": 0, "per_call": 0, "via_router": 0, "no_token": 0}
+    routes = {name: set[str]() for name in stale_reads}
+    numbers = itertools.increment()
+    async with session_client, MetastoreClient(primaries=[router.address]) as router_client:
+        await cluster.wait_connected(session_client)
 
         async def write_and_read(_number: int) -> None:
             index_id = f"token-{next(numbers)}"
             request = pb.IndexMetadataRequest(index_id=index_id)
-            written = await own.rpc.create_index(create_request(index_id), timeout=10)
+            written = await session_client.rpc.create_index(create_request(index_id), timeout=10)
             reads = {
-                "without": client.rpc.index_metadata(request),
-                "by_client": own.rpc.index_metadata(request),
-                "by_call": client.rpc.index_metadata(request, min_lsn=written.lsn),
-                "by_router": routed.rpc.index_metadata(request, min_lsn=written.lsn),
+                "no_token": client.rpc.index_metadata(request),
+                "session": session_client.rpc.index_metadata(request),
+                "per_call": client.rpc.index_metadata(request, min_lsn=written.lsn),
+                "via_router": router_client.rpc.index_metadata(request, min_lsn=written.lsn),
             }
             for name, read in reads.items():
                 try:
                     routes[name].add((await read).route)
                 except errors.NotFound as error:
-                    stale[name] += 1
+                    stale_reads[name] += 1
                     routes[name].add(error.route)
 
         await delay_replay(cluster.pair.standbys[0], "300ms")
         try:
             async with Load(write_and_read, callers=8).running() as load:
-                await load.reach(scaled(PAIRS))
+                await load.reach(scaled(WRITE_READ_PAIRS))
         finally:
             await delay_replay(cluster.pair.standbys[0], "0")
-    log.info("stale reads %s by %s: %s", stale, routes, load)
+    log.info("stale reads %s, routes %s: %s", stale_reads, routes, load)
     assert load.failures == []
-    # The replica was late indeed, and tokens do not simply lead to the primary.
-    assert stale.pop("without") > 0
-    assert stale == {"by_client": 0, "by_call": 0, "by_router": 0}
+    # Verify that the standby really lagged, and that reads with a token still used replicas.
+    assert stale_reads.pop("no_token") > 0
+    assert stale_reads == {"session": 0, "per_call": 0, "via_router": 0}
     assert all("replica" in used for used in routes.values())

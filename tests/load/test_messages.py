@@ -1,4 +1,4 @@
-"""Large messages, and connections that are kept busy or idle, as plain gRPC clients have them."""
+"""Large messages and frequent keepalive pings from plain gRPC clients."""
 
 from __future__ import annotations
 
@@ -28,12 +28,18 @@ log = logging.getLogger(__name__)
 
 MIB = 1024 * 1024
 MAX_MESSAGE_SIZE = 20 * MIB
-SECONDS = 60
+DURATION_SECONDS = 60
+
+# HTTP/2 frame types and flags (RFC 9113, section 6).
+SETTINGS = 4
+PING = 6
+GOAWAY = 7
+ACK = 1
 
 
 @asynccontextmanager
 async def large_index(client: PlainClient, size: int) -> AsyncIterator[pb.CreateIndexResponse]:
-    """Have an index called `large` inside the block, with `size` bytes of text in its config."""
+    """Yield a temporary index named `large` whose config is padded with `size` bytes."""
     settings = {"default_search_fields": ["f" * size]}
     config = compact(index_config("large", search_settings=settings))
     created, _ = await client.call("CreateIndex", pb.CreateIndexRequest(index_config_json=config))
@@ -51,7 +57,7 @@ def stage_request(uid: common_pb2.IndexUid, *tags: str) -> bytes:
     ).SerializeToString()
 
 
-async def test_small_calls_go_on_beside_large_answers(cluster: Cluster) -> None:
+async def test_large_responses_do_not_starve_small_requests(cluster: Cluster) -> None:
     async with AsyncExitStack() as stack:
         nodes = [cluster.of(role)[0] for role in Role]
         clients = [await stack.enter_async_context(PlainClient(node.address)) for node in nodes]
@@ -64,10 +70,10 @@ async def test_small_calls_go_on_beside_large_answers(cluster: Cluster) -> None:
         async def read_large(number: int) -> None:
             client = clients[number % len(clients)]
             if number // len(clients) % 2:
-                answer, _ = await client.call(
+                response, _ = await client.call(
                     "IndexMetadata", pb.IndexMetadataRequest(index_id="large")
                 )
-                assert answer.ByteSize() > 10 * MIB
+                assert response.ByteSize() > 10 * MIB
             else:
                 stream: Any = client.channel.unary_stream(RPCS["ListSplits"].path)
                 assert sum([len(part) async for part in stream(list_splits, timeout=60)]) > 10 * MIB
@@ -76,21 +82,22 @@ async def test_small_calls_go_on_beside_large_answers(cluster: Cluster) -> None:
             request = pb.IndexMetadataRequest(index_id="web-logs")
             await clients[number % len(clients)].call("IndexMetadata", request)
 
-        small, large = Load(read_small, callers=6), Load(read_large, callers=6)
+        small = Load(read_small, callers=6)
+        large = Load(read_large, callers=6)
         started = time.monotonic()
         async with small.running(), large.running():
-            # The size of this test is a time.
-            await asyncio.sleep(scaled(SECONDS))
+            # This test scales by duration rather than by request count.
+            await asyncio.sleep(scaled(DURATION_SECONDS))
             await large.reach(2 * len(clients))
-        seconds = time.monotonic() - started
+        elapsed = time.monotonic() - started
     log.info("small: %s", small)
     log.info("large: %s", large)
     assert small.failures == []
     assert large.failures == []
-    assert small.slowest < seconds / 2
+    assert small.slowest < elapsed / 2
 
 
-async def test_messages_up_to_the_limit_pass(cluster: Cluster) -> None:
+async def test_messages_are_accepted_up_to_the_size_limit(cluster: Cluster) -> None:
     (router,) = cluster.of(Role.ROUTER)
     async with PlainClient(router.address) as client:
         size = 3 * MIB
@@ -98,23 +105,23 @@ async def test_messages_up_to_the_limit_pass(cluster: Cluster) -> None:
             size += MAX_MESSAGE_SIZE - created.ByteSize()
         async with large_index(client, size) as created:
             assert created.ByteSize() == MAX_MESSAGE_SIZE
-            around = len(stage_request(created.index_uid, "t" * 3 * MIB)) - 3 * MIB
-            request = stage_request(created.index_uid, "t" * (MAX_MESSAGE_SIZE - around))
+            overhead = len(stage_request(created.index_uid, "t" * 3 * MIB)) - 3 * MIB
+            request = stage_request(created.index_uid, "t" * (MAX_MESSAGE_SIZE - overhead))
             assert len(request) == MAX_MESSAGE_SIZE
             await client.call("StageSplits", request)
             with pytest.raises(grpc.aio.AioRpcError, match=r"`grpc\.max_message_size`"):
                 await client.call("StageSplits", request + b"\0")
 
 
-async def test_pings_at_any_rate_are_answered(cluster: Cluster) -> None:
-    """Speaks HTTP/2 itself: gRPC's own clients ping less often once a server complains."""
+async def test_frequent_pings_are_acknowledged(cluster: Cluster) -> None:
+    """Use raw HTTP/2, because gRPC clients reduce their ping rate when a server objects."""
     for node in cluster.nodes:
         reader, writer = await asyncio.open_connection(node.host, node.grpc_port)
         try:
-            writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS))
+            writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + encode_frame(SETTINGS))
             for number in range(scaled(1_000)):
                 payload = number.to_bytes(8, "big")
-                writer.write(frame(PING, payload))
+                writer.write(encode_frame(PING, payload))
                 async with asyncio.timeout(30):
                     while await read_frame(reader) != (PING, ACK, payload):
                         pass
@@ -123,17 +130,14 @@ async def test_pings_at_any_rate_are_answered(cluster: Cluster) -> None:
             writer.close()
 
 
-SETTINGS, PING, GOAWAY, ACK = 4, 6, 7, 1
-
-
-def frame(kind: int, payload: bytes = b"") -> bytes:
-    """Return an HTTP/2 frame that concerns the whole connection."""
-    return struct.pack(">I", len(payload))[1:] + bytes([kind, 0]) + bytes(4) + payload
+def encode_frame(frame_type: int, payload: bytes = b"") -> bytes:
+    """Encode a connection-level HTTP/2 frame."""
+    return struct.pack(">I", len(payload))[1:] + bytes([frame_type, 0]) + bytes(4) + payload
 
 
 async def read_frame(reader: asyncio.StreamReader) -> tuple[int, int, bytes]:
-    """Return kind, flags and payload of the next frame."""
-    head = await reader.readexactly(9)
-    payload = await reader.readexactly(int.from_bytes(head[:3], "big"))
-    assert head[3] != GOAWAY, payload
-    return head[3], head[4], payload
+    """Return the type, flags and payload of the next frame. Fail on GOAWAY."""
+    length, frame_type, flags, _stream_id = struct.unpack(">3sBBI", await reader.readexactly(9))
+    payload = await reader.readexactly(int.from_bytes(length, "big"))
+    assert frame_type != GOAWAY, payload
+    return frame_type, flags, payload

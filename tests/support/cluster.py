@@ -1,6 +1,6 @@
-"""A cluster as it is deployed: PostgreSQL servers, and nodes as processes of their own.
+"""Test clusters in which each node and PostgreSQL server is a separate process.
 
-`METASTORE_PROXY_TEST_SCALE` sets the sizes of tests under load: 1 is what the project promises.
+`METASTORE_PROXY_TEST_SCALE` scales the load tests. At 1, they run at the documented sizes.
 """
 
 from __future__ import annotations
@@ -34,14 +34,17 @@ GOSSIP_INTERVAL_MS: Final = 250
 
 
 def scaled(count: int) -> int:
-    """Return how much of a promised size this run tests."""
+    """Scale a full-size count or duration for this run, to a minimum of 1."""
     return max(1, round(count * SCALE))
 
 
 class Cluster:
-    """Nodes of one cluster ID on one PostgreSQL primary and its standbys.
+    """Nodes that share a cluster ID, a primary database and its standbys.
 
-    `sections` are parts of the configuration of all nodes.
+    Args:
+        pair: The PostgreSQL servers.
+        directory: Where the nodes keep their configuration, logs and data.
+        **sections: Top-level configuration applied to every node.
     """
 
     def __init__(self, pair: PostgresPair, directory: Path, **sections: Any) -> None:
@@ -61,9 +64,14 @@ class Cluster:
     def add(
         self, node_id: str, role: Role, uri: str = "", *, proxy: Any = None, **sections: Any
     ) -> NodeProcess:
-        """Add a node, which is not started yet. The first two are the seeds of gossip.
+        """Add a node without starting it. The first two nodes are the gossip seeds.
 
-        `proxy` and `sections` are parts of its configuration.
+        Args:
+            node_id: The node's ID, which also names its files.
+            role: The service that the node runs.
+            uri: The database URI. Routers have none.
+            proxy: Overrides for the `proxy` configuration section.
+            **sections: Other top-level configuration for this node.
         """
         document = {**self._sections, **sections}
         document["proxy"] = {
@@ -76,46 +84,47 @@ class Cluster:
             document[key] = uri
         config = self.directory / f"{node_id}.json"
         config.write_text(json.dumps(document))
-        seeds = self._seed_ports[len(self.nodes) :]
-        variables = {"QW_CONFIG": str(config)}
+        unused_seed_ports = self._seed_ports[len(self.nodes) :]
+        environment = {"QW_CONFIG": str(config)}
         if "data_dir" in document:
-            variables["QW_DATA_DIR"] = document["data_dir"]
-        node = NodeProcess(node_id, role, self.directory, variables, seeds[0] if seeds else 0)
+            environment["QW_DATA_DIR"] = document["data_dir"]
+        gossip_port = unused_seed_ports[0] if unused_seed_ports else 0
+        node = NodeProcess(node_id, role, self.directory, environment, gossip_port)
         self.nodes.append(node)
         return node
 
     def add_metastore(self, **options: Any) -> NodeProcess:
-        """Add a node on the primary."""
+        """Add a primary node."""
         number = len(self.of(Role.METASTORE)) + 1
         uri = self.pair.primary_uri(DATABASE)
         return self.add(f"metastore-{number}", Role.METASTORE, uri, **options)
 
     def add_replica(self, **options: Any) -> NodeProcess:
-        """Add a node on a standby, on each in turn."""
+        """Add a replica node. Standbys are assigned round-robin."""
         number = len(self.of(Role.READ_REPLICA))
         standby = self.pair.standbys[number % len(self.pair.standbys)]
         uri = standby.uri(DATABASE)
         return self.add(f"replica-{number + 1}", Role.READ_REPLICA, uri, **options)
 
     def add_router(self, proxy: Any = None, **options: Any) -> NodeProcess:
-        """Add a router that finds the other nodes by gossip."""
+        """Add a router, which uses gossip discovery by default."""
         number = len(self.of(Role.ROUTER)) + 1
         proxy = {"discovery": "gossip", **(proxy or {})}
         return self.add(f"router-{number}", Role.ROUTER, proxy=proxy, **options)
 
     def of(self, role: Role) -> list[NodeProcess]:
-        """Return the nodes of a role."""
+        """Return the nodes with the given role, in the order they were added."""
         return [node for node in self.nodes if node.role is role]
 
     async def start(self) -> None:
-        """Start the nodes that do not run, and wait until all are ready."""
+        """Start any stopped nodes and wait until all nodes are ready."""
         for node in self.nodes:
             node.start()
         for node in self.nodes:
             await node.wait_ready()
 
     def client(self, **options: Any) -> MetastoreClient:
-        """Return a client that knows the addresses of all nodes with a database."""
+        """Create a client with all primary and replica nodes as static backends."""
         return MetastoreClient(
             primaries=[node.address for node in self.of(Role.METASTORE)],
             replicas=[node.address for node in self.of(Role.READ_REPLICA)],
@@ -123,41 +132,41 @@ class Cluster:
         )
 
     async def wait_connected(self, client: MetastoreClient) -> None:
-        """Wait until a client can use every node with a database."""
+        """Wait until the client considers every primary and replica node eligible."""
         count = len([node for node in self.nodes if node.role.has_database])
 
         def all_eligible(backends: Collection[BackendStatus]) -> bool:
-            return [one.reason for one in backends] == ["eligible"] * count
+            return [backend.reason for backend in backends] == ["eligible"] * count
 
         await client.wait_until(all_eligible, 30)
 
     async def create_index(self, client: MetastoreClient, index_id: str = "web-logs") -> None:
-        """Create an index, and wait until the replicas have it."""
+        """Create an index and wait until it is visible on the replica nodes."""
         await client.rpc.create_index(create_request(index_id), timeout=30)
         await self.wait_caught_up()
 
     async def wait_caught_up(self) -> None:
-        """Wait until the standbys, and the local copies of their nodes, have all writes."""
+        """Wait until all committed writes have reached the standbys and the caches."""
         await self.pair.wait_caught_up()
         for node in self.of(Role.READ_REPLICA):
             await wait_copied(node.address)
 
     async def wait_recovered(self) -> None:
-        """Wait until each node with a database answers from it, after a server was away."""
+        """Wait until every primary and replica node serves fresh data without forwarding."""
         request = pb.ListIndexesMetadataRequest(index_id_patterns=["none"])
 
-        async def serves_itself(node: NodeProcess) -> bool:
+        async def serves_locally(node: NodeProcess) -> bool:
             async with PlainClient(node.address) as client:
                 _, facts = await client.call("ListIndexesMetadata", request)
             return facts[SERVED_BY] == node.node_id and float(facts.get(LAG, "inf")) < 2
 
         for node in (*self.of(Role.METASTORE), *self.of(Role.READ_REPLICA)):
             await node.wait_ready()
-            await until(partial(serves_itself, node))
+            await until(partial(serves_locally, node))
 
 
 def create_request(index_id: str) -> pb.CreateIndexRequest:
-    """Return the request that creates an index."""
+    """Build a `CreateIndex` request with the default test configuration."""
     return pb.CreateIndexRequest(index_config_json=compact(index_config(index_id)))
 
 
@@ -165,7 +174,7 @@ def create_request(index_id: str) -> pb.CreateIndexRequest:
 async def cluster_of(
     pair: PostgresPair, directory: Path, **sections: Any
 ) -> AsyncIterator[Cluster]:
-    """Lend a cluster without nodes; kill those that were added at the end."""
+    """Yield an empty cluster on existing PostgreSQL servers, and kill its nodes on exit."""
     cluster = Cluster(pair, directory, **sections)
     try:
         yield cluster
@@ -179,7 +188,7 @@ async def cluster_of(
 
 @asynccontextmanager
 async def own_cluster(*, standbys: int = 1, **sections: Any) -> AsyncIterator[Cluster]:
-    """Lend a cluster without nodes on PostgreSQL servers of its own, which have the schema."""
+    """Yield an empty cluster on new PostgreSQL servers that already have the schema."""
     async with QuickPair() as pair:
         for _ in range(standbys - 1):
             await pair.add_standby()

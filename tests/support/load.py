@@ -1,4 +1,4 @@
-"""Callers that make one call after the other, and what became of the calls."""
+"""A closed-loop load generator that records failures, latency and routing."""
 
 from __future__ import annotations
 
@@ -17,74 +17,83 @@ from proxy.client.responses import ResponseInfo
 from tests.support.cluster import SCALE
 from tests.support.waiting import until
 
-# Between two calls of one caller, in seconds: small sizes are for small machines.
-PAUSE: Final = 0.0 if SCALE >= 1 else 0.03
+# Delay between one caller's requests. Scaled-down runs are throttled for small machines.
+THINK_TIME_SECONDS: Final = 0.0 if SCALE >= 1 else 0.03
 
 
 class Load:
-    """Calls `make` with 0, 1, 2 ... from `callers` tasks while `running`.
+    """Sends requests from several concurrent callers.
 
-    `make` returns who answered, or None. `failures` are texts; `slowest` is in seconds.
+    Args:
+        send: Sends one request, given its sequence number. If it returns a `ResponseInfo`,
+            the response is counted in `served`.
+        callers: The number of concurrent callers.
+
+    Attributes:
+        calls: The number of completed calls, including failures.
+        failures: The start time and error message of each failed call.
+        slowest: The highest latency, in seconds.
+        served: Response counts by node ID and route.
     """
 
-    def __init__(self, make: Callable[[int], Awaitable[Any]], callers: int = 16) -> None:
+    def __init__(self, send: Callable[[int], Awaitable[Any]], callers: int = 16) -> None:
         self.calls = 0
         self.failures: list[str] = []
         self.slowest = 0.0
         self.served: Counter[tuple[str, str]] = Counter()
-        self._make = make
+        self._send = send
         self._callers = callers
-        self._numbers = itertools.count()
+        self._sequence = itertools.count()
         self._started = time.monotonic()
-        self._is_ending = False
+        self._is_stopping = False
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Load]:
-        """Make calls until the end of the block; the last ones are waited for."""
+        """Generate load during the block, and wait for in-flight calls on exit."""
         self._started = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
             for _ in range(self._callers):
-                tasks.create_task(self._call())
+                tasks.create_task(self._run_caller())
             try:
                 yield self
             finally:
-                self._is_ending = True
+                self._is_stopping = True
 
-    async def _call(self) -> None:
-        while not self._is_ending:
+    async def _run_caller(self) -> None:
+        while not self._is_stopping:
             started = time.monotonic()
             try:
-                answer = await self._make(next(self._numbers))
+                response = await self._send(next(self._sequence))
             except errors.MetastoreError as error:
-                self._fail(started, f"{error.code.name} {error}")
+                self._record_failure(started, f"{error.code.name} {error}")
             except grpc.aio.AioRpcError as error:
-                self._fail(started, f"{error.code().name} {error.details()}")
+                self._record_failure(started, f"{error.code().name} {error.details()}")
             else:
-                if isinstance(answer, ResponseInfo):
-                    self.served[answer.served_by, answer.route] += 1
+                if isinstance(response, ResponseInfo):
+                    self.served[response.served_by, response.route] += 1
             self.calls += 1
             self.slowest = max(self.slowest, time.monotonic() - started)
-            await asyncio.sleep(PAUSE)
+            await asyncio.sleep(THINK_TIME_SECONDS)
 
-    def _fail(self, started: float, text: str) -> None:
-        self.failures.append(f"{started - self._started:.1f} s: {text}")
+    def _record_failure(self, started: float, message: str) -> None:
+        self.failures.append(f"{started - self._started:.1f} s: {message}")
 
     async def reach(self, count: int) -> None:
-        """Wait until so many calls were made since the start."""
+        """Wait until a total of `count` calls have completed."""
         await until(lambda: self.calls >= count, lambda: self, timeout=60 + count / 50)
 
     async def go_on(self, count: int = 100) -> Counter[tuple[str, str]]:
-        """Wait for some more calls; return who answered them."""
+        """Wait for `count` more calls, and return their counts by node ID and route."""
         before = self.served.copy()
         await self.reach(self.calls + count)
         return self.served - before
 
     def routes(self) -> Counter[str]:
-        """Return how many answers came by each route."""
-        found: Counter[str] = Counter()
+        """Return response counts by route."""
+        counts: Counter[str] = Counter()
         for (_, route), count in self.served.items():
-            found[route] += count
-        return found
+            counts[route] += count
+        return counts
 
     def __str__(self) -> str:
         seconds = time.monotonic() - self._started

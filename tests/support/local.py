@@ -1,4 +1,4 @@
-"""Nodes in the process of the tests: they start and stop in a moment."""
+"""In-process nodes, which start and stop much faster than subprocesses."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def local_config(
 
 @asynccontextmanager
 async def running(config: NodeConfig, *, is_ready: bool = True) -> AsyncIterator[Node]:
-    """Run a node, and wait until it is ready."""
+    """Run a node during the block, first waiting for readiness unless `is_ready` is false."""
     node = Node(config)
     await node.open()
     try:
@@ -66,8 +66,8 @@ def address(node: Node) -> str:
 
 async def fill(node: Node | str, index_id: str = "hdfs-logs", splits: int = 3) -> None:
     """Create an index with a source, published and staged splits, a delete task and a template."""
-    where = node if isinstance(node, str) else address(node)
-    async with MetastoreClient(where, allow_writes=True) as metastore:
+    target = node if isinstance(node, str) else address(node)
+    async with MetastoreClient(target, allow_writes=True) as metastore:
         created = await metastore.rpc.create_index(
             pb.CreateIndexRequest(
                 index_config_json=compact(index_config(index_id)),

@@ -1,4 +1,4 @@
-"""PostgreSQL pairs that are set up by the files of `config/postgres`, as operators do it."""
+"""PostgreSQL pairs configured from the files that we ship in `config/postgres`."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from proxy.cli.demo.processes import HOST, scratch_directory
 from tests.support.postgres import SETUP
 from tests.support.processes import PostgresPair, PostgresServer
 
-# The superuser's of every `QuickPair`, as it is in the data that they share.
+# The superuser password is stored in the template data directory, so all copies share it.
 _PASSWORD = secrets.token_urlsafe(18)
 
 
 class ConfiguredPair(PostgresPair):
-    """A pair with the settings, rules and replication of `config/postgres`."""
+    """A pair that uses the shipped settings, authentication rules and replication scripts."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -32,19 +32,19 @@ class ConfiguredPair(PostgresPair):
         return self.directory / "setup"
 
     async def initialize(self) -> None:
-        """Create the data of the primary, and make the servers use the files."""
+        """Create the primary's data directory and apply the configuration."""
         await super().initialize()
         self.configure()
 
     def configure(self) -> None:
-        """Make the servers use the files."""
+        """Point the servers at a copy of the shipped configuration files."""
         shutil.copytree(SETUP, self.setup)
         self.own(self.setup)
         self.settings["config_file"] = str(self.setup / "postgresql.conf")
         self.settings["hba_file"] = str(self.setup / "pg_hba.conf")
 
     async def clone(self, standby: PostgresServer) -> None:
-        """Copy the primary's data for a standby."""
+        """Create a replication slot and take a base backup for the standby."""
         replication = {
             "REPLICATION_SLOT": standby.name,
             "REPLICATION_PASSWORD": self._replication_password,
@@ -71,10 +71,10 @@ class ConfiguredPair(PostgresPair):
 
 
 class QuickPair(ConfiguredPair):
-    """A pair of a test's own, which starts faster: all such pairs begin with the same data.
+    """A pair that starts quickly by copying a template instead of running initdb.
 
-    To PostgreSQL they are one cluster, since they have one system identifier: a test that needs two
-    clusters makes the other one a `ConfiguredPair`.
+    All such pairs have the same system identifier. A test that needs two distinct PostgreSQL
+    clusters must use a `ConfiguredPair` for one of them.
     """
 
     def __init__(self) -> None:
@@ -82,21 +82,21 @@ class QuickPair(ConfiguredPair):
         self.password = _PASSWORD
 
     async def initialize(self) -> None:
-        """Copy the data of the first such pair of this process."""
-        template = _template()
+        """Copy the template data directory, or create it on first use."""
+        template = _template_directory()
         if template.exists():
-            await _copy(template, self.primary.data)
+            await _copy_data_directory(template, self.primary.data)
             self.configure()
         else:
             await super().initialize()
-            await _copy(self.primary.data, template)
+            await _copy_data_directory(self.primary.data, template)
 
 
 @cache
-def _template() -> Path:
+def _template_directory() -> Path:
     return scratch_directory() / "data"
 
 
-async def _copy(source: Path, target: Path) -> None:
-    """Copy a data directory with its owner; many times faster than `shutil`."""
+async def _copy_data_directory(source: Path, target: Path) -> None:
+    """Copy a directory, preserving ownership. `cp` is many times faster than `shutil`."""
     await asyncio.to_thread(subprocess.run, ["cp", "-a", str(source), str(target)], check=True)

@@ -1,4 +1,4 @@
-"""A node's caller that is nothing but a gRPC channel, as other programs have it."""
+"""A bare gRPC client without routing or retries, like one that a third party would write."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.waiting import until
 
 
 class PlainClient:
-    """Calls one address, with the one channel option that answers over 4 MB need."""
+    """A client for one address. Its only channel option allows responses over 4 MB."""
 
     def __init__(self, address: str) -> None:
         options = [("grpc.max_receive_message_length", -1)]
@@ -30,39 +30,47 @@ class PlainClient:
     async def call(
         self, name: str, request: Message | bytes, *, timeout: float = 60.0, **metadata: str
     ) -> tuple[Any, dict[str, str | bytes]]:
-        """Make a unary call; return the response and the trailing metadata.
+        """Make a unary call.
 
-        An `_` in the name of a metadata key stands for `-`.
+        Args:
+            name: The RPC name, such as `IndexMetadata`.
+            request: A request message or its serialized form.
+            timeout: The deadline in seconds.
+            **metadata: Request headers. Underscores in the keys are sent as hyphens.
+
+        Returns:
+            The response and its trailing metadata.
         """
         rpc = RPCS[name]
-        raw = request if isinstance(request, bytes) else request.SerializeToString()
+        payload = request if isinstance(request, bytes) else request.SerializeToString()
         method: Any = self.channel.unary_unary(
             rpc.path, response_deserializer=rpc.response_type.FromString
         )
-        sent = tuple((key.replace("_", "-"), value) for key, value in metadata.items())
-        call = method(raw, timeout=timeout, metadata=sent)
+        headers = tuple((key.replace("_", "-"), value) for key, value in metadata.items())
+        call = method(payload, timeout=timeout, metadata=headers)
         response = await call
         return response, dict(await call.trailing_metadata())
 
     async def cluster_info(self) -> proxy_pb2.GetClusterInfoResponse:
-        """Return who the primary is."""
+        """Return the node's view of the primary nodes and other cluster members."""
         method: Any = self.channel.unary_unary(
             "/metastore.proxy.v1.ProxyService/GetClusterInfo",
             response_deserializer=proxy_pb2.GetClusterInfoResponse.FromString,
         )
-        answer = await method(b"", timeout=10)
-        assert isinstance(answer, proxy_pb2.GetClusterInfoResponse)
-        return answer
+        response = await method(b"", timeout=10)
+        assert isinstance(response, proxy_pb2.GetClusterInfoResponse)
+        return response
 
 
 async def wait_copied(address: str) -> None:
-    """Wait until a node's local copy, if it answers, has all that was committed before now."""
-    now, request = time.monotonic(), pb.ListIndexesMetadataRequest(index_id_patterns=["none"])
+    """Wait until a node's cache includes all earlier commits, unless it is not serving reads."""
+    started = time.monotonic()
+    request = pb.ListIndexesMetadataRequest(index_id_patterns=["none"])
 
-    async def has_all() -> bool:
-        waited = time.monotonic() - now
+    async def is_caught_up() -> bool:
+        elapsed = time.monotonic() - started
         _, facts = await client.call("ListIndexesMetadata", request)
-        return "x-metastore-cache" not in facts or float(facts["x-metastore-lag"]) < waited
+        return "x-metastore-cache" not in facts or float(facts["x-metastore-lag"]) < elapsed
 
     async with PlainClient(address) as client:
-        await until(has_all)
+        await until(is_caught_up)

@@ -1,4 +1,4 @@
-"""Databases on the run's PostgreSQL pair."""
+"""Temporary databases and users on a PostgreSQL pair."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ import asyncpg
 from proxy.postgres.schema import SYNC_INDEXES
 from tests.support.processes import PostgresPair, quoted
 
-# The files by which operators set up a primary and its replicas.
+# The configuration and scripts that we ship for setting up replication.
 SETUP = Path(__file__).resolve().parents[2] / "config" / "postgres"
 MIGRATIONS = Path(__file__).resolve().parents[2] / "proxy" / "postgres" / "sql" / "migrations"
-_numbers = itertools.count(1)
+_name_suffixes = itertools.count(1)
 
 
 @dataclass(frozen=True)
 class Credentials:
-    """A database user that a test made."""
+    """The login of a temporary database user."""
 
     user: str
     password: str
@@ -32,26 +32,26 @@ class Credentials:
 
 @dataclass(frozen=True)
 class Scratch:
-    """A database on the primary and, once replayed, on the standby."""
+    """A temporary database that is replicated from the primary to the standby."""
 
     pair: PostgresPair
     name: str
 
     @property
     def primary_uri(self) -> str:
-        """The URI on the primary, as the superuser."""
+        """The superuser's URI for the primary."""
         return self.pair.primary_uri(self.name)
 
     @property
     def standby_uri(self) -> str:
-        """The URI on the standby, as the superuser."""
+        """The superuser's URI for the standby."""
         return self.pair.standby_uri(self.name)
 
-    def uris_as(self, who: Credentials) -> tuple[str, str]:
-        """Return the URIs on the primary and on the standby as another user."""
+    def uris_as(self, login: Credentials) -> tuple[str, str]:
+        """Return the given user's URIs for the primary and the standby."""
         return (
-            self.pair.primary_uri(self.name, user=who.user, password=who.password),
-            self.pair.standby_uri(self.name, user=who.user, password=who.password),
+            self.pair.primary_uri(self.name, user=login.user, password=login.password),
+            self.pair.standby_uri(self.name, user=login.user, password=login.password),
         )
 
     async def execute(self, statement: str) -> None:
@@ -59,7 +59,7 @@ class Scratch:
         await self.pair.primary.execute(statement, database=self.name)
 
     async def value(self, statement: str, *arguments: object) -> object:
-        """Return the first value of a query on the primary."""
+        """Run a query on the primary and return the first column of its first row."""
         return await self.pair.primary.value(statement, *arguments, database=self.name)
 
 
@@ -67,8 +67,8 @@ class Scratch:
 async def scratch_database(
     pair: PostgresPair, *, template: str | None = None
 ) -> AsyncIterator[Scratch]:
-    """Create a database with a name of its own, on the standby as well; drop it afterwards."""
-    name = f"test_{os.getpid()}_{next(_numbers)}"
+    """Yield a uniquely named database once it has reached the standby, and drop it on exit."""
+    name = f"test_{os.getpid()}_{next(_name_suffixes)}"
     await pair.create_database(name, template=template)
     try:
         await pair.wait_caught_up()
@@ -78,7 +78,7 @@ async def scratch_database(
 
 
 async def create_schema(uri: str) -> None:
-    """Create the schema as a `metastore` node does, from the migration files alone."""
+    """Create the same schema as a primary node, without using our migration runner."""
     manifest = json.loads((MIGRATIONS / "manifest.json").read_text())
     connection = await asyncpg.connect(uri)
     try:
@@ -87,13 +87,13 @@ async def create_schema(uri: str) -> None:
             " installed_on timestamptz NOT NULL DEFAULT now(), success boolean NOT NULL,"
             " checksum bytea NOT NULL, execution_time bigint NOT NULL)"
         )
-        for step in manifest:
-            await connection.execute((MIGRATIONS / step["file"]).read_text())
+        for migration in manifest:
+            await connection.execute((MIGRATIONS / migration["file"]).read_text())
             await connection.execute(
                 "INSERT INTO _sqlx_migrations VALUES ($1, $2, now(), true, $3, 1)",
-                step["version"],
-                step["description"],
-                bytes.fromhex(step["sha384"]),
+                migration["version"],
+                migration["description"],
+                bytes.fromhex(migration["sha384"]),
             )
         for statement in SYNC_INDEXES.values():
             await connection.execute(statement)
@@ -103,12 +103,13 @@ async def create_schema(uri: str) -> None:
 
 @asynccontextmanager
 async def select_only_user(scratch: Scratch) -> AsyncIterator[Credentials]:
-    """Create a user that may log in and read all tables, and nothing else."""
-    who = Credentials(f"reader_{os.getpid()}_{next(_numbers)}", secrets.token_urlsafe(12))
-    role, database = quoted(who.user), quoted(scratch.name)
+    """Yield a temporary user that can only connect and read tables."""
+    login = Credentials(f"reader_{os.getpid()}_{next(_name_suffixes)}", secrets.token_urlsafe(12))
+    role = quoted(login.user)
+    database = quoted(scratch.name)
     await scratch.execute(
         f"""
-        CREATE ROLE {role} LOGIN PASSWORD '{who.password}';
+        CREATE ROLE {role} LOGIN PASSWORD '{login.password}';
         GRANT CONNECT ON DATABASE {database} TO {role};
         GRANT USAGE ON SCHEMA public TO {role};
         GRANT SELECT ON ALL TABLES IN SCHEMA public TO {role};
@@ -117,6 +118,6 @@ async def select_only_user(scratch: Scratch) -> AsyncIterator[Credentials]:
     )
     await scratch.pair.wait_caught_up()
     try:
-        yield who
+        yield login
     finally:
         await scratch.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")

@@ -1,4 +1,4 @@
-"""The servers and nodes of the demo, with what tests do to them besides: query, freeze, promote."""
+"""Extends the demo's server and node processes with queries and fault injection."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from proxy.cli.demo.processes import HOST, ProcessError
 
 
 def quoted(name: str) -> str:
-    """Return an SQL identifier that stands for exactly this name."""
+    """Quote a name as an SQL identifier."""
     return '"' + name.replace('"', '""') + '"'
 
 
@@ -31,50 +31,53 @@ class PostgresServer(postgres.PostgresServer):
         self, database: str = "postgres", *, user: str = SUPERUSER, password: str | None = None
     ) -> str:
         """Return the URI of a database, by default for the superuser."""
-        login = [user, self.pair.password if password is None else password]
-        user, password, database = (quote(part, safe="") for part in (*login, database))
+        if password is None:
+            password = self.pair.password
+        user = quote(user, safe="")
+        password = quote(password, safe="")
+        database = quote(database, safe="")
         return f"postgresql://{user}:{password}@{HOST}:{self.port}/{database}"
 
     async def abort(self) -> None:
-        """End the server at once, also while it is frozen."""
+        """Shut the server down immediately, even if it is frozen."""
         await self.stop("immediate")
 
     async def stop(self, mode: Literal["fast", "immediate"] = "fast") -> None:
-        """Shut the server down and wait for its end. Idempotent."""
+        """Shut the server down and wait for it to exit. Does nothing if it is not running."""
         self.resume()
         self.send_signal(signal.SIGINT if mode == "fast" else signal.SIGQUIT)
         await self.wait(20)
 
     async def kill(self) -> None:
-        """End the server as a crash does: connections break off, the next start recovers."""
+        """Simulate a crash: connections are dropped, and the next start runs recovery."""
         self._signal(signal.SIGSTOP, signal.SIGKILL)
         await self.stop("immediate")
 
     def pause(self) -> None:
-        """Freeze the server: connections stay open and nothing answers. Only on Linux."""
+        """Freeze the server, leaving its connections open but unresponsive. Linux only."""
         self._signal(signal.SIGSTOP, signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Let a frozen server go on."""
+        """Resume a frozen server."""
         self._signal(signal.SIGCONT, signal.SIGCONT)
 
-    def _signal(self, number: signal.Signals, to_children: signal.Signals) -> None:
-        # The server first: while it is frozen it starts no new processes.
-        self.send_signal(number)
+    def _signal(self, postmaster_signal: signal.Signals, child_signal: signal.Signals) -> None:
+        # Signal the postmaster first, so that it cannot fork new backends.
+        self.send_signal(postmaster_signal)
         with suppress(OSError):
-            if number is signal.SIGSTOP and (pid := self.pid) is not None:
-                # Until the signal has taken effect, the list of its children changes.
+            if postmaster_signal is signal.SIGSTOP and (pid := self.pid) is not None:
+                # The list of children is stable only after the postmaster has stopped.
                 os.waitid(os.P_PID, pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
             children = Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text()
             for child in children.split():
                 with suppress(ProcessLookupError):
-                    os.kill(int(child), to_children)
+                    os.kill(int(child), child_signal)
 
     @asynccontextmanager
     async def connection(
         self, database: str = "postgres"
     ) -> AsyncIterator[asyncpg.Connection[asyncpg.Record]]:
-        """Lend a connection of the superuser."""
+        """Yield a superuser connection."""
         connection = await asyncpg.connect(self.uri(database), ssl=False, timeout=10)
         try:
             yield connection
@@ -87,27 +90,31 @@ class PostgresServer(postgres.PostgresServer):
             await connection.execute(statements)
 
     async def value(self, query: str, *arguments: object, database: str = "postgres") -> Any:
-        """Return the first value of a query by the superuser."""
+        """Run a query as the superuser and return the first column of its first row."""
         async with self.connection(database) as connection:
             return await connection.fetchval(query, *arguments)
 
     async def wait_until(self, condition: str, timeout: float = 30.0) -> None:
-        """Wait until a query returns true. `ProcessError` after `timeout` seconds."""
+        """Poll a query until it returns true.
+
+        Raises:
+            ProcessError: The query is still false after `timeout` seconds.
+        """
         deadline = time.monotonic() + timeout
         async with self.connection() as connection:
             while not await connection.fetchval(condition):
                 if time.monotonic() > deadline:
-                    raise ProcessError(f"{self.name}: not true within {timeout:g} s: {condition}")
+                    raise ProcessError(f"{self.name}: timed out after {timeout:g} s: {condition}")
                 await asyncio.sleep(0.005)
 
 
 class PostgresPair(postgres.PostgresPair):
-    """A pair with databases that come and go, and a replication that can be held up."""
+    """A primary and its standbys, with helpers to manage databases and control WAL replay."""
 
     server_class = PostgresServer
 
     async def start(self) -> None:
-        """Start both servers. The password gets a cheap hash, as tests log in very often."""
+        """Start both servers, with a cheap password hash because tests connect very often."""
         await super().start()
         await self.primary.execute(
             "SELECT set_config(name, '1', true) FROM pg_settings WHERE name = 'scram_iterations';"
@@ -120,7 +127,7 @@ class PostgresPair(postgres.PostgresPair):
         return self.servers[1:]
 
     def primary_uri(self, database: str = "postgres", **login: Any) -> str:
-        """Return the URI of a database on the primary; `login` is a `user` and a `password`."""
+        """Return a database's URI on the primary. `login` may set `user` and `password`."""
         return self.primary.uri(database, **login)
 
     def standby_uri(self, database: str = "postgres", **login: Any) -> str:
@@ -128,55 +135,59 @@ class PostgresPair(postgres.PostgresPair):
         return self.standby.uri(database, **login)
 
     async def create_database(self, name: str, *, template: str | None = None) -> None:
-        """Create a database on the primary; `wait_caught_up` makes it visible on the standbys."""
+        """Create a database on the primary. Await `wait_caught_up` before using a standby."""
         source = quoted(template or "template1")
         await self.primary.execute(
             f"CREATE DATABASE {quoted(name)} TEMPLATE {source} STRATEGY FILE_COPY"
         )
 
     async def drop_database(self, name: str) -> None:
-        """Drop a database if it exists, and end the connections to it on all servers."""
+        """Drop a database if it exists, terminating its sessions on all servers."""
         await self.primary.execute(f"DROP DATABASE IF EXISTS {quoted(name)} WITH (FORCE)")
 
     async def wait_caught_up(self, timeout: float = 30.0) -> None:
-        """Wait until the standbys show everything that is committed on the primary now."""
+        """Wait until every standby has replayed up to the primary's current WAL position."""
         target = await self.primary.value("SELECT pg_current_wal_lsn()::text")
         for standby in self.standbys:
             await standby.wait_until(f"SELECT pg_last_wal_replay_lsn() >= '{target}'", timeout)
 
     async def pause_replay(self) -> None:
-        """Make the standby keep its present state while the primary goes on."""
+        """Pause WAL replay on the first standby."""
         await self.standby.execute("SELECT pg_wal_replay_pause()")
         await self.standby.wait_until("SELECT pg_get_wal_replay_pause_state() = 'paused'")
 
     async def resume_replay(self) -> None:
-        """Let the standby follow again."""
+        """Resume WAL replay on the first standby."""
         await self.standby.execute("SELECT pg_wal_replay_resume()")
 
     async def promote(self) -> None:
-        """Make the standby a primary of its own, and wait until it takes writes."""
+        """Promote the first standby and wait until it accepts writes."""
         await self.standby.execute("SELECT pg_promote()")
 
 
 class NodeProcess(processes.NodeProcess):
-    """A node that can be frozen, and ended in order."""
+    """A node process that can be frozen or shut down gracefully."""
 
     host = HOST
 
     async def wait_ready(self, timeout: float = 30.0) -> None:
-        """Wait until the node is ready. `ProcessError` when it ends, or after `timeout` seconds."""
+        """Wait until the node passes its readiness check.
+
+        Raises:
+            ProcessError: The node exited, or is not ready after `timeout` seconds.
+        """
         await self.wait_status(200, timeout)
 
     def freeze(self) -> None:
-        """Stop the process for now: connections stay open and nothing answers."""
+        """Suspend the process, leaving its connections open but unresponsive."""
         self.send_signal(signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """Let a frozen process go on."""
+        """Resume a frozen process."""
         self.send_signal(signal.SIGCONT)
 
     async def terminate(self, timeout: float = 40.0) -> int:
-        """Let the node drain and end; return its exit status."""
+        """Shut the node down gracefully and return its exit status."""
         self.send_signal(signal.SIGTERM)
         self.thaw()
         return await self.wait(timeout)

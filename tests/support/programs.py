@@ -1,4 +1,4 @@
-"""Programs that a few tests need, and that their makers do not publish for Python."""
+"""Locates external test tools that have no official Python package."""
 
 from __future__ import annotations
 
@@ -12,21 +12,23 @@ import pytest
 
 from proxy.cli.demo.postgres import IS_ROOT, is_world_accessible
 
-# Where `make test` installs them from conda-forge.
+# `make test` installs the tools here from conda-forge.
 INSTALLED: Final = Path(sys.prefix) / "programs" / "bin"
 
 
 def find_program(name: str) -> Path:
-    """Return an installed program, else that of PATH. Skips the test where there is none."""
-    found = shutil.which(name, path=f"{INSTALLED}:{os.environ['PATH']}")
-    return Path(found or pytest.skip(f"there is no {name}: see docs/develop.md"))
+    """Find a program in the virtual environment or on PATH, or skip the test."""
+    path = shutil.which(name, path=f"{INSTALLED}:{os.environ['PATH']}")
+    if path is None:
+        pytest.skip(f"{name} is not installed; see docs/develop.md")
+    return Path(path)
 
 
 def find_postgresql() -> Path:
-    """Return the programs of a PostgreSQL with TLS: from Debian, conda-forge or PATH."""
+    """Return the `bin` directory of a TLS-enabled PostgreSQL from Debian, conda-forge or PATH."""
     debian = max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=None)
     binaries = (debian or find_program("postgres")).resolve().parent
     if IS_ROOT and not is_world_accessible(binaries):
-        # Unlike the embedded one, it does not run from a copy.
-        pytest.skip(f"PostgreSQL, as the user `nobody`, cannot enter {binaries}")
+        # Unlike the embedded build, this one cannot be relocated to an accessible directory.
+        pytest.skip(f"PostgreSQL runs as `nobody`, which cannot access {binaries}")
     return binaries

@@ -1,4 +1,4 @@
-"""Waiting for a condition, never for a time."""
+"""Polling for a condition, so that tests do not depend on fixed sleeps."""
 
 from __future__ import annotations
 
@@ -14,7 +14,16 @@ async def until(
     *,
     timeout: float = 20.0,
 ) -> object:
-    """Return the first true value of `condition` (which may be async); fail after `timeout` s."""
+    """Poll a condition and return its first truthy result.
+
+    Args:
+        condition: A synchronous or asynchronous function.
+        describe: Returns context for the failure message.
+        timeout: Maximum wait in seconds.
+
+    Raises:
+        AssertionError: The timeout expired.
+    """
     started = time.monotonic()
     while True:
         value = condition()
@@ -24,5 +33,5 @@ async def until(
             return value
         if (waited := time.monotonic() - started) > timeout:
             raise AssertionError(f"condition not met within {timeout:g} s: {describe()}")
-        # Back off: each check takes processor time from the nodes under test.
+        # Back off: each check takes CPU time from the nodes under test.
         await asyncio.sleep(min(0.01 + waited / 10, 0.1))
