@@ -17,8 +17,8 @@ from tests.bench.environment import STANDARD_SPLITS, Environment
 from tests.bench.load_generator import Replay
 from tests.bench.measurement import Contender, compare_cpu_ms, cpu_seconds, peak_memory_mib
 from tests.bench.report import Report
+from tests.support.endpoints import read_metric
 from tests.support.processes import NodeProcess
-from tests.support.prometheus_text import read_metric
 
 
 @dataclass(frozen=True)

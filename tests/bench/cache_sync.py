@@ -19,8 +19,8 @@ from tests.bench.environment import LOAD_TIMEOUT_SECONDS, Deployment, Environmen
 from tests.bench.measurement import disk_mib, peak_memory_mib
 from tests.bench.report import Report, console
 from tests.support.cluster import create_request
+from tests.support.endpoints import read_metric
 from tests.support.processes import NodeProcess
-from tests.support.prometheus_text import read_metric
 from tests.support.waiting import until
 
 PUBLISHES_PER_SECOND: Final = 20

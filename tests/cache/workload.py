@@ -8,15 +8,13 @@ import json
 import math
 import random
 import time
-import urllib.request
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from http.client import HTTPException
 
+import aiohttp
 import grpc
 from google.protobuf.message import Message
-from prometheus_client.parser import text_string_to_metric_families
 
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.proto.quickwit.common_pb2 import IndexUid
@@ -25,6 +23,7 @@ from proxy.rpcs import RPCS
 from tests.cache.history import IndexHistory, SearchView, Write
 from tests.cache.support import MetastoreWriter, decompress_indexes, list_request, response
 from tests.support.documents import index_config, uid_text
+from tests.support.endpoints import read_metric
 from tests.support.processes import NodeProcess
 
 # Responses report their lag in whole milliseconds.
@@ -198,21 +197,10 @@ class RecordingReader:
 
     async def has_reconciled_since(self, unix_time: float) -> bool:
         """Return whether the node has finished a reconciliation that started after this time."""
-
-        def scrape() -> str:
-            url = f"http://{self.node.host}:{self.node.rest_port}/metrics"
-            with urllib.request.urlopen(url, timeout=10) as page:
-                return page.read().decode()
-
         try:
-            families = text_string_to_metric_families(await asyncio.to_thread(scrape))
-        except (OSError, HTTPException):
+            return await read_metric(self.node, LAST_RECONCILIATION) > unix_time
+        except (OSError, aiohttp.ClientError):
             return False
-        return any(
-            sample.name == LAST_RECONCILIATION and sample.value > unix_time
-            for family in families
-            for sample in family.samples
-        )
 
     async def _read_splits(self, channel: grpc.aio.Channel, index: RecordedIndex) -> None:
         reconciled_as_of = self.reconciled_as_of

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-import os
 import resource
 import subprocess
 import sys
 import time
 from typing import Final
 
+import psutil
 import pytest
 
 from tests.support.cluster import own_cluster
@@ -19,7 +19,6 @@ pytestmark = pytest.mark.background
 
 log = logging.getLogger(__name__)
 
-TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 # Quickwit's gossip interval, and our own defaults.
 GOSSIP_INTERVAL_MS: Final = 1000
 PROXY_SETTINGS: Final = {"heartbeat_interval": "1s", "probe_interval": "1s", "max_lag": "10s"}
@@ -27,9 +26,8 @@ PROXY_SETTINGS: Final = {"heartbeat_interval": "1s", "probe_interval": "1s", "ma
 
 def cpu_seconds(node: NodeProcess) -> float:
     """Return the CPU time that a node has used so far."""
-    with open(f"/proc/{node.pid}/stat", encoding="ascii") as stat:
-        fields = stat.read().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND
+    times = psutil.Process(node.pid).cpu_times()
+    return times.user + times.system
 
 
 def baseline_cpu_seconds() -> float:

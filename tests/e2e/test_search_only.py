@@ -8,7 +8,6 @@ import subprocess
 import sys
 import time
 
-import aiohttp
 import grpc
 import pytest
 
@@ -17,6 +16,7 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.e2e.searcher import INDEX, service_pool
 from tests.support.cluster import Cluster, cluster_of, create_request
+from tests.support.endpoints import read_text
 from tests.support.plain import PlainClient
 from tests.support.waiting import until
 
@@ -64,8 +64,7 @@ async def test_search_only_node_acts_as_read_only_metastore(
             assert "This cluster is search-only" in result.stdout
             assert "No problems detected." in result.stdout
             # This series marks nodes that forward to a primary, which this one never does.
-            async with aiohttp.request("GET", f"{node.rest_url}/metrics") as response:
-                assert "metastore_proxy_fallbacks_in_flight" not in await response.text()
+            assert "metastore_proxy_fallbacks_in_flight" not in await read_text(node, "/metrics")
 
 
 async def test_router_advertised_as_metastore_reads_from_primary(cluster: Cluster) -> None:

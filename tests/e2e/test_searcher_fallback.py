@@ -6,13 +6,12 @@ import asyncio
 import logging
 import time
 
-import aiohttp
 import pytest
 
 from tests.e2e.searcher import Searcher, service_pool
 from tests.support.cluster import SCALE, create_request, own_cluster
+from tests.support.endpoints import wait_for_text
 from tests.support.plain import PlainClient
-from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.timing
@@ -23,17 +22,6 @@ log = logging.getLogger(__name__)
 GOSSIP_INTERVAL_MS = 1000
 # Scaled-down runs share the machine with other tests, so they get more time.
 TIME_LIMIT_FACTOR = 1.0 if SCALE >= 1 else 2.0
-
-
-async def wait_for_text(node: NodeProcess, path: str, text: str) -> None:
-    """Wait until an HTTP endpoint returns `text`. The status can be up to a second old."""
-    async with aiohttp.ClientSession() as http:
-
-        async def has_text() -> bool:
-            async with http.get(f"{node.rest_url}/{path}") as response:
-                return text in await response.text()
-
-        await until(has_text)
 
 
 async def test_searchers_switch_between_replica_and_primary_nodes() -> None:
@@ -68,16 +56,16 @@ async def test_searchers_switch_between_replica_and_primary_nodes() -> None:
                 assert await stopping == 0
                 for node in primary_nodes:
                     await wait_for_text(
-                        node, "status.txt", "Searches are served by the primary database"
+                        node, "/status.txt", "Searches are served by the primary database"
                     )
-                    await wait_for_text(node, "metrics", "metastore_proxy_searcher_fallback 1.0")
+                    await wait_for_text(node, "/metrics", "metastore_proxy_searcher_fallback 1.0")
 
                 replica.start()
                 await replica.wait_ready()
                 await expect_pool({replica.address}, 5, "replica node restarted")
                 assert not any(search.error for search in searcher.searches)
                 await wait_for_text(
-                    primary_nodes[0], "metrics", "metastore_proxy_searcher_fallback 0.0"
+                    primary_nodes[0], "/metrics", "metastore_proxy_searcher_fallback 0.0"
                 )
 
                 replica.kill()

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import time
 from collections.abc import AsyncIterator
 from typing import Any
 
-import aiohttp
 import grpc
 import pytest
 
@@ -18,6 +18,7 @@ from proxy.roles import Role
 from tests.client.fake_node import FakeNode
 from tests.e2e.conftest import wait_reason
 from tests.support.cluster import DATABASE, Cluster, create_request, own_cluster
+from tests.support.endpoints import read_text
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
@@ -124,9 +125,7 @@ async def test_replica_keeps_serving_while_primary_is_read_only(cluster: Cluster
                 assert facts["x-metastore-served-by"] == node.node_id
                 assert "x-metastore-route" not in facts
                 await asyncio.sleep(0.1)
-        page = f"{writer.rest_url}/status.txt"
-        async with aiohttp.ClientSession() as http, http.get(page) as response:
-            assert "The primary database is read-only." in await response.text()
+        assert "The primary database is read-only." in await read_text(writer, "/status.txt")
     finally:
         await primary.execute("ALTER SYSTEM RESET default_transaction_read_only")
         await primary.execute("SELECT pg_reload_conf()")
@@ -144,8 +143,7 @@ async def test_lag_is_reported_consistently_with_quickwit_primary() -> None:
         await cluster.start()
 
         async def read_status(node: NodeProcess) -> Any:
-            async with aiohttp.request("GET", f"{node.rest_url}/status.json") as response:
-                return await response.json()
+            return json.loads(await read_text(node, "/status.json"))
 
         async def is_healthy() -> bool:
             return not any([(await read_status(node))["diagnostics"] for node in cluster.nodes])

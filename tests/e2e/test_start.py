@@ -9,13 +9,13 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import aiohttp
 import grpc
 import pytest
 
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.support.cluster import DATABASE, Cluster, own_cluster
+from tests.support.endpoints import read_text, wait_for_text
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
@@ -57,23 +57,16 @@ async def test_rejected_login_is_reported_without_password(
     cluster: Cluster, database: str, password: str | None, reason: str
 ) -> None:
     uri = cluster.pair.primary_uri(database, password=password)
-    async with aiohttp.ClientSession() as http:
-
-        async def status_with_reason() -> str | None:
-            async with http.get(f"{node.rest_url}/status.txt") as response:
-                text = await response.text()
-            return text if reason in text else None
-
-        with extra_node(cluster, uri) as node:
-            node.start()
-            await node.wait_status(503)
-            outputs = [str(await until(status_with_reason))]
-            async with PlainClient(node.address) as client:
-                with pytest.raises(grpc.aio.AioRpcError) as caught:
-                    await client.call("IndexMetadata", pb.IndexMetadataRequest(index_id="web-logs"))
-            assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
-            outputs += [await node.wait_status(503), caught.value.details() or ""]
-            outputs.append(node.log_tail(1000))
+    with extra_node(cluster, uri) as node:
+        node.start()
+        await node.wait_status(503)
+        outputs = [await wait_for_text(node, "/status.txt", reason)]
+        async with PlainClient(node.address) as client:
+            with pytest.raises(grpc.aio.AioRpcError) as caught:
+                await client.call("IndexMetadata", pb.IndexMetadataRequest(index_id="web-logs"))
+        assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+        outputs += [await node.wait_status(503), caught.value.details() or ""]
+        outputs.append(node.log_tail(1000))
     for text in outputs:
         assert reason in text.replace('\\"', '"')
         assert (password or cluster.pair.password) not in text
@@ -87,8 +80,7 @@ async def wait_for_error(node: NodeProcess, cause: str) -> None:
 
     async def is_reported() -> bool:
         nonlocal status_text
-        async with aiohttp.request("GET", f"{node.rest_url}/status.txt") as response:
-            status_text = await response.text()
+        status_text = await read_text(node, "/status.txt")
         first_diagnostic = status_text.split("\n", 2)[2].partition("  -> ")[0]
         return first_diagnostic.startswith("ERROR") and cause in first_diagnostic
 

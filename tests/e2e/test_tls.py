@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 from pathlib import Path
 from typing import Any
 
-import aiohttp
 import grpc
 import pytest
 
@@ -19,6 +17,7 @@ from proxy.tls import TlsFiles, TlsSettings
 from tests.postgres.support import database_at
 from tests.support.certificates import Authority, Issued, replace_file
 from tests.support.cluster import Cluster, cluster_of, create_request
+from tests.support.endpoints import read_metric, read_text
 from tests.support.load import Load
 from tests.support.plain import PlainClient
 from tests.support.postgres import Scratch
@@ -27,20 +26,16 @@ from tests.support.programs import find_postgresql
 from tests.support.waiting import until
 
 INDEX = pb.IndexMetadataRequest(index_id="web-logs")
-_RELOADS = re.compile(r'^quickwit_tls_cert_reloads_total\{.*"success".*\} (\d+)', re.MULTILINE)
+RELOADS_METRIC = "quickwit_tls_cert_reloads_total"
 
 
 async def wait_for_reloads(node: NodeProcess, count: int) -> None:
     """Wait until a node has reloaded its certificates exactly `count` times."""
-    async with aiohttp.ClientSession() as http:
 
-        async def has_reloaded() -> bool:
-            async with http.get(f"{node.rest_url}/metrics") as response:
-                found = _RELOADS.search(await response.text())
-            assert found is not None
-            return int(found[1]) == count
+    async def has_reloaded() -> bool:
+        return await read_metric(node, RELOADS_METRIC, result="success") == count
 
-        await until(has_reloaded, timeout=60)
+    await until(has_reloaded, timeout=60)
 
 
 async def test_ca_rotation_under_load_fails_no_calls(cluster: Cluster, tmp_path: Path) -> None:
@@ -143,7 +138,6 @@ async def test_status_warns_about_unverified_certificates(pg: PostgresPair, tmp_
         node = cluster.add("replica-1", Role.READ_REPLICA, f"{pg.standby_uri()}?sslmode=require")
         node.start()
         await node.wait_status(503)
-        async with aiohttp.request("GET", f"{node.rest_url}/status.txt") as response:
-            text = await response.text()
+        text = await read_text(node, "/status.txt")
     assert "certificates of other nodes cannot be verified" in text
     assert "TLS certificate is not verified" in text

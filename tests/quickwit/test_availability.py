@@ -13,8 +13,8 @@ from proxy.roles import Role
 from tests.quickwit.conftest import QuickwitLauncher, Reporter
 from tests.quickwit.workload import Workload, search_numbers
 from tests.support.cluster import DATABASE, Cluster
+from tests.support.endpoints import read_metric
 from tests.support.processes import NodeProcess
-from tests.support.prometheus_text import read_metric
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.quickwit

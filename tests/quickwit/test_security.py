@@ -14,8 +14,8 @@ from tests.quickwit.workload import INDEX_ID, Workload, search_numbers
 from tests.support.certificates import Authority
 from tests.support.cluster import Cluster, cluster_of
 from tests.support.documents import compact, source_config, uid_message
+from tests.support.endpoints import read_metric
 from tests.support.plain import PlainClient
-from tests.support.prometheus_text import read_metric
 from tests.support.quickwit import QuickwitError
 from tests.support.waiting import until
 

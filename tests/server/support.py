@@ -6,10 +6,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
-import aiohttp
 import grpc
 import msgspec
-from prometheus_client.parser import text_string_to_metric_families
 
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing import consistency
@@ -18,7 +16,6 @@ from tests.support.cluster import create_request
 from tests.support.documents import compact, split_metadata, split_query, uid_text
 from tests.support.plain import PlainClient
 from tests.support.postgres import Scratch
-from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
 SplitStream = grpc.aio.UnaryStreamCall[bytes, bytes]
@@ -115,15 +112,3 @@ async def unbuffered_channel(address: str) -> AsyncIterator[grpc.aio.Channel]:
     options = [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1024)]
     async with grpc.aio.insecure_channel(address, options=options) as channel:
         yield channel
-
-
-async def read_metric(node: NodeProcess, name: str, **labels: str) -> float:
-    """Return the sum of a node's samples that have the given name and labels."""
-    async with aiohttp.request("GET", f"{node.rest_url}/metrics") as response:
-        families = text_string_to_metric_families(await response.text())
-    return sum(
-        sample.value
-        for family in families
-        for sample in family.samples
-        if sample.name == name and labels.items() <= sample.labels.items()
-    )

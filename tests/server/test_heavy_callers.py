@@ -19,7 +19,6 @@ from proxy.server.admission import MAX_ACTIVE_CACHE_READS
 from tests.server.support import (
     create_splits,
     read_listing,
-    read_metric,
     search,
     start_search,
     unbuffered_channel,
@@ -27,6 +26,7 @@ from tests.server.support import (
 )
 from tests.support.cluster import cluster_of, scaled
 from tests.support.documents import tag
+from tests.support.endpoints import read_metric
 from tests.support.plain import PlainClient
 from tests.support.postgres import Scratch, scratch_database
 from tests.support.processes import NodeProcess, PostgresPair

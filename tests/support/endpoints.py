@@ -1,0 +1,42 @@
+"""Reads the status and metrics endpoints of a node process."""
+
+from __future__ import annotations
+
+import aiohttp
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.support.processes import NodeProcess
+from tests.support.waiting import until
+
+_TIMEOUT = aiohttp.ClientTimeout(total=30)
+
+
+async def read_text(node: NodeProcess, path: str) -> str:
+    """Return the body of an endpoint such as `/status.txt`. HTTP errors are raised."""
+    async with aiohttp.request("GET", node.rest_url + path, timeout=_TIMEOUT) as response:
+        response.raise_for_status()
+        return await response.text()
+
+
+async def wait_for_text(node: NodeProcess, path: str, text: str) -> str:
+    """Poll an endpoint until its body contains `text`, and return that body."""
+    body = ""
+
+    async def has_text() -> bool:
+        nonlocal body
+        body = await read_text(node, path)
+        return text in body
+
+    await until(has_text, lambda: body)
+    return body
+
+
+async def read_metric(node: NodeProcess, name: str, **labels: str) -> float:
+    """Return the sum of the samples with the given name and labels, or 0 if there are none."""
+    families = text_string_to_metric_families(await read_text(node, "/metrics"))
+    return sum(
+        sample.value
+        for family in families
+        for sample in family.samples
+        if sample.name == name and labels.items() <= sample.labels.items()
+    )
