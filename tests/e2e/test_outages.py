@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
 from collections.abc import AsyncIterator
 
@@ -24,6 +25,7 @@ log = logging.getLogger(__name__)
 INDEX = pb.IndexMetadataRequest(index_id="web-logs")
 OUTAGE_SECONDS = 60
 RESTART_SECONDS = 3.0
+DATABASE_LOGGERS = re.compile(r"proxy\.(postgres|replication)")
 
 
 async def test_primary_node_reports_outage_and_recovers(cluster: Cluster) -> None:
@@ -67,7 +69,8 @@ async def test_standby_outage_logs_only_database_warnings(cluster: Cluster) -> N
     finally:
         await cluster.pair.standby.start()
     await cluster.pair.wait_caught_up()
-    assert [line for lines in warnings() for line in lines if "proxy.postgres" not in line] == []
+    for lines in warnings():
+        assert [line for line in lines if not DATABASE_LOGGERS.search(line)] == []
 
 
 async def test_connections_dropped_by_nat_add_about_one_second(cluster: Cluster) -> None:

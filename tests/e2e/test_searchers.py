@@ -81,7 +81,7 @@ async def test_calls_are_queued_during_database_restart(
         for error in rejections:
             assert isinstance(error, grpc.aio.AioRpcError)
             assert error.code() is grpc.StatusCode.UNAVAILABLE
-            assert f"{MAX_WAITING_CALLS} calls wait for the database already" in str(
+            assert f"{MAX_WAITING_CALLS} requests are already waiting for the database" in str(
                 error.details()
             )
     for searcher in searchers:

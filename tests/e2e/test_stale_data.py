@@ -57,14 +57,14 @@ async def test_stale_node_without_forwarding_is_not_ready(
     )
     try:
         node.start()
-        await wait_reason(node, "`proxy.max_lag` allows 2 s")
+        await wait_reason(node, "`proxy.max_lag` is 2 s")
         await _restart(node)
-        await wait_reason(node, "`proxy.max_lag` allows 2 s")
+        await wait_reason(node, "`proxy.max_lag` is 2 s")
         await paused_cluster.pair.resume_replay()
         await node.wait_ready()
         await paused_cluster.pair.pause_replay()
         await node.wait_status(503)
-        warning = re.compile("WARN.* s old, and `proxy.max_lag` allows 2 s")
+        warning = re.compile("WARN.* s old and `proxy.max_lag` is 2 s")
         await until(lambda: warning.search(node.log_tail()), node.log_tail)
     finally:
         await node.terminate()
@@ -112,7 +112,10 @@ async def test_replica_keeps_serving_while_primary_is_read_only(cluster: Cluster
                     await client.call("CreateIndex", create_request("rejected"))
                 except grpc.aio.AioRpcError as error:
                     text = error.details() or ""
-                    return error.code() is grpc.StatusCode.UNAVAILABLE and "read-only now" in text
+                    return (
+                        error.code() is grpc.StatusCode.UNAVAILABLE
+                        and "currently read-only" in text
+                    )
                 return False
 
             await until(is_write_rejected)
@@ -125,7 +128,9 @@ async def test_replica_keeps_serving_while_primary_is_read_only(cluster: Cluster
                 assert facts["x-metastore-served-by"] == node.node_id
                 assert "x-metastore-route" not in facts
                 await asyncio.sleep(0.1)
-        assert "The primary database is read-only." in await read_text(writer, "/status.txt")
+        status = await read_text(writer, "/status.txt")
+        assert "The primary database is read-only." in status
+        assert "Writes are failing" in status
     finally:
         await primary.execute("ALTER SYSTEM RESET default_transaction_read_only")
         await primary.execute("SELECT pg_reload_conf()")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 import subprocess
 import sys
@@ -74,7 +75,7 @@ async def test_rejected_login_is_reported_without_password(
 
 
 async def wait_for_error(node: NodeProcess, cause: str) -> None:
-    """Wait until the first diagnostic is an error naming `cause`, and check that `status` fails."""
+    """Wait until the first diagnostic is an error matching `cause`, and `status` exits with 1."""
     command = [sys.executable, "-m", "proxy", "status", "--node", node.gossip_address]
     status_text = ""
 
@@ -82,7 +83,7 @@ async def wait_for_error(node: NodeProcess, cause: str) -> None:
         nonlocal status_text
         status_text = await read_text(node, "/status.txt")
         first_diagnostic = status_text.split("\n", 2)[2].partition("  -> ")[0]
-        return first_diagnostic.startswith("ERROR") and cause in first_diagnostic
+        return first_diagnostic.startswith("ERROR") and bool(re.search(cause, first_diagnostic))
 
     await until(is_reported, lambda: status_text, timeout=30)
     assert (await asyncio.to_thread(subprocess.run, command, capture_output=True)).returncode == 1
@@ -92,7 +93,7 @@ async def wait_for_error(node: NodeProcess, cause: str) -> None:
     ("password", "cause"),
     [
         ("wrong-secret", "password authentication failed"),
-        ("right-secret", 'GRANT SELECT ON ALL TABLES IN SCHEMA public TO "reader"'),
+        ("right-secret", r'GRANT SELECT ON TABLE .*public\.indexes.* TO "reader"'),
     ],
     ids=["password", "grants"],
 )

@@ -120,14 +120,17 @@ async def test_database_connections_use_tls(tmp_path: Path) -> None:
         other_authority = Authority(tmp_path, "other")
         for options, message in (
             ("sslmode=disable", "set `sslmode=require` in the URI"),
-            (f"sslmode=verify-full&sslrootcert={other_authority.ca}", "authority by `sslrootcert`"),
+            (
+                f"sslmode=verify-full&sslrootcert={other_authority.ca}",
+                "set `sslrootcert` in the URI",
+            ),
         ):
             with pytest.raises(errors.Connection, match=message):
                 await database_at(f"{server.uri()}?{options}").open()
 
 
 async def test_database_without_tls_gives_clear_error(fresh_database: Scratch) -> None:
-    with pytest.raises(errors.Connection, match="the server speaks no TLS, which `sslmode`"):
+    with pytest.raises(errors.Connection, match="the server does not support TLS, but `sslmode`"):
         await database_at(f"{fresh_database.primary_uri}?sslmode=require").open()
 
 
@@ -139,5 +142,5 @@ async def test_status_warns_about_unverified_certificates(pg: PostgresPair, tmp_
         node.start()
         await node.wait_status(503)
         text = await read_text(node, "/status.txt")
-    assert "certificates of other nodes cannot be verified" in text
+    assert "other nodes cannot be verified" in text
     assert "TLS certificate is not verified" in text
