@@ -13,7 +13,6 @@ import os
 import random
 import shutil
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
@@ -64,7 +63,6 @@ class FaultScenario:
         self.quiet_index: RecordedIndex
         # The two newest are written continuously. The oldest has been deleted.
         self.busy_indexes: list[RecordedIndex] = []
-        self.fault_counts: Counter[str] = Counter()
         self._write_lock = asyncio.Lock()
         self._numbers = itertools.count()
 
@@ -79,7 +77,7 @@ class FaultScenario:
 
     async def run_round(self, fault: Fault, seconds: float, *, kill_node: bool) -> None:
         """Inject a fault under writes, wait for the caches to recover, and check all responses."""
-        self.fault_counts[fault.__name__] += 1
+        print(f"{time.strftime('%X')} {fault.__name__}: {seconds=:.1f}, {kill_node=}")  # noqa: T201
         stop_writing = asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             for index in self.busy_indexes[-2:]:
@@ -249,7 +247,6 @@ async def test_every_response_meets_the_guarantees() -> None:
             for task in reads:
                 task.cancel()
 
-        print(f"seed {SEED}: {dict(scenario.fault_counts)}")  # noqa: T201
         for reader in scenario.readers:
             reader.check()
             print(f"{reader.response_count} responses, {reader.cached_response_count} cached")  # noqa: T201

@@ -47,7 +47,7 @@ async def test_searches_survive_a_database_outage_and_node_restarts() -> None:
     async with own_cluster() as cluster:
         primary = cluster.add_metastore()
         replica = cluster.add_replica(proxy={"max_lag": "5s"})
-        restarted = cluster.add_replica(proxy={"max_lag": "5s", "forward": False})
+        restarted = cluster.add_replica(proxy={"max_lag": "5s"})
         strict = cluster.add_replica(
             proxy={"max_lag": "5s", "serve_stale": False, "forward": False}
         )
@@ -80,7 +80,10 @@ async def test_searches_survive_a_database_outage_and_node_restarts() -> None:
             for node in (replica, restarted):
                 await wait_for_trailers(node, {CACHE: "true", ROUTE: "stale"})
                 min_lag = max(5, time.monotonic() - all_stopped_at)
-                lag = float((await read_trailers(node))[LAG])
+                # A forwarded request is never forwarded again, so the node must use its own file.
+                trailers = await read_trailers(node, x_metastore_forwarded="1")
+                assert trailers[SERVED_BY] == node.node_id
+                lag = float(trailers[LAG])
                 assert min_lag < lag < time.monotonic() - outage_start + 3
             limited = await read_trailers(
                 replica, x_metastore_forwarded="1", x_metastore_max_lag="5"
