@@ -55,6 +55,13 @@ _SECONDARY: Final = (
     ProblemCode.NO_BACKEND,
     ProblemCode.REQUESTS_FAILING,
 )
+# Nodes detect a database outage at different times. Until then, it shows up as these problems.
+_EARLY_SIGNS: Final = (
+    ProblemCode.CACHE_SYNC_FAILED,
+    ProblemCode.HEARTBEAT_FAILED,
+    ProblemCode.NO_PRIMARY,
+)
+_DETECTION_DELAY_SECONDS: Final = 10.0
 _DISCOVERY_FAILURES: Final = frozenset(
     {
         ProblemCode.CLUSTER_ID_MISMATCH,
@@ -116,7 +123,7 @@ def diagnose(status: Status, changed_at: Mapping[NodeKind, float]) -> list[Diagn
         by_code[ProblemCode.NO_REPLICA] = _describe_absence(
             ProblemCode.NO_REPLICA, replicas, changed_at[NodeKind.REPLICA]
         )
-    _drop_cluster_symptoms(by_code)
+    _drop_cluster_symptoms(by_code, status.time)
 
     diagnostics = [by_code[code] for code in CAUSES if code in by_code]
     diagnostics.sort(key=lambda diagnostic: diagnostic.severity is not Severity.ERROR)
@@ -150,16 +157,15 @@ def _is_expected(node: NodeStatus, problem: NodeProblem, status: Status) -> bool
     return is_recent and problem.code in _TRANSIENT and not node.is_self
 
 
-def _drop_cluster_symptoms(by_code: dict[ProblemCode, Diagnostic]) -> None:
+def _drop_cluster_symptoms(by_code: dict[ProblemCode, Diagnostic], now: float) -> None:
     """Remove the diagnostics that a problem on another node explains."""
     if by_code.keys() & DATABASE_FAILURES:
-        # Quickwit's own nodes and static backends do not report why they are not ready, and a
-        # primary node's report can arrive later than its health status.
+        # Quickwit's own nodes and static backends do not report why they are not ready.
         by_code.pop(ProblemCode.NODE_NOT_READY, None)
         by_code.pop(ProblemCode.NODE_EJECTED, None)
-        missing_primary = by_code.get(ProblemCode.NO_PRIMARY)
-        if missing_primary is not None and missing_primary.severity is Severity.WARNING:
-            del by_code[ProblemCode.NO_PRIMARY]
+        for code in _EARLY_SIGNS:
+            if code in by_code and now - by_code[code].since < _DETECTION_DELAY_SECONDS:
+                del by_code[code]
 
     is_explained = any(CAUSES[code].is_disruptive for code in by_code if code not in _SECONDARY)
     for code in _SECONDARY:

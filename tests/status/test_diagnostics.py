@@ -152,6 +152,14 @@ def test_outage_does_not_hide_unrelated_problems() -> None:
     ]
 
 
+def test_nodes_that_detect_an_outage_late_add_no_diagnostic() -> None:
+    node = ScriptedNode(Role.METASTORE)
+    node.update(database=UNREACHABLE)
+    node.set_members(member("replica-1", MemberStatus.READY, ProblemCode.CACHE_SYNC_FAILED))
+    assert outline(node.status_after(3)) == ["error database_unreachable local"]
+    assert "warning cache_sync_failed replica-1" in outline(node.status_after(30))
+
+
 def test_partial_outage_states_its_scope() -> None:
     node = ScriptedNode(Role.READ_REPLICA)
     node.update(database=UNREACHABLE, backends=[PRIMARY, FRESH])

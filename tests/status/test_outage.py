@@ -113,6 +113,7 @@ async def test_every_node_shows_one_diagnostic(
 ) -> None:
     # Symptoms must stay hidden however long the outage lasts.
     monkeypatch.setattr(diagnostics, "STARTUP_GRACE_SECONDS", 0.0)
+    monkeypatch.setattr(diagnostics, "_DETECTION_DELAY_SECONDS", 0.0)
 
     def is_reported_everywhere() -> bool:
         pages = ["\n".join(headlines) for headlines in outage.headlines()]
@@ -171,7 +172,7 @@ async def test_primary_nodes_are_ready_in_gossip_only(outage: InProcessCluster) 
 async def test_replica_node_without_a_cache_is_not_ready(
     outage: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a rollout would go on to replace the nodes that still have one."""
+    """Otherwise a rollout would proceed to replace the nodes that still have one."""
     monkeypatch.setattr(state_tracker, "DISCOVERY_TIMEOUT_SECONDS", 0.0)
     async with running(outage.config("replica-3", Role.READ_REPLICA), is_ready=False) as new_node:
 
