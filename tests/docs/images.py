@@ -1,6 +1,7 @@
 """Regenerates the screenshots of the status page: `python -m tests.docs.images`.
 
 This takes about four minutes, because the charts cover three. It needs `chromium` and `pngquant`.
+Run it on an idle machine: Chromium can hang while taking a screenshot of a page that loads slowly.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ async def take_screenshot(
     await run_chromium(
         url,
         f"--blink-settings=preferredColorScheme={0 if dark else 1}",
+        "--virtual-time-budget=5000",
         f"--window-size={width},{height}",
         f"--screenshot={path}",
     )
@@ -65,12 +67,12 @@ async def main() -> None:
         async with asyncio.TaskGroup() as tasks:
             loads = [tasks.create_task(generate_load(node.address)) for node in (replica, router)]
             await asyncio.sleep(SAMPLE_INTERVAL_SECONDS * HISTORY_LENGTH)
-            await take_screenshot("status-healthy", replica.rest_url, 1100, 900)
+            await take_screenshot("status-healthy", replica.rest_url, 1100, 870)
             await asyncio.gather(cluster.pair.standby.stop(), cluster.pair.primary.stop())
             await asyncio.sleep(OUTAGE_SECONDS)
-            await take_screenshot("status-light", replica.rest_url, 1100, 960)
-            await take_screenshot("status-dark", replica.rest_url, 1100, 960, dark=True)
-            await take_screenshot("status-narrow", replica.rest_url, 500, 1000)
+            await take_screenshot("status-light", replica.rest_url, 1100, 916)
+            await take_screenshot("status-dark", replica.rest_url, 1100, 916, dark=True)
+            await take_screenshot("status-narrow", replica.rest_url, 500, 934)
             for load in loads:
                 load.cancel()
 
