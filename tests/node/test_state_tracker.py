@@ -1,0 +1,57 @@
+"""How a node's state maps to gRPC health and to gossip readiness."""
+
+from __future__ import annotations
+
+import pytest
+
+from proxy.gossip.membership import Availability
+from proxy.node.state_tracker import gossip_availability, health_statuses
+from proxy.problems import Problem, ProblemCode
+from proxy.roles import Role
+from proxy.routing.database_report import DatabaseReport
+from proxy.routing.node_state import NodeReport, evaluate
+from proxy.server.health import READ_FRESH, READ_STALE, WRITE
+from tests.status.support import HEALTHY, NOW, UNREACHABLE, aged, available_cache, backend
+
+HEALTHY_NODE = NodeReport(database=HEALTHY)
+STARTING = NodeReport(database=DatabaseReport(problem=Problem(ProblemCode.STARTING)))
+OUTAGE = NodeReport(database=UNREACHABLE)
+FORWARDING = NodeReport(database=UNREACHABLE, backends=[backend("primary")])
+STALE_CACHE = NodeReport(
+    database=UNREACHABLE, cache=available_cache(aged(30)), backends=[], max_lag=10.0
+)
+
+
+@pytest.mark.parametrize(
+    ("role", "report", "expected"),
+    [
+        (Role.METASTORE, HEALTHY_NODE, ["", READ_STALE, READ_FRESH, WRITE]),
+        (Role.METASTORE, NodeReport(database=HEALTHY, is_draining=True), []),
+        (Role.METASTORE, OUTAGE, []),
+        (Role.READ_REPLICA, HEALTHY_NODE, ["", READ_STALE, READ_FRESH]),
+        (Role.READ_REPLICA, STALE_CACHE, ["", READ_STALE]),
+        (Role.READ_REPLICA, FORWARDING, [""]),
+        (Role.ROUTER, NodeReport(backends=[backend("replica")]), ["", READ_STALE]),
+    ],
+)
+def test_health_statuses(role: Role, report: NodeReport, expected: list[str]) -> None:
+    statuses = health_statuses(evaluate(report, NOW), role)
+    assert [name for name in ("", READ_STALE, READ_FRESH, WRITE) if statuses[name]] == expected
+
+
+@pytest.mark.parametrize(
+    ("role", "report", "expected"),
+    [
+        (Role.METASTORE, HEALTHY_NODE, Availability.READY),
+        (Role.METASTORE, OUTAGE, Availability.DATABASE_OUTAGE),
+        (Role.METASTORE, STARTING, Availability.NOT_READY),
+        (
+            Role.METASTORE,
+            NodeReport(database=UNREACHABLE, is_draining=True),
+            Availability.NOT_READY,
+        ),
+        (Role.READ_REPLICA, OUTAGE, Availability.NOT_READY),
+    ],
+)
+def test_gossip_availability(role: Role, report: NodeReport, expected: Availability) -> None:
+    assert gossip_availability(evaluate(report, NOW), role) is expected
