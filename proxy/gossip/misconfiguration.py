@@ -82,14 +82,12 @@ class MisconfigurationDetector:
             problems.append(Problem(ProblemCode.CLUSTER_ID_MISMATCH, detail))
         problems += [_loopback_address(node_id) for node_id in view.loopback_nodes]
         if self._writer is not None and self._writer.is_running(now):
-            conflict = self._check_writer(self._writer, view, now)
+            conflict = self._check_writer(self._writer, view)
             if conflict is not None and conflict not in problems:
                 problems.append(conflict)
         return tuple(problems)
 
-    def _check_writer(
-        self, writer: _ObservedWriter, view: ClusterView, now: float
-    ) -> Problem | None:
+    def _check_writer(self, writer: _ObservedWriter, view: ClusterView) -> Problem | None:
         local = self._identity
         remote = writer.node
         if remote.node_id == local.node_id:
@@ -107,7 +105,14 @@ class MisconfigurationDetector:
         member = view.get(remote.node_id)
         is_discovered = member is not None and member.is_live
         both_gossip = local.gossip_address and remote.gossip_address
-        if is_discovered or not both_gossip or now - writer.first_seen <= self._discovery_time:
+        if is_discovered or not both_gossip:
+            return None
+        # A node that exits stops gossiping and writing at the same time. Only one that keeps
+        # writing while it is missing from gossip is misconfigured.
+        missing_since = writer.first_seen
+        if member is not None:
+            missing_since = max(missing_since, member.since)
+        if writer.last_seen - missing_since <= self._discovery_time:
             return None
         if is_loopback(remote.gossip_address) and not is_loopback(local.gossip_address):
             return _loopback_address(remote.node_id)

@@ -129,8 +129,10 @@ def observe_problem(
     if node.kind is NodeKind.OTHER:
         return None
     if node.condition is NodeCondition.UNREACHABLE:
-        error = None if backend is None else backend.problem
-        return Problem(ProblemCode.NODE_UNREACHABLE, error or "")
+        if backend is None or backend.problem is None:
+            return Problem(ProblemCode.NODE_UNREACHABLE)
+        # The message may have come from the peer, so it is shown as a quotation.
+        return Problem(ProblemCode.NODE_UNREACHABLE, f"health check error {backend.problem!r}")
 
     explanations = {code for code in node.codes if CAUSES[code].is_disruptive}
     explanations.discard(ProblemCode.SEARCHER_FALLBACK)

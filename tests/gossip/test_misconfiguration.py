@@ -85,3 +85,8 @@ def test_valid_setups_are_not_reported() -> None:
     # The last heartbeats of a stopped process, and old ones that a standby replays.
     assert detect(foreign, heartbeats=2) == ()
     assert detect(foreign, age=MAX_HEARTBEAT_AGE_SECONDS + 0.1) == ()
+
+
+def test_writer_that_has_exited_is_not_reported() -> None:
+    exited = replace(DISCOVERED, status=MemberStatus.DEAD, since=18.5)
+    assert detect(OTHER, view=cluster_view(exited), later=8.0) == ()

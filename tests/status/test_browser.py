@@ -74,5 +74,5 @@ async def test_loading_cache_and_degraded_peers() -> None:
     assert "primary-1 primary ● ready ≈ 250/s" in page.text("nodes")
     assert "replica-1 replica ▲ stale 14 s" in page.text("nodes")
     assert page.markup.count('class="limit"') == 1
-    assert "replica-2: <i>connection refused</i>" in page.text("diagnostics")
+    assert "health check error '<i>connection refused</i>'" in page.text("diagnostics")
     assert "<i>" not in page.markup

@@ -53,7 +53,7 @@ def test_text_rendering() -> None:
         summary,
         f"WARNING: 1 node is unreachable. {summary} (for 5 s)",
         "  affected: replica-2",
-        "  replica-2: connection refused",
+        "  replica-2: health check error 'connection refused'",
     ]
     assert lines[5].startswith("  -> Check that the process is running")
     assert set(lines) >= {
@@ -189,7 +189,7 @@ def test_details_are_redacted_and_truncated() -> None:
     node = ScriptedNode()
     node.update(
         backends=[backend("primary-1", "down", problem="hunter2\x1b[2J" + "x" * 5000)],
-        warnings=[Problem(ProblemCode.CONFIG_WARNING, "something about hunter2")],
+        warnings=[Problem(ProblemCode.CONFIG_WARNING, "something about hunter2\x1b[2J")],
     )
     document = msgspec.json.encode(node.status_after()).decode()
     assert "hunter2" not in document
