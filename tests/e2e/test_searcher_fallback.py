@@ -58,6 +58,8 @@ async def test_searchers_switch_between_replica_and_primary_nodes() -> None:
                     await wait_for_text(
                         node, "/status.txt", "Searches are served by the primary database"
                     )
+                    # The diagnostic names the replica node that caused the fallback.
+                    await wait_for_text(node, "/status.txt", f"{node.node_id}: {replica.node_id} ")
                     await wait_for_text(node, "/metrics", "metastore_proxy_searcher_fallback 1.0")
 
                 replica.start()
