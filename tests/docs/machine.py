@@ -1,7 +1,8 @@
 """A sandbox with a checkout and a PostgreSQL pair, for running the documentation's examples.
 
-Examples run verbatim, except that the database hosts `primary` and `replica` are mapped to local
-servers, and documented ports such as 7280 are mapped to free ones.
+Examples run verbatim, except that all hosts and listen addresses are mapped to loopback, and
+documented ports such as 7280 are mapped to free ones. The primary node from the deployment guide
+takes the place of Quickwit.
 """
 
 from __future__ import annotations
@@ -16,13 +17,16 @@ from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 import aiohttp
+import asyncpg
 import msgspec
 
 from proxy.cli.demo.processes import ChildProcess, free_port
+from proxy.postgres.schema import SYNC_INDEXES
 from proxy.status.model import Status
 from tests.docs.pages import ROOT, Block
 from tests.support.local import fill
 from tests.support.plain import wait_copied
+from tests.support.postgres import create_schema
 from tests.support.processes import PostgresPair
 from tests.support.programs import find_program
 from tests.support.waiting import until
@@ -33,6 +37,7 @@ _WRAPPER_SCRIPT: Final = """#!/bin/sh
 {python} -m proxy "$@" >>{directory}/nodes.log 2>&1 </dev/null &
 echo $! >>{directory}/nodes
 """
+_METASTORE_URI: Final = "postgresql://quickwit:secret@primary:5432/quickwit"
 _TIMEOUT_SECONDS: Final = 60.0
 
 
@@ -50,7 +55,8 @@ class Machine:
         """Replace the documented hosts and ports with local ones."""
         text = text.replace("primary:5432", f"127.0.0.1:{self._pair.primary.port}")
         text = text.replace("replica:5432", f"127.0.0.1:{self._pair.standby.port}")
-        return re.sub(r"\b7[2-4]8[01]\b", lambda match: str(self._port(match[0])), text)
+        text = re.sub(r"quickwit-host|0\.0\.0\.0", "127.0.0.1", text)
+        return re.sub(r"\b7[2-5]8[01]\b", lambda match: str(self._port(match[0])), text)
 
     def _port(self, documented: str) -> int:
         """Map a documented port to a free one, keeping each gRPC port at its HTTP port plus 1."""
@@ -129,14 +135,25 @@ class Machine:
                     os.kill(int(pid), signal.SIGKILL)
 
 
+async def _create_quickwit_schema(uri: str) -> None:
+    """Create the schema as Quickwit would, without the sync indexes."""
+    await create_schema(uri)
+    connection = await asyncpg.connect(uri)
+    try:
+        await connection.execute(f"DROP INDEX {', '.join(SYNC_INDEXES)}")
+    finally:
+        await connection.close()
+
+
 @asynccontextmanager
 async def reader_machine() -> AsyncIterator[Machine]:
-    """Yield a sandbox whose database has the user `quickwit` with the password `secret`."""
+    """Yield a sandbox with an existing metastore, owned by `quickwit` with password `secret`."""
     async with PostgresPair() as pair:
         await pair.primary.execute("CREATE ROLE quickwit LOGIN PASSWORD 'secret'")
         await pair.primary.execute("CREATE DATABASE quickwit OWNER quickwit")
-        await pair.wait_caught_up()
         machine = Machine(pair)
+        await _create_quickwit_schema(machine.localize(_METASTORE_URI))
+        await pair.wait_caught_up()
         machine.check_out()
         try:
             yield machine

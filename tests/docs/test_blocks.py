@@ -16,6 +16,8 @@ RUNNABLE_BLOCKS = [
     block for block in BLOCKS if block.language in ("sh", "python") and not block.needs
 ]
 CONFIG_BLOCKS = [block for block in BLOCKS if block.language == "yaml" and not block.needs]
+# Blocks that contain one of these run first, in page order, because the others depend on them.
+SETUP_COMMANDS = ("CREATE INDEX", "roles.sql", "metastore-proxy run")
 
 
 @pytest.fixture(scope="module")
@@ -23,7 +25,7 @@ async def machine() -> AsyncIterator[Machine]:
     """A sandbox with all documented nodes running and a sample index."""
     async with reader_machine() as machine:
         for block in RUNNABLE_BLOCKS:
-            if "metastore-proxy run" in block.text:
+            if any(command in block.text for command in SETUP_COMMANDS):
                 await machine.run(block)
         await machine.wait_until_healthy()
         await machine.fill()

@@ -11,11 +11,14 @@ import pytest
 
 from proxy.cli.commands import cli
 from proxy.config.keys import leaf_keys
+from proxy.postgres.schema import SYNC_INDEXES
 from proxy.routing import consistency
 from proxy.telemetry.metrics import SERIES
 from tests.docs import configuration
 from tests.docs.pages import PAGES, ROOT, anchors, links
 
+CHANGELOG = ROOT / "CHANGELOG.md"
+RUNBOOK = ROOT / "config" / "prometheus" / "RUNBOOK.md"
 CONFIG_KEYS = list(leaf_keys())
 CONFIG_PATHS = {key.path for key in CONFIG_KEYS}
 MAKE_TARGETS = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
@@ -29,16 +32,17 @@ VALID_NAMES: dict[str, Collection[str]] = {
     r"`((?:proxy|rest|grpc\.tls|metastore\.postgres)\.[a-z_.]+)\b": {
         *CONFIG_PATHS,
         *(path.rpartition(".")[0] for path in CONFIG_PATHS),
+        "proxy.audit",  # a logger name
+        "proxy.client",  # a Python package
     },
     r"\bx-metastore-[a-z-]+": set(map(str, vars(consistency).values())),
-    # Metrics, plus an obsolete database index that operators may drop.
-    r"\bmetastore_proxy_\w+": {*SERIES, "metastore_proxy_splits_time_range_idx"},
-    r"`metastore-proxy ([a-z-]+)": cli.commands,
+    r"\bmetastore_proxy_\w+": {*SERIES, *SYNC_INDEXES},
+    r"`metastore-proxy ([a-z][a-z-]*)": cli.commands,
     r"(?:^|`)make ([a-z-]+)": MAKE_TARGETS,
 }
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", [*PAGES, CHANGELOG, RUNBOOK], ids=lambda page: page.name)
 def test_relative_links_resolve(page: Path) -> None:
     for link in links(page):
         path, _, anchor = link.partition("#")
@@ -53,6 +57,11 @@ def test_readme_is_short_and_links_to_every_page() -> None:
     targets = {link.partition("#")[0] for link in links(readme)}
     assert len(readme.read_text("utf-8").splitlines()) <= 220
     assert {f"docs/{page.name}" for page in other_pages} <= targets
+
+
+def test_readme_creates_the_same_indexes_as_migrate() -> None:
+    text = " ".join((ROOT / "README.md").read_text("utf-8").split())
+    assert re.findall(r"CREATE INDEX [^;]+", text) == list(SYNC_INDEXES.values())
 
 
 @pytest.mark.parametrize("pattern", VALID_NAMES)
