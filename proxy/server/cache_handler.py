@@ -51,7 +51,7 @@ class CacheHandler:
     async def handle(self, call: ServerCall) -> ResponseMessages:
         """Yield the response messages for a call that `prepare` has accepted."""
         await self._admission.admit(call.method)
-        call.is_blocking_others = self._admission.has_waiters
+        call.contention_checks.append(self._admission.has_waiters)
         freshness = self._cache.freshness
         is_hit = True
         try:
@@ -70,6 +70,7 @@ class CacheHandler:
             raise
         finally:
             self._admission.release()
+            call.contention_checks.remove(self._admission.has_waiters)
             if is_hit:
                 self._metrics.cache_hit()
             # Sync may have committed just before the snapshot was taken. That usually makes the

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import AsyncGenerator, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from google.protobuf.message import DecodeError, Message
@@ -38,8 +38,8 @@ class ServerCall(CallRecord):
         cache_query: The request as a cache query, if the cache can serve it.
         fail_fast: Whether to fail instead of waiting for an unavailable database, because another
             source can serve the call.
-        is_blocking_others: Returns whether other calls are waiting for resources that this call
-            holds. If so, its stream is closed soon after the caller stops reading.
+        contention_checks: For each limited resource that the call holds, a function that returns
+            whether others are waiting for it. If so, a stalled stream is closed early.
         peer_lag: The lag of a forwarded response in seconds, if known.
         initial_metadata: Sent before the first response message.
         trailing_metadata: Sent with the status.
@@ -52,7 +52,7 @@ class ServerCall(CallRecord):
     request: Message | None = None
     cache_query: CacheQuery | None = None
     fail_fast: bool = False
-    is_blocking_others: Callable[[], bool] | None = None
+    contention_checks: list[Callable[[], bool]] = field(default_factory=list)
     peer_lag: float | None = None
     initial_metadata: Metadata = ()
     trailing_metadata: Metadata = ()
@@ -80,7 +80,6 @@ class ServerCall(CallRecord):
     def start_attempt(self, *, fail_fast: bool) -> None:
         """Prepare to try a source, discarding whatever the previous source reported."""
         self.fail_fast = fail_fast
-        self.is_blocking_others = None
         self.served_by = ""
         self.route = ""
         self.initial_metadata = ()
@@ -127,10 +126,10 @@ def decode_request(rpc: Rpc, payload: bytes) -> Message:
     # protobuf silently treats a field with the wrong wire type as an unknown field.
     unknown_fields = UnknownFieldSet(request)
     for position in range(len(unknown_fields)):
-        field = descriptor.fields_by_number.get(unknown_fields[position].field_number)
-        if field is not None:
+        known_field = descriptor.fields_by_number.get(unknown_fields[position].field_number)
+        if known_field is not None:
             raise errors.InvalidArgument(
                 f"the request is not a {descriptor.full_name}: "
-                f"field `{field.name}` has the wrong type"
+                f"field `{known_field.name}` has the wrong type"
             )
     return request

@@ -77,15 +77,16 @@ class DatabaseHandler:
             await self._report_lsn(call, freshness)
 
     async def _stream(self, call: ServerCall) -> ResponseMessages:
-        call.is_blocking_others = self._are_streams_contended
         request = call.decode_request()
         messages = self._metastore.stream(call.method, request, fail_fast=call.fail_fast)
         self._open_streams += 1
+        call.contention_checks.append(self._are_streams_contended)
         try:
             async for message in messages:
                 yield message
         finally:
             self._open_streams -= 1
+            call.contention_checks.remove(self._are_streams_contended)
             await messages.aclose()
 
     def _are_streams_contended(self) -> bool:

@@ -49,6 +49,10 @@ class LargeRequestAdmission:
         self._executor = ThreadPoolExecutor(max_workers=2, thread_name_prefix="request-limits")
         self._released = asyncio.Event()
 
+    def has_waiters(self) -> bool:
+        """Return whether any request is waiting for its share of the budget."""
+        return self._queued_bytes > 0
+
     @asynccontextmanager
     async def admit(self, rpc: Rpc, payload: bytes) -> AsyncIterator[bytes]:
         """Check a request, and reserve its share of the budget until the block exits.

@@ -103,6 +103,7 @@ class MetastoreService:
             else:
                 async with self._large_requests.admit(call.method, call.payload) as payload:
                     call.payload = payload
+                    call.contention_checks.append(self._large_requests.has_waiters)
                     response = await self._authorize_and_respond(call, context, writer)
             code = Code.OK
         except errors.MetastoreError as error:

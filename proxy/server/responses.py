@@ -75,8 +75,9 @@ class ResponseWriter:
                 f"the caller did not read the response for {self._stall_timeout:g} s "
                 "(`proxy.stalled_stream_timeout`)"
             )
-        is_blocking = self._call.is_blocking_others
-        if seconds >= CONTENDED_STALL_TIMEOUT_SECONDS and is_blocking and is_blocking():
+        if seconds < CONTENDED_STALL_TIMEOUT_SECONDS:
+            return
+        if any(is_contended() for is_contended in self._call.contention_checks):
             raise errors.Timeout(
                 f"the caller did not read the response for {seconds:.0f} s "
                 "while other requests were waiting"

@@ -157,10 +157,37 @@ async def test_terms_query_is_served_from_the_cache(
     tenants = range(0, 100 * term_count, 100)
     terms = [{"Or": [tag("tenant!", False), tag(f"tenant:{tenant}")]} for tenant in tenants]
     address = deployment.nodes["cached"].address
-    listing = await search(address, deployment.large_index, tags={"Or": terms})
+    async with unbuffered_channel(address) as channel:
+        # The largest query takes most of the request memory budget, and must not keep it if unread.
+        unread = start_search(channel, deployment.large_index, tags={"Or": terms})
+        await unread.initial_metadata()
+        listing = await search(address, deployment.large_index, tags={"Or": terms})
     assert listing.is_cached
     expected = [f"large-{tenant}" for tenant in tenants if tenant < LARGE_SPLITS]
     assert sorted(listing.split_ids) == sorted(expected)
+
+
+async def test_tags_with_json_punctuation_match_as_in_sql(deployment: Deployment) -> None:
+    primary = deployment.nodes["sql"].address
+    replica = deployment.nodes["cached"].address
+    tags = ["a", 'x"a', "a\\", '\\"', ",", "", "[a]", "é"]
+    index_uid = await create_splits(primary, deployment.database, "punctuation", len(tags) + 1, 30)
+    # Each split gets one of the tags in its column, which takes precedence over its document.
+    await deployment.database.value(
+        """
+        UPDATE splits
+        SET tags = tags || ($2::text[])[time_range_start], update_timestamp = now(),
+            split_state = CASE time_range_start WHEN 0 THEN 'MarkedForDeletion' ELSE split_state END
+        WHERE index_uid = $1
+        """,
+        index_uid,
+        tags,
+    )
+    await wait_until_cached(replica, index_uid, len(tags))
+    for number, text in enumerate(tags, start=1):
+        for address in (primary, replica):
+            listing = await search(address, index_uid, tags=tag(text))
+            assert listing.split_ids == [f"punctuation-{number}"], text
 
 
 async def test_hits_and_misses_are_counted(deployment: Deployment) -> None:
