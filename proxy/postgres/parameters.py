@@ -19,7 +19,9 @@ from urllib.parse import urlencode
 from proxy.config import PostgresUri
 
 DEFAULT_PORT: Final = 5432
+# The name that Quickwit uses. Read-only pools use another, so that writers can be recognized.
 APPLICATION_NAME: Final = "quickwit-metastore"
+READ_ONLY_APPLICATION_NAME: Final = "quickwit-metastore-read-only"
 # With the default of 4, the planner prefers sequential scans even when a table is in memory.
 RANDOM_PAGE_COST: Final = "1.1"
 
@@ -33,6 +35,8 @@ def session_settings(
     uri: PostgresUri, application_name: str = APPLICATION_NAME, *, read_only: bool
 ) -> dict[str, str]:
     """Return the startup settings for a connection, including all of those in the URI."""
+    if read_only and application_name == APPLICATION_NAME:
+        application_name = READ_ONLY_APPLICATION_NAME
     # Every version of PgBouncer supports these four.
     required = {
         "application_name": application_name,

@@ -10,7 +10,8 @@ The database's own state gives a first estimate:
 | stopped logical subscriber                    | diverged         | diverged          | diverged |
 
 An asterisk marks estimates that come with a warning. For example, a primary database whose primary
-nodes have stopped looks exactly like one that they have abandoned.
+nodes have stopped looks exactly like one that they have abandoned. Quickwit's own nodes write no
+heartbeat, so in that case the warning appears when none of them is connected.
 
 Reports from primary nodes then confirm, refine or override the estimate. WAL positions always take
 precedence over timestamps.
@@ -34,8 +35,10 @@ from proxy.routing.replication import PrimaryHistory, ReplicationReport, WalHist
 HEARTBEAT_EXPIRY_SECONDS: Final = 120.0
 # On the database that it is written to, a heartbeat cannot be delayed, so it expires sooner.
 LOCAL_HEARTBEAT_EXPIRY_SECONDS: Final = 10.0
+# Time allowed for primary nodes to reconnect before their absence is reported.
+WRITER_GRACE_SECONDS: Final = 15.0
 # How long a report from a primary node vouches for the database.
-CONFIRMATION_TTL_SECONDS: Final = 10.0
+CONFIRMATION_TTL_SECONDS: Final = 5.0
 # How long an observed clock skew is assumed to persist.
 CLOCK_SKEW_WINDOW_SECONDS: Final = 600.0
 CLOCK_SKEW_WARNING_SECONDS: Final = 5.0
@@ -64,6 +67,11 @@ _ABANDONED_COPY: Final = Problem(
 _HEARTBEAT_STOPPED: Final = Problem(
     ProblemCode.LAG_UNVERIFIED,
     f"the heartbeat has stopped, so the metastore may have moved: {_HEARTBEAT_HINT}",
+)
+_NO_WRITER: Final = Problem(
+    ProblemCode.LAG_UNVERIFIED,
+    "no primary node is connected to this database, so the metastore may have moved: start a "
+    "primary node, or check this node's database URI",
 )
 _UNMEASURED_SUBSCRIPTION: Final = Problem(
     ProblemCode.LAG_UNVERIFIED,
@@ -103,7 +111,17 @@ class ReceiverStatus:
 
 @dataclass(frozen=True, slots=True)
 class ReplicationSample:
-    """What one probe read from the database between two monotonic times."""
+    """What one probe read from the database.
+
+    Attributes:
+        requested_at: Monotonic time at which the probe started.
+        received_at: Monotonic time at which it finished.
+        position: The server's position.
+        heartbeat: The heartbeat visible on the server, if any.
+        receiver: The replication progress, if the server is a standby that exposes it.
+        subscription: The state of logical replication into this database.
+        has_writer: Whether a primary node is connected, or None if that was not checked.
+    """
 
     requested_at: float
     received_at: float
@@ -111,6 +129,7 @@ class ReplicationSample:
     heartbeat: Heartbeat | None = None
     receiver: ReceiverStatus | None = None
     subscription: SubscriptionState = SubscriptionState.NONE
+    has_writer: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +151,7 @@ class LagEstimator:
     def __init__(self) -> None:
         # A sliding-window maximum: (time, skew) pairs in order of decreasing skew.
         self._clock_skews: deque[tuple[float, float]] = deque()
+        self._writer_seen_at: float | None = None
         self._received_wal = WalHistory()
         self._last_received_lsn: int | None = None
         self._receiver_estimate: Freshness | None = None
@@ -187,14 +207,19 @@ class LagEstimator:
         if sample.subscription is SubscriptionState.RUNNING:
             assumed = Freshness(sample.requested_at, LagSource.STANDBY)
             return LagEstimate(assumed, _UNMEASURED_SUBSCRIPTION)
-        return LagEstimate(no_lag)
+        if sample.has_writer is not False or self._writer_seen_at is None:
+            self._writer_seen_at = sample.requested_at
+        is_unused = sample.requested_at - self._writer_seen_at > WRITER_GRACE_SECONDS
+        return LagEstimate(no_lag, _NO_WRITER if is_unused else None)
 
     def _estimate_standby(self, sample: ReplicationSample) -> LagEstimate:
         estimate = self._from_heartbeat(sample)
         if estimate is None:
             if sample.heartbeat is not None and sample.heartbeat.is_foreign_to(sample.position):
                 return LagEstimate(None, _ABANDONED_COPY)
-            problem = None if sample.heartbeat is None else _HEARTBEAT_STOPPED
+            # A disconnected standby needs no warning, because its lag grows.
+            is_streaming = sample.receiver is not None and sample.receiver.is_streaming
+            problem = _HEARTBEAT_STOPPED if sample.heartbeat and is_streaming else None
             estimate = LagEstimate(self._from_receiver(sample), problem)
         return LagEstimate(self._limit_by_replay(estimate.freshness, sample), estimate.problem)
 

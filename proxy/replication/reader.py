@@ -12,6 +12,7 @@ from proxy import errors
 from proxy.postgres import Connection, Database, read_query
 from proxy.postgres.dedicated import DedicatedConnection
 from proxy.postgres.errors import FUNCTION_UNAVAILABLE
+from proxy.postgres.parameters import APPLICATION_NAME
 from proxy.postgres.position import ServerPosition, read_position
 from proxy.replication.heartbeat import Heartbeat, read_heartbeat
 from proxy.replication.lag import ReceiverStatus, ReplicationSample, SubscriptionState
@@ -59,6 +60,7 @@ class ReplicationReader:
             self._heartbeat = await read_heartbeat(connection)
         position = await self.read_position()
         receiver = None
+        has_writer = None
         subscription = SubscriptionState.NONE
         async with self._connection.acquire() as connection:
             with suppress(*FUNCTION_UNAVAILABLE):
@@ -66,8 +68,11 @@ class ReplicationReader:
                     receiver = await _read_receiver(connection)
                 else:
                     subscription = await _read_subscription(connection)
+                    # A pooler renames its server sessions for every client.
+                    if self._heartbeat is None and not self._database.uri.is_pooled:
+                        has_writer = await _has_writer(connection)
         return ReplicationSample(
-            requested_at, monotonic(), position, self._heartbeat, receiver, subscription
+            requested_at, monotonic(), position, self._heartbeat, receiver, subscription, has_writer
         )
 
     async def read_position(self) -> ServerPosition:
@@ -152,3 +157,8 @@ async def _read_subscription(connection: Connection) -> SubscriptionState:
     if is_running is None:
         return SubscriptionState.NONE
     return SubscriptionState.RUNNING if is_running else SubscriptionState.STOPPED
+
+
+async def _has_writer(connection: Connection) -> bool:
+    sql = read_query("proxy.replication", "has_writer")
+    return bool(await connection.fetchval(sql, APPLICATION_NAME))

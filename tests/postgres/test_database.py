@@ -48,7 +48,7 @@ class TestSettings:
             rows = await database.fetch("SELECT name, setting FROM pg_settings")
         actual = {row["name"]: row["setting"] for row in rows}
         expected = {
-            "application_name": "quickwit-metastore",
+            "application_name": "quickwit-metastore-read-only",
             "TimeZone": "UTC",
             "DateStyle": "ISO, MDY",
             "client_encoding": "UTF8",

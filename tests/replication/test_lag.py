@@ -81,7 +81,19 @@ class TestStandby:
 
     def test_lag_is_unknown_without_evidence(self) -> None:
         assert evaluate(sample(STANDBY)) == (None, None, None)
-        assert evaluate(sample(STANDBY, 200)) == (None, None, UNVERIFIED)
+        assert evaluate(sample(STANDBY, 200)) == (None, None, None)
+
+    def test_stopped_heartbeat_is_a_warning_only_while_streaming(self) -> None:
+        assert evaluate(sample(STANDBY, 200, receiver=STREAMING)) == (
+            40,
+            LagSource.STANDBY,
+            UNVERIFIED,
+        )
+        assert evaluate(sample(STANDBY, 200, receiver=DISCONNECTED)) == (
+            40,
+            LagSource.STANDBY,
+            None,
+        )
 
     def test_standby_is_current_once_no_more_wal_arrives(self) -> None:
         first = sample(STANDBY, receiver=STREAMING)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from proxy.problems import ProblemCode
 from proxy.roles import Role
 from proxy.routing.freshness import LagSource
@@ -130,3 +132,15 @@ async def test_lag_of_a_logical_subscriber_is_unknown_once_it_stops() -> None:
             detail = await wait_for_warning(replica, ProblemCode.DATABASE_DIVERGED)
             assert "subscription is not running" in detail
             assert replica.lag is None
+
+
+async def test_database_without_heartbeat_or_writers_is_served_with_a_warning(
+    migrated_database: Scratch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("proxy.replication.lag.WRITER_GRACE_SECONDS", 0.0)
+    uri = migrated_database.primary_uri
+    async with monitoring(Role.READ_REPLICA, uri) as (_, replica):
+        await wait_for_warning(replica, ProblemCode.LAG_UNVERIFIED)
+        await wait_for_lag(replica, lambda lag: lag < 1)
+        async with monitoring(Role.METASTORE, uri, heartbeat_interval=None):
+            await wait_until_cleared(replica, ProblemCode.LAG_UNVERIFIED)

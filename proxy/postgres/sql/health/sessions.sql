@@ -6,7 +6,10 @@ WITH sessions AS (
     UNION
     SELECT pid
     FROM pg_stat_activity
-    WHERE datname = current_database() AND application_name = 'quickwit-metastore' AND state = 'active'
+    WHERE
+        datname = current_database()
+        AND application_name LIKE 'quickwit-metastore%'
+        AND state = 'active'
 )
 
 SELECT
