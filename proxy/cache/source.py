@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
@@ -35,6 +36,8 @@ from proxy.postgres.position import ServerPosition
 from proxy.postgres.schema import SYNC_INDEXES
 
 CHANGE_PAGE_ROWS: Final = 2000
+# BEGIN does no work, so a short timeout detects a connection that died between polls.
+BEGIN_TIMEOUT_SECONDS: Final = 5
 TABLE_SCAN_TIMEOUT_SECONDS: Final = 600
 
 # Hashes that are summed are shifted so that their sum fits in 64 bits.
@@ -149,7 +152,8 @@ class SyncSource:
         while True:
             transaction = self._connection.transaction(isolation="repeatable_read", readonly=True)
             started_at = self._clock.monotonic()
-            await transaction.start()
+            async with asyncio.timeout(BEGIN_TIMEOUT_SECONDS):
+                await transaction.start()
             elapsed = self._clock.monotonic() - started_at
             self._round_trip_seconds = min(self._round_trip_seconds, elapsed)
             try:

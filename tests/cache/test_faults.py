@@ -19,6 +19,7 @@ from functools import partial
 
 import pytest
 
+from proxy.cli.demo.processes import HOST, free_port
 from proxy.errors import MetastoreError
 from proxy.postgres import migrations
 from proxy.postgres.errors import DRIVER_ERRORS
@@ -177,6 +178,8 @@ class FaultScenario:
         """Promote a standby that lacks the latest commits, and clone a new standby from it."""
         old_primary, new_primary = self.pair.servers
         await new_primary.kill()
+        # Keep the standby's address unreachable until its replacement is running.
+        self.networks[1].targets = [(HOST, free_port())]
         await self.quiet_index.merge()
         await self.quiet_index.update_metadata()
         await asyncio.sleep(seconds)
@@ -193,7 +196,6 @@ class FaultScenario:
         await self.pair.clone(standby)
         await standby.start()
         self.networks[1].targets = [Network.target(standby.uri())]
-        self.networks[1].drop_connections()
 
     async def toggle_heartbeat(self, seconds: float) -> None:
         """Switch between a cluster with one of our primary nodes and one without."""
