@@ -11,12 +11,12 @@ from contextlib import AsyncExitStack
 
 from proxy import errors
 from proxy.config import NodeConfig
-from proxy.node.allocator import limit_malloc_arenas
 from proxy.node.components import create_components
 from proxy.node.drain import wait_for_callers_to_leave
 from proxy.node.servers import create_servers
 from proxy.node.state_tracker import StateTracker
 from proxy.routing.node_state import NodeState
+from proxy.server.allocator import configure_allocator
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ async def run_node(config: NodeConfig) -> int:
     SIGTERM or SIGINT starts a graceful shutdown, and a second signal forces it. SIGHUP reloads the
     TLS certificates.
     """
-    limit_malloc_arenas()
+    configure_allocator()
     node = Node(config)
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, node.stop)

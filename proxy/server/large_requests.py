@@ -19,6 +19,7 @@ from google.protobuf.message import DecodeError
 
 from proxy import errors
 from proxy.rpcs import Rpc
+from proxy.server.allocator import release_receive_buffers
 from proxy.server.request_limits import (
     SMALL_REQUEST_BYTES,
     check_structure,
@@ -64,6 +65,7 @@ class LargeRequestAdmission:
             InvalidArgument: The request exceeds a limit.
             TooManyRequests: The queue is full, or the budget did not become available in time.
         """
+        release_receive_buffers(len(payload))
         # A large compressed request has the maximum weight until its real size is known.
         weight = len(payload)
         if is_compressed(payload) and decompress(payload, SMALL_REQUEST_BYTES) is None:
@@ -153,6 +155,7 @@ def _with_size_check(method: Any) -> grpc.RpcMethodHandler[Any, Any]:
 
 
 async def _decode_small(method: Any, payload: bytes, context: Context) -> object:
+    release_receive_buffers(len(payload))
     try:
         request = decompress(payload, SMALL_REQUEST_BYTES)
         if request is None:
