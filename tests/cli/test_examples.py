@@ -11,6 +11,7 @@ import shutil
 import sys
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -116,8 +117,13 @@ async def run_on_terminal(line: str) -> list[str]:
     terminal, child_side = pty.openpty()
     shell = await asyncio.create_subprocess_shell(line, stdout=child_side, stderr=child_side)
     os.close(child_side)
+    chunks = []
+    # Linux reports the end of a pseudo-terminal's output as an I/O error.
+    with suppress(OSError):
+        while chunk := await asyncio.to_thread(os.read, terminal, 4096):
+            chunks.append(chunk)
     await shell.wait()
-    output = os.read(terminal, 4096).decode()
+    output = b"".join(chunks).decode()
     os.close(terminal)
     output = re.sub(r"lag .* s(?=\r)|lag unknown", "lag", click.unstyle(output))
     return [row.rstrip() for row in output.splitlines()]
@@ -174,3 +180,11 @@ async def test_check_config_migrate_and_run_examples(
             shell.terminate()
             _, log = await shell.communicate()
         assert shell.returncode == 0, log
+
+
+@pytest.mark.usefixtures("execute")
+async def test_migrate_shows_a_progress_bar_on_a_terminal(fresh_database: Scratch) -> None:
+    variables = f"TERM=xterm PYTHONUTF8=1 QW_METASTORE_URI={fresh_database.primary_uri}"
+    output = "\n".join(await run_on_terminal(f"{variables} metastore-proxy migrate"))
+    assert re.search(r"\d+% \d:\d\d:\d\d", output)
+    assert "required migrations: 28 applied" in output
