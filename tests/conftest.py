@@ -8,7 +8,7 @@ Choose the first database fixture that fits; they are listed from fastest to slo
 - A private `PostgresPair`, for tests that stop, kill or promote a server.
 
 Replication is asynchronous. After a write, await `pg.wait_caught_up()` before querying the
-standby, and `wait_copied()` before querying a replica node. A test that calls
+standby, and `wait_for_cache_sync()` before querying a replica node. A test that calls
 `pg.pause_replay()` must also call `pg.resume_replay()`.
 """
 
@@ -24,10 +24,10 @@ import hypothesis
 import pytest
 
 from tests.support.metastore import empty_tables
-from tests.support.pairs import ConfiguredPair, QuickPair
+from tests.support.pairs import ConfiguredPair, TemplatePair
 from tests.support.postgres import (
     Credentials,
-    Scratch,
+    ScratchDatabase,
     create_schema,
     scratch_database,
     select_only_user,
@@ -121,28 +121,32 @@ async def migrated_template(pg: PostgresPair) -> AsyncIterator[str]:
 
 
 @pytest.fixture
-async def fresh_database(pg: PostgresPair) -> AsyncIterator[Scratch]:
+async def fresh_database(pg: PostgresPair) -> AsyncIterator[ScratchDatabase]:
     """A private database without any tables."""
     async with scratch_database(pg) as database:
         yield database
 
 
 @pytest.fixture
-async def migrated_database(pg: PostgresPair, migrated_template: str) -> AsyncIterator[Scratch]:
+async def migrated_database(
+    pg: PostgresPair, migrated_template: str
+) -> AsyncIterator[ScratchDatabase]:
     """A private database with the schema and no data."""
     async with scratch_database(pg, template=migrated_template) as database:
         yield database
 
 
 @pytest.fixture
-async def readonly_user(migrated_database: Scratch) -> AsyncIterator[Credentials]:
-    """A user with only SELECT on `migrated_database`, for `Scratch.uris_as`."""
+async def readonly_user(migrated_database: ScratchDatabase) -> AsyncIterator[Credentials]:
+    """A user with only SELECT on `migrated_database`, for `ScratchDatabase.uris_for`."""
     async with select_only_user(migrated_database) as credentials:
         yield credentials
 
 
 @pytest.fixture(scope="session")
-async def shared_scratch(pg: PostgresPair, migrated_template: str) -> AsyncIterator[Scratch]:
+async def session_database(
+    pg: PostgresPair, migrated_template: str
+) -> AsyncIterator[ScratchDatabase]:
     """The session-wide database. Tests should request `clean_database` instead."""
     async with scratch_database(pg, template=migrated_template) as database:
         yield database
@@ -150,34 +154,34 @@ async def shared_scratch(pg: PostgresPair, migrated_template: str) -> AsyncItera
 
 @pytest.fixture(scope="session")
 async def shared_connection(
-    shared_scratch: Scratch,
+    session_database: ScratchDatabase,
 ) -> AsyncIterator[asyncpg.Connection[asyncpg.Record]]:
     """A UTC session on the shared database, reused because connecting is slower than cleanup."""
     connection = await asyncpg.connect(
-        shared_scratch.primary_uri, server_settings={"timezone": "UTC"}
+        session_database.primary_uri, server_settings={"timezone": "UTC"}
     )
     yield connection
     await connection.close()
 
 
 @pytest.fixture
-async def clean(
-    shared_scratch: Scratch, shared_connection: asyncpg.Connection[asyncpg.Record]
-) -> Scratch:
+async def clean_database(
+    session_database: ScratchDatabase, shared_connection: asyncpg.Connection[asyncpg.Record]
+) -> ScratchDatabase:
     """The shared database, with all tables emptied before the test."""
     await empty_tables(shared_connection)
-    return shared_scratch
+    return session_database
 
 
 @pytest.fixture(scope="module")
 async def module_pair() -> AsyncIterator[PostgresPair]:
     """A pair shared within a module. Tests may stop or freeze it, but must restore it."""
-    async with QuickPair() as pair:
+    async with TemplatePair() as pair:
         yield pair
 
 
 @pytest.fixture
-async def own_pair() -> AsyncIterator[PostgresPair]:
+async def dedicated_pair() -> AsyncIterator[PostgresPair]:
     """A private pair that the test may promote or destroy."""
-    async with QuickPair() as pair:
+    async with TemplatePair() as pair:
         yield pair

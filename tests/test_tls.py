@@ -16,16 +16,16 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from proxy.tls import TlsError, TlsFiles, TlsSettings, certificate_identities
-from tests.support.certificates import Authority, replace_file, tls_settings
+from tests.support.certificates import CertificateAuthority, replace_file, tls_settings
 
 
 @pytest.fixture
-def authority(tmp_path: Path) -> Authority:
-    return Authority(tmp_path)
+def authority(tmp_path: Path) -> CertificateAuthority:
+    return CertificateAuthority(tmp_path)
 
 
 @pytest.fixture
-def settings(authority: Authority) -> TlsSettings:
+def settings(authority: CertificateAuthority) -> TlsSettings:
     return tls_settings(authority.issue("node"), authority.ca)
 
 
@@ -37,7 +37,7 @@ def encrypt_key(settings: TlsSettings) -> None:
 
 
 def replace_key(settings: TlsSettings) -> None:
-    other = Authority(Path(settings.ca_path).parent, "other").issue("other")
+    other = CertificateAuthority(Path(settings.ca_path).parent, "other").issue("other")
     replace_file(Path(settings.key_path), other.key.read_bytes())
 
 
@@ -84,7 +84,7 @@ async def test_invalid_file_is_reported_and_previous_files_stay_active(
 
 @pytest.mark.parametrize("year", [2020, 2051])
 def test_certificate_expiry_is_read_and_logged(
-    authority: Authority, year: int, caplog: pytest.LogCaptureFixture
+    authority: CertificateAuthority, year: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     expiry = datetime(year, 12, 31, 12, 30, tzinfo=UTC)
     issued = authority.issue("n", not_after=expiry)
@@ -100,7 +100,7 @@ def test_certificate_expiry_is_read_and_logged(
 
 
 async def test_reload_detects_only_content_changes(
-    authority: Authority, settings: TlsSettings
+    authority: CertificateAuthority, settings: TlsSettings
 ) -> None:
     files = TlsFiles(settings, "grpc.tls")
     files.load()
@@ -111,7 +111,7 @@ async def test_reload_detects_only_content_changes(
     assert "PRIVATE" not in repr(files.material)
 
 
-def test_identities_are_uri_and_dns_names_only(authority: Authority) -> None:
+def test_identities_are_uri_and_dns_names_only(authority: CertificateAuthority) -> None:
     issued = authority.issue("node", "indexer.example", "127.0.0.1", "admin@example.com")
     assert certificate_identities(issued.cert.read_bytes()) == ("indexer.example",)
     assert certificate_identities(authority.ca.read_bytes()) == ()

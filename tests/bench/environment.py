@@ -20,7 +20,7 @@ from proxy.roles import Role
 from tests.bench import corpus
 from tests.bench.caller import Caller
 from tests.bench.measurement import cpu_seconds, reaped_cpu_seconds
-from tests.support.cluster import Cluster, cluster_of, create_request
+from tests.support.cluster import Cluster, cluster_with_postgres, create_request
 from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.quickwit import QuickwitProcess
 from tests.support.waiting import until
@@ -138,7 +138,7 @@ class Environment:
         """Yield a deployment without nodes, on a corpus whose large index has `splits` splits."""
         database = f"corpus_{splits}_{tag_count}"
         directory = scratch_directory()
-        async with cluster_of(self._pair, directory) as cluster:
+        async with cluster_with_postgres(self._pair, directory) as cluster:
             deployment = Deployment(cluster, database)
             if database not in self._databases:
                 await self._create_corpus(deployment, splits, tag_count)

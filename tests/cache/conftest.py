@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.cache.support import CacheHarness
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 from tests.support.processes import PostgresPair
 
 
 @pytest.fixture
 async def harness(
-    pg: PostgresPair, migrated_database: Scratch, tmp_path: Path
+    pg: PostgresPair, migrated_database: ScratchDatabase, tmp_path: Path
 ) -> AsyncIterator[CacheHarness]:
     """An empty metastore with a standby that caches can sync from."""
     async with CacheHarness(pg, migrated_database.name, tmp_path / "data") as harness:

@@ -28,7 +28,7 @@ from proxy.roles import Role
 from tests.cache.support import MetastoreWriter
 from tests.cache.workload import RecordedIndex, RecordingReader
 from tests.postgres.support import Network
-from tests.support.cluster import DATABASE, Cluster, own_cluster
+from tests.support.cluster import DATABASE, Cluster, dedicated_cluster
 from tests.support.documents import uid_text
 from tests.support.waiting import until
 
@@ -229,7 +229,7 @@ async def inject_faults(scenario: FaultScenario) -> None:
 
 async def test_every_response_meets_the_guarantees() -> None:
     async with (
-        own_cluster() as cluster,
+        dedicated_cluster() as cluster,
         Network(cluster.pair.primary_uri(DATABASE)).run() as primary,
         Network(cluster.pair.standby_uri(DATABASE)).run() as standby,
         AsyncExitStack() as stack,

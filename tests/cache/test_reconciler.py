@@ -13,8 +13,8 @@ from proxy.cache import Cache, poller, store
 from proxy.postgres import read_query
 from tests.cache.support import CacheHarness, listed, numbered, until_listed
 from tests.postgres.support import Network
-from tests.support.pairs import QuickPair
-from tests.support.postgres import Credentials, Scratch, create_schema
+from tests.support.pairs import TemplatePair
+from tests.support.postgres import Credentials, ScratchDatabase, create_schema
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
@@ -107,9 +107,9 @@ async def test_flood_of_publishes_is_left_to_the_reconciler(
 
 
 async def test_syncs_with_only_the_select_privilege(
-    pg: PostgresPair, migrated_database: Scratch, readonly_user: Credentials, tmp_path: Path
+    pg: PostgresPair, migrated_database: ScratchDatabase, readonly_user: Credentials, tmp_path: Path
 ) -> None:
-    _, standby_uri = migrated_database.uris_as(readonly_user)
+    _, standby_uri = migrated_database.uris_for(readonly_user)
     async with CacheHarness(pg, migrated_database.name, tmp_path, standby_uri) as harness:
         uid = await harness.create_index()
         async with harness.synced_cache() as cache:
@@ -118,7 +118,7 @@ async def test_syncs_with_only_the_select_privilege(
 
 
 async def test_database_restart_restore_and_failover(tmp_path: Path) -> None:
-    async with QuickPair() as pair:
+    async with TemplatePair() as pair:
         await pair.create_database("quickwit")
         await create_schema(pair.primary_uri("quickwit"))
         await pair.wait_caught_up()

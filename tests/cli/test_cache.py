@@ -22,11 +22,11 @@ from proxy.node.lifecycle import Node
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.cli.conftest import Run
-from tests.support.certificates import Authority, tls_settings
+from tests.support.certificates import CertificateAuthority, tls_settings
 from tests.support.cluster import scaled
 from tests.support.documents import compact, split_metadata
 from tests.support.local import address, fill, local_config, running
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
 
@@ -40,7 +40,7 @@ async def running_with_cache(config: NodeConfig) -> AsyncIterator[Node]:
 
 
 @pytest.fixture
-async def primary(migrated_database: Scratch) -> AsyncIterator[Node]:
+async def primary(migrated_database: ScratchDatabase) -> AsyncIterator[Node]:
     """A primary node with one index and four published splits."""
     async with running(local_config("metastore-1", Role.METASTORE, migrated_database)) as node:
         await fill(node, splits=5)
@@ -49,7 +49,7 @@ async def primary(migrated_database: Scratch) -> AsyncIterator[Node]:
 
 
 @pytest.fixture
-async def replica(migrated_database: Scratch, primary: Node) -> AsyncIterator[Node]:
+async def replica(migrated_database: ScratchDatabase, primary: Node) -> AsyncIterator[Node]:
     config = local_config("replica-1", Role.READ_REPLICA, migrated_database, primary)
     async with running_with_cache(config) as node:
         yield node
@@ -126,9 +126,9 @@ async def test_only_one_verification_runs_at_a_time(replica: Node) -> None:
 
 
 async def test_verification_requires_write_access(
-    migrated_database: Scratch, tmp_path: Path, run: Run
+    migrated_database: ScratchDatabase, tmp_path: Path, run: Run
 ) -> None:
-    authority = Authority(tmp_path)
+    authority = CertificateAuthority(tmp_path)
     config = local_config(
         "replica-1", Role.READ_REPLICA, migrated_database, allowed_writers=("admin",)
     )

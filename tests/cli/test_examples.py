@@ -23,8 +23,8 @@ from proxy.node.lifecycle import Node
 from proxy.roles import Role
 from tests.cli.conftest import CommandResult, Run
 from tests.support.local import address, fill, local_config, running
-from tests.support.plain import wait_copied
-from tests.support.postgres import Scratch
+from tests.support.plain import wait_for_cache_sync
+from tests.support.postgres import ScratchDatabase
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
@@ -74,7 +74,7 @@ def test_top_level_help_has_an_example_for_every_command(examples: Examples) -> 
 
 @pytest.fixture
 async def replica(
-    migrated_database: Scratch, monkeypatch: pytest.MonkeyPatch
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Node]:
     """A replica node. Commands without `--node` connect to its primary node."""
     config = local_config("metastore-1", Role.METASTORE, migrated_database)
@@ -93,7 +93,7 @@ async def test_call_examples(
         if is_populated:
             await fill(replica)
             await pg.wait_caught_up()
-            await wait_copied(address(replica))
+            await wait_for_cache_sync(address(replica))
         for line in examples("call"):
             status, out, err = await execute(line.replace("replica-1:7281", address(replica)))
             is_missing = "--index hdfs-logs" in line and not is_populated
@@ -143,7 +143,7 @@ async def test_status_examples(replica: Node, examples: Examples, execute: Execu
 
 async def test_check_config_migrate_and_run_examples(
     tmp_path: Path,
-    fresh_database: Scratch,
+    fresh_database: ScratchDatabase,
     examples: Examples,
     execute: Execute,
     monkeypatch: pytest.MonkeyPatch,
@@ -183,7 +183,7 @@ async def test_check_config_migrate_and_run_examples(
 
 
 @pytest.mark.usefixtures("execute")
-async def test_migrate_shows_a_progress_bar_on_a_terminal(fresh_database: Scratch) -> None:
+async def test_migrate_shows_a_progress_bar_on_a_terminal(fresh_database: ScratchDatabase) -> None:
     variables = f"TERM=xterm PYTHONUTF8=1 QW_METASTORE_URI={fresh_database.primary_uri}"
     output = "\n".join(await run_on_terminal(f"{variables} metastore-proxy migrate"))
     assert re.search(r"\d+% \d:\d\d:\d\d", output)

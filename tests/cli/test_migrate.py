@@ -13,11 +13,11 @@ from proxy.roles import Role
 from tests.cli.conftest import Run
 from tests.postgres.support import database_at
 from tests.support.local import local_config
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 
 
 async def test_migrate_creates_the_schema_and_is_idempotent(
-    fresh_database: Scratch, run: Run, monkeypatch: pytest.MonkeyPatch
+    fresh_database: ScratchDatabase, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("QW_METASTORE_URI", fresh_database.primary_uri)
     status, out, err = await run("migrate", "--check")
@@ -40,7 +40,7 @@ async def test_migrate_creates_the_schema_and_is_idempotent(
 
 
 async def test_quickwit_0_8_schema_requires_the_upgrade_flag(
-    fresh_database: Scratch, run: Run, monkeypatch: pytest.MonkeyPatch
+    fresh_database: ScratchDatabase, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("QW_METASTORE_URI", fresh_database.primary_uri)
     database = database_at(fresh_database.primary_uri)

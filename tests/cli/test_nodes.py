@@ -17,15 +17,15 @@ from msgspec.structs import asdict, replace
 from proxy.node.lifecycle import Node
 from proxy.roles import Role
 from tests.cli.conftest import Run
-from tests.support.certificates import Authority, tls_settings
+from tests.support.certificates import CertificateAuthority, tls_settings
 from tests.support.documents import index_config
 from tests.support.local import local_config, running
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
 
 @pytest.fixture
-async def metastore(migrated_database: Scratch) -> AsyncIterator[Node]:
+async def metastore(migrated_database: ScratchDatabase) -> AsyncIterator[Node]:
     async with running(local_config("metastore-1", Role.METASTORE, migrated_database)) as node:
         yield node
 
@@ -64,9 +64,9 @@ async def test_call_accepts_and_prints_readable_json(metastore: Node, run: Run) 
 
 @pytest.mark.parametrize("tls_sections", [(), ("grpc",), ("grpc", "rest")], ids=str)
 async def test_every_command_accepts_either_port(
-    migrated_database: Scratch, tmp_path: Path, run: Run, tls_sections: tuple[str, ...]
+    migrated_database: ScratchDatabase, tmp_path: Path, run: Run, tls_sections: tuple[str, ...]
 ) -> None:
-    authority = Authority(tmp_path)
+    authority = CertificateAuthority(tmp_path)
     tls = tls_settings(authority.issue("node"), authority.ca)
     config = local_config("metastore-1", Role.METASTORE, migrated_database)
     if "grpc" in tls_sections:
@@ -112,7 +112,7 @@ async def test_unreachable_node_is_a_one_line_error(run: Run, command: str) -> N
 
 async def test_tls_settings_come_from_the_config_file(tmp_path: Path, run: Run) -> None:
     """Query a router that has no backends, with TLS enabled on one or both sides."""
-    authority = Authority(tmp_path)
+    authority = CertificateAuthority(tmp_path)
     tls = tls_settings(authority.issue("node"), authority.ca)
     section = {"tls": {**asdict(tls), "cert_poll_interval": "5m"}}
     plain = local_config("router-1", Role.ROUTER, primary=("127.0.0.1:1",), gossip=False)

@@ -29,7 +29,7 @@ from tests.docs.pages import PAGES, blocks
 from tests.support.documents import CREATED, compact, index_config
 from tests.support.local import address, fill, local_config, running
 from tests.support.plain import PlainClient
-from tests.support.postgres import Scratch, scratch_database
+from tests.support.postgres import ScratchDatabase, scratch_database
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
@@ -38,9 +38,9 @@ CREATE = pb.CreateIndexRequest(index_config_json=compact(index_config("web-logs"
 
 
 class LocalCluster(NamedTuple):
-    """A primary node and a replica node, populated by `fill`."""
+    """A primary node and a replica node, with a sample index."""
 
-    database: Scratch
+    database: ScratchDatabase
     primary: Node
     replica: Node
 

@@ -17,7 +17,7 @@ from proxy.routing.backends import BackendRole, DiscoveredBackend
 from proxy.tls import TlsError, TlsFiles
 from tests.client.fake_node import FakeNode, hang
 from tests.client.test_discovery import FakeResolver, FakeSource
-from tests.support.certificates import Authority, tls_settings
+from tests.support.certificates import CertificateAuthority, tls_settings
 from tests.support.waiting import until
 
 REQUEST = pb.IndexMetadataRequest(index_id="hdfs-logs")
@@ -28,7 +28,7 @@ class Credentials:
     """A CA and a certificate that serves as both server and client certificate."""
 
     def __init__(self, directory: Path, name: str = "ours") -> None:
-        self.authority = Authority(directory, name)
+        self.authority = CertificateAuthority(directory, name)
         self.issued = self.authority.issue(f"node-{name}", NAME)
         self.settings = tls_settings(self.issued, self.authority.ca, name=NAME)
 

@@ -9,7 +9,7 @@ from proxy.config import load_config
 from proxy.config.keys import leaf_keys
 from proxy.config.values import render_duration, render_size
 from tests.support.local import address, fill, running
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 
 LARGEST_VALUES = {render_duration: "36500d", render_size: "1EiB"}
 # The node would obey these, and the test would never finish.
@@ -17,7 +17,7 @@ WAITED_FOR = ("proxy.shutdown_delay", "proxy.probe_interval")
 
 
 async def test_every_role_serves_with_the_largest_durations_and_sizes(
-    migrated_database: Scratch, tmp_path: Path
+    migrated_database: ScratchDatabase, tmp_path: Path
 ) -> None:
     environ = {
         "QW_METASTORE_URI": migrated_database.primary_uri,

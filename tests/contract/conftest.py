@@ -19,7 +19,7 @@ import pytest
 
 from proxy.roles import Role
 from tests.support.metastore import CHANNEL_OPTIONS, MetastoreDriver, empty_tables
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 from tests.support.processes import NodeProcess
 
 # The heartbeat is disabled so that the tables contain only what the tests write.
@@ -36,7 +36,7 @@ def database_uri(request: pytest.FixtureRequest) -> str:
         pytest.exit("--metastore and --database must be used together", returncode=4)
     if external_uri is not None:
         return external_uri
-    scratch: Scratch = request.getfixturevalue("shared_scratch")
+    scratch: ScratchDatabase = request.getfixturevalue("session_database")
     return scratch.primary_uri
 
 

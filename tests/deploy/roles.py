@@ -7,7 +7,7 @@ import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from tests.support.postgres import SETUP, Credentials, Scratch, scratch_database
+from tests.support.postgres import SETUP, Credentials, ScratchDatabase, scratch_database
 from tests.support.processes import PostgresPair
 
 PASSWORDS = {
@@ -52,7 +52,7 @@ async def run_script(
 
 
 @asynccontextmanager
-async def provisioned_database(pair: PostgresPair) -> AsyncIterator[Scratch]:
+async def provisioned_database(pair: PostgresPair) -> AsyncIterator[ScratchDatabase]:
     """Yield a database created by `roles.sql`, with no tables yet."""
     async with scratch_database(pair) as scratch:
         await pair.drop_database(scratch.name)

@@ -118,9 +118,9 @@ async def test_rendered_pods_form_working_cluster(pg: PostgresPair, tmp_path: Pa
     async with provisioned_database(pg) as database:
         # `kubectl create secret --from-file` keeps the trailing newline.
         secret = {
-            "owner-uri": f"{database.uris_as(OWNER)[0]}\n",
-            "primary-uri": f"{database.uris_as(READ_WRITE)[0]}\n",
-            "replica-uri": f"{database.uris_as(READ_ONLY)[1]}\n",
+            "owner-uri": f"{database.uris_for(OWNER)[0]}\n",
+            "primary-uri": f"{database.uris_for(READ_WRITE)[0]}\n",
+            "replica-uri": f"{database.uris_for(READ_ONLY)[1]}\n",
         }
         kubelet = FakeKubelet(ContainerHost(tmp_path), manifests, secret)
         migration = kubelet.start("Job", "migration")

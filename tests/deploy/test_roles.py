@@ -18,13 +18,13 @@ from tests.deploy.roles import (
     provisioned_database,
     run_script,
 )
-from tests.support.postgres import Credentials, Scratch, create_schema, scratch_database
+from tests.support.postgres import Credentials, ScratchDatabase, create_schema, scratch_database
 from tests.support.processes import PostgresPair, quoted
 
 
-async def can_connect(scratch: Scratch, login: Credentials) -> bool:
+async def can_connect(scratch: ScratchDatabase, login: Credentials) -> bool:
     try:
-        await (await asyncpg.connect(scratch.uris_as(login)[0])).close()
+        await (await asyncpg.connect(scratch.uris_for(login)[0])).close()
     except asyncpg.InsufficientPrivilegeError:
         return False
     return True
@@ -42,14 +42,14 @@ async def outsider(pg: PostgresPair) -> AsyncIterator[Credentials]:
 
 
 @pytest.fixture
-async def provisioned(pg: PostgresPair) -> AsyncIterator[Scratch]:
+async def provisioned(pg: PostgresPair) -> AsyncIterator[ScratchDatabase]:
     """A database created by `roles.sql` and migrated by its owner."""
     async with provisioned_database(pg) as scratch:
-        await create_schema(scratch.uris_as(OWNER)[0])
+        await create_schema(scratch.uris_for(OWNER)[0])
         yield scratch
 
 
-async def test_node_roles_have_minimal_privileges(provisioned: Scratch) -> None:
+async def test_node_roles_have_minimal_privileges(provisioned: ScratchDatabase) -> None:
     """The grants also cover tables created after the script has run."""
     privileges_query = """
         SELECT tablename, string_agg(privilege_type, ' ' ORDER BY privilege_type)
@@ -96,20 +96,20 @@ async def test_existing_tables_keep_their_owner(pg: PostgresPair, outsider: Cred
     async with scratch_database(pg) as scratch:
         name = quoted(scratch.name)
         await scratch.execute(f"ALTER DATABASE {name} OWNER TO {outsider.user}")
-        await create_schema(scratch.uris_as(outsider)[0])
+        await create_schema(scratch.uris_for(outsider)[0])
         with pytest.raises(ScriptError, match=f"set METASTORE_OWNER={outsider.user}"):
             await run_script(pg, "roles.sql", scratch.name, **PASSWORDS)
         variables = {"METASTORE_OWNER": outsider.user, **PASSWORDS}
         await run_script(pg, "roles.sql", scratch.name, **variables)
         # The owner's password is unchanged, so Quickwit can still log in.
         assert await can_connect(scratch, outsider)
-        connection = await asyncpg.connect(scratch.uris_as(READ_ONLY)[0])
+        connection = await asyncpg.connect(scratch.uris_for(READ_ONLY)[0])
         assert await connection.fetchval("SELECT count(*) FROM _sqlx_migrations")
         await connection.close()
 
 
 async def test_script_works_without_superuser(
-    pg: PostgresPair, provisioned: Scratch, outsider: Credentials
+    pg: PostgresPair, provisioned: ScratchDatabase, outsider: Credentials
 ) -> None:
     """Simulates a managed service.
 
@@ -125,7 +125,7 @@ async def test_script_works_without_superuser(
         for _ in range(2):
             await run_script(pg, "roles.sql", database, outsider, **variables)
         scratch = replace(provisioned, name=database)
-        await create_schema(scratch.uris_as(Credentials(owner, OWNER.password))[0])
+        await create_schema(scratch.uris_for(Credentials(owner, OWNER.password))[0])
         assert await can_connect(scratch, READ_ONLY)
     finally:
         await pg.drop_database(database)

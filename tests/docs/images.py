@@ -15,8 +15,8 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.status.traffic import HISTORY_LENGTH, SAMPLE_INTERVAL_SECONDS
 from tests.docs.pages import ROOT
 from tests.support.browser import run_chromium
-from tests.support.cluster import own_cluster
-from tests.support.local import fill
+from tests.support.cluster import dedicated_cluster
+from tests.support.local import create_sample_index
 from tests.support.plain import PlainClient
 
 IMAGES: Final = ROOT / "docs" / "images"
@@ -53,7 +53,7 @@ async def generate_load(address: str) -> None:
 
 async def main() -> None:
     """Capture a replica node's page, first when healthy and then during a database outage."""
-    async with own_cluster(cluster_id="logs", gossip_interval_ms=1000) as cluster:
+    async with dedicated_cluster(cluster_id="logs", gossip_interval_ms=1000) as cluster:
         primary = cluster.add_metastore()
         cluster.add_metastore()
         replica = cluster.add_replica()
@@ -61,7 +61,7 @@ async def main() -> None:
         router = cluster.add_router()
         await cluster.start()
         for index_id, splits in SPLITS_BY_INDEX.items():
-            await fill(primary.address, index_id, splits)
+            await create_sample_index(primary.address, index_id, splits)
         await cluster.wait_caught_up()
 
         async with asyncio.TaskGroup() as tasks:

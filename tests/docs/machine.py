@@ -24,8 +24,8 @@ from proxy.cli.demo.processes import ChildProcess, free_port
 from proxy.postgres.schema import SYNC_INDEXES
 from proxy.status.model import Status
 from tests.docs.pages import ROOT, Block
-from tests.support.local import fill
-from tests.support.plain import wait_copied
+from tests.support.local import create_sample_index
+from tests.support.plain import wait_for_cache_sync
 from tests.support.postgres import create_schema
 from tests.support.processes import PostgresPair
 from tests.support.programs import find_program
@@ -121,11 +121,11 @@ class Machine:
                 is_healthy, (self._directory / "nodes.log").read_text, timeout=_TIMEOUT_SECONDS
             )
 
-    async def fill(self) -> None:
+    async def create_sample_index(self) -> None:
         """Create the index `hdfs-logs`, with splits."""
-        await fill(self.localize("localhost:7281"))
+        await create_sample_index(self.localize("localhost:7281"))
         await self._pair.wait_caught_up()
-        await wait_copied(self.localize("localhost:7381"))
+        await wait_for_cache_sync(self.localize("localhost:7381"))
 
     def kill_nodes(self) -> None:
         """Kill all nodes that the examples started."""
@@ -146,7 +146,7 @@ async def _create_quickwit_schema(uri: str) -> None:
 
 
 @asynccontextmanager
-async def reader_machine() -> AsyncIterator[Machine]:
+async def documentation_sandbox() -> AsyncIterator[Machine]:
     """Yield a sandbox with an existing metastore, owned by `quickwit` with password `secret`."""
     async with PostgresPair() as pair:
         await pair.primary.execute("CREATE ROLE quickwit LOGIN PASSWORD 'secret'")

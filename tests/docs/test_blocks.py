@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from proxy.config import load_config
-from tests.docs.machine import Machine, reader_machine
+from tests.docs.machine import Machine, documentation_sandbox
 from tests.docs.pages import PAGES, Block, blocks
 
 BLOCKS = [block for page in PAGES for block in blocks(page)]
@@ -23,12 +23,12 @@ SETUP_COMMANDS = ("CREATE INDEX", "roles.sql", "metastore-proxy run")
 @pytest.fixture(scope="module")
 async def machine() -> AsyncIterator[Machine]:
     """A sandbox with all documented nodes running and a sample index."""
-    async with reader_machine() as machine:
+    async with documentation_sandbox() as machine:
         for block in RUNNABLE_BLOCKS:
             if any(command in block.text for command in SETUP_COMMANDS):
                 await machine.run(block)
         await machine.wait_until_healthy()
-        await machine.fill()
+        await machine.create_sample_index()
         yield machine
 
 

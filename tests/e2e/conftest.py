@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.support.cluster import DATABASE, Cluster, own_cluster
+from tests.support.cluster import DATABASE, Cluster, dedicated_cluster
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
@@ -19,7 +19,7 @@ async def shared_cluster() -> AsyncIterator[Cluster]:
     Both replica nodes forward requests that they cannot serve, and the second has no cache.
     Tests must restart any node or server that they stop.
     """
-    async with own_cluster() as cluster:
+    async with dedicated_cluster() as cluster:
         cluster.add_metastore()
         cluster.add_metastore()
         cluster.add_replica()
@@ -39,14 +39,14 @@ async def cluster(shared_cluster: Cluster) -> Cluster:
 
 
 @asynccontextmanager
-async def locked(cluster: Cluster, table: str = "indexes") -> AsyncIterator[None]:
+async def table_lock(cluster: Cluster, table: str = "indexes") -> AsyncIterator[None]:
     """Hold an exclusive lock on a table during the block."""
     async with cluster.pair.primary.connection(DATABASE) as session, session.transaction():
         await session.execute(f"LOCK TABLE {table} IN ACCESS EXCLUSIVE MODE")
         yield
 
 
-async def wait_reason(node: NodeProcess, text: str) -> str:
+async def wait_until_not_ready(node: NodeProcess, text: str) -> str:
     """Wait until the readiness check fails with `text` in its body, and return the body."""
     body = ""
 
@@ -59,7 +59,7 @@ async def wait_reason(node: NodeProcess, text: str) -> str:
     return body
 
 
-async def count_waiting(cluster: Cluster) -> int:
+async def count_lock_waiters(cluster: Cluster) -> int:
     """Return the number of sessions that are waiting for a lock on the primary database."""
     query = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
     return int(await cluster.pair.primary.value(query))

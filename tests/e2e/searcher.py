@@ -31,7 +31,7 @@ INITIAL_BACKOFF_SECONDS: Final = 1.0
 CONCURRENCY: Final = 6
 SEARCH_INTERVAL_SECONDS: Final = 0.1
 
-INDEX = pb.IndexMetadataRequest(index_id="web-logs").SerializeToString()
+INDEX_REQUEST = pb.IndexMetadataRequest(index_id="web-logs").SerializeToString()
 
 
 class ServicePool:
@@ -175,10 +175,10 @@ class Searcher:
         self._in_flight[address] += 1
         try:
             method: Any = self._channel(address).unary_unary(RPCS["IndexMetadata"].path)
-            call = method(INDEX)
+            call = method(INDEX_REQUEST)
             await call
-            facts = dict(await call.trailing_metadata())
-            self.served[str(facts["x-metastore-served-by"])] += 1
+            trailers = dict(await call.trailing_metadata())
+            self.served[str(trailers["x-metastore-served-by"])] += 1
         finally:
             self._in_flight[address] -= 1
 
@@ -193,7 +193,7 @@ class Searcher:
         """Return the completed searches that started at or after the given monotonic time."""
         return [search for search in self.searches if search.started >= start_time]
 
-    def cost(self, start_time: float) -> str:
+    def summary(self, start_time: float) -> str:
         """Summarize failures and latency since the given monotonic time, for logging."""
         searches = self.since(start_time)
         failed = [search for search in searches if search.error]

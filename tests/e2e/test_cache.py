@@ -12,8 +12,8 @@ from proxy.roles import Role
 from proxy.routing.consistency import CACHE, LAG, ROUTE, SERVED_BY
 from proxy.server.handler_chain import MIN_ATTEMPT_SECONDS
 from tests.e2e.conftest import locked
-from tests.e2e.searcher import INDEX, Searcher
-from tests.support.cluster import SCALE, create_request, own_cluster, scaled
+from tests.e2e.searcher import INDEX_REQUEST, Searcher
+from tests.support.cluster import SCALE, create_request, dedicated_cluster, scaled
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
@@ -27,7 +27,7 @@ async def read_trailers(node: NodeProcess, **metadata: Any) -> dict[str, Any]:
     """Read an index and return the trailing metadata, or the message under the key "error"."""
     async with PlainClient(node.address) as client:
         try:
-            _, trailers = await client.call("IndexMetadata", INDEX, **metadata)
+            _, trailers = await client.call("IndexMetadata", INDEX_REQUEST, **metadata)
         except grpc.aio.AioRpcError as error:
             return {"error": error.details()}
         return trailers
@@ -44,7 +44,7 @@ async def wait_for_trailers(node: NodeProcess, expected: dict[str, str | None]) 
 
 
 async def test_searches_survive_a_database_outage_and_node_restarts() -> None:
-    async with own_cluster() as cluster:
+    async with dedicated_cluster() as cluster:
         primary = cluster.add_metastore()
         replica = cluster.add_replica(proxy={"max_lag": "5s"})
         restarted = cluster.add_replica(proxy={"max_lag": "5s"})
@@ -54,7 +54,7 @@ async def test_searches_survive_a_database_outage_and_node_restarts() -> None:
         await cluster.start()
         async with PlainClient(primary.address) as client:
             await client.call("CreateIndex", create_request("web-logs"))
-        for node in cluster.of(Role.READ_REPLICA):
+        for node in cluster.nodes_with_role(Role.READ_REPLICA):
             await wait_for_trailers(node, {CACHE: "true", SERVED_BY: node.node_id})
 
         async def strict_node_rejects() -> bool:
@@ -95,13 +95,13 @@ async def test_searches_survive_a_database_outage_and_node_restarts() -> None:
             for node in (replica, restarted):
                 await wait_for_trailers(node, {CACHE: "true", ROUTE: None})
         searches = searcher.since(outage_start)
-        summary = searcher.cost(outage_start)
+        summary = searcher.summary(outage_start)
         assert not [search for search in searches if search.error], summary
         assert max(search.seconds for search in searches) < MAX_LATENCY_SECONDS, summary
 
 
 async def test_slow_primary_is_preferred_to_a_stale_cache() -> None:
-    async with own_cluster() as cluster:
+    async with dedicated_cluster() as cluster:
         primary = cluster.add_metastore()
         replica = cluster.add_replica(proxy={"max_lag": "1s"})
         await cluster.start()

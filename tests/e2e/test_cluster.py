@@ -15,14 +15,14 @@ from proxy.proto.metastore_proxy.v1 import proxy_pb2
 from proxy.proto.quickwit import cluster_pb2
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
-from tests.e2e.conftest import count_waiting, locked
+from tests.e2e.conftest import count_lock_waiters, locked
 from tests.support.cluster import Cluster, create_request
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
 ClusterInfo = proxy_pb2.GetClusterInfoResponse
-INDEX = pb.IndexMetadataRequest(index_id="web-logs")
+INDEX_REQUEST = pb.IndexMetadataRequest(index_id="web-logs")
 
 
 async def wait_for_membership(node: NodeProcess, *primaries: str, members: int) -> ClusterInfo:
@@ -51,7 +51,7 @@ async def wait_for_membership(node: NodeProcess, *primaries: str, members: int) 
 
 async def wait_for_primaries(cluster: Cluster, *primaries: str) -> None:
     """Wait until every running node reports exactly these primary nodes."""
-    members = len(cluster.nodes) - len(cluster.of(Role.METASTORE))
+    members = len(cluster.nodes) - len(cluster.nodes_with_role(Role.METASTORE))
     for node in cluster.nodes:
         if node.pid is not None:
             await wait_for_membership(node, *primaries, members=members)
@@ -76,14 +76,16 @@ def assert_members_match_nodes(
 
 
 async def test_writes_fail_over_when_a_primary_node_is_killed(cluster: Cluster) -> None:
-    first, second = cluster.of(Role.METASTORE)
-    (router,) = cluster.of(Role.ROUTER)
+    first, second = cluster.nodes_with_role(Role.METASTORE)
+    (router,) = cluster.nodes_with_role(Role.ROUTER)
     async with PlainClient(router.address) as client:
         for killed, survivor in ((first, second), (second, first)):
             killed.kill()
             # Write immediately, before the failure has been detected.
-            _, facts = await client.call("CreateIndex", create_request(f"without-{killed.node_id}"))
-            assert facts["x-metastore-served-by"] == survivor.node_id
+            _, trailers = await client.call(
+                "CreateIndex", create_request(f"without-{killed.node_id}")
+            )
+            assert trailers["x-metastore-served-by"] == survivor.node_id
             await wait_for_primaries(cluster, survivor.node_id)
             killed.start()
             await killed.wait_ready()
@@ -91,21 +93,27 @@ async def test_writes_fail_over_when_a_primary_node_is_killed(cluster: Cluster) 
 
 
 async def test_router_propagates_metadata_errors_and_deadlines(cluster: Cluster) -> None:
-    (router,) = cluster.of(Role.ROUTER)
+    (router,) = cluster.nodes_with_role(Role.ROUTER)
     direct = PlainClient(cluster.nodes[0].address)
     async with PlainClient(router.address) as client, direct:
 
         async def is_served_by_a_replica() -> bool:
-            _, facts = await client.call("IndexMetadata", INDEX)
-            return facts["x-metastore-role"] == "metastore_read_replica"
+            _, trailers = await client.call("IndexMetadata", INDEX_REQUEST)
+            return trailers["x-metastore-role"] == "metastore_read_replica"
 
         # A router can be ready before it has discovered any replica nodes.
         await until(is_served_by_a_replica)
-        _, facts = await client.call(
-            "IndexMetadata", INDEX, x_metastore_consistency="primary", x_metastore_want_lsn="true"
+        _, trailers = await client.call(
+            "IndexMetadata",
+            INDEX_REQUEST,
+            x_metastore_consistency="primary",
+            x_metastore_want_lsn="true",
         )
-        assert (facts["x-metastore-role"], facts["x-metastore-route"]) == ("metastore", "primary")
-        assert "/" in str(facts["x-metastore-lsn"])
+        assert (trailers["x-metastore-role"], trailers["x-metastore-route"]) == (
+            "metastore",
+            "primary",
+        )
+        assert "/" in str(trailers["x-metastore-lsn"])
 
         failures = []
         for caller in (client, direct):
@@ -124,18 +132,18 @@ async def test_router_propagates_metadata_errors_and_deadlines(cluster: Cluster)
 
             # The write must be canceled in the database after the deadline expires.
             async def has_no_lock_waiters() -> bool:
-                return await count_waiting(cluster) == 0
+                return await count_lock_waiters(cluster) == 0
 
             await until(has_no_lock_waiters)
 
 
 async def test_first_sigterm_drains_and_second_forces_shutdown(cluster: Cluster) -> None:
-    node = cluster.of(Role.METASTORE)[1]
+    node = cluster.nodes_with_role(Role.METASTORE)[1]
     for signal_count in (1, 2):
         async with PlainClient(node.address) as client:
             async with locked(cluster):
-                call = asyncio.create_task(client.call("IndexMetadata", INDEX))
-                await until(lambda: count_waiting(cluster))
+                call = asyncio.create_task(client.call("IndexMetadata", INDEX_REQUEST))
+                await until(lambda: count_lock_waiters(cluster))
                 pid = node.pid
                 assert pid is not None
                 shutdown = asyncio.create_task(node.terminate())

@@ -10,10 +10,10 @@ from pathlib import Path
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.consistency import CACHE, LAG, ROUTE, SERVED_BY
-from tests.support.cluster import cluster_of, create_request
+from tests.support.cluster import cluster_with_postgres, create_request
 from tests.support.endpoints import read_metric, wait_for_text
 from tests.support.plain import PlainClient
-from tests.support.postgres import Credentials, Scratch, scratch_database
+from tests.support.postgres import Credentials, ScratchDatabase, scratch_database
 from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.waiting import until
 
@@ -42,11 +42,11 @@ async def wait_for_fresh_cache(node: NodeProcess) -> None:
 
 
 async def test_replica_node_is_fresh_without_primary_nodes_until_the_metastore_moves(
-    pg: PostgresPair, migrated_database: Scratch, migrated_template: str, tmp_path: Path
+    pg: PostgresPair, migrated_database: ScratchDatabase, migrated_template: str, tmp_path: Path
 ) -> None:
     async with (
         scratch_database(pg, template=migrated_template) as new_database,
-        cluster_of(pg, tmp_path) as cluster,
+        cluster_with_postgres(pg, tmp_path) as cluster,
     ):
         old_primary = cluster.add("old-primary", Role.METASTORE, migrated_database.primary_uri)
         replica = cluster.add("replica", Role.READ_REPLICA, migrated_database.primary_uri)
@@ -90,13 +90,13 @@ async def test_replica_node_is_fresh_without_primary_nodes_until_the_metastore_m
 
 
 async def test_lost_privileges_fail_status_and_only_a_cache_keeps_a_node_ready(
-    pg: PostgresPair, migrated_database: Scratch, readonly_user: Credentials, tmp_path: Path
+    pg: PostgresPair, migrated_database: ScratchDatabase, readonly_user: Credentials, tmp_path: Path
 ) -> None:
-    uri, _ = migrated_database.uris_as(readonly_user)
+    uri, _ = migrated_database.uris_for(readonly_user)
     await migrated_database.execute(
         f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {readonly_user.user}"
     )
-    async with cluster_of(pg, tmp_path) as cluster:
+    async with cluster_with_postgres(pg, tmp_path) as cluster:
         primary = cluster.add("primary", Role.METASTORE, uri)
         replica = cluster.add("replica", Role.READ_REPLICA, uri)
         await cluster.start()

@@ -12,7 +12,7 @@ from typing import Final
 import psutil
 import pytest
 
-from tests.support.cluster import own_cluster
+from tests.support.cluster import dedicated_cluster
 from tests.support.processes import NodeProcess
 
 pytestmark = pytest.mark.background
@@ -39,7 +39,7 @@ def baseline_cpu_seconds() -> float:
 
 
 async def test_node_startup_cpu_time() -> None:
-    async with own_cluster(gossip_interval_ms=GOSSIP_INTERVAL_MS) as cluster:
+    async with dedicated_cluster(gossip_interval_ms=GOSSIP_INTERVAL_MS) as cluster:
         nodes = [
             cluster.add_metastore(proxy=PROXY_SETTINGS),
             cluster.add_replica(proxy=PROXY_SETTINGS),

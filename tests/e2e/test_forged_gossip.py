@@ -20,7 +20,7 @@ from proxy.routing.backends import BackendRole, BackendState
 from proxy.tls import TlsFiles
 from tests.client.fake_node import FakeNode, reporting
 from tests.gossip import support as gossip
-from tests.support.certificates import Authority, tls_settings
+from tests.support.certificates import CertificateAuthority, tls_settings
 from tests.support.local import address, local_config, running
 from tests.support.plain import PlainClient
 from tests.support.waiting import until
@@ -84,8 +84,8 @@ async def test_forged_primary_receives_writes_without_tls() -> None:
 
 
 async def test_forged_primary_receives_nothing_with_mtls(tmp_path: Path) -> None:
-    our_ca = Authority(tmp_path, "ours")
-    other_ca = Authority(tmp_path, "theirs")
+    our_ca = CertificateAuthority(tmp_path, "ours")
+    other_ca = CertificateAuthority(tmp_path, "theirs")
     tls = tls_settings(our_ca.issue("node"), our_ca.ca)
     untrusted_tls = tls_settings(other_ca.issue("attacker"), our_ca.ca, mutual=False)
     misnamed_tls = tls_settings(our_ca.issue("reader", "reader.test"), our_ca.ca, mutual=False)

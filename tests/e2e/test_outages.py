@@ -12,9 +12,9 @@ import pytest
 
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
-from tests.e2e.conftest import locked, wait_reason
+from tests.e2e.conftest import locked, wait_until_not_ready
 from tests.postgres.support import Network
-from tests.support.cluster import DATABASE, Cluster, create_request, own_cluster, scaled
+from tests.support.cluster import DATABASE, Cluster, create_request, dedicated_cluster, scaled
 from tests.support.load import Load
 from tests.support.plain import PlainClient
 from tests.support.processes import PostgresServer
@@ -22,24 +22,24 @@ from tests.support.waiting import until
 
 log = logging.getLogger(__name__)
 
-INDEX = pb.IndexMetadataRequest(index_id="web-logs")
+INDEX_REQUEST = pb.IndexMetadataRequest(index_id="web-logs")
 OUTAGE_SECONDS = 60
 RESTART_SECONDS = 3.0
 DATABASE_LOGGERS = re.compile(r"proxy\.(postgres|replication)")
 
 
 async def test_primary_node_reports_outage_and_recovers(cluster: Cluster) -> None:
-    primary_nodes = cluster.of(Role.METASTORE)
+    primary_nodes = cluster.nodes_with_role(Role.METASTORE)
     started = time.monotonic()
     await cluster.pair.primary.stop()
     try:
         for node in primary_nodes:
             # The first reason may be PostgreSQL's shutdown message, so wait for the next.
-            reason = await wait_reason(node, "Connect call failed")
+            reason = await wait_until_not_ready(node, "Connect call failed")
             assert f"127.0.0.1:{cluster.pair.primary.port}" in reason
             assert cluster.pair.password not in reason
         async with cluster.client() as client:
-            response = await client.rpc.index_metadata(INDEX)
+            response = await client.rpc.index_metadata(INDEX_REQUEST)
             assert response.route == "replica"
         await asyncio.sleep(max(0, scaled(OUTAGE_SECONDS) - (time.monotonic() - started)))
     finally:
@@ -52,7 +52,7 @@ async def test_primary_node_reports_outage_and_recovers(cluster: Cluster) -> Non
 
 async def test_standby_outage_logs_only_database_warnings(cluster: Cluster) -> None:
     """Replica nodes try to forward to each other, but must not report each other as faulty."""
-    replicas = cluster.of(Role.READ_REPLICA)
+    replicas = cluster.nodes_with_role(Role.READ_REPLICA)
     initial_line_counts = [len(node.log_tail(100_000).splitlines()) for node in replicas]
 
     def warnings() -> list[list[str]]:
@@ -83,7 +83,7 @@ async def test_connections_dropped_by_nat_add_about_one_second(cluster: Cluster)
 
                 async def timed_call() -> float:
                     started = time.monotonic()
-                    await client.call("IndexMetadata", INDEX)
+                    await client.call("IndexMetadata", INDEX_REQUEST)
                     return time.monotonic() - started
 
                 # Concurrent calls make the pool open several connections.
@@ -102,22 +102,22 @@ async def test_read_waits_for_slow_database_but_fails_over_from_frozen_one(
     cluster: Cluster,
 ) -> None:
     standby = cluster.pair.standby
-    uncached_node = cluster.of(Role.READ_REPLICA)[1]
+    uncached_node = cluster.nodes_with_role(Role.READ_REPLICA)[1]
     async with PlainClient(uncached_node.address) as client:
         async with locked(cluster):
             await standby.wait_until(
                 "SELECT count(*) > 0 FROM pg_locks WHERE mode = 'AccessExclusiveLock'"
             )
             # A failover would happen halfway to the deadline.
-            read = asyncio.create_task(client.call("IndexMetadata", INDEX, timeout=5.0))
+            read = asyncio.create_task(client.call("IndexMetadata", INDEX_REQUEST, timeout=5.0))
             await asyncio.sleep(3.0)
-        _, facts = await read
-        assert facts["x-metastore-served-by"] == uncached_node.node_id
+        _, trailers = await read
+        assert trailers["x-metastore-served-by"] == uncached_node.node_id
         standby.pause()
         try:
-            _, facts = await client.call("IndexMetadata", INDEX, timeout=7.0)
+            _, trailers = await client.call("IndexMetadata", INDEX_REQUEST, timeout=7.0)
             # Either a primary node or the other replica node's cache may serve the read.
-            assert facts["x-metastore-served-by"] != uncached_node.node_id
+            assert trailers["x-metastore-served-by"] != uncached_node.node_id
         finally:
             standby.resume()
     await uncached_node.wait_ready()
@@ -126,7 +126,7 @@ async def test_read_waits_for_slow_database_but_fails_over_from_frozen_one(
 @pytest.fixture
 async def synchronous_cluster() -> AsyncIterator[Cluster]:
     """An empty cluster whose database uses synchronous replication."""
-    async with own_cluster() as cluster:
+    async with dedicated_cluster() as cluster:
         primary = cluster.pair.primary
         await primary.execute("ALTER SYSTEM SET synchronous_standby_names = 'standby1'")
         await primary.execute("SELECT pg_reload_conf()")
@@ -154,7 +154,7 @@ async def test_writes_move_to_promoted_standby_and_never_return(
             acknowledged.add(f"write-{number}")
 
         async with Load(write, callers=4).running() as load:
-            await load.reach(20)
+            await load.wait_for_calls(20)
             # The old primary keeps accepting writes, but can no longer acknowledge them.
             await synchronous_cluster.pair.promote()
             promoted_at = time.monotonic()
@@ -171,7 +171,7 @@ async def test_writes_move_to_promoted_standby_and_never_return(
             await new_primary.stop()
             await asyncio.sleep(RESTART_SECONDS)
             await new_primary.start()
-            await load.go_on(20)
+            await load.wait_for_more_calls(20)
     log.info("after the new primary restarted: %s", load)
     assert await index_ids(old_primary) == old_index_ids
     assert acknowledged <= await index_ids(new_primary)

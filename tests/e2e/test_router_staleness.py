@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from proxy.client import MetastoreClient
-from tests.support.cluster import DATABASE, create_request, own_cluster
+from tests.support.cluster import DATABASE, create_request, dedicated_cluster
 from tests.support.waiting import until
 
 SETTINGS = {"max_lag": "2s"}
 
 
 async def test_router_serves_newest_cache_during_table_lock_and_outage() -> None:
-    async with own_cluster(standbys=2) as cluster:
+    async with dedicated_cluster(standbys=2) as cluster:
         cluster.add_metastore()
         cluster.add_replica(proxy=SETTINGS)
         newer = cluster.add_replica(proxy=SETTINGS)

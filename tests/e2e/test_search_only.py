@@ -14,8 +14,8 @@ import pytest
 from proxy.cli.demo.processes import scratch_directory
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
-from tests.e2e.searcher import INDEX, service_pool
-from tests.support.cluster import Cluster, cluster_of, create_request
+from tests.e2e.searcher import INDEX_REQUEST, service_pool
+from tests.support.cluster import Cluster, cluster_with_postgres, create_request
 from tests.support.endpoints import read_text
 from tests.support.plain import PlainClient
 from tests.support.waiting import until
@@ -32,7 +32,7 @@ async def test_search_only_node_acts_as_read_only_metastore(
     """Quickwit searchers do not start until a member advertises the `metastore` service."""
     uri = cluster.pair.standby_uri("quickwit")
     interval_ms = round(1000 * GOSSIP_INTERVAL_SECONDS)
-    async with cluster_of(
+    async with cluster_with_postgres(
         cluster.pair, scratch_directory(), gossip_interval_ms=interval_ms
     ) as search_cluster:
         node = search_cluster.add("search-1", Role.READ_REPLICA, uri, proxy={"search_only": True})
@@ -48,10 +48,10 @@ async def test_search_only_node_acts_as_read_only_metastore(
             started = time.monotonic()
             await until(lambda: writers.addresses == readers.addresses == {node.address})
             log.info("both services advertised after %.2f s", time.monotonic() - started)
-            _, facts = await client.call("IndexMetadata", INDEX)
-            assert facts["x-metastore-served-by"] == "search-1"
-            assert float(facts["x-metastore-lag"]) < 5
-            assert "x-metastore-route" not in facts
+            _, trailers = await client.call("IndexMetadata", INDEX_REQUEST)
+            assert trailers["x-metastore-served-by"] == "search-1"
+            assert float(trailers["x-metastore-lag"]) < 5
+            assert "x-metastore-route" not in trailers
             with pytest.raises(grpc.aio.AioRpcError, match="is search-only") as caught:
                 await client.call("CreateIndex", create_request("none"))
             # Quickwit does not retry this status code.

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from tests.e2e.searcher import Searcher, service_pool
-from tests.support.cluster import SCALE, create_request, own_cluster
+from tests.support.cluster import SCALE, create_request, dedicated_cluster
 from tests.support.endpoints import wait_for_text
 from tests.support.plain import PlainClient
 from tests.support.waiting import until
@@ -25,7 +25,7 @@ TIME_LIMIT_FACTOR = 1.0 if SCALE >= 1 else 2.0
 
 
 async def test_searchers_switch_between_replica_and_primary_nodes() -> None:
-    async with own_cluster(gossip_interval_ms=GOSSIP_INTERVAL_MS) as cluster:
+    async with dedicated_cluster(gossip_interval_ms=GOSSIP_INTERVAL_MS) as cluster:
         primary_nodes = [cluster.add_metastore(), cluster.add_metastore()]
         replica = cluster.add_replica()
         for node in primary_nodes:
@@ -41,7 +41,7 @@ async def test_searchers_switch_between_replica_and_primary_nodes() -> None:
                 started = time.monotonic()
                 await until(lambda: pool.addresses == addresses, lambda: pool.changes, timeout=60)
                 elapsed = pool.changes[-1][0] - started
-                log.info("%s: %.1f s; %s", phase, elapsed, searcher.cost(started))
+                log.info("%s: %.1f s; %s", phase, elapsed, searcher.summary(started))
                 assert elapsed < TIME_LIMIT_FACTOR * limit_seconds, phase
 
             searcher = Searcher(pool=pool)

@@ -13,8 +13,8 @@ import pytest
 
 from proxy.cli.demo.processes import scratch_directory
 from proxy.roles import Role
-from tests.e2e.searcher import INDEX, Searcher
-from tests.support.cluster import SCALE, Cluster, cluster_of, create_request, scaled
+from tests.e2e.searcher import INDEX_REQUEST, Searcher
+from tests.support.cluster import SCALE, Cluster, cluster_with_postgres, create_request, scaled
 from tests.support.plain import PlainClient
 from tests.support.postgres import create_schema
 from tests.support.processes import NodeProcess
@@ -51,7 +51,7 @@ async def isolated_node(cluster: Cluster) -> AsyncIterator[NodeProcess]:
 async def test_calls_are_queued_during_database_restart(
     cluster: Cluster, isolated_node: NodeProcess
 ) -> None:
-    first, second = cluster.of(Role.METASTORE)
+    first, second = cluster.nodes_with_role(Role.METASTORE)
     servers = cluster.pair.primary, cluster.pair.standby
     async with PlainClient(first.address) as client:
         method: Any = client.channel.unary_unary(
@@ -65,9 +65,9 @@ async def test_calls_are_queued_during_database_restart(
             stopped_at = time.monotonic()
             write = asyncio.create_task(client.call("CreateIndex", create_request("mid-restart")))
             # The first call detects the outage. The rest exceed the usual per-RPC limit.
-            calls = [method(INDEX)]
+            calls = [method(INDEX_REQUEST)]
             await asyncio.sleep(1.5)
-            calls += [method(INDEX) for _ in range(MAX_WAITING_CALLS + 9)]
+            calls += [method(INDEX_REQUEST) for _ in range(MAX_WAITING_CALLS + 9)]
             await asyncio.sleep(stopped_at + RESTART_SECONDS - time.monotonic())
             await until(lambda: sum(call.done() for call in calls) >= 9)
             for server in servers:
@@ -85,7 +85,7 @@ async def test_calls_are_queued_during_database_restart(
                 error.details()
             )
     for searcher in searchers:
-        log.info("%s", searcher.cost(stopped_at))
+        log.info("%s", searcher.summary(stopped_at))
         assert not [search for search in searcher.searches if search.error]
         # Every search succeeded on the first of its three attempts.
         assert (
@@ -94,7 +94,7 @@ async def test_calls_are_queued_during_database_restart(
 
 
 async def test_standby_outage_does_not_affect_searches(cluster: Cluster) -> None:
-    replicas = cluster.of(Role.READ_REPLICA)
+    replicas = cluster.nodes_with_role(Role.READ_REPLICA)
     replica_ids = {node.node_id for node in replicas}
     async with Searcher(*(node.address for node in replicas)).running() as searcher:
         await until(lambda: len(searcher.searches) >= 20)
@@ -108,7 +108,7 @@ async def test_standby_outage_does_not_affect_searches(cluster: Cluster) -> None
         finally:
             await cluster.pair.standby.start()
         await until(lambda: replica_ids <= searcher.served.keys(), lambda: searcher.served)
-    log.info("standby down for %d s: %s", OUTAGE_SECONDS, searcher.cost(stopped_at))
+    log.info("standby down for %d s: %s", OUTAGE_SECONDS, searcher.summary(stopped_at))
     searches = searcher.since(stopped_at)
     assert not [search for search in searches if search.error]
     assert max(search.seconds for search in searches) < baseline + 0.5
@@ -120,7 +120,7 @@ async def test_replica_measures_lag_without_heartbeat(cluster: Cluster) -> None:
     pair = cluster.pair
     await pair.create_database(database)
     await create_schema(pair.primary_uri(database))
-    async with cluster_of(pair, scratch_directory()) as second_cluster:
+    async with cluster_with_postgres(pair, scratch_directory()) as second_cluster:
         proxy = {"heartbeat_interval": "0s", "max_lag": f"{MAX_LAG_SECONDS}s"}
         primary = second_cluster.add(
             "primary", Role.METASTORE, pair.primary_uri(database), proxy=proxy
@@ -151,5 +151,5 @@ async def test_replica_measures_lag_without_heartbeat(cluster: Cluster) -> None:
                     await pair.resume_replay()
                 searcher.served.clear()
                 await until(lambda: searcher.served["replica"])
-        log.info("replay paused: %s", searcher.cost(paused_at))
+        log.info("replay paused: %s", searcher.summary(paused_at))
         assert not [search for search in searcher.searches if search.error]

@@ -11,7 +11,7 @@ from proxy.redaction import REDACTED
 from proxy.roles import Role
 from tests.support.documents import OLD_LOGS_UID, compact, old_metadata, source_config
 from tests.support.plain import PlainClient
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
@@ -20,7 +20,7 @@ SECRET = "hunter2"
 
 @pytest.mark.parametrize("cache_enabled", [True, False])
 async def test_search_only_node_redacts_sources(
-    migrated_database: Scratch, tmp_path: Path, cache_enabled: bool
+    migrated_database: ScratchDatabase, tmp_path: Path, cache_enabled: bool
 ) -> None:
     source = source_config(params={"topic": "logs", "client_params": {"sasl.password": SECRET}})
     await migrated_database.value(

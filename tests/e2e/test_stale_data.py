@@ -16,15 +16,15 @@ from proxy.proto.metastore_proxy.v1.proxy_pb2 import GetReplicationResponse
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.client.fake_node import FakeNode
-from tests.e2e.conftest import wait_reason
-from tests.support.cluster import DATABASE, Cluster, create_request, own_cluster
+from tests.e2e.conftest import wait_until_not_ready
+from tests.support.cluster import DATABASE, Cluster, create_request, dedicated_cluster
 from tests.support.endpoints import read_text
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
 LAG_LIMIT = {"max_lag": "2s"}
-INDEX = pb.IndexMetadataRequest(index_id="web-logs")
+INDEX_REQUEST = pb.IndexMetadataRequest(index_id="web-logs")
 
 
 @pytest.fixture
@@ -57,9 +57,9 @@ async def test_stale_node_without_forwarding_is_not_ready(
     )
     try:
         node.start()
-        await wait_reason(node, "`proxy.max_lag` is 2 s")
+        await wait_until_not_ready(node, "`proxy.max_lag` is 2 s")
         await _restart(node)
-        await wait_reason(node, "`proxy.max_lag` is 2 s")
+        await wait_until_not_ready(node, "`proxy.max_lag` is 2 s")
         await paused_cluster.pair.resume_replay()
         await node.wait_ready()
         await paused_cluster.pair.pause_replay()
@@ -97,7 +97,7 @@ async def test_replica_keeps_serving_while_primary_is_read_only(cluster: Cluster
     primary = cluster.pair.primary
     uri = cluster.pair.standby_uri(DATABASE)
     node = cluster.add("follower", Role.READ_REPLICA, uri, proxy=LAG_LIMIT)
-    writer = cluster.of(Role.METASTORE)[0]
+    writer = cluster.nodes_with_role(Role.METASTORE)[0]
     try:
         node.start()
         # Readiness is not enough, because a node that can forward is ready earlier.
@@ -124,9 +124,9 @@ async def test_replica_keeps_serving_while_primary_is_read_only(cluster: Cluster
         deadline = time.monotonic() + 4
         async with PlainClient(node.address) as client:
             while time.monotonic() < deadline:
-                _, facts = await client.call("IndexMetadata", INDEX)
-                assert facts["x-metastore-served-by"] == node.node_id
-                assert "x-metastore-route" not in facts
+                _, trailers = await client.call("IndexMetadata", INDEX_REQUEST)
+                assert trailers["x-metastore-served-by"] == node.node_id
+                assert "x-metastore-route" not in trailers
                 await asyncio.sleep(0.1)
         status = await read_text(writer, "/status.txt")
         assert "The primary database is read-only." in status
@@ -141,7 +141,7 @@ async def test_replica_keeps_serving_while_primary_is_read_only(cluster: Cluster
 async def test_lag_is_reported_consistently_with_quickwit_primary() -> None:
     """Quickwit's node neither writes a heartbeat nor reports its WAL position."""
     request = pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
-    async with own_cluster() as cluster, FakeNode("quickwit") as quickwit:
+    async with dedicated_cluster() as cluster, FakeNode("quickwit") as quickwit:
         discovery = {"discovery": "static", "primary": [quickwit.address], "probe_interval": "1s"}
         replica = cluster.add_replica(proxy=discovery)
         router = cluster.add_router(discovery | {"replicas": [replica.address]})
@@ -160,20 +160,20 @@ async def test_lag_is_reported_consistently_with_quickwit_primary() -> None:
             )
 
             async def is_cache_fresh() -> bool:
-                _, facts = await routed.call("ListIndexesMetadata", request)
+                _, trailers = await routed.call("ListIndexesMetadata", request)
                 # Until the second probe, a standby's lag is the age of its last commit.
-                return "x-metastore-cache" in facts and float(facts["x-metastore-lag"]) < 2
+                return "x-metastore-cache" in trailers and float(trailers["x-metastore-lag"]) < 2
 
             await until(is_cache_fresh)
             for _ in range(100):
                 started = time.monotonic()
                 before = GetReplicationResponse.FromString(await get_replication(b"")).lag
-                _, facts = await routed.call("ListIndexesMetadata", request)
+                _, trailers = await routed.call("ListIndexesMetadata", request)
                 status = await read_status(replica)
                 (replica_status,) = (node for node in status["nodes"] if node["is_self"])
                 after = GetReplicationResponse.FromString(await get_replication(b"")).lag
-                assert facts["x-metastore-served-by"] == replica.node_id
+                assert trailers["x-metastore-served-by"] == replica.node_id
                 # Lag grows between probes and drops after each one.
                 tolerance = 0.1 + time.monotonic() - started
-                for lag in (replica_status["lag"], float(facts["x-metastore-lag"])):
+                for lag in (replica_status["lag"], float(trailers["x-metastore-lag"])):
                     assert after - tolerance < lag < before + tolerance

@@ -15,7 +15,7 @@ import pytest
 
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
-from tests.support.cluster import DATABASE, Cluster, own_cluster
+from tests.support.cluster import DATABASE, Cluster, dedicated_cluster
 from tests.support.endpoints import read_text, wait_for_text
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
@@ -98,7 +98,7 @@ async def wait_for_error(node: NodeProcess, cause: str) -> None:
     ids=["password", "grants"],
 )
 async def test_forwarding_does_not_hide_database_access_error(password: str, cause: str) -> None:
-    async with own_cluster() as cluster:
+    async with dedicated_cluster() as cluster:
         await cluster.pair.primary.execute("CREATE ROLE reader LOGIN PASSWORD 'right-secret'")
         await cluster.pair.wait_caught_up()
         cluster.add_metastore()

@@ -15,17 +15,17 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.tls import TlsFiles, TlsSettings
 from tests.postgres.support import database_at
-from tests.support.certificates import Authority, Issued, replace_file
-from tests.support.cluster import Cluster, cluster_of, create_request
+from tests.support.certificates import CertificateAuthority, CertificateFiles, replace_file
+from tests.support.cluster import Cluster, cluster_with_postgres, create_request
 from tests.support.endpoints import read_metric, read_text
 from tests.support.load import Load
 from tests.support.plain import PlainClient
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 from tests.support.processes import NodeProcess, PostgresPair, PostgresServer
 from tests.support.programs import find_postgresql
 from tests.support.waiting import until
 
-INDEX = pb.IndexMetadataRequest(index_id="web-logs")
+INDEX_REQUEST = pb.IndexMetadataRequest(index_id="web-logs")
 RELOADS_METRIC = "quickwit_tls_cert_reloads_total"
 
 
@@ -39,8 +39,8 @@ async def wait_for_reloads(node: NodeProcess, count: int) -> None:
 
 
 async def test_ca_rotation_under_load_fails_no_calls(cluster: Cluster, tmp_path: Path) -> None:
-    old_authority = Authority(tmp_path, "old")
-    new_authority = Authority(tmp_path, "new")
+    old_authority = CertificateAuthority(tmp_path, "old")
+    new_authority = CertificateAuthority(tmp_path, "new")
     certificate = old_authority.issue("node")
     ca_bundle = tmp_path / "trusted.pem"
     ca_bundle.write_bytes(old_authority.ca.read_bytes())
@@ -51,7 +51,7 @@ async def test_ca_rotation_under_load_fails_no_calls(cluster: Cluster, tmp_path:
     }
     section = {"tls": {**settings, "cert_poll_interval": "200ms"}}
     tls = TlsFiles(TlsSettings(**settings, cert_poll_interval=0.2), "tls")
-    async with cluster_of(cluster.pair, tmp_path, grpc=section) as tls_cluster:
+    async with cluster_with_postgres(cluster.pair, tmp_path, grpc=section) as tls_cluster:
         tls_cluster.add_metastore()
         tls_cluster.add_replica()
         router = tls_cluster.add_router()
@@ -68,7 +68,7 @@ async def test_ca_rotation_under_load_fails_no_calls(cluster: Cluster, tmp_path:
 
             async def read(number: int) -> Response[pb.IndexMetadataResponse]:
                 caller = client if number % 2 else router_client
-                return await caller.rpc.index_metadata(INDEX, timeout=10)
+                return await caller.rpc.index_metadata(INDEX_REQUEST, timeout=10)
 
             async with Load(read).running() as load:
                 replace_file(
@@ -79,18 +79,18 @@ async def test_ca_rotation_under_load_fails_no_calls(cluster: Cluster, tmp_path:
                 await wait_all_reloaded(2)
                 replace_file(ca_bundle, new_authority.ca.read_bytes())
                 await wait_all_reloaded(3)
-                await load.go_on()
+                await load.wait_for_more_calls()
         assert load.failures == []
         # A client that trusts only the new CA succeeds, and one without a certificate fails.
         rotated_tls = TlsFiles(TlsSettings(**settings), "tls")
         async with MetastoreClient(primaries=[router.address], tls=rotated_tls) as client:
-            assert (await client.rpc.index_metadata(INDEX)).role == "metastore_read_replica"
+            assert (await client.rpc.index_metadata(INDEX_REQUEST)).role == "metastore_read_replica"
         async with PlainClient(router.address) as plaintext_client:
             with pytest.raises(grpc.aio.AioRpcError):
-                await plaintext_client.call("IndexMetadata", INDEX, timeout=2)
+                await plaintext_client.call("IndexMetadata", INDEX_REQUEST, timeout=2)
 
 
-def install_certificate(server: PostgresServer, certificate: Issued) -> None:
+def install_certificate(server: PostgresServer, certificate: CertificateFiles) -> None:
     """Install a server certificate in the data directory, readable only by PostgreSQL."""
     for source, name in ((certificate.cert, "server.crt"), (certificate.key, "server.key")):
         target = Path(shutil.copyfile(source, server.data / name))
@@ -100,14 +100,14 @@ def install_certificate(server: PostgresServer, certificate: Issued) -> None:
 
 async def test_database_connections_use_tls(tmp_path: Path) -> None:
     """Requires a system PostgreSQL, because the embedded build lacks TLS support."""
-    authority = Authority(tmp_path)
+    authority = CertificateAuthority(tmp_path)
     async with PostgresPair(binaries=find_postgresql()) as pair:
         server = pair.primary
         install_certificate(server, authority.issue("server"))
         await server.execute("ALTER SYSTEM SET ssl = on")
         await server.execute("SELECT pg_reload_conf()")
         uri = f"{server.uri()}?sslmode=verify-full&sslrootcert={authority.ca}"
-        async with cluster_of(pair, tmp_path) as tls_cluster:
+        async with cluster_with_postgres(pair, tmp_path) as tls_cluster:
             node = tls_cluster.add("metastore-1", Role.METASTORE, uri)
             await tls_cluster.start()
             async with PlainClient(node.address) as client:
@@ -117,7 +117,7 @@ async def test_database_connections_use_tls(tmp_path: Path) -> None:
             assert await server.value(sessions) == [True]
         (server.data / "pg_hba.conf").write_text("hostssl all all 127.0.0.1/32 scram-sha-256\n")
         await server.execute("SELECT pg_reload_conf()")
-        other_authority = Authority(tmp_path, "other")
+        other_authority = CertificateAuthority(tmp_path, "other")
         for options, message in (
             ("sslmode=disable", "set `sslmode=require` in the URI"),
             (
@@ -129,15 +129,15 @@ async def test_database_connections_use_tls(tmp_path: Path) -> None:
                 await database_at(f"{server.uri()}?{options}").open()
 
 
-async def test_database_without_tls_gives_clear_error(fresh_database: Scratch) -> None:
+async def test_database_without_tls_gives_clear_error(fresh_database: ScratchDatabase) -> None:
     with pytest.raises(errors.Connection, match="the server does not support TLS, but `sslmode`"):
         await database_at(f"{fresh_database.primary_uri}?sslmode=require").open()
 
 
 async def test_status_warns_about_unverified_certificates(pg: PostgresPair, tmp_path: Path) -> None:
-    certificate = Authority(tmp_path).issue("node")
+    certificate = CertificateAuthority(tmp_path).issue("node")
     tls = {"cert_path": str(certificate.cert), "key_path": str(certificate.key)}
-    async with cluster_of(pg, tmp_path, grpc={"tls": tls}) as cluster:
+    async with cluster_with_postgres(pg, tmp_path, grpc={"tls": tls}) as cluster:
         node = cluster.add("replica-1", Role.READ_REPLICA, f"{pg.standby_uri()}?sslmode=require")
         node.start()
         await node.wait_status(503)

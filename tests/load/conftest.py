@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from proxy.client import MetastoreClient
-from tests.support.cluster import Cluster, own_cluster
+from tests.support.cluster import Cluster, dedicated_cluster
 
 
 @pytest.fixture(scope="package")
@@ -16,7 +16,7 @@ async def cluster() -> AsyncIterator[Cluster]:
 
     Tests must restart any node that they stop, and resume replay if they pause it.
     """
-    async with own_cluster(standbys=2) as cluster:
+    async with dedicated_cluster(standbys=2) as cluster:
         cluster.add_metastore()
         cluster.add_metastore()
         cluster.add_replica()

@@ -29,14 +29,14 @@ pytestmark = pytest.mark.timing
 log = logging.getLogger(__name__)
 
 READS = 20_000
-INDEX = pb.IndexMetadataRequest(index_id="web-logs")
+INDEX_REQUEST = pb.IndexMetadataRequest(index_id="web-logs")
 
 
 def make_reader(
     client: MetastoreClient, **options: Any
 ) -> Callable[[int], Awaitable[Response[Any]]]:
     async def read(_number: int) -> Response[pb.IndexMetadataResponse]:
-        return await client.rpc.index_metadata(INDEX, timeout=10, **options)
+        return await client.rpc.index_metadata(INDEX_REQUEST, timeout=10, **options)
 
     return read
 
@@ -44,7 +44,7 @@ def make_reader(
 async def test_no_read_fails_while_replicas_are_killed_and_frozen(
     cluster: Cluster, client: MetastoreClient
 ) -> None:
-    replicas = cluster.of(Role.READ_REPLICA)
+    replicas = cluster.nodes_with_role(Role.READ_REPLICA)
 
     async def wait_until_serving(node: NodeProcess, expected: bool) -> None:
         await client.wait_until(
@@ -63,14 +63,14 @@ async def test_no_read_fails_while_replicas_are_killed_and_frozen(
             rounds += 1
             node.kill()
             await wait_until_serving(node, expected=False)
-            await load.go_on()
+            await load.wait_for_more_calls()
             node.start()
             await node.wait_ready(60)
             await wait_until_serving(node, expected=True)
             other.freeze()
             try:
                 await wait_until_serving(other, expected=False)
-                served = await load.go_on()
+                served = await load.wait_for_more_calls()
                 assert other.node_id not in {node_id for node_id, _ in served}
             finally:
                 other.thaw()
@@ -112,7 +112,7 @@ async def test_no_call_fails_during_rolling_restart(
         def read_and_write(caller: MetastoreClient) -> Callable[[int], Awaitable[Response[object]]]:
             async def call(number: int) -> Response[object]:
                 if number % 4:
-                    return await caller.rpc.index_metadata(INDEX, timeout=10)
+                    return await caller.rpc.index_metadata(INDEX_REQUEST, timeout=10)
                 request = create_request(f"restart-{next(numbers)}")
                 return await caller.rpc.create_index(request, timeout=10)
 
@@ -125,8 +125,8 @@ async def test_no_call_fails_during_rolling_restart(
                 assert await node.terminate() == 0, node.log_tail()
                 node.start()
                 await node.wait_ready(60)
-                await static_load.go_on()
-                await gossip_load.go_on()
+                await static_load.wait_for_more_calls()
+                await gossip_load.wait_for_more_calls()
     log.info("static backends: %s", static_load)
     log.info("gossip discovery: %s", gossip_load)
     assert static_load.failures == []
@@ -175,7 +175,7 @@ async def test_database_errors_cause_no_retry_storm_or_flapping(cluster: Cluster
             observer.reset_mock()
             started = time.monotonic()
             async with failing_reads(cluster, *servers), Load(read).running() as load:
-                await load.reach(scaled(READS) // 4)
+                await load.wait_for_calls(scaled(READS) // 4)
             attempts = observer.attempt_finished.call_count
             ejections = observer.ejected.call_count
             log.info(

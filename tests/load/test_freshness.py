@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 READS = 20_000
 WRITE_READ_PAIRS = 2_000
 MAX_LAG_SECONDS = 1.0
-INDEX = pb.IndexMetadataRequest(index_id="web-logs")
+INDEX_REQUEST = pb.IndexMetadataRequest(index_id="web-logs")
 
 # Stores the counter in a setting that appears in every response but has no effect on nodes.
 _SET_COUNTER = """
@@ -90,7 +90,7 @@ async def test_reads_respect_max_lag_while_replay_is_paused(cluster: Cluster) ->
 
         async def read(_number: int) -> Response[pb.IndexMetadataResponse]:
             called_at = time.monotonic()
-            response = await client.rpc.index_metadata(INDEX, timeout=10)
+            response = await client.rpc.index_metadata(INDEX_REQUEST, timeout=10)
             ages.append(counter.staleness(response, called_at))
             return response
 
@@ -103,12 +103,12 @@ async def test_reads_respect_max_lag_while_replay_is_paused(cluster: Cluster) ->
                     await standby.execute("SELECT pg_wal_replay_pause()")
                 try:
                     await wait_for_stale_replicas(client, len(standbys))
-                    await load.go_on()
+                    await load.wait_for_more_calls()
                 finally:
                     for standby in standbys:
                         await standby.execute("SELECT pg_wal_replay_resume()")
                 await wait_for_stale_replicas(client, 0)
-                await load.go_on()
+                await load.wait_for_more_calls()
     log.info("paused %d times, maximum staleness %.3f s: %s", pauses, max(ages), load)
     assert load.failures == []
     assert max(ages) <= MAX_LAG_SECONDS
@@ -135,7 +135,7 @@ async def test_lsn_token_guarantees_read_your_writes(
 ) -> None:
     """Compare three ways of passing the token with a read without one, while one standby lags."""
     session_client = cluster.client(consistency=Consistency.SESSION)
-    (router,) = cluster.of(Role.ROUTER)
+    (router,) = cluster.nodes_with_role(Role.ROUTER)
     stale_reads = {"session": 0, "per_call": 0, "via_router": 0, "no_token": 0}
     routes = {name: set[str]() for name in stale_reads}
     numbers = itertools.increment()
@@ -162,7 +162,7 @@ async def test_lsn_token_guarantees_read_your_writes(
         await delay_replay(cluster.pair.standbys[0], "300ms")
         try:
             async with Load(write_and_read, callers=8).running() as load:
-                await load.reach(scaled(WRITE_READ_PAIRS))
+                await load.wait_for_calls(scaled(WRITE_READ_PAIRS))
         finally:
             await delay_replay(cluster.pair.standbys[0], "0")
     log.info("stale reads %s, routes %s: %s", stale_reads, routes, load)

@@ -59,7 +59,7 @@ def stage_request(uid: common_pb2.IndexUid, *tags: str) -> bytes:
 
 async def test_large_responses_do_not_starve_small_requests(cluster: Cluster) -> None:
     async with AsyncExitStack() as stack:
-        nodes = [cluster.of(role)[0] for role in Role]
+        nodes = [cluster.nodes_with_role(role)[0] for role in Role]
         clients = [await stack.enter_async_context(PlainClient(node.address)) for node in nodes]
         uid = (await stack.enter_async_context(large_index(clients[0], 10 * MIB))).index_uid
         await clients[0].call("StageSplits", stage_request(uid, *["t" * 1000] * 10_000))
@@ -88,7 +88,7 @@ async def test_large_responses_do_not_starve_small_requests(cluster: Cluster) ->
         async with small.running(), large.running():
             # This test scales by duration rather than by request count.
             await asyncio.sleep(scaled(DURATION_SECONDS))
-            await large.reach(2 * len(clients))
+            await large.wait_for_calls(2 * len(clients))
         elapsed = time.monotonic() - started
     log.info("small: %s", small)
     log.info("large: %s", large)
@@ -98,7 +98,7 @@ async def test_large_responses_do_not_starve_small_requests(cluster: Cluster) ->
 
 
 async def test_messages_are_accepted_up_to_the_size_limit(cluster: Cluster) -> None:
-    (router,) = cluster.of(Role.ROUTER)
+    (router,) = cluster.nodes_with_role(Role.ROUTER)
     async with PlainClient(router.address) as client:
         size = 3 * MIB
         async with large_index(client, size) as created:

@@ -8,14 +8,14 @@ import pytest
 
 from proxy.config import PoolSettings, parse_postgres_uri
 from proxy.postgres import Database
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 
 
 @pytest.fixture(scope="session")
-async def shared_database(shared_scratch: Scratch) -> AsyncIterator[Database]:
+async def shared_database(session_database: ScratchDatabase) -> AsyncIterator[Database]:
     """A pool for the shared test database. Tests should use `database` instead."""
     database = Database(
-        parse_postgres_uri(shared_scratch.primary_uri), PoolSettings(), read_only=False
+        parse_postgres_uri(session_database.primary_uri), PoolSettings(), read_only=False
     )
     await database.open()
     yield database
@@ -23,6 +23,6 @@ async def shared_database(shared_scratch: Scratch) -> AsyncIterator[Database]:
 
 
 @pytest.fixture
-async def database(clean: Scratch, shared_database: Database) -> Database:
+async def database(clean_database: ScratchDatabase, shared_database: Database) -> Database:
     """A pool for a database with empty tables."""
     return shared_database

@@ -19,7 +19,7 @@ from proxy.metastore import Metastore
 from proxy.postgres import Database
 from proxy.rpcs import RPCS
 from tests.support.metastore import METHODS
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 from tests.support.requests import fill
 
 
@@ -34,10 +34,10 @@ async def call(database: Database, name: str, **fields: Any) -> Any:
 
 
 @pytest.fixture(scope="module")
-async def read_only_session(shared_scratch: Scratch) -> AsyncIterator[Database]:
+async def read_only_session(session_database: ScratchDatabase) -> AsyncIterator[Database]:
     """A pool that is made read-only through its URI, which the metastore does not detect."""
     option = "options=-c%20default_transaction_read_only%3Don"
-    uri = parse_postgres_uri(f"{shared_scratch.primary_uri}?{option}")
+    uri = parse_postgres_uri(f"{session_database.primary_uri}?{option}")
     database = Database(uri, PoolSettings(), read_only=False)
     await database.open()
     yield database

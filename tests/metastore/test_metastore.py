@@ -13,7 +13,7 @@ from proxy.metastore import Metastore
 from proxy.postgres import Database
 from proxy.rpcs import RPCS
 from tests.support.documents import VOID, compact, index_config, parquet_split, uid_text
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 
 TERMINATE_CONNECTION = "SELECT pg_terminate_backend(pg_backend_pid())"
 
@@ -36,9 +36,9 @@ class FailingDatabase(Database):
 
 
 @pytest.fixture
-async def failing(clean: Scratch) -> Any:
+async def failing(clean_database: ScratchDatabase) -> Any:
     database = FailingDatabase(
-        parse_postgres_uri(clean.primary_uri), PoolSettings(), read_only=False
+        parse_postgres_uri(clean_database.primary_uri), PoolSettings(), read_only=False
     )
     await database.open()
     yield database
@@ -85,7 +85,7 @@ async def test_write_is_retried_once_after_rollback(
 
 
 async def test_write_is_retried_after_schema_change(
-    migrated_database: Scratch,
+    migrated_database: ScratchDatabase,
 ) -> None:
     uri = parse_postgres_uri(migrated_database.primary_uri)
     database = Database(uri, PoolSettings(max_connections=1), read_only=False)

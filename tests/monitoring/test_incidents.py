@@ -18,7 +18,7 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.monitoring.definitions import PANEL_TARGETS, expand_variables
 from tests.monitoring.prometheus import PrometheusServer
-from tests.support.cluster import Cluster, create_request, own_cluster
+from tests.support.cluster import Cluster, create_request, dedicated_cluster
 from tests.support.local import fill
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
@@ -41,7 +41,7 @@ async def send_forever(node: NodeProcess, rpc: str, request: Message) -> None:
 @pytest.fixture
 async def cluster() -> AsyncIterator[Cluster]:
     """Two primary nodes, two replica nodes and a router that receives reads and writes."""
-    async with own_cluster() as cluster:
+    async with dedicated_cluster() as cluster:
         primary = cluster.add_metastore()
         cluster.add_metastore()
         cluster.add_replica()
@@ -132,14 +132,14 @@ async def test_standby_outage_raises_three_alerts(
 async def test_stopping_one_of_two_replica_nodes_does_not_page(
     cluster: Cluster, prometheus: PrometheusServer
 ) -> None:
-    cluster.of(Role.READ_REPLICA)[0].kill()
+    cluster.nodes_with_role(Role.READ_REPLICA)[0].kill()
 
     await prometheus.wait_for_alerts("MetastoreProxyNodeUnavailable")
     assert not await prometheus.query('ALERTS{severity="critical"}')
 
 
 async def test_node_without_cache_alerts(cluster: Cluster, tmp_path: Path) -> None:
-    replica = cluster.of(Role.READ_REPLICA)[0]
+    replica = cluster.nodes_with_role(Role.READ_REPLICA)[0]
     await replica.terminate()
     # Replace the data directory with a file, which makes it unusable even for root.
     replica.data_dir.rename(replica.data_dir.with_suffix(".moved"))

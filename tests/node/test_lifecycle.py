@@ -17,13 +17,13 @@ from proxy.node import state_tracker
 from proxy.node.lifecycle import Node
 from proxy.roles import Role
 from tests.client.fake_node import FakeNode
-from tests.support.certificates import Authority, tls_settings
+from tests.support.certificates import CertificateAuthority, tls_settings
 from tests.support.local import local_config, running
 from tests.support.waiting import until
 
 
 async def test_certificate_reload_during_startup_does_not_stop_the_node(tmp_path: Path) -> None:
-    authority = Authority(tmp_path)
+    authority = CertificateAuthority(tmp_path)
     config = local_config("router-1", Role.ROUTER, primary=("127.0.0.1:1",), gossip=False)
     node = Node(replace(config, rest_tls=tls_settings(authority.issue("node"), authority.ca)))
     opening = asyncio.create_task(node.open())

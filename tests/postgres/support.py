@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 from proxy.config import PoolSettings, parse_postgres_uri
 from proxy.postgres import Database
 from proxy.postgres.position import ServerPosition
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 from tests.support.processes import PostgresServer
 
 SMALL_POOL = PoolSettings(max_connections=2, acquire_timeout=5.0)
@@ -60,7 +60,7 @@ async def opened(
         await database.close()
 
 
-async def count_sessions(scratch: Scratch, condition: str = "true") -> int:
+async def count_sessions(scratch: ScratchDatabase, condition: str = "true") -> int:
     """Count the database's sessions on the primary that match a SQL condition."""
     count = await scratch.pair.primary.value(
         f"SELECT count(*) FROM pg_stat_activity WHERE datname = $1 AND {condition}", scratch.name
@@ -68,12 +68,12 @@ async def count_sessions(scratch: Scratch, condition: str = "true") -> int:
     return int(str(count))
 
 
-async def has_no_sessions(scratch: Scratch) -> bool:
+async def has_no_sessions(scratch: ScratchDatabase) -> bool:
     """Return whether the database has no sessions on the primary."""
     return await count_sessions(scratch) == 0
 
 
-async def terminate_sessions(scratch: Scratch, condition: str = "true") -> int:
+async def terminate_sessions(scratch: ScratchDatabase, condition: str = "true") -> int:
     """Terminate the database's sessions on the primary that match a condition, and count them."""
     count = await scratch.pair.primary.value(
         "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity"

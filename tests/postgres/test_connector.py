@@ -14,11 +14,13 @@ from tests.postgres.support import (
     database_at,
     opened,
 )
-from tests.support.postgres import Credentials, Scratch
+from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import PostgresPair
 
 
-async def test_proxy_that_rewrites_the_pid_does_not_lose_settings(fresh_database: Scratch) -> None:
+async def test_proxy_that_rewrites_the_pid_does_not_lose_settings(
+    fresh_database: ScratchDatabase,
+) -> None:
     await fresh_database.execute("CREATE SCHEMA tenant")
     options = "options=-csearch_path=tenant%20--random-page-cost=2.50&options[app.name]=a"
     async with (
@@ -34,11 +36,11 @@ async def test_proxy_that_rewrites_the_pid_does_not_lose_settings(fresh_database
 
 
 async def test_password_file_is_unescaped_and_reread_for_each_connection(
-    migrated_database: Scratch, readonly_user: Credentials, tmp_path: Path
+    migrated_database: ScratchDatabase, readonly_user: Credentials, tmp_path: Path
 ) -> None:
     password_file = tmp_path / "pgpass"
     password_file.touch(mode=0o600)
-    uri, _ = migrated_database.uris_as(replace(readonly_user, password=""))
+    uri, _ = migrated_database.uris_for(replace(readonly_user, password=""))
     database = database_at(f"{uri}?passfile={password_file}")
     for password, entry in [("db:5432/?a=b", r"db\:5432/?a=b"), (r"rot\ated ", r"rot\\ated ")]:
         await migrated_database.execute(f"ALTER ROLE {readonly_user.user} PASSWORD '{password}'")

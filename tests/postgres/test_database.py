@@ -24,7 +24,7 @@ from tests.postgres.support import (
     terminate_sessions,
     unresponsive_server,
 )
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
 SINGLE_CONNECTION = PoolSettings(max_connections=1, acquire_timeout=5.0)
@@ -33,7 +33,7 @@ IS_SLEEPING = "wait_event = 'PgSleep'"
 
 class TestSettings:
     async def test_required_settings_override_uri_and_database_defaults(
-        self, fresh_database: Scratch
+        self, fresh_database: ScratchDatabase
     ) -> None:
         await fresh_database.execute(
             f"ALTER DATABASE {fresh_database.name} SET timezone = 'Asia/Tokyo';"
@@ -62,7 +62,7 @@ class TestSettings:
         assert {name: actual[name] for name in expected} == expected
 
     async def test_read_only_database_rejects_writes_on_a_primary(
-        self, fresh_database: Scratch
+        self, fresh_database: ScratchDatabase
     ) -> None:
         async with opened(fresh_database.primary_uri, read_only=True) as database:
             with pytest.raises(asyncpg.ReadOnlySQLTransactionError):
@@ -74,7 +74,7 @@ class TestSettings:
 
 class TestTransactions:
     async def test_transaction_commits_on_success_and_rolls_back_on_error(
-        self, fresh_database: Scratch
+        self, fresh_database: ScratchDatabase
     ) -> None:
         async def insert(database: Database, error: Exception | None) -> None:
             async with database.transaction() as connection:
@@ -90,7 +90,7 @@ class TestTransactions:
             assert await database.fetchval("SELECT count(*) FROM t") == 1
 
     async def test_cancellation_rolls_back_and_releases_the_connection(
-        self, fresh_database: Scratch
+        self, fresh_database: ScratchDatabase
     ) -> None:
         await fresh_database.execute("CREATE TABLE t (n int)")
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
@@ -111,7 +111,7 @@ class TestTransactions:
             assert database.stats() == PoolStats(open=1, idle=1, max=1, waiting=0)
 
     async def test_cancellation_at_any_point_leaks_no_connection(
-        self, fresh_database: Scratch, caplog: pytest.LogCaptureFixture
+        self, fresh_database: ScratchDatabase, caplog: pytest.LogCaptureFixture
     ) -> None:
         settings = PoolSettings(min_connections=2, max_connections=2, acquire_timeout=5.0)
         async with opened(fresh_database.primary_uri, settings) as database:
@@ -133,7 +133,9 @@ class TestTransactions:
         # asyncpg reports transactions that were left open through the asyncio logger.
         assert not [record for record in caplog.records if record.name == "asyncio"]
 
-    async def test_deferred_constraint_fails_the_commit(self, fresh_database: Scratch) -> None:
+    async def test_deferred_constraint_fails_the_commit(
+        self, fresh_database: ScratchDatabase
+    ) -> None:
         await fresh_database.execute(
             "CREATE TABLE t (n int UNIQUE DEFERRABLE INITIALLY DEFERRED); INSERT INTO t VALUES (1)"
         )
@@ -145,7 +147,7 @@ class TestTransactions:
 
     @pytest.mark.parametrize("error_type", [ValueError, asyncio.CancelledError])
     async def test_broken_connection_does_not_mask_the_original_error(
-        self, fresh_database: Scratch, error_type: type[BaseException]
+        self, fresh_database: ScratchDatabase, error_type: type[BaseException]
     ) -> None:
         async with opened(fresh_database.primary_uri) as database:
 
@@ -159,7 +161,9 @@ class TestTransactions:
                 await run_transaction()
             assert await database.fetchval("SELECT 1") == 1
 
-    async def test_lost_connection_raises_a_driver_error(self, fresh_database: Scratch) -> None:
+    async def test_lost_connection_raises_a_driver_error(
+        self, fresh_database: ScratchDatabase
+    ) -> None:
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
             with pytest.raises(asyncpg.PostgresConnectionError):
                 await database.execute("SELECT pg_terminate_backend(pg_backend_pid())")
@@ -168,7 +172,7 @@ class TestTransactions:
 
 class TestPoolLimits:
     async def test_exhausted_pool_uses_quickwits_error_message(
-        self, fresh_database: Scratch
+        self, fresh_database: ScratchDatabase
     ) -> None:
         settings = PoolSettings(max_connections=2, acquire_timeout=1.5)
         async with opened(fresh_database.primary_uri, settings) as database:
@@ -178,7 +182,9 @@ class TestPoolLimits:
             assert caught.value.message == "pool timed out while waiting for an open connection"
             assert await database.fetchval("SELECT 1") == 1
 
-    async def test_waiter_gets_the_released_connection(self, fresh_database: Scratch) -> None:
+    async def test_waiter_gets_the_released_connection(
+        self, fresh_database: ScratchDatabase
+    ) -> None:
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
             async with database.acquire():
                 canceled = asyncio.create_task(database.fetchval("SELECT 5"))
@@ -189,7 +195,7 @@ class TestPoolLimits:
             assert await served == 5
 
     async def test_idle_connections_above_the_minimum_are_closed(
-        self, fresh_database: Scratch
+        self, fresh_database: ScratchDatabase
     ) -> None:
         settings = PoolSettings(min_connections=1, max_connections=3, idle_timeout=0.1)
         async with opened(fresh_database.primary_uri, settings) as database:
@@ -197,7 +203,9 @@ class TestPoolLimits:
                 assert database.stats().open == 3
             await until(lambda: database.stats().open == 1)
 
-    async def test_connection_is_replaced_after_its_lifetime(self, fresh_database: Scratch) -> None:
+    async def test_connection_is_replaced_after_its_lifetime(
+        self, fresh_database: ScratchDatabase
+    ) -> None:
         settings = PoolSettings(max_connections=1, max_lifetime=0.3)
         async with opened(fresh_database.primary_uri, settings) as database:
             backend_pid = await database.fetchval("SELECT pg_backend_pid()")
@@ -207,7 +215,9 @@ class TestPoolLimits:
 
             await until(is_replaced)
 
-    async def test_timings_are_recorded_for_the_current_call(self, fresh_database: Scratch) -> None:
+    async def test_timings_are_recorded_for_the_current_call(
+        self, fresh_database: ScratchDatabase
+    ) -> None:
         call = CallRecord("ListSplits")
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
             async with database.acquire():
@@ -222,7 +232,7 @@ class TestPoolLimits:
 
 
 class TestStreams:
-    async def test_batches_come_from_one_snapshot(self, fresh_database: Scratch) -> None:
+    async def test_batches_come_from_one_snapshot(self, fresh_database: ScratchDatabase) -> None:
         await fresh_database.execute("CREATE TABLE t AS SELECT generate_series(1, 10) AS n")
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
             sizes = []
@@ -234,7 +244,7 @@ class TestStreams:
             assert sizes == [3, 3, 2]
 
     async def test_connection_is_released_before_the_last_batch(
-        self, fresh_database: Scratch
+        self, fresh_database: ScratchDatabase
     ) -> None:
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
             async for batch in database.stream("SELECT generate_series(1, 2)", batch_rows=3):
@@ -243,7 +253,7 @@ class TestStreams:
                 assert await database.fetchval("SELECT 1") == 1
 
     async def test_streams_leave_two_connections_for_short_reads(
-        self, fresh_database: Scratch
+        self, fresh_database: ScratchDatabase
     ) -> None:
         settings = PoolSettings(min_connections=4, max_connections=4, acquire_timeout=2.0)
         long_query = "SELECT generate_series(1, 1000)"
@@ -264,7 +274,7 @@ class TestStreams:
                 assert await anext(later_stream)
 
     async def test_error_includes_the_reason_for_a_terminated_session(
-        self, fresh_database: Scratch, caplog: pytest.LogCaptureFixture
+        self, fresh_database: ScratchDatabase, caplog: pytest.LogCaptureFixture
     ) -> None:
         reason = "terminating connection due to administrator command"
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
@@ -287,7 +297,7 @@ class TestLifecycle:
         ],
     )
     async def test_login_error_omits_the_password(
-        self, fresh_database: Scratch, login: dict[str, str], reason: str
+        self, fresh_database: ScratchDatabase, login: dict[str, str], reason: str
     ) -> None:
         uri = fresh_database.pair.primary_uri(**login)
         database = database_at(uri)
@@ -304,7 +314,7 @@ class TestLifecycle:
                 await database_at(f"postgresql://user@{host}:{port}/db", settings).open()
             assert time.monotonic() - started < 3
 
-    async def test_open_and_close_are_repeatable(self, fresh_database: Scratch) -> None:
+    async def test_open_and_close_are_repeatable(self, fresh_database: ScratchDatabase) -> None:
         database = database_at(fresh_database.primary_uri)
         for _ in range(2):
             with pytest.raises(errors.Unavailable, match="not connected yet"):
@@ -316,7 +326,9 @@ class TestLifecycle:
             await database.close()
         await until(lambda: has_no_sessions(fresh_database))
 
-    async def test_close_waits_for_queries_until_its_timeout(self, fresh_database: Scratch) -> None:
+    async def test_close_waits_for_queries_until_its_timeout(
+        self, fresh_database: ScratchDatabase
+    ) -> None:
         other = await asyncpg.connect(fresh_database.primary_uri)
         await other.execute("SELECT pg_advisory_lock(1)")
         async with opened(fresh_database.primary_uri) as database:
@@ -337,7 +349,7 @@ class TestLifecycle:
 
     async def test_slow_acquire_is_logged(
         self,
-        fresh_database: Scratch,
+        fresh_database: ScratchDatabase,
         caplog: pytest.LogCaptureFixture,
         monkeypatch: pytest.MonkeyPatch,
     ) -> None:

@@ -19,20 +19,20 @@ from tests.replication.support import (
     wait_until_usable,
     warnings_of,
 )
-from tests.support.postgres import Credentials, Scratch
+from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until
 
 
-async def run_suggested_grant(database: Scratch, detail: str) -> None:
+async def run_suggested_grant(database: ScratchDatabase, detail: str) -> None:
     _, statement, _ = detail.split("`")
     await database.execute(statement)
 
 
 async def test_suggested_grant_covers_only_the_metastore_tables(
-    migrated_database: Scratch, readonly_user: Credentials
+    migrated_database: ScratchDatabase, readonly_user: Credentials
 ) -> None:
     user = readonly_user.user
-    uri, _ = migrated_database.uris_as(readonly_user)
+    uri, _ = migrated_database.uris_for(readonly_user)
     await migrated_database.execute(
         "CREATE TABLE payroll (); CREATE SCHEMA other; CREATE TABLE other.splits ();"
         f"REVOKE SELECT ON ALL TABLES IN SCHEMA public FROM {user}"
@@ -48,9 +48,9 @@ async def test_suggested_grant_covers_only_the_metastore_tables(
 
 
 async def test_losing_a_nonessential_privilege_is_a_warning(
-    migrated_database: Scratch, readonly_user: Credentials
+    migrated_database: ScratchDatabase, readonly_user: Credentials
 ) -> None:
-    uri, _ = migrated_database.uris_as(readonly_user)
+    uri, _ = migrated_database.uris_for(readonly_user)
     async with monitoring(Role.READ_REPLICA, uri) as (_, monitor):
         await migrated_database.execute(f"REVOKE SELECT ON kv FROM {readonly_user.user}")
         detail = await wait_for_warning(monitor, ProblemCode.PRIVILEGES_INCOMPLETE)
@@ -59,9 +59,9 @@ async def test_losing_a_nonessential_privilege_is_a_warning(
 
 
 async def test_losing_an_essential_privilege_makes_the_database_unusable(
-    migrated_database: Scratch, readonly_user: Credentials
+    migrated_database: ScratchDatabase, readonly_user: Credentials
 ) -> None:
-    _, uri = migrated_database.uris_as(readonly_user)
+    _, uri = migrated_database.uris_for(readonly_user)
     async with monitoring(Role.READ_REPLICA, uri) as (_, monitor):
         for privilege in ("SELECT ON splits", "SELECT ON indexes", "USAGE ON SCHEMA public"):
             await migrated_database.execute(f"REVOKE {privilege} FROM PUBLIC, {readonly_user.user}")
@@ -71,10 +71,10 @@ async def test_losing_an_essential_privilege_makes_the_database_unusable(
 
 
 async def test_node_recovers_when_its_dropped_role_is_recreated(
-    migrated_database: Scratch, readonly_user: Credentials
+    migrated_database: ScratchDatabase, readonly_user: Credentials
 ) -> None:
     user = readonly_user.user
-    uri, _ = migrated_database.uris_as(readonly_user)
+    uri, _ = migrated_database.uris_for(readonly_user)
     async with monitoring(Role.READ_REPLICA, uri) as (database, monitor):
         await migrated_database.execute(f"DROP OWNED BY {user}; DROP ROLE {user}")
         await wait_for_problem(monitor, ProblemCode.LOGIN_REJECTED)
@@ -86,7 +86,7 @@ async def test_node_recovers_when_its_dropped_role_is_recreated(
 
 
 async def test_missing_index_is_reported_and_an_interrupted_build_is_retried(
-    migrated_database: Scratch, monkeypatch: pytest.MonkeyPatch
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("proxy.postgres.health.SCHEMA_RECHECK_INTERVAL_SECONDS", 0.0)
     monkeypatch.setattr("proxy.postgres.migrator.INITIAL_BACKOFF_SECONDS", 0.1)

@@ -21,7 +21,7 @@ from proxy.postgres.schema import (
 )
 from tests.postgres.catalog import EXPECTED, SECTIONS, read_catalog
 from tests.postgres.support import Network, count_sessions, database_at, has_no_sessions
-from tests.support.postgres import Credentials, Scratch
+from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until
 
 REQUIRED = known_migrations(deferred=False)
@@ -36,7 +36,7 @@ def _migration(sql: str, version: int = 1) -> Migration:
 
 
 @pytest.fixture
-async def required_database(migrated_database: Scratch) -> Scratch:
+async def required_database(migrated_database: ScratchDatabase) -> ScratchDatabase:
     """A database without the deferred migration."""
     await migrated_database.execute(
         f"DROP INDEX {INDEX}; DELETE FROM _sqlx_migrations WHERE version = 29"
@@ -45,7 +45,7 @@ async def required_database(migrated_database: Scratch) -> Scratch:
 
 
 @asynccontextmanager
-async def _session(scratch: Scratch) -> AsyncIterator[asyncpg.Connection[asyncpg.Record]]:
+async def _session(scratch: ScratchDatabase) -> AsyncIterator[asyncpg.Connection[asyncpg.Record]]:
     connection = await asyncpg.connect(scratch.primary_uri)
     try:
         yield connection
@@ -56,7 +56,7 @@ async def _session(scratch: Scratch) -> AsyncIterator[asyncpg.Connection[asyncpg
 class TestApply:
     @pytest.mark.parametrize("version", [0, 1, 9, 18, 24, 27])
     async def test_upgrade_from_any_version_produces_quickwits_schema(
-        self, fresh_database: Scratch, version: int
+        self, fresh_database: ScratchDatabase, version: int
     ) -> None:
         database = database_at(fresh_database.primary_uri)
         first = await migrations.apply(database, migrations=REQUIRED[:version])
@@ -74,12 +74,14 @@ class TestApply:
             assert catalog[section] == EXPECTED[section]
 
     async def test_up_to_date_database_needs_no_write_privilege(
-        self, migrated_database: Scratch, readonly_user: Credentials
+        self, migrated_database: ScratchDatabase, readonly_user: Credentials
     ) -> None:
-        database = database_at(migrated_database.uris_as(readonly_user)[0])
+        database = database_at(migrated_database.uris_for(readonly_user)[0])
         assert await migrations.apply(database) == ()
 
-    async def test_gap_in_recorded_versions_is_filled(self, migrated_database: Scratch) -> None:
+    async def test_gap_in_recorded_versions_is_filled(
+        self, migrated_database: ScratchDatabase
+    ) -> None:
         await migrated_database.execute(
             """
             DROP TABLE kv;
@@ -90,7 +92,7 @@ class TestApply:
         applied = await migrations.apply(database_at(migrated_database.primary_uri))
         assert [migration.version for migration in applied] == [24]
 
-    async def test_failure_rolls_back_all_migrations(self, fresh_database: Scratch) -> None:
+    async def test_failure_rolls_back_all_migrations(self, fresh_database: ScratchDatabase) -> None:
         steps = [_migration("CREATE TABLE example ()"), _migration("SELECT 1 / 0", version=2)]
         database = database_at(fresh_database.primary_uri)
         with pytest.raises(errors.Internal) as caught:
@@ -100,7 +102,9 @@ class TestApply:
         assert await fresh_database.value("SELECT to_regclass('example')::text") is None
         assert await migrations.apply(database) == REQUIRED
 
-    async def test_cancellation_rolls_back_all_migrations(self, fresh_database: Scratch) -> None:
+    async def test_cancellation_rolls_back_all_migrations(
+        self, fresh_database: ScratchDatabase
+    ) -> None:
         database = database_at(fresh_database.primary_uri)
         slow = _migration("CREATE TABLE example (); SELECT pg_sleep(600)")
         task = asyncio.create_task(migrations.apply(database, migrations=[slow]))
@@ -110,7 +114,9 @@ class TestApply:
             await task
         assert await migrations.apply(database) == REQUIRED
 
-    async def test_lost_connection_is_a_connection_error(self, fresh_database: Scratch) -> None:
+    async def test_lost_connection_is_a_connection_error(
+        self, fresh_database: ScratchDatabase
+    ) -> None:
         disconnecting = _migration("SELECT pg_terminate_backend(pg_backend_pid())")
         with pytest.raises(errors.Connection, match=r"migration 1 \(custom\) failed"):
             await migrations.apply(
@@ -128,7 +134,7 @@ class TestApply:
         ],
     )
     async def test_conflicting_record_is_rejected_before_any_change(
-        self, migrated_database: Scratch, change: str, cause: str
+        self, migrated_database: ScratchDatabase, change: str, cause: str
     ) -> None:
         await migrated_database.execute(
             f"UPDATE _sqlx_migrations SET {change} WHERE version = 27;"
@@ -138,7 +144,7 @@ class TestApply:
             await migrations.apply(database_at(migrated_database.primary_uri))
 
     async def test_standby_and_read_only_session_are_rejected(
-        self, fresh_database: Scratch
+        self, fresh_database: ScratchDatabase
     ) -> None:
         standby = database_at(fresh_database.standby_uri)
         with pytest.raises(errors.Internal, match="is a standby: point `metastore_uri` at"):
@@ -147,7 +153,9 @@ class TestApply:
         with pytest.raises(errors.Internal, match="unset `QW_POSTGRES_READ_ONLY`"):
             await migrations.apply(read_only)
 
-    async def test_missing_create_privilege_suggests_a_grant(self, fresh_database: Scratch) -> None:
+    async def test_missing_create_privilege_suggests_a_grant(
+        self, fresh_database: ScratchDatabase
+    ) -> None:
         await fresh_database.execute("CREATE ROLE no_creator LOGIN PASSWORD 'secret'")
         uri = fresh_database.pair.primary_uri(
             fresh_database.name, user="no_creator", password="secret"
@@ -167,7 +175,7 @@ class TestConcurrentNodes:
     def test_lock_key_matches_quickwits(self, name: str, key: int) -> None:
         assert migrations.lock_key(name) == key
 
-    async def test_concurrent_nodes_migrate_once(self, fresh_database: Scratch) -> None:
+    async def test_concurrent_nodes_migrate_once(self, fresh_database: ScratchDatabase) -> None:
         databases = [database_at(fresh_database.primary_uri) for _ in range(4)]
         applied = await asyncio.gather(*map(migrations.apply, databases))
         assert sorted(map(len, applied)) == [0, 0, 0, 28]
@@ -177,7 +185,7 @@ class TestConcurrentNodes:
         assert await fresh_database.value(VERSIONS) == list(range(1, 30))
 
     async def test_wait_for_quickwits_lock_ignores_configured_timeouts(
-        self, fresh_database: Scratch
+        self, fresh_database: ScratchDatabase
     ) -> None:
         await fresh_database.execute(
             f"ALTER DATABASE {fresh_database.name} SET statement_timeout = '1s';"
@@ -198,7 +206,7 @@ class TestConcurrentNodes:
             assert await waiting == REQUIRED[1:]
 
     async def test_lock_wait_fails_if_the_connection_is_blackholed(
-        self, fresh_database: Scratch, monkeypatch: pytest.MonkeyPatch
+        self, fresh_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(migrations, "LOCK_QUERY_TIMEOUT_SECONDS", 0.5)
         async with (
@@ -215,7 +223,7 @@ class TestConcurrentNodes:
 
 
 class TestDeferred:
-    async def test_interrupted_build_is_repaired(self, required_database: Scratch) -> None:
+    async def test_interrupted_build_is_repaired(self, required_database: ScratchDatabase) -> None:
         database = database_at(required_database.primary_uri)
         async with _writer(required_database):
             build = asyncio.create_task(migrations.apply_deferred(database))
@@ -234,7 +242,7 @@ class TestDeferred:
         assert await required_database.value(INDEX_IS_VALID) is True
         assert await migrations.apply_deferred(database) is DeferredOutcome.UP_TO_DATE
 
-    async def test_manual_build_is_left_alone(self, required_database: Scratch) -> None:
+    async def test_manual_build_is_left_alone(self, required_database: ScratchDatabase) -> None:
         sql = f"CREATE INDEX CONCURRENTLY {INDEX} ON splits (maturity_timestamp, split_id)"
         database = database_at(required_database.primary_uri)
         async with _session(required_database) as operator:
@@ -245,7 +253,7 @@ class TestDeferred:
             await build
         assert await migrations.apply_deferred(database) is DeferredOutcome.APPLIED
 
-    async def test_progress_is_reported(self, fresh_database: Scratch) -> None:
+    async def test_progress_is_reported(self, fresh_database: ScratchDatabase) -> None:
         database = database_at(fresh_database.primary_uri)
         updates: list[MigrationProgress] = []
         await migrations.apply(database, on_progress=updates.append)
@@ -260,7 +268,7 @@ class TestDeferred:
         assert await build is DeferredOutcome.APPLIED
 
     async def test_failure_is_logged(
-        self, fresh_database: Scratch, caplog: pytest.LogCaptureFixture
+        self, fresh_database: ScratchDatabase, caplog: pytest.LogCaptureFixture
     ) -> None:
         database = database_at(fresh_database.primary_uri)
         assert await migrations.apply_deferred(database) is DeferredOutcome.FAILED
@@ -269,22 +277,22 @@ class TestDeferred:
 
 
 @asynccontextmanager
-async def _writer(scratch: Scratch) -> AsyncIterator[None]:
+async def _writer(scratch: ScratchDatabase) -> AsyncIterator[None]:
     """Keep a transaction open that a concurrent build has to wait for."""
     async with _session(scratch) as connection, connection.transaction():
         await connection.execute("LOCK TABLE splits IN ROW EXCLUSIVE MODE")
         yield
 
 
-async def _is_invalid(scratch: Scratch) -> bool:
+async def _is_invalid(scratch: ScratchDatabase) -> bool:
     return await scratch.value(INDEX_IS_VALID) is False
 
 
 class TestInspect:
     async def test_select_privilege_suffices_on_both_servers(
-        self, migrated_database: Scratch, readonly_user: Credentials
+        self, migrated_database: ScratchDatabase, readonly_user: Credentials
     ) -> None:
-        for uri in migrated_database.uris_as(readonly_user):
+        for uri in migrated_database.uris_for(readonly_user):
             status = await inspect_schema(database_at(uri, read_only=True))
             assert len(status.migrations) == 29
             assert status.problem is None
@@ -321,7 +329,7 @@ class TestInspect:
         ],
     )
     async def test_schema_problem_is_described(
-        self, migrated_database: Scratch, change: str, state: MigrationState, cause: str
+        self, migrated_database: ScratchDatabase, change: str, state: MigrationState, cause: str
     ) -> None:
         await migrated_database.execute(change)
         status = await inspect_schema(database_at(migrated_database.primary_uri))
@@ -329,7 +337,7 @@ class TestInspect:
         assert {migration.version: migration.state for migration in status.migrations}[9] is state
 
     async def test_unknown_and_deferred_migrations_do_not_block_serving(
-        self, required_database: Scratch
+        self, required_database: ScratchDatabase
     ) -> None:
         await required_database.execute(
             """
@@ -347,11 +355,11 @@ class TestInspect:
         assert status.problem is None
 
     async def test_unreadable_migrations_table_suggests_a_grant(
-        self, migrated_database: Scratch, readonly_user: Credentials
+        self, migrated_database: ScratchDatabase, readonly_user: Credentials
     ) -> None:
         await migrated_database.execute(
             f'REVOKE SELECT ON _sqlx_migrations FROM "{readonly_user.user}"'
         )
-        uri, _ = migrated_database.uris_as(readonly_user)
+        uri, _ = migrated_database.uris_for(readonly_user)
         with pytest.raises(errors.Internal, match="run `GRANT SELECT ON TABLE _sqlx_migrations"):
             await inspect_schema(database_at(uri, read_only=True))

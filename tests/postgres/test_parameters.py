@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import serialization
 from proxy.config import parse_postgres_uri
 from proxy.postgres.parameters import connect_arguments, find_password
 from proxy.redaction import REDACTED
-from tests.support.certificates import Authority
+from tests.support.certificates import CertificateAuthority
 
 # The expected arguments for each URI, in addition to the default statement cache size.
 ARGUMENTS: dict[str, dict[str, Any]] = {
@@ -83,7 +83,7 @@ def test_password_file_follows_libpq(contents: str, expected: str | None) -> Non
 async def test_system_roots_work_with_an_encrypted_client_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ca = Authority(tmp_path)
+    ca = CertificateAuthority(tmp_path)
     monkeypatch.setenv("SSL_CERT_FILE", str(ca.ca))
     issued = ca.issue("peer")
     server_context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=ca.ca)

@@ -17,7 +17,7 @@ from proxy.roles import Role
 from tests.postgres.pgbouncer import pgbouncer
 from tests.postgres.support import database_at, opened
 from tests.replication.support import monitoring, wait_for_lag
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 
 URI = parse_postgres_uri("postgresql://localhost")
 STARTUP_SETTINGS = ",".join([*session_settings(URI, read_only=True), "options", "work_mem"])
@@ -31,7 +31,7 @@ SESSION_STATE = """
 """
 
 
-async def test_nodes_work_through_a_pooler(fresh_database: Scratch) -> None:
+async def test_nodes_work_through_a_pooler(fresh_database: ScratchDatabase) -> None:
     async with (
         pgbouncer(fresh_database.primary_uri, fresh_database.standby_uri, pool_size=2) as uris,
         # The primary node also runs the migrations.
@@ -46,7 +46,7 @@ async def test_nodes_work_through_a_pooler(fresh_database: Scratch) -> None:
 
 
 async def test_concurrent_clients_leave_no_session_state(
-    migrated_database: Scratch,
+    migrated_database: ScratchDatabase,
 ) -> None:
     async def write_and_stream(database: Database, number: int) -> int:
         async with database.transaction() as connection:
@@ -70,7 +70,9 @@ async def test_concurrent_clients_leave_no_session_state(
     assert await migrated_database.value("SELECT count(*) FROM kv") == 60
 
 
-async def test_read_only_database_rejects_writes_on_a_primary(migrated_database: Scratch) -> None:
+async def test_read_only_database_rejects_writes_on_a_primary(
+    migrated_database: ScratchDatabase,
+) -> None:
     insert = "INSERT INTO kv VALUES ('a', 'b')"
     async with (
         pgbouncer(migrated_database.primary_uri, pool_size=2) as (uri,),
@@ -85,7 +87,7 @@ async def test_read_only_database_rejects_writes_on_a_primary(migrated_database:
 
 
 async def test_pooled_and_direct_migrations_share_one_lock(
-    fresh_database: Scratch,
+    fresh_database: ScratchDatabase,
 ) -> None:
     async with pgbouncer(fresh_database.primary_uri, pool_size=4) as (uri,):
         databases = [database_at(target) for target in (uri, uri, fresh_database.primary_uri)]
@@ -97,7 +99,9 @@ async def test_pooled_and_direct_migrations_share_one_lock(
 
 
 @pytest.mark.parametrize("ignored", ["", STARTUP_SETTINGS], ids=["rejected", "ignored"])
-async def test_settings_are_never_dropped_silently(fresh_database: Scratch, ignored: str) -> None:
+async def test_settings_are_never_dropped_silently(
+    fresh_database: ScratchDatabase, ignored: str
+) -> None:
     async with pgbouncer(fresh_database.primary_uri, pool_size=2, ignored=ignored) as (uri,):
         undeclared = uri.removesuffix("?pgbouncer=true")
         for database in (
@@ -109,7 +113,9 @@ async def test_settings_are_never_dropped_silently(fresh_database: Scratch, igno
                 await database.open()
 
 
-async def test_lost_prepared_statement_suggests_the_pgbouncer_flag(fresh_database: Scratch) -> None:
+async def test_lost_prepared_statement_suggests_the_pgbouncer_flag(
+    fresh_database: ScratchDatabase,
+) -> None:
     async with opened(fresh_database.primary_uri) as database, database.acquire() as connection:
         await connection.fetchval("SELECT 1")
         # This has the same effect as being moved to another server session.

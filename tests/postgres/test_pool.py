@@ -29,13 +29,13 @@ from tests.replication.support import (
     wait_for_warning,
     wait_until_cleared,
 )
-from tests.support.postgres import Credentials, Scratch
+from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 
 async def test_blackholed_idle_connections_cost_a_single_timeout(
-    fresh_database: Scratch,
+    fresh_database: ScratchDatabase,
 ) -> None:
     settings = PoolSettings(min_connections=6, max_connections=6)
     async with (
@@ -52,7 +52,7 @@ async def test_blackholed_idle_connections_cost_a_single_timeout(
 
 
 async def test_unresponsive_server_is_not_reported_as_pool_exhaustion(
-    fresh_database: Scratch,
+    fresh_database: ScratchDatabase,
 ) -> None:
     async with (
         unresponsive_server() as unresponsive_address,
@@ -68,7 +68,7 @@ async def test_unresponsive_server_is_not_reported_as_pool_exhaustion(
 
 
 async def test_connection_closed_during_checkout_is_replaced(
-    fresh_database: Scratch, monkeypatch: pytest.MonkeyPatch
+    fresh_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     execute = TrackedConnection.execute
     closed = []
@@ -88,7 +88,7 @@ async def test_connection_closed_during_checkout_is_replaced(
 
 
 async def test_connection_closed_right_after_login_is_replaced(
-    fresh_database: Scratch, monkeypatch: pytest.MonkeyPatch
+    fresh_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     failures = [asyncpg.InternalClientError("another operation is in progress")]
 
@@ -104,7 +104,7 @@ async def test_connection_closed_right_after_login_is_replaced(
 
 
 async def test_stream_times_out_when_the_database_stops_responding(
-    fresh_database: Scratch, monkeypatch: pytest.MonkeyPatch
+    fresh_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("proxy.postgres.database.BATCH_TIMEOUT_SECONDS", 0.5)
     async with (
@@ -159,7 +159,7 @@ async def test_wait_for_a_stopped_database_is_limited(
 
 
 async def test_queries_wait_for_a_server_at_its_connection_limit(
-    fresh_database: Scratch, monkeypatch: pytest.MonkeyPatch
+    fresh_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("proxy.postgres.pool.RECOVERY_SECONDS", 0.1)
     name = fresh_database.name
@@ -190,7 +190,7 @@ async def test_queries_wait_for_a_server_at_its_connection_limit(
 
 @pytest.mark.parametrize("other_host", ["", "127.0.0.1:1,"])
 async def test_last_connection_is_kept_while_logins_are_rejected(
-    migrated_database: Scratch,
+    migrated_database: ScratchDatabase,
     readonly_user: Credentials,
     monkeypatch: pytest.MonkeyPatch,
     other_host: str,
@@ -201,7 +201,7 @@ async def test_last_connection_is_kept_while_logins_are_rejected(
     monkeypatch.setattr("proxy.postgres.pool.PING_TIMEOUT_SECONDS", 0.0)
     settings = PoolSettings(max_lifetime=0.001)
     async with (
-        Network(migrated_database.uris_as(readonly_user)[0], delay=0.01).run() as network,
+        Network(migrated_database.uris_for(readonly_user)[0], delay=0.01).run() as network,
         opened(network.uri.replace("@", f"@{other_host}"), settings) as database,
     ):
         await migrated_database.execute(f"ALTER ROLE {readonly_user.user} PASSWORD 'another'")

@@ -93,8 +93,8 @@ def multi_host_uri(pair: PostgresPair) -> str:
     return pair.primary_uri().replace(primary, f"{standby},{primary}")
 
 
-async def test_pool_follows_a_promotion_and_never_reverts(own_pair: PostgresPair) -> None:
-    uri = multi_host_uri(own_pair)
+async def test_pool_follows_a_promotion_and_never_reverts(dedicated_pair: PostgresPair) -> None:
+    uri = multi_host_uri(dedicated_pair)
     async with (
         opened(uri, needs_primary=True) as database,
         opened(uri, read_only=True) as replica,
@@ -103,39 +103,39 @@ async def test_pool_follows_a_promotion_and_never_reverts(own_pair: PostgresPair
         assert await replica.fetchval(IN_RECOVERY) is True
         in_flight = asyncio.create_task(database.execute("SELECT pg_sleep(60)"))
         await until(lambda: database.stats().idle == 0)
-        await own_pair.promote()
+        await dedicated_pair.promote()
         # The old primary is still running and writable.
         await database.connector.check_login(reselect=True)
         with pytest.raises((asyncpg.PostgresError, asyncpg.InterfaceError)):
             await in_flight
         port = "SELECT current_setting('port')"
-        assert await database.fetchval(port) == str(own_pair.standby.port)
-        await own_pair.standby.stop()
+        assert await database.fetchval(port) == str(dedicated_pair.standby.port)
+        await dedicated_pair.standby.stop()
         with pytest.raises(
             errors.Connection, match="on timeline 1, which was superseded by timeline 2"
         ):
             await database.connector.check_login(reselect=True)
-        await own_pair.standby.start()
-        assert await database.fetchval(port) == str(own_pair.standby.port)
+        await dedicated_pair.standby.start()
+        assert await database.fetchval(port) == str(dedicated_pair.standby.port)
 
 
 async def test_primary_node_rejects_a_standby_until_it_is_promoted(
-    own_pair: PostgresPair,
+    dedicated_pair: PostgresPair,
 ) -> None:
     with pytest.raises(errors.Connection, match="point `metastore_uri` at the primary"):
-        async with opened(own_pair.standby_uri(), needs_primary=True):
+        async with opened(dedicated_pair.standby_uri(), needs_primary=True):
             pytest.fail("connected to a standby")
-    await own_pair.promote()
-    async with opened(own_pair.standby_uri(), needs_primary=True) as database:
+    await dedicated_pair.promote()
+    async with opened(dedicated_pair.standby_uri(), needs_primary=True) as database:
         assert await database.fetchval(IN_RECOVERY) is False
 
 
-async def test_connect_error_names_the_unresponsive_primary(own_pair: PostgresPair) -> None:
-    primary = own_pair.primary
+async def test_connect_error_names_the_unresponsive_primary(dedicated_pair: PostgresPair) -> None:
+    primary = dedicated_pair.primary
     primary.pause()
     try:
         with pytest.raises(errors.Connection) as caught:
-            async with opened(multi_host_uri(own_pair), needs_primary=True):
+            async with opened(multi_host_uri(dedicated_pair), needs_primary=True):
                 pytest.fail("connected without a writable server")
     finally:
         primary.resume()
@@ -145,9 +145,9 @@ async def test_connect_error_names_the_unresponsive_primary(own_pair: PostgresPa
     assert "point `metastore_uri`" not in text
 
 
-async def test_monitor_names_a_primary_that_stops_responding(own_pair: PostgresPair) -> None:
-    primary = own_pair.primary
-    async with monitoring(Role.METASTORE, multi_host_uri(own_pair)) as (_, monitor):
+async def test_monitor_names_a_primary_that_stops_responding(dedicated_pair: PostgresPair) -> None:
+    primary = dedicated_pair.primary
+    async with monitoring(Role.METASTORE, multi_host_uri(dedicated_pair)) as (_, monitor):
         primary.pause()
         try:
             expected = f"127.0.0.1:{primary.port}: the database did not respond"

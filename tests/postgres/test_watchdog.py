@@ -17,11 +17,11 @@ from tests.replication.support import (
     monitoring,
     wait_for_warning,
 )
-from tests.support.postgres import Credentials, Scratch
+from tests.support.postgres import Credentials, ScratchDatabase
 
 
 async def test_query_on_a_blackholed_connection_fails_within_10_seconds(
-    migrated_database: Scratch,
+    migrated_database: ScratchDatabase,
 ) -> None:
     async with (
         Network(migrated_database.primary_uri).run() as network,
@@ -37,7 +37,7 @@ async def test_query_on_a_blackholed_connection_fails_within_10_seconds(
 
 @pytest.mark.parametrize("rewrites_pid", [False, True], ids=["direct", "rewritten-pid"])
 async def test_lock_wait_under_another_role_is_reported_but_not_interrupted(
-    migrated_database: Scratch,
+    migrated_database: ScratchDatabase,
     readonly_user: Credentials,
     monkeypatch: pytest.MonkeyPatch,
     rewrites_pid: bool,
@@ -47,7 +47,7 @@ async def test_lock_wait_under_another_role_is_reported_but_not_interrupted(
     await migrated_database.execute(
         f"GRANT pg_read_all_data TO {user}; ALTER ROLE {user} SET role = pg_read_all_data"
     )
-    uri, _ = migrated_database.uris_as(readonly_user)
+    uri, _ = migrated_database.uris_for(readonly_user)
     async with (
         Network(uri, rewrites_pid=rewrites_pid).run() as network,
         monitoring(Role.READ_REPLICA, network.uri) as (database, monitor),

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from proxy.cli.demo.processes import scratch_directory
-from tests.support.cluster import DATABASE, Cluster, cluster_of
-from tests.support.pairs import QuickPair
+from tests.support.cluster import DATABASE, Cluster, cluster_with_postgres
+from tests.support.pairs import TemplatePair
 from tests.support.quickwit import MISSING_BINARY_MESSAGE, QuickwitProcess, find_quickwit
 
 Reporter = Callable[[str], None]
@@ -60,10 +60,10 @@ async def quickwit(quickwit_binary: Path) -> AsyncIterator[QuickwitLauncher]:
 @pytest.fixture
 async def cluster() -> AsyncIterator[Cluster]:
     """A cluster without nodes. Its database is empty, so the metastore under test migrates it."""
-    async with QuickPair() as pair:
+    async with TemplatePair() as pair:
         await pair.create_database(DATABASE)
         await pair.wait_caught_up()
-        async with cluster_of(pair, scratch_directory()) as cluster:
+        async with cluster_with_postgres(pair, scratch_directory()) as cluster:
             yield cluster
 
 

@@ -112,7 +112,7 @@ async def restart_in_turn(nodes: Iterable[NodeProcess], workload: Workload) -> N
 @asynccontextmanager
 async def database_outage(cluster: Cluster) -> AsyncIterator[None]:
     """Stop all PostgreSQL servers, and run the block once the outage is a minute old."""
-    replica = cluster.of(Role.READ_REPLICA)[0]
+    replica = cluster.nodes_with_role(Role.READ_REPLICA)[0]
 
     async def cache_is_old() -> bool:
         return await read_metric(replica, "metastore_proxy_cache_lag_seconds") > OUTAGE_SECONDS

@@ -11,8 +11,8 @@ from proxy.cli.demo.processes import HOST, scratch_directory
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.quickwit.conftest import QuickwitLauncher, Reporter
 from tests.quickwit.workload import INDEX_ID, Workload, search_numbers
-from tests.support.certificates import Authority
-from tests.support.cluster import Cluster, cluster_of
+from tests.support.certificates import CertificateAuthority
+from tests.support.cluster import Cluster, cluster_with_postgres
 from tests.support.documents import compact, source_config, uid_message
 from tests.support.endpoints import read_metric
 from tests.support.plain import PlainClient
@@ -42,7 +42,7 @@ async def test_search_only_cluster_sees_redacted_sources(
     await cluster.start()
     indexer = await quickwit.start_indexer(cluster)
 
-    async with cluster_of(cluster.pair, scratch_directory()) as search_cluster:
+    async with cluster_with_postgres(cluster.pair, scratch_directory()) as search_cluster:
         search_cluster.add_replica(proxy={"search_only": True})
         await search_cluster.start()
         searcher = await quickwit.start(search_cluster, "searcher")
@@ -77,7 +77,7 @@ async def add_sources(address: str, index_uid: str) -> None:
 async def test_only_allowed_writers_can_write_with_mtls(
     cluster: Cluster, quickwit: QuickwitLauncher, report: Reporter, tmp_path: Path
 ) -> None:
-    authority = Authority(tmp_path)
+    authority = CertificateAuthority(tmp_path)
 
     def grpc_config(identity: str) -> dict[str, Any]:
         certificate = authority.issue(identity, HOST, "quickwit.test", identity)

@@ -28,7 +28,7 @@ from tests.replication.support import (
     wait_for_warning,
     wait_until_cleared,
 )
-from tests.support.postgres import Credentials, Scratch
+from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
@@ -37,7 +37,9 @@ HEARTBEAT_AGE = (
 )
 
 
-async def test_second_node_takes_over_after_two_intervals(migrated_database: Scratch) -> None:
+async def test_second_node_takes_over_after_two_intervals(
+    migrated_database: ScratchDatabase,
+) -> None:
     second_writer = HeartbeatWriter("node-2", "cluster", 7, "10.0.0.1:7280")
     database = database_at(migrated_database.primary_uri)
     with (
@@ -63,7 +65,9 @@ async def test_second_node_takes_over_after_two_intervals(migrated_database: Scr
         assert heartbeat.writer == second_writer
 
 
-async def test_concurrently_started_nodes_elect_one_writer(migrated_database: Scratch) -> None:
+async def test_concurrently_started_nodes_elect_one_writer(
+    migrated_database: ScratchDatabase,
+) -> None:
     database = database_at(migrated_database.primary_uri)
     writers = [HeartbeatWriter(f"node-{number}", "cluster", 1) for number in range(5)]
     publishers = [HeartbeatPublisher(database, writer, interval=60) for writer in writers]
@@ -74,8 +78,10 @@ async def test_concurrently_started_nodes_elect_one_writer(migrated_database: Sc
     assert peer_heartbeats.count(None) == 1
 
 
-async def test_heartbeat_does_not_wait_for_a_synchronous_standby(own_pair: PostgresPair) -> None:
-    server = own_pair.primary
+async def test_heartbeat_does_not_wait_for_a_synchronous_standby(
+    dedicated_pair: PostgresPair,
+) -> None:
+    server = dedicated_pair.primary
 
     async def is_recent() -> bool:
         age = await server.value(HEARTBEAT_AGE, HEARTBEAT_KEY)
@@ -91,9 +97,9 @@ async def test_heartbeat_does_not_wait_for_a_synchronous_standby(own_pair: Postg
 
 
 async def test_missing_write_privilege_is_a_warning_that_names_the_grant(
-    migrated_database: Scratch, readonly_user: Credentials
+    migrated_database: ScratchDatabase, readonly_user: Credentials
 ) -> None:
-    uri, _ = migrated_database.uris_as(readonly_user)
+    uri, _ = migrated_database.uris_for(readonly_user)
     async with monitoring(Role.METASTORE, uri, skip_migrations=True) as (_, monitor):
         detail = await wait_for_warning(monitor, ProblemCode.HEARTBEAT_FAILED)
         assert "run `GRANT SELECT, INSERT, UPDATE, DELETE ON TABLE kv TO" in detail

@@ -27,14 +27,16 @@ from tests.replication.support import (
     wait_until_usable,
     warnings_of,
 )
-from tests.support.postgres import Credentials, Scratch
+from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 MONITOR_SESSION = "application_name = 'metastore-proxy-monitor'"
 
 
-async def test_replica_node_can_start_before_the_schema_exists(fresh_database: Scratch) -> None:
+async def test_replica_node_can_start_before_the_schema_exists(
+    fresh_database: ScratchDatabase,
+) -> None:
     async def has_all_migrations() -> bool:
         return await fresh_database.value("SELECT count(*) FROM _sqlx_migrations") == 29
 
@@ -46,7 +48,7 @@ async def test_replica_node_can_start_before_the_schema_exists(fresh_database: S
             await until(has_all_migrations)
 
 
-async def test_failed_migration_stops_the_monitor(migrated_database: Scratch) -> None:
+async def test_failed_migration_stops_the_monitor(migrated_database: ScratchDatabase) -> None:
     await migrated_database.execute("UPDATE _sqlx_migrations SET success = false WHERE version = 3")
     with pytest.raises(errors.Internal, match="migration 3 is dirty"):
         async with monitoring(Role.METASTORE, migrated_database.primary_uri):
@@ -54,7 +56,7 @@ async def test_failed_migration_stops_the_monitor(migrated_database: Scratch) ->
 
 
 async def test_recreated_database_is_usable_once_migrated(
-    pg: PostgresPair, migrated_database: Scratch
+    pg: PostgresPair, migrated_database: ScratchDatabase
 ) -> None:
     uri = migrated_database.primary_uri
     async with monitoring(Role.METASTORE, uri, skip_migrations=True) as (database, monitor):
@@ -67,13 +69,13 @@ async def test_recreated_database_is_usable_once_migrated(
         assert await database.fetchval("SELECT count(*) FROM indexes") == 0
 
 
-async def test_single_failed_probe_is_tolerated(migrated_database: Scratch) -> None:
+async def test_single_failed_probe_is_tolerated(migrated_database: ScratchDatabase) -> None:
     async with monitoring(Role.METASTORE, migrated_database.primary_uri) as (_, monitor):
         await terminate_sessions(migrated_database, MONITOR_SESSION)
         await assert_stays_usable(monitor)
 
 
-async def test_high_latency_database_is_usable(migrated_database: Scratch) -> None:
+async def test_high_latency_database_is_usable(migrated_database: ScratchDatabase) -> None:
     """Each round trip takes 150 ms, and opening a connection takes many of them."""
     async with (
         Network(migrated_database.primary_uri, delay=0.075).run() as primary_network,
@@ -90,14 +92,14 @@ async def test_high_latency_database_is_usable(migrated_database: Scratch) -> No
 
 @pytest.mark.parametrize("change", ["PASSWORD 'another'", "CONNECTION LIMIT 1", "NOLOGIN"])
 async def test_open_connections_keep_serving_while_logins_are_rejected(
-    migrated_database: Scratch,
+    migrated_database: ScratchDatabase,
     readonly_user: Credentials,
     monkeypatch: pytest.MonkeyPatch,
     change: str,
 ) -> None:
     monkeypatch.setattr("proxy.replication.monitor.LOGIN_CHECK_INTERVAL_SECONDS", 0.3)
     monkeypatch.setattr("proxy.postgres.health.SCHEMA_CHECK_INTERVAL_SECONDS", 0.3)
-    uri, _ = migrated_database.uris_as(readonly_user)
+    uri, _ = migrated_database.uris_for(readonly_user)
     pool = PoolSettings(max_connections=3, max_lifetime=0.5)
     async with monitoring(Role.READ_REPLICA, uri, pool=pool) as (database, monitor):
         await migrated_database.execute(f'ALTER ROLE "{readonly_user.user}" {change}')
@@ -112,7 +114,7 @@ async def test_open_connections_keep_serving_while_logins_are_rejected(
 
 
 async def test_writes_resume_when_a_primary_stops_being_read_only(
-    migrated_database: Scratch,
+    migrated_database: ScratchDatabase,
 ) -> None:
     """Sessions keep the database settings that they started with, so they must be replaced."""
     server = migrated_database.pair.primary
@@ -127,15 +129,15 @@ async def test_writes_resume_when_a_primary_stops_being_read_only(
 
 
 async def test_missing_synchronous_standby_is_reported_without_traffic(
-    own_pair: PostgresPair,
+    dedicated_pair: PostgresPair,
 ) -> None:
     """Blocked writes time out, but an alert needs a condition that persists."""
     code = ProblemCode.SYNCHRONOUS_STANDBY_MISSING
-    async with monitoring(Role.METASTORE, own_pair.primary_uri()) as (_, monitor):
-        async with synchronous_standbys(own_pair.primary, "nobody"):
+    async with monitoring(Role.METASTORE, dedicated_pair.primary_uri()) as (_, monitor):
+        async with synchronous_standbys(dedicated_pair.primary, "nobody"):
             await wait_for_warning(monitor, code)
-        async with synchronous_standbys(own_pair.primary, "*"):
+        async with synchronous_standbys(dedicated_pair.primary, "*"):
             await assert_stays_usable(monitor, probes=2)
             await wait_until_cleared(monitor, code)
-            await own_pair.standby.stop()
+            await dedicated_pair.standby.stop()
             await wait_for_warning(monitor, code)

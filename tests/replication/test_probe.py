@@ -19,9 +19,9 @@ from tests.replication.support import (
     wait_for_warning,
     wait_until_cleared,
 )
-from tests.support.pairs import QuickPair
+from tests.support.pairs import TemplatePair
 from tests.support.postgres import (
-    Scratch,
+    ScratchDatabase,
     create_schema,
     select_only_user,
 )
@@ -30,7 +30,7 @@ from tests.support.waiting import until
 
 
 async def test_lag_grows_only_while_replay_is_paused(
-    pg: PostgresPair, migrated_database: Scratch
+    pg: PostgresPair, migrated_database: ScratchDatabase
 ) -> None:
     async with (
         monitoring(Role.METASTORE, migrated_database.primary_uri) as (_, primary),
@@ -49,21 +49,25 @@ async def test_lag_grows_only_while_replay_is_paused(
         await wait_for_lag(replica, lambda lag: lag < 1)
 
 
-async def test_standby_estimates_its_lag_without_a_heartbeat(migrated_database: Scratch) -> None:
+async def test_standby_estimates_its_lag_without_a_heartbeat(
+    migrated_database: ScratchDatabase,
+) -> None:
     async with monitoring(Role.READ_REPLICA, migrated_database.standby_uri) as (_, replica):
         await wait_for_lag(replica, lambda lag: lag < 1)
         assert replica.freshness.source is LagSource.STANDBY
 
 
-async def test_promoted_standby_falls_behind_its_former_primary(own_pair: PostgresPair) -> None:
+async def test_promoted_standby_falls_behind_its_former_primary(
+    dedicated_pair: PostgresPair,
+) -> None:
     async with (
-        monitoring(Role.METASTORE, own_pair.primary_uri()) as (_, primary),
-        monitoring(Role.READ_REPLICA, own_pair.standby_uri()) as (_, replica),
+        monitoring(Role.METASTORE, dedicated_pair.primary_uri()) as (_, primary),
+        monitoring(Role.READ_REPLICA, dedicated_pair.standby_uri()) as (_, replica),
     ):
         await until(lambda: replica.report.heartbeat_at)
         await wait_for_lag(replica, lambda lag: lag < 1)
         original = await primary.read_position()
-        await own_pair.promote()
+        await dedicated_pair.promote()
         await wait_for_warning(replica, ProblemCode.STANDBY_PROMOTED)
         await wait_for_lag(replica, lambda lag: lag > 1.5)
         promoted = await replica.read_position()
@@ -73,7 +77,7 @@ async def test_promoted_standby_falls_behind_its_former_primary(own_pair: Postgr
         assert replica.report.is_promoted
 
 
-async def test_lag_is_unknown_behind_a_load_balancer(migrated_database: Scratch) -> None:
+async def test_lag_is_unknown_behind_a_load_balancer(migrated_database: ScratchDatabase) -> None:
     async with (
         monitoring(Role.METASTORE, migrated_database.primary_uri),
         Network(migrated_database.standby_uri, migrated_database.primary_uri).run() as network,
@@ -93,7 +97,7 @@ async def test_lag_is_unknown_behind_a_load_balancer(migrated_database: Scratch)
 
 
 async def test_idle_connection_to_a_vanished_host_does_not_keep_lag_unknown(
-    migrated_database: Scratch,
+    migrated_database: ScratchDatabase,
 ) -> None:
     async with (
         monitoring(Role.METASTORE, migrated_database.primary_uri),
@@ -108,13 +112,13 @@ async def test_idle_connection_to_a_vanished_host_does_not_keep_lag_unknown(
 
 
 async def test_lag_of_a_logical_subscriber_is_unknown_once_it_stops() -> None:
-    pair = QuickPair()
+    pair = TemplatePair()
     pair.settings |= {"wal_level": "logical", "wal_retrieve_retry_interval": "50ms"}
     async with pair:
         publisher = pair.primary
         await create_schema(publisher.uri())
         await pair.create_database("subscriber", template="postgres")
-        subscriber = Scratch(pair, "subscriber")
+        subscriber = ScratchDatabase(pair, "subscriber")
         await publisher.execute("CREATE PUBLICATION metastore FOR ALL TABLES")
         await publisher.execute("SELECT pg_create_logical_replication_slot('copy', 'pgoutput')")
         await subscriber.execute(
@@ -124,7 +128,7 @@ async def test_lag_of_a_logical_subscriber_is_unknown_once_it_stops() -> None:
         async with (
             select_only_user(subscriber) as reader,
             monitoring(Role.METASTORE, publisher.uri()),
-            monitoring(Role.READ_REPLICA, subscriber.uris_as(reader)[0]) as (_, replica),
+            monitoring(Role.READ_REPLICA, subscriber.uris_for(reader)[0]) as (_, replica),
         ):
             await until(lambda: not replica.report.warnings, lambda: replica.report)
             await wait_for_lag(replica, lambda lag: lag < 1)
@@ -135,7 +139,7 @@ async def test_lag_of_a_logical_subscriber_is_unknown_once_it_stops() -> None:
 
 
 async def test_database_without_heartbeat_or_writers_is_served_with_a_warning(
-    migrated_database: Scratch, monkeypatch: pytest.MonkeyPatch
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("proxy.replication.lag.WRITER_GRACE_SECONDS", 0.0)
     uri = migrated_database.primary_uri

@@ -18,7 +18,7 @@ from tests.replication.support import (
     wait_until_usable,
     warnings_of,
 )
-from tests.support.postgres import Credentials, Scratch
+from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
@@ -26,7 +26,7 @@ WAL_FUNCTIONS = ("pg_last_wal_replay_lsn", "pg_current_wal_insert_lsn")
 
 
 @pytest.fixture
-async def restricted_database(migrated_database: Scratch) -> Scratch:
+async def restricted_database(migrated_database: ScratchDatabase) -> ScratchDatabase:
     """A database whose WAL position functions fail, as they do on Amazon Aurora."""
     for name in WAL_FUNCTIONS:
         await migrated_database.execute(
@@ -41,7 +41,9 @@ async def restricted_database(migrated_database: Scratch) -> Scratch:
     return migrated_database
 
 
-async def test_standby_reaches_the_position_of_an_idle_primary(migrated_database: Scratch) -> None:
+async def test_standby_reaches_the_position_of_an_idle_primary(
+    migrated_database: ScratchDatabase,
+) -> None:
     primary_uri = migrated_database.primary_uri
     async with (
         monitoring(Role.METASTORE, primary_uri, heartbeat_interval=None) as (_, primary),
@@ -56,15 +58,15 @@ async def test_standby_reaches_the_position_of_an_idle_primary(migrated_database
         assert not await replica.wait_for_position(2**60, 0.05)
 
 
-async def test_concurrent_reads_are_coalesced(migrated_database: Scratch) -> None:
+async def test_concurrent_reads_are_coalesced(migrated_database: ScratchDatabase) -> None:
     async with monitoring(Role.METASTORE, migrated_database.primary_uri) as (_, monitor):
         positions = await asyncio.gather(*(monitor.read_position() for _ in range(200)))
         assert len({position.clock for position in positions}) <= 3
 
 
-async def test_frozen_database_fails_all_readers_promptly(own_pair: PostgresPair) -> None:
-    async with monitoring(Role.METASTORE, own_pair.primary_uri()) as (_, monitor):
-        own_pair.primary.pause()
+async def test_frozen_database_fails_all_readers_promptly(dedicated_pair: PostgresPair) -> None:
+    async with monitoring(Role.METASTORE, dedicated_pair.primary_uri()) as (_, monitor):
+        dedicated_pair.primary.pause()
         try:
             started = time.monotonic()
             reads = [monitor.read_position() for _ in range(20)]
@@ -74,19 +76,19 @@ async def test_frozen_database_fails_all_readers_promptly(own_pair: PostgresPair
             await wait_for_problem(monitor, ProblemCode.DATABASE_UNREACHABLE)
             assert monitor.lag is None
         finally:
-            own_pair.primary.resume()
+            dedicated_pair.primary.resume()
         await wait_until_usable(monitor)
 
 
 async def test_position_is_available_without_the_control_file(
-    migrated_database: Scratch, readonly_user: Credentials
+    migrated_database: ScratchDatabase, readonly_user: Credentials
 ) -> None:
     await migrated_database.execute(
         "REVOKE EXECUTE ON FUNCTION pg_control_system, pg_control_checkpoint, pg_control_recovery"
         " FROM PUBLIC"
     )
     await migrated_database.pair.wait_caught_up()
-    _, uri = migrated_database.uris_as(readonly_user)
+    _, uri = migrated_database.uris_for(readonly_user)
     async with (
         monitoring(Role.METASTORE, migrated_database.primary_uri),
         monitoring(Role.READ_REPLICA, uri) as (_, monitor),
@@ -102,7 +104,7 @@ async def test_position_is_available_without_the_control_file(
 
 
 async def test_heartbeat_measures_lag_without_wal_positions(
-    restricted_database: Scratch, caplog: pytest.LogCaptureFixture
+    restricted_database: ScratchDatabase, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with (
         monitoring(Role.METASTORE, restricted_database.primary_uri) as (_, primary),
@@ -122,7 +124,7 @@ async def test_heartbeat_measures_lag_without_wal_positions(
 
 
 async def test_restricted_functions_are_retried(
-    restricted_database: Scratch, monkeypatch: pytest.MonkeyPatch
+    restricted_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("proxy.replication.reader.FULL_QUERY_INTERVAL_SECONDS", 0.1)
     async with monitoring(Role.READ_REPLICA, restricted_database.standby_uri) as (_, monitor):

@@ -15,7 +15,7 @@ from proxy.rpcs import RPCS
 from tests.support.cluster import create_request
 from tests.support.documents import compact, split_metadata, split_query, uid_text
 from tests.support.plain import PlainClient
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
 SplitStream = grpc.aio.UnaryStreamCall[bytes, bytes]
@@ -59,7 +59,7 @@ class SplitListing:
 
 
 async def create_splits(
-    address: str, database: Scratch, index_id: str, count: int, extra_tags: int = 0
+    address: str, database: ScratchDatabase, index_id: str, count: int, extra_tags: int = 0
 ) -> str:
     """Create an index and return its UID. Split `n` covers second `n` and is tagged `tenant:n`."""
     async with PlainClient(address) as client:

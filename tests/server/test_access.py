@@ -23,10 +23,10 @@ from proxy.roles import Role
 from proxy.rpcs import RPCS
 from proxy.telemetry.calls import Metadata
 from proxy.tls import TlsFiles
-from tests.support.certificates import Issued, tls_settings
+from tests.support.certificates import CertificateFiles, tls_settings
 from tests.support.documents import compact, index_config, uid_text
 from tests.support.local import address, local_config, running
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 from tests.support.requests import fill
 from tests.support.waiting import until
 
@@ -67,7 +67,7 @@ class NodeConnection:
 class SecureCluster:
     """Starts nodes and connects clients with certificates from one CA."""
 
-    def __init__(self, database: Scratch, directory: Path) -> None:
+    def __init__(self, database: ScratchDatabase, directory: Path) -> None:
         self.database = database
         self._directory = directory
         self._ca = trustme.CA()
@@ -102,7 +102,7 @@ class SecureCluster:
         ) as channel:
             yield NodeConnection(channel)
 
-    def _issue(self, file_name: str, sans: list[x509.GeneralName]) -> Issued:
+    def _issue(self, file_name: str, sans: list[x509.GeneralName]) -> CertificateFiles:
         """Issue a certificate. Its common name is always the writer's, and must be ignored."""
         # trustme cannot issue URI SANs, so its certificate serves only as a template.
         leaf = self._ca.issue_cert("template", common_name=WRITER)
@@ -120,7 +120,9 @@ class SecureCluster:
             builder = builder.add_extension(x509.SubjectAlternativeName(sans), critical=False)
         ca_key = serialization.load_pem_private_key(self._ca.private_key_pem.bytes(), None)
         certificate = builder.sign(ca_key, hashes.SHA256())
-        issued = Issued(self._directory / f"{file_name}.crt", self._directory / f"{file_name}.key")
+        issued = CertificateFiles(
+            self._directory / f"{file_name}.crt", self._directory / f"{file_name}.key"
+        )
         issued.cert.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
         leaf.private_key_pem.write_to_path(issued.key)
         return issued
@@ -128,7 +130,7 @@ class SecureCluster:
 
 @pytest.fixture
 def cluster(
-    migrated_database: Scratch, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    migrated_database: ScratchDatabase, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> SecureCluster:
     caplog.set_level(logging.INFO, logger="proxy.audit")
     return SecureCluster(migrated_database, tmp_path)
@@ -153,7 +155,7 @@ def audit_lines(caplog: pytest.LogCaptureFixture) -> list[Any]:
     return [record for record in caplog.records if record.name == "proxy.audit"]
 
 
-async def dump_tables(database: Scratch) -> dict[str, object]:
+async def dump_tables(database: ScratchDatabase) -> dict[str, object]:
     tables = await database.value(
         "SELECT array_agg(tablename) FROM pg_tables WHERE schemaname = 'public'"
     )
@@ -245,7 +247,9 @@ async def test_only_an_exact_dns_or_uri_san_matches(cluster: SecureCluster, prim
             await impostor.assert_denied("GetClusterIdentity")
 
 
-async def test_empty_list_makes_a_router_read_only_without_tls(migrated_database: Scratch) -> None:
+async def test_empty_list_makes_a_router_read_only_without_tls(
+    migrated_database: ScratchDatabase,
+) -> None:
     async with running(local_config("primary", Role.METASTORE, migrated_database)) as primary:
         config = local_config("router", Role.ROUTER, None, primary, allowed_writers=())
         async with running(config) as router, grpc.aio.insecure_channel(address(router)) as channel:

@@ -15,9 +15,9 @@ from proxy.config import parse_postgres_uri
 from proxy.roles import Role
 from proxy.routing import consistency
 from tests.server.support import create_splits, search, wait_until_cached
-from tests.support.cluster import DATABASE, own_cluster
+from tests.support.cluster import DATABASE, dedicated_cluster
 from tests.support.local import address, local_config, running
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
 SPLITS = 10
@@ -25,7 +25,9 @@ MAX_LAG_SECONDS = 2.0
 
 
 @pytest.mark.timing
-async def test_cache_serves_searches_while_splits_is_locked(migrated_database: Scratch) -> None:
+async def test_cache_serves_searches_while_splits_is_locked(
+    migrated_database: ScratchDatabase,
+) -> None:
     database = migrated_database
     primary_config = local_config("primary", Role.METASTORE, database, heartbeat_interval=0.2)
     options = {"max_lag": MAX_LAG_SECONDS, "discovery": "gossip"}
@@ -59,14 +61,14 @@ async def test_cache_serves_searches_while_splits_is_locked(migrated_database: S
 
 
 async def test_newest_stale_cache_serves_all_searches() -> None:
-    async with own_cluster(standbys=2) as cluster:
+    async with dedicated_cluster(standbys=2) as cluster:
         primary = cluster.add_metastore()
         older = cluster.add_replica(proxy={"max_lag": "2s"})
         newer = cluster.add_replica(proxy={"max_lag": "2s"})
         await cluster.start()
         await cluster.wait_recovered()
         await cluster.pair.pause_replay()
-        database = Scratch(cluster.pair, DATABASE)
+        database = ScratchDatabase(cluster.pair, DATABASE)
         index_uid = await create_splits(primary.address, database, "logs", SPLITS)
 
         async def is_stale() -> bool:
@@ -83,7 +85,7 @@ async def test_newest_stale_cache_serves_all_searches() -> None:
 
 
 async def test_cached_reads_continue_while_dns_hangs(
-    migrated_database: Scratch, monkeypatch: pytest.MonkeyPatch
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     database = migrated_database
     # Enough data for the read to need the cache's own threads.

@@ -24,11 +24,11 @@ from tests.server.support import (
     unbuffered_channel,
     wait_until_cached,
 )
-from tests.support.cluster import cluster_of, scaled
+from tests.support.cluster import cluster_with_postgres, scaled
 from tests.support.documents import tag
 from tests.support.endpoints import read_metric
 from tests.support.plain import PlainClient
-from tests.support.postgres import Scratch, scratch_database
+from tests.support.postgres import ScratchDatabase, scratch_database
 from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.waiting import until
 
@@ -44,7 +44,7 @@ TAGS_PER_LARGE_SPLIT = 300
 class Deployment:
     """One node for each way of serving a list, and the UIDs of two indexes."""
 
-    database: Scratch
+    database: ScratchDatabase
     nodes: dict[str, NodeProcess]
     small_index: str
     large_index: str
@@ -54,7 +54,7 @@ class Deployment:
 async def deployment(pg: PostgresPair, migrated_template: str) -> AsyncIterator[Deployment]:
     async with (
         scratch_database(pg, template=migrated_template) as database,
-        cluster_of(pg, scratch_directory()) as cluster,
+        cluster_with_postgres(pg, scratch_directory()) as cluster,
     ):
         primary = cluster.add("primary", Role.METASTORE, database.primary_uri)
         await cluster.start()

@@ -12,13 +12,13 @@ from proxy.roles import Role
 from proxy.rpcs import RPCS
 from tests.server.support import create_splits, start_search, unbuffered_channel
 from tests.support.local import address, local_config, running
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("messages_read", [0, 1])
 async def test_stalled_stream_is_closed_with_a_status(
-    migrated_database: Scratch, caplog: pytest.LogCaptureFixture, messages_read: int
+    migrated_database: ScratchDatabase, caplog: pytest.LogCaptureFixture, messages_read: int
 ) -> None:
     config = local_config("node", Role.METASTORE, migrated_database, stalled_stream_timeout=0.5)
     async with running(config) as node, unbuffered_channel(address(node)) as channel:
@@ -38,7 +38,7 @@ async def test_stalled_stream_is_closed_with_a_status(
 
 
 async def test_timeout_counts_as_failure_but_cancellation_does_not(
-    migrated_database: Scratch,
+    migrated_database: ScratchDatabase,
 ) -> None:
     config = local_config("node", Role.METASTORE, migrated_database)
     request = pb.IndexMetadataRequest(index_id="hdfs-logs").SerializeToString()

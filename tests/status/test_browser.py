@@ -13,11 +13,11 @@ from tests.status.support import ScriptedNode, backend, member
 from tests.support.browser import render_page
 from tests.support.local import address, fill, local_config, running
 from tests.support.plain import PlainClient
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
 
-async def test_healthy_replica_node(fresh_database: Scratch) -> None:
+async def test_healthy_replica_node(fresh_database: ScratchDatabase) -> None:
     config = local_config("primary-1", Role.METASTORE, fresh_database, heartbeat_interval=0.2)
     async with running(config) as primary:
         await fill(primary, "web-logs", splits=4)

@@ -18,7 +18,7 @@ from proxy.problems import Problem, ProblemCode
 from proxy.roles import Role
 from proxy.tls import TlsFiles
 from tests.status.support import UNREACHABLE, ScriptedNode, backend
-from tests.support.certificates import Authority, tls_settings
+from tests.support.certificates import CertificateAuthority, tls_settings
 
 
 class HttpResult(NamedTuple):
@@ -101,7 +101,9 @@ async def test_status_formats() -> None:
 
 
 async def test_certificate_rotation(tmp_path: Path) -> None:
-    tls = TlsFiles(tls_settings(Authority(tmp_path).issue("node"), tmp_path / "ca.pem"), "rest.tls")
+    tls = TlsFiles(
+        tls_settings(CertificateAuthority(tmp_path).issue("node"), tmp_path / "ca.pem"), "rest.tls"
+    )
     tls.load()
 
     def client_context(*, with_certificate: bool = True) -> ssl.SSLContext:
@@ -120,7 +122,7 @@ async def test_certificate_rotation(tmp_path: Path) -> None:
         old_context = client_context()
         assert await is_accepted(old_context)
         assert not await is_accepted(client_context(with_certificate=False))
-        Authority(tmp_path).issue("node")
+        CertificateAuthority(tmp_path).issue("node")
         assert await tls.reload()
         assert await is_accepted(client_context())
         assert not await is_accepted(old_context)

@@ -19,7 +19,7 @@ from proxy.status.listener import MAX_CONNECTIONS, MAX_REQUEST_BYTES
 from proxy.tls import TlsFiles
 from tests.status.support import ScriptedNode
 from tests.status.test_http import get
-from tests.support.certificates import Authority, tls_settings
+from tests.support.certificates import CertificateAuthority, tls_settings
 from tests.support.waiting import until
 
 UNFINISHED_REQUEST = b"GET /health/livez HTTP/1.1\r\nHost: node\r\n"
@@ -51,7 +51,7 @@ def clients() -> Iterator[RawClients]:
 def tls(request: pytest.FixtureRequest, tmp_path: Path) -> TlsFiles | None:
     if request.param == "plaintext":
         return None
-    authority = Authority(tmp_path)
+    authority = CertificateAuthority(tmp_path)
     files = TlsFiles(tls_settings(authority.issue("node"), authority.ca), "rest.tls")
     files.load()
     return files

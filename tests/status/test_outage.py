@@ -24,7 +24,7 @@ from proxy.status import diagnostics
 from tests.status.support import find_node
 from tests.status.test_http import get
 from tests.support.browser import render_page
-from tests.support.cluster import DATABASE, own_cluster
+from tests.support.cluster import DATABASE, dedicated_cluster
 from tests.support.local import address, fill, local_config, running
 from tests.support.plain import PlainClient
 from tests.support.processes import PostgresPair
@@ -90,7 +90,7 @@ def has_cached_index(node: Node) -> bool:
 @pytest.fixture(scope="module")
 async def outage() -> AsyncIterator[InProcessCluster]:
     """A cluster whose databases have been stopped for long enough that the caches are stale."""
-    async with own_cluster() as servers, AsyncExitStack() as stack:
+    async with dedicated_cluster() as servers, AsyncExitStack() as stack:
         cluster = InProcessCluster(servers.pair)
         for name, role in ROLES.items():
             node = running(cluster.config(name, role), is_ready=not cluster.nodes)

@@ -12,14 +12,14 @@ from proxy.config import TlsSettings
 
 
 @dataclass(frozen=True)
-class Issued:
+class CertificateFiles:
     """The paths of a certificate and its private key."""
 
     cert: Path
     key: Path
 
 
-class Authority:
+class CertificateAuthority:
     """A throwaway CA.
 
     Attributes:
@@ -32,7 +32,9 @@ class Authority:
         self.ca = directory / f"{name}.pem"
         self._authority.cert_pem.write_to_path(str(self.ca))
 
-    def issue(self, name: str, *identities: str, not_after: datetime | None = None) -> Issued:
+    def issue(
+        self, name: str, *identities: str, not_after: datetime | None = None
+    ) -> CertificateFiles:
         """Issue a certificate, replacing any earlier one of the same name.
 
         Args:
@@ -45,7 +47,7 @@ class Authority:
             not_before=datetime(2019, 1, 1, tzinfo=UTC),
             not_after=not_after,
         )
-        issued = Issued(self._directory / f"{name}.crt", self._directory / f"{name}.key")
+        issued = CertificateFiles(self._directory / f"{name}.crt", self._directory / f"{name}.key")
         replace_file(issued.cert, b"".join(blob.bytes() for blob in certificate.cert_chain_pems))
         replace_file(issued.key, certificate.private_key_pem.bytes())
         return issued
@@ -59,7 +61,7 @@ def replace_file(path: Path, content: bytes) -> None:
 
 
 def tls_settings(
-    certificate: Issued, ca: Path, *, mutual: bool = True, name: str | None = None
+    certificate: CertificateFiles, ca: Path, *, mutual: bool = True, name: str | None = None
 ) -> TlsSettings:
     """Build the `grpc.tls` or `rest.tls` section of a node's configuration."""
     return TlsSettings(str(certificate.cert), str(certificate.key), str(ca), name, mutual)

@@ -22,8 +22,8 @@ from proxy.roles import Role
 from proxy.routing.backends import BackendStatus
 from proxy.routing.consistency import LAG, SERVED_BY
 from tests.support.documents import compact, index_config
-from tests.support.pairs import QuickPair
-from tests.support.plain import PlainClient, wait_copied
+from tests.support.pairs import TemplatePair
+from tests.support.plain import PlainClient, wait_for_cache_sync
 from tests.support.postgres import create_schema
 from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.waiting import until
@@ -95,24 +95,24 @@ class Cluster:
 
     def add_metastore(self, **options: Any) -> NodeProcess:
         """Add a primary node."""
-        number = len(self.of(Role.METASTORE)) + 1
+        number = len(self.nodes_with_role(Role.METASTORE)) + 1
         uri = self.pair.primary_uri(DATABASE)
         return self.add(f"metastore-{number}", Role.METASTORE, uri, **options)
 
     def add_replica(self, **options: Any) -> NodeProcess:
         """Add a replica node. Standbys are assigned round-robin."""
-        number = len(self.of(Role.READ_REPLICA))
+        number = len(self.nodes_with_role(Role.READ_REPLICA))
         standby = self.pair.standbys[number % len(self.pair.standbys)]
         uri = standby.uri(DATABASE)
         return self.add(f"replica-{number + 1}", Role.READ_REPLICA, uri, **options)
 
     def add_router(self, proxy: Any = None, **options: Any) -> NodeProcess:
         """Add a router, which uses gossip discovery by default."""
-        number = len(self.of(Role.ROUTER)) + 1
+        number = len(self.nodes_with_role(Role.ROUTER)) + 1
         proxy = {"discovery": "gossip", **(proxy or {})}
         return self.add(f"router-{number}", Role.ROUTER, proxy=proxy, **options)
 
-    def of(self, role: Role) -> list[NodeProcess]:
+    def nodes_with_role(self, role: Role) -> list[NodeProcess]:
         """Return the nodes with the given role, in the order they were added."""
         return [node for node in self.nodes if node.role is role]
 
@@ -126,8 +126,8 @@ class Cluster:
     def client(self, **options: Any) -> MetastoreClient:
         """Create a client with all primary and replica nodes as static backends."""
         return MetastoreClient(
-            primaries=[node.address for node in self.of(Role.METASTORE)],
-            replicas=[node.address for node in self.of(Role.READ_REPLICA)],
+            primaries=[node.address for node in self.nodes_with_role(Role.METASTORE)],
+            replicas=[node.address for node in self.nodes_with_role(Role.READ_REPLICA)],
             **{"allow_writes": True, **options},
         )
 
@@ -142,14 +142,14 @@ class Cluster:
 
     async def create_index(self, client: MetastoreClient, index_id: str = "web-logs") -> None:
         """Create an index and wait until it is visible on the replica nodes."""
-        await client.rpc.create_index(create_request(index_id), timeout=30)
+        await client.rpc.create_index(create_index_request(index_id), timeout=30)
         await self.wait_caught_up()
 
     async def wait_caught_up(self) -> None:
         """Wait until all committed writes have reached the standbys and the caches."""
         await self.pair.wait_caught_up()
-        for node in self.of(Role.READ_REPLICA):
-            await wait_copied(node.address)
+        for node in self.nodes_with_role(Role.READ_REPLICA):
+            await wait_for_cache_sync(node.address)
 
     async def wait_recovered(self) -> None:
         """Wait until every primary and replica node serves fresh data without forwarding."""
@@ -157,21 +157,24 @@ class Cluster:
 
         async def serves_locally(node: NodeProcess) -> bool:
             async with PlainClient(node.address) as client:
-                _, facts = await client.call("ListIndexesMetadata", request)
-            return facts[SERVED_BY] == node.node_id and float(facts.get(LAG, "inf")) < 2
+                _, trailers = await client.call("ListIndexesMetadata", request)
+            return trailers[SERVED_BY] == node.node_id and float(trailers.get(LAG, "inf")) < 2
 
-        for node in (*self.of(Role.METASTORE), *self.of(Role.READ_REPLICA)):
+        for node in (
+            *self.nodes_with_role(Role.METASTORE),
+            *self.nodes_with_role(Role.READ_REPLICA),
+        ):
             await node.wait_ready()
             await until(partial(serves_locally, node))
 
 
-def create_request(index_id: str) -> pb.CreateIndexRequest:
+def create_index_request(index_id: str) -> pb.CreateIndexRequest:
     """Build a `CreateIndex` request with the default test configuration."""
     return pb.CreateIndexRequest(index_config_json=compact(index_config(index_id)))
 
 
 @asynccontextmanager
-async def cluster_of(
+async def cluster_with_postgres(
     pair: PostgresPair, directory: Path, **sections: Any
 ) -> AsyncIterator[Cluster]:
     """Yield an empty cluster on existing PostgreSQL servers, and kill its nodes on exit."""
@@ -187,13 +190,13 @@ async def cluster_of(
 
 
 @asynccontextmanager
-async def own_cluster(*, standbys: int = 1, **sections: Any) -> AsyncIterator[Cluster]:
+async def dedicated_cluster(*, standbys: int = 1, **sections: Any) -> AsyncIterator[Cluster]:
     """Yield an empty cluster on new PostgreSQL servers that already have the schema."""
-    async with QuickPair() as pair:
+    async with TemplatePair() as pair:
         for _ in range(standbys - 1):
             await pair.add_standby()
         await pair.create_database(DATABASE)
         await create_schema(pair.primary_uri(DATABASE))
         await pair.wait_caught_up()
-        async with cluster_of(pair, scratch_directory(), **sections) as cluster:
+        async with cluster_with_postgres(pair, scratch_directory(), **sections) as cluster:
             yield cluster

@@ -21,7 +21,7 @@ from tests.support.waiting import until
 THINK_TIME_SECONDS: Final = 0.0 if SCALE >= 1 else 0.03
 
 
-class Load:
+class LoadGenerator:
     """Sends requests from several concurrent callers.
 
     Args:
@@ -48,7 +48,7 @@ class Load:
         self._is_stopping = False
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[Load]:
+    async def running(self) -> AsyncIterator[LoadGenerator]:
         """Generate load during the block, and wait for in-flight calls on exit."""
         self._started = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
@@ -78,14 +78,14 @@ class Load:
     def _record_failure(self, started: float, message: str) -> None:
         self.failures.append(f"{started - self._started:.1f} s: {message}")
 
-    async def reach(self, count: int) -> None:
+    async def wait_for_calls(self, count: int) -> None:
         """Wait until a total of `count` calls have completed."""
         await until(lambda: self.calls >= count, lambda: self, timeout=60 + count / 50)
 
-    async def go_on(self, count: int = 100) -> Counter[tuple[str, str]]:
+    async def wait_for_more_calls(self, count: int = 100) -> Counter[tuple[str, str]]:
         """Wait for `count` more calls, and return their counts by node ID and route."""
         before = self.served.copy()
-        await self.reach(self.calls + count)
+        await self.wait_for_calls(self.calls + count)
         return self.served - before
 
     def routes(self) -> Counter[str]:

@@ -19,12 +19,12 @@ from tests.support.documents import (
     source_config,
     split_metadata,
 )
-from tests.support.postgres import Scratch
+from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
 
 def local_config(
-    node_id: str, role: Role, database: Scratch | None = None, *seeds: Node, **proxy: Any
+    node_id: str, role: Role, database: ScratchDatabase | None = None, *seeds: Node, **proxy: Any
 ) -> NodeConfig:
     """Return the configuration of a node that joins the cluster of `seeds`."""
     primary = None if database is None else parse_postgres_uri(database.primary_uri)
@@ -64,7 +64,9 @@ def address(node: Node) -> str:
     return f"127.0.0.1:{node.grpc.port}"
 
 
-async def fill(node: Node | str, index_id: str = "hdfs-logs", splits: int = 3) -> None:
+async def create_sample_index(
+    node: Node | str, index_id: str = "hdfs-logs", splits: int = 3
+) -> None:
     """Create an index with a source, published and staged splits, a delete task and a template."""
     target = node if isinstance(node, str) else address(node)
     async with MetastoreClient(target, allow_writes=True) as metastore:

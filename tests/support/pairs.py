@@ -70,7 +70,7 @@ class ConfiguredPair(PostgresPair):
         )
 
 
-class QuickPair(ConfiguredPair):
+class TemplatePair(ConfiguredPair):
     """A pair that starts quickly by copying a template instead of running initdb.
 
     All such pairs have the same system identifier. A test that needs two distinct PostgreSQL

@@ -62,15 +62,15 @@ class PlainClient:
         return response
 
 
-async def wait_copied(address: str) -> None:
+async def wait_for_cache_sync(address: str) -> None:
     """Wait until a node's cache includes all earlier commits, unless it is not serving reads."""
     started = time.monotonic()
     request = pb.ListIndexesMetadataRequest(index_id_patterns=["none"])
 
     async def is_caught_up() -> bool:
         elapsed = time.monotonic() - started
-        _, facts = await client.call("ListIndexesMetadata", request)
-        return "x-metastore-cache" not in facts or float(facts["x-metastore-lag"]) < elapsed
+        _, trailers = await client.call("ListIndexesMetadata", request)
+        return "x-metastore-cache" not in trailers or float(trailers["x-metastore-lag"]) < elapsed
 
     async with PlainClient(address) as client:
         await until(is_caught_up)

@@ -17,7 +17,7 @@ from proxy.postgres.schema import SYNC_INDEXES
 from tests.support.processes import PostgresPair, quoted
 
 # The configuration and scripts that we ship for setting up replication.
-SETUP = Path(__file__).resolve().parents[2] / "config" / "postgres"
+POSTGRES_CONFIG_DIRECTORY = Path(__file__).resolve().parents[2] / "config" / "postgres"
 MIGRATIONS = Path(__file__).resolve().parents[2] / "proxy" / "postgres" / "sql" / "migrations"
 _name_suffixes = itertools.count(1)
 
@@ -31,7 +31,7 @@ class Credentials:
 
 
 @dataclass(frozen=True)
-class Scratch:
+class ScratchDatabase:
     """A temporary database that is replicated from the primary to the standby."""
 
     pair: PostgresPair
@@ -47,7 +47,7 @@ class Scratch:
         """The superuser's URI for the standby."""
         return self.pair.standby_uri(self.name)
 
-    def uris_as(self, login: Credentials) -> tuple[str, str]:
+    def uris_for(self, login: Credentials) -> tuple[str, str]:
         """Return the given user's URIs for the primary and the standby."""
         return (
             self.pair.primary_uri(self.name, user=login.user, password=login.password),
@@ -66,13 +66,13 @@ class Scratch:
 @asynccontextmanager
 async def scratch_database(
     pair: PostgresPair, *, template: str | None = None
-) -> AsyncIterator[Scratch]:
+) -> AsyncIterator[ScratchDatabase]:
     """Yield a uniquely named database once it has reached the standby, and drop it on exit."""
     name = f"test_{os.getpid()}_{next(_name_suffixes)}"
     await pair.create_database(name, template=template)
     try:
         await pair.wait_caught_up()
-        yield Scratch(pair, name)
+        yield ScratchDatabase(pair, name)
     finally:
         await pair.drop_database(name)
 
@@ -102,7 +102,7 @@ async def create_schema(uri: str) -> None:
 
 
 @asynccontextmanager
-async def select_only_user(scratch: Scratch) -> AsyncIterator[Credentials]:
+async def select_only_user(scratch: ScratchDatabase) -> AsyncIterator[Credentials]:
     """Yield a temporary user that can only connect and read tables."""
     login = Credentials(f"reader_{os.getpid()}_{next(_name_suffixes)}", secrets.token_urlsafe(12))
     role = quoted(login.user)

@@ -19,7 +19,7 @@ from proxy.cli.demo.postgres import SUPERUSER
 from proxy.cli.demo.processes import HOST, ProcessError
 
 
-def quoted(name: str) -> str:
+def quote_identifier(name: str) -> str:
     """Quote a name as an SQL identifier."""
     return '"' + name.replace('"', '""') + '"'
 
@@ -136,14 +136,14 @@ class PostgresPair(postgres.PostgresPair):
 
     async def create_database(self, name: str, *, template: str | None = None) -> None:
         """Create a database on the primary. Await `wait_caught_up` before using a standby."""
-        source = quoted(template or "template1")
+        source = quote_identifier(template or "template1")
         await self.primary.execute(
-            f"CREATE DATABASE {quoted(name)} TEMPLATE {source} STRATEGY FILE_COPY"
+            f"CREATE DATABASE {quote_identifier(name)} TEMPLATE {source} STRATEGY FILE_COPY"
         )
 
     async def drop_database(self, name: str) -> None:
         """Drop a database if it exists, terminating its sessions on all servers."""
-        await self.primary.execute(f"DROP DATABASE IF EXISTS {quoted(name)} WITH (FORCE)")
+        await self.primary.execute(f"DROP DATABASE IF EXISTS {quote_identifier(name)} WITH (FORCE)")
 
     async def wait_caught_up(self, timeout: float = 30.0) -> None:
         """Wait until every standby has replayed up to the primary's current WAL position."""

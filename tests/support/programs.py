@@ -13,12 +13,12 @@ import pytest
 from proxy.cli.demo.postgres import IS_ROOT, is_world_accessible
 
 # `make test` installs the tools here from conda-forge.
-INSTALLED: Final = Path(sys.prefix) / "programs" / "bin"
+TOOLS_DIRECTORY: Final = Path(sys.prefix) / "programs" / "bin"
 
 
 def find_program(name: str) -> Path:
     """Find a program in the virtual environment or on PATH, or skip the test."""
-    path = shutil.which(name, path=f"{INSTALLED}:{os.environ['PATH']}")
+    path = shutil.which(name, path=f"{TOOLS_DIRECTORY}:{os.environ['PATH']}")
     if path is None:
         pytest.skip(f"{name} is not installed; see docs/develop.md")
     return Path(path)
