@@ -18,7 +18,7 @@ from tests.bench.caller import Caller
 from tests.bench.environment import LOAD_TIMEOUT_SECONDS, Deployment, Environment, wait_until_fresh
 from tests.bench.measurement import disk_mib, peak_memory_mib
 from tests.bench.report import Report, console
-from tests.support.cluster import create_request
+from tests.support.cluster import create_index_request
 from tests.support.endpoints import read_metric
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
@@ -67,7 +67,9 @@ class Writer:
 
     async def _create_index(self) -> None:
         index_id = f"new-{next(self._numbers)}"
-        await self._primary.unary(corpus.Request.encode("CreateIndex", create_request(index_id)))
+        await self._primary.unary(
+            corpus.Request.encode("CreateIndex", create_index_request(index_id))
+        )
         await self._record_delay(corpus.index_metadata(index_id), index_id, self.index_delays)
 
     async def _record_delay(self, request: corpus.Request, text: str, delays: list[float]) -> None:

@@ -20,7 +20,7 @@ from proxy.roles import Role
 from tests.bench import corpus
 from tests.bench.caller import Caller
 from tests.bench.measurement import cpu_seconds, reaped_cpu_seconds
-from tests.support.cluster import Cluster, cluster_with_postgres, create_request
+from tests.support.cluster import Cluster, cluster_with_postgres, create_index_request
 from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.quickwit import QuickwitProcess
 from tests.support.waiting import until
@@ -152,7 +152,7 @@ class Environment:
         await self._pair.create_database(deployment.database)
         node = await deployment.start_node(Role.METASTORE)
         async with Caller(node.address) as caller:
-            message = create_request(corpus.TEMPLATE_INDEX_ID)
+            message = create_index_request(corpus.TEMPLATE_INDEX_ID)
             await caller.unary(corpus.Request.encode("CreateIndex", message))
         async with deployment.postgres.connection(deployment.database) as connection:
             is_valid = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass($1)"

@@ -25,7 +25,7 @@ from tests.cli.conftest import Run
 from tests.support.certificates import CertificateAuthority, tls_settings
 from tests.support.cluster import scaled
 from tests.support.documents import compact, split_metadata
-from tests.support.local import address, fill, local_config, running
+from tests.support.local import address, create_sample_index, local_config, running
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
@@ -43,7 +43,7 @@ async def running_with_cache(config: NodeConfig) -> AsyncIterator[Node]:
 async def primary(migrated_database: ScratchDatabase) -> AsyncIterator[Node]:
     """A primary node with one index and four published splits."""
     async with running(local_config("metastore-1", Role.METASTORE, migrated_database)) as node:
-        await fill(node, splits=5)
+        await create_sample_index(node, splits=5)
         await migrated_database.pair.wait_caught_up()
         yield node
 

@@ -22,7 +22,7 @@ from proxy.cli.demo.processes import free_port
 from proxy.node.lifecycle import Node
 from proxy.roles import Role
 from tests.cli.conftest import CommandResult, Run
-from tests.support.local import address, fill, local_config, running
+from tests.support.local import address, create_sample_index, local_config, running
 from tests.support.plain import wait_for_cache_sync
 from tests.support.postgres import ScratchDatabase
 from tests.support.processes import PostgresPair
@@ -91,7 +91,7 @@ async def test_call_examples(
 ) -> None:
     for is_populated in (False, True):
         if is_populated:
-            await fill(replica)
+            await create_sample_index(replica)
             await pg.wait_caught_up()
             await wait_for_cache_sync(address(replica))
         for line in examples("call"):

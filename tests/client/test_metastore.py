@@ -27,7 +27,7 @@ from proxy.roles import Role
 from proxy.routing.backends import BackendRole, BackendStatus
 from tests.docs.pages import PAGES, blocks
 from tests.support.documents import CREATED, compact, index_config
-from tests.support.local import address, fill, local_config, running
+from tests.support.local import address, create_sample_index, local_config, running
 from tests.support.plain import PlainClient
 from tests.support.postgres import ScratchDatabase, scratch_database
 from tests.support.processes import PostgresPair
@@ -60,7 +60,7 @@ async def cluster(pg: PostgresPair, migrated_template: str) -> AsyncIterator[Loc
         scratch_database(pg, template=migrated_template) as database,
         running(local_config("metastore-1", Role.METASTORE, database)) as primary,
     ):
-        await fill(primary)
+        await create_sample_index(primary)
         await pg.wait_caught_up()
         config = local_config("replica-1", Role.READ_REPLICA, database, primary)
         async with running(config) as replica:

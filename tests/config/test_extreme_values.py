@@ -8,7 +8,7 @@ from proxy.client import MetastoreClient
 from proxy.config import load_config
 from proxy.config.keys import leaf_keys
 from proxy.config.values import render_duration, render_size
-from tests.support.local import address, fill, running
+from tests.support.local import address, create_sample_index, running
 from tests.support.postgres import ScratchDatabase
 
 LARGEST_VALUES = {render_duration: "36500d", render_size: "1EiB"}
@@ -33,7 +33,7 @@ async def test_every_role_serves_with_the_largest_durations_and_sizes(
     assert "QW_GRPC_MAX_CONNECTION_AGE" in environ
 
     async with running(load_config(None, environ=environ, services=["metastore"])) as primary:
-        await fill(primary)
+        await create_sample_index(primary)
         environ["QW_PROXY_PRIMARY"] = address(primary)
         for service in ("metastore_read_replica", "metastore_router"):
             config = load_config(None, environ=environ, services=[service])

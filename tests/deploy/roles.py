@@ -7,7 +7,12 @@ import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from tests.support.postgres import SETUP, Credentials, ScratchDatabase, scratch_database
+from tests.support.postgres import (
+    POSTGRES_CONFIG_DIRECTORY,
+    Credentials,
+    ScratchDatabase,
+    scratch_database,
+)
 from tests.support.processes import PostgresPair
 
 PASSWORDS = {
@@ -41,7 +46,7 @@ async def run_script(
         str(pair.binaries / "psql"),
         "--no-psqlrc",
         f"--dbname={pair.primary_uri(user=login.user, password=login.password)}",
-        f"--file={SETUP / script}",
+        f"--file={POSTGRES_CONFIG_DIRECTORY / script}",
         env={"METASTORE_DATABASE": database, **variables},
         stdout=asyncio.subprocess.DEVNULL,
         stderr=asyncio.subprocess.PIPE,

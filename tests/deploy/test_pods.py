@@ -12,7 +12,7 @@ from proxy.routing.consistency import CACHE
 from tests.deploy.containers import Container, ContainerHost
 from tests.deploy.helm import Manifest, find_manifest, main_container, render
 from tests.deploy.roles import OWNER, READ_ONLY, READ_WRITE, provisioned_database
-from tests.support.cluster import create_request
+from tests.support.cluster import create_index_request
 from tests.support.plain import PlainClient
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
@@ -136,7 +136,7 @@ async def test_rendered_pods_form_working_cluster(pg: PostgresPair, tmp_path: Pa
 
         router_address = f"{router.address}:7281"
         async with MetastoreClient(primaries=[router_address], allow_writes=True) as client:
-            await client.rpc.create_index(create_request("web-logs"), timeout=30)
+            await client.rpc.create_index(create_index_request("web-logs"), timeout=30)
             await until(lambda: is_served_by(replica, client))
         await until(lambda: serves_from_cache(replica), lambda: replica.log)
         await until(lambda: router.execute("metastore-proxy", "status").returncode == 0)

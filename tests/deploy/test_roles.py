@@ -19,7 +19,7 @@ from tests.deploy.roles import (
     run_script,
 )
 from tests.support.postgres import Credentials, ScratchDatabase, create_schema, scratch_database
-from tests.support.processes import PostgresPair, quoted
+from tests.support.processes import PostgresPair, quote_identifier
 
 
 async def can_connect(scratch: ScratchDatabase, login: Credentials) -> bool:
@@ -94,7 +94,7 @@ async def test_other_users_of_shared_database_keep_their_privileges(
 
 async def test_existing_tables_keep_their_owner(pg: PostgresPair, outsider: Credentials) -> None:
     async with scratch_database(pg) as scratch:
-        name = quoted(scratch.name)
+        name = quote_identifier(scratch.name)
         await scratch.execute(f"ALTER DATABASE {name} OWNER TO {outsider.user}")
         await create_schema(scratch.uris_for(outsider)[0])
         with pytest.raises(ScriptError, match=f"set METASTORE_OWNER={outsider.user}"):

@@ -11,9 +11,9 @@ import grpc
 from proxy.roles import Role
 from proxy.routing.consistency import CACHE, LAG, ROUTE, SERVED_BY
 from proxy.server.handler_chain import MIN_ATTEMPT_SECONDS
-from tests.e2e.conftest import locked
+from tests.e2e.conftest import table_lock
 from tests.e2e.searcher import INDEX_REQUEST, Searcher
-from tests.support.cluster import SCALE, create_request, dedicated_cluster, scaled
+from tests.support.cluster import SCALE, create_index_request, dedicated_cluster, scaled
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
@@ -53,7 +53,7 @@ async def test_searches_survive_a_database_outage_and_node_restarts() -> None:
         )
         await cluster.start()
         async with PlainClient(primary.address) as client:
-            await client.call("CreateIndex", create_request("web-logs"))
+            await client.call("CreateIndex", create_index_request("web-logs"))
         for node in cluster.nodes_with_role(Role.READ_REPLICA):
             await wait_for_trailers(node, {CACHE: "true", SERVED_BY: node.node_id})
 
@@ -109,10 +109,10 @@ async def test_slow_primary_is_preferred_to_a_stale_cache() -> None:
         await cluster.pair.standby.kill()
         await until(lambda: "cannot serve from the database" in replica.log_tail(100))
         async with PlainClient(primary.address) as client:
-            await client.call("CreateIndex", create_request("web-logs"))
+            await client.call("CreateIndex", create_index_request("web-logs"))
         await wait_for_trailers(replica, {SERVED_BY: primary.node_id})
 
-        async with locked(cluster):
+        async with table_lock(cluster):
             read = asyncio.create_task(read_trailers(replica))
             await asyncio.sleep(2 * MIN_ATTEMPT_SECONDS)
         assert (await read).get(SERVED_BY) == primary.node_id

@@ -15,8 +15,8 @@ from proxy.proto.metastore_proxy.v1 import proxy_pb2
 from proxy.proto.quickwit import cluster_pb2
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
-from tests.e2e.conftest import count_lock_waiters, locked
-from tests.support.cluster import Cluster, create_request
+from tests.e2e.conftest import count_lock_waiters, table_lock
+from tests.support.cluster import Cluster, create_index_request
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
@@ -83,7 +83,7 @@ async def test_writes_fail_over_when_a_primary_node_is_killed(cluster: Cluster) 
             killed.kill()
             # Write immediately, before the failure has been detected.
             _, trailers = await client.call(
-                "CreateIndex", create_request(f"without-{killed.node_id}")
+                "CreateIndex", create_index_request(f"without-{killed.node_id}")
             )
             assert trailers["x-metastore-served-by"] == survivor.node_id
             await wait_for_primaries(cluster, survivor.node_id)
@@ -118,16 +118,18 @@ async def test_router_propagates_metadata_errors_and_deadlines(cluster: Cluster)
         failures = []
         for caller in (client, direct):
             with pytest.raises(grpc.aio.AioRpcError) as caught:
-                await caller.call("CreateIndex", create_request("web-logs"), x_request_id="twice")
+                await caller.call(
+                    "CreateIndex", create_index_request("web-logs"), x_request_id="twice"
+                )
             trailing = dict(caught.value.trailing_metadata() or ())
             assert trailing["x-request-id"] == "twice"
             failures.append((caught.value.code(), caught.value.details(), trailing["qw-error-bin"]))
         assert failures[0] == failures[1]
         assert failures[0][0] is grpc.StatusCode.ALREADY_EXISTS
 
-        async with locked(cluster):
+        async with table_lock(cluster):
             with pytest.raises(grpc.aio.AioRpcError) as caught:
-                await client.call("CreateIndex", create_request("late"), timeout=1.0)
+                await client.call("CreateIndex", create_index_request("late"), timeout=1.0)
             assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
 
             # The write must be canceled in the database after the deadline expires.
@@ -141,7 +143,7 @@ async def test_first_sigterm_drains_and_second_forces_shutdown(cluster: Cluster)
     node = cluster.nodes_with_role(Role.METASTORE)[1]
     for signal_count in (1, 2):
         async with PlainClient(node.address) as client:
-            async with locked(cluster):
+            async with table_lock(cluster):
                 call = asyncio.create_task(client.call("IndexMetadata", INDEX_REQUEST))
                 await until(lambda: count_lock_waiters(cluster))
                 pid = node.pid

@@ -10,7 +10,7 @@ from pathlib import Path
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.consistency import CACHE, LAG, ROUTE, SERVED_BY
-from tests.support.cluster import cluster_with_postgres, create_request
+from tests.support.cluster import cluster_with_postgres, create_index_request
 from tests.support.endpoints import read_metric, wait_for_text
 from tests.support.plain import PlainClient
 from tests.support.postgres import Credentials, ScratchDatabase, scratch_database
@@ -68,7 +68,7 @@ async def test_replica_node_is_fresh_without_primary_nodes_until_the_metastore_m
         new_primary.start()
         await new_primary.wait_ready()
         async with PlainClient(new_primary.address) as client:
-            await client.call("CreateIndex", create_request("moved"))
+            await client.call("CreateIndex", create_index_request("moved"))
         await wait_for_text(replica, "/status.json", "the primary nodes use a different database")
 
         async def is_forwarded() -> bool:

@@ -12,10 +12,10 @@ import pytest
 
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
-from tests.e2e.conftest import locked, wait_until_not_ready
+from tests.e2e.conftest import table_lock, wait_until_not_ready
 from tests.postgres.support import Network
-from tests.support.cluster import DATABASE, Cluster, create_request, dedicated_cluster, scaled
-from tests.support.load import Load
+from tests.support.cluster import DATABASE, Cluster, create_index_request, dedicated_cluster, scaled
+from tests.support.load import LoadGenerator
 from tests.support.plain import PlainClient
 from tests.support.processes import PostgresServer
 from tests.support.waiting import until
@@ -47,7 +47,7 @@ async def test_primary_node_reports_outage_and_recovers(cluster: Cluster) -> Non
     for node in primary_nodes:
         await node.wait_ready()
     async with PlainClient(primary_nodes[0].address) as client:
-        await client.call("CreateIndex", create_request("after-the-outage"))
+        await client.call("CreateIndex", create_index_request("after-the-outage"))
 
 
 async def test_standby_outage_logs_only_database_warnings(cluster: Cluster) -> None:
@@ -104,7 +104,7 @@ async def test_read_waits_for_slow_database_but_fails_over_from_frozen_one(
     standby = cluster.pair.standby
     uncached_node = cluster.nodes_with_role(Role.READ_REPLICA)[1]
     async with PlainClient(uncached_node.address) as client:
-        async with locked(cluster):
+        async with table_lock(cluster):
             await standby.wait_until(
                 "SELECT count(*) > 0 FROM pg_locks WHERE mode = 'AccessExclusiveLock'"
             )
@@ -150,10 +150,10 @@ async def test_writes_move_to_promoted_standby_and_never_return(
     async with PlainClient(node.address) as client:
 
         async def write(number: int) -> None:
-            await client.call("CreateIndex", create_request(f"write-{number}"), timeout=15)
+            await client.call("CreateIndex", create_index_request(f"write-{number}"), timeout=15)
             acknowledged.add(f"write-{number}")
 
-        async with Load(write, callers=4).running() as load:
+        async with LoadGenerator(write, callers=4).running() as load:
             await load.wait_for_calls(20)
             # The old primary keeps accepting writes, but can no longer acknowledge them.
             await synchronous_cluster.pair.promote()

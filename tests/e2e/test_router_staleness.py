@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.client import MetastoreClient
-from tests.support.cluster import DATABASE, create_request, dedicated_cluster
+from tests.support.cluster import DATABASE, create_index_request, dedicated_cluster
 from tests.support.waiting import until
 
 SETTINGS = {"max_lag": "2s"}
@@ -33,7 +33,7 @@ async def test_router_serves_newest_cache_during_table_lock_and_outage() -> None
 
             # Only the second standby receives the index.
             await cluster.pair.pause_replay()
-            await client.rpc.create_index(create_request("web-logs"))
+            await client.rpc.create_index(create_index_request("web-logs"))
             await wait_for_route("replica")
 
             async with cluster.pair.primary.connection(DATABASE) as session, session.transaction():

@@ -15,7 +15,7 @@ from proxy.cli.demo.processes import scratch_directory
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.e2e.searcher import INDEX_REQUEST, service_pool
-from tests.support.cluster import Cluster, cluster_with_postgres, create_request
+from tests.support.cluster import Cluster, cluster_with_postgres, create_index_request
 from tests.support.endpoints import read_text
 from tests.support.plain import PlainClient
 from tests.support.waiting import until
@@ -53,7 +53,7 @@ async def test_search_only_node_acts_as_read_only_metastore(
             assert float(trailers["x-metastore-lag"]) < 5
             assert "x-metastore-route" not in trailers
             with pytest.raises(grpc.aio.AioRpcError, match="is search-only") as caught:
-                await client.call("CreateIndex", create_request("none"))
+                await client.call("CreateIndex", create_index_request("none"))
             # Quickwit does not retry this status code.
             assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
             command = [sys.executable, "-m", "proxy", "status", "--node", node.gossip_address]
@@ -75,7 +75,7 @@ async def test_router_advertised_as_metastore_reads_from_primary(cluster: Cluste
         await router.wait_ready()
         async with PlainClient(router.address) as client:
             await cluster.pair.pause_replay()
-            await client.call("CreateIndex", create_request("unreplicated"))
+            await client.call("CreateIndex", create_index_request("unreplicated"))
             for _ in range(5):
                 await client.call("IndexMetadata", pb.IndexMetadataRequest(index_id="unreplicated"))
     finally:

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from tests.e2e.searcher import Searcher, service_pool
-from tests.support.cluster import SCALE, create_request, dedicated_cluster
+from tests.support.cluster import SCALE, create_index_request, dedicated_cluster
 from tests.support.endpoints import wait_for_text
 from tests.support.plain import PlainClient
 from tests.support.waiting import until
@@ -33,7 +33,7 @@ async def test_searchers_switch_between_replica_and_primary_nodes() -> None:
         for node in primary_nodes:
             await node.wait_ready()
         async with PlainClient(primary_nodes[0].address) as client:
-            await client.call("CreateIndex", create_request("web-logs"))
+            await client.call("CreateIndex", create_index_request("web-logs"))
         primary_addresses = {node.address for node in primary_nodes}
         async with service_pool(cluster, GOSSIP_INTERVAL_MS / 1000) as pool:
 

@@ -14,7 +14,13 @@ import pytest
 from proxy.cli.demo.processes import scratch_directory
 from proxy.roles import Role
 from tests.e2e.searcher import INDEX_REQUEST, Searcher
-from tests.support.cluster import SCALE, Cluster, cluster_with_postgres, create_request, scaled
+from tests.support.cluster import (
+    SCALE,
+    Cluster,
+    cluster_with_postgres,
+    create_index_request,
+    scaled,
+)
 from tests.support.plain import PlainClient
 from tests.support.postgres import create_schema
 from tests.support.processes import NodeProcess
@@ -63,7 +69,9 @@ async def test_calls_are_queued_during_database_restart(
             for server in servers:
                 await server.stop()
             stopped_at = time.monotonic()
-            write = asyncio.create_task(client.call("CreateIndex", create_request("mid-restart")))
+            write = asyncio.create_task(
+                client.call("CreateIndex", create_index_request("mid-restart"))
+            )
             # The first call detects the outage. The rest exceed the usual per-RPC limit.
             calls = [method(INDEX_REQUEST)]
             await asyncio.sleep(1.5)
@@ -130,7 +138,7 @@ async def test_replica_measures_lag_without_heartbeat(cluster: Cluster) -> None:
         )
         await second_cluster.start()
         async with PlainClient(primary.address) as client:
-            await client.call("CreateIndex", create_request("web-logs"))
+            await client.call("CreateIndex", create_index_request("web-logs"))
             await pair.wait_caught_up()
             async with Searcher(replica.address).running() as searcher:
                 # A database that is idle for longer than `max_lag` must not appear stale.
@@ -142,7 +150,7 @@ async def test_replica_measures_lag_without_heartbeat(cluster: Cluster) -> None:
                 try:
                     paused_at = time.monotonic()
                     for number in range(10 * 2 * MAX_LAG_SECONDS):
-                        await client.call("CreateIndex", create_request(f"unseen-{number}"))
+                        await client.call("CreateIndex", create_index_request(f"unseen-{number}"))
                         await asyncio.sleep(0.1)
                     searcher.served.clear()
                     await until(lambda: searcher.served.total() > 10)

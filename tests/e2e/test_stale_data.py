@@ -17,7 +17,7 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.client.fake_node import FakeNode
 from tests.e2e.conftest import wait_until_not_ready
-from tests.support.cluster import DATABASE, Cluster, create_request, dedicated_cluster
+from tests.support.cluster import DATABASE, Cluster, create_index_request, dedicated_cluster
 from tests.support.endpoints import read_text
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
@@ -75,7 +75,7 @@ async def test_stale_node_forwards_reads_to_primary(paused_cluster: Cluster) -> 
     uri = paused_cluster.pair.standby_uri(DATABASE)
     node = paused_cluster.add("forwarding", Role.READ_REPLICA, uri, proxy=LAG_LIMIT)
     async with PlainClient(paused_cluster.nodes[0].address) as client:
-        await client.call("CreateIndex", create_request("too-new"))
+        await client.call("CreateIndex", create_index_request("too-new"))
     try:
         node.start()
         await until(lambda: _count_stale_warnings(node) == 1)
@@ -109,7 +109,7 @@ async def test_replica_keeps_serving_while_primary_is_read_only(cluster: Cluster
 
             async def is_write_rejected() -> bool:
                 try:
-                    await client.call("CreateIndex", create_request("rejected"))
+                    await client.call("CreateIndex", create_index_request("rejected"))
                 except grpc.aio.AioRpcError as error:
                     text = error.details() or ""
                     return (

@@ -16,9 +16,9 @@ from proxy.roles import Role
 from proxy.tls import TlsFiles, TlsSettings
 from tests.postgres.support import database_at
 from tests.support.certificates import CertificateAuthority, CertificateFiles, replace_file
-from tests.support.cluster import Cluster, cluster_with_postgres, create_request
+from tests.support.cluster import Cluster, cluster_with_postgres, create_index_request
 from tests.support.endpoints import read_metric, read_text
-from tests.support.load import Load
+from tests.support.load import LoadGenerator
 from tests.support.plain import PlainClient
 from tests.support.postgres import ScratchDatabase
 from tests.support.processes import NodeProcess, PostgresPair, PostgresServer
@@ -70,7 +70,7 @@ async def test_ca_rotation_under_load_fails_no_calls(cluster: Cluster, tmp_path:
                 caller = client if number % 2 else router_client
                 return await caller.rpc.index_metadata(INDEX_REQUEST, timeout=10)
 
-            async with Load(read).running() as load:
+            async with LoadGenerator(read).running() as load:
                 replace_file(
                     ca_bundle, old_authority.ca.read_bytes() + new_authority.ca.read_bytes()
                 )
@@ -111,7 +111,7 @@ async def test_database_connections_use_tls(tmp_path: Path) -> None:
             node = tls_cluster.add("metastore-1", Role.METASTORE, uri)
             await tls_cluster.start()
             async with PlainClient(node.address) as client:
-                await client.call("CreateIndex", create_request("web-logs"))
+                await client.call("CreateIndex", create_index_request("web-logs"))
             sessions = "SELECT array_agg(DISTINCT ssl) FROM pg_stat_ssl JOIN pg_stat_activity"
             sessions += " USING (pid) WHERE application_name LIKE 'quickwit-metastore%'"
             assert await server.value(sessions) == [True]

@@ -20,8 +20,8 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.circuit_breaker import MAX_BACKOFF_SECONDS
 from proxy.routing.retries import MAX_BACKEND_FAILURES
-from tests.support.cluster import DATABASE, Cluster, create_request, scaled
-from tests.support.load import Load
+from tests.support.cluster import DATABASE, Cluster, create_index_request, scaled
+from tests.support.load import LoadGenerator
 from tests.support.processes import NodeProcess, PostgresServer
 
 pytestmark = pytest.mark.timing
@@ -55,7 +55,7 @@ async def test_no_read_fails_while_replicas_are_killed_and_frozen(
             timeout=60,
         )
 
-    async with Load(make_reader(client)).running() as load:
+    async with LoadGenerator(make_reader(client)).running() as load:
         rounds = 0
         while rounds < len(replicas) or load.calls < scaled(READS):
             node = replicas[rounds % len(replicas)]
@@ -113,13 +113,13 @@ async def test_no_call_fails_during_rolling_restart(
             async def call(number: int) -> Response[object]:
                 if number % 4:
                     return await caller.rpc.index_metadata(INDEX_REQUEST, timeout=10)
-                request = create_request(f"restart-{next(numbers)}")
+                request = create_index_request(f"restart-{next(numbers)}")
                 return await caller.rpc.create_index(request, timeout=10)
 
             return call
 
-        static_load = Load(read_and_write(client), callers=8)
-        gossip_load = Load(read_and_write(discovering_client), callers=8)
+        static_load = LoadGenerator(read_and_write(client), callers=8)
+        gossip_load = LoadGenerator(read_and_write(discovering_client), callers=8)
         async with static_load.running(), gossip_load.running():
             for node in cluster.nodes:
                 assert await node.terminate() == 0, node.log_tail()
@@ -174,7 +174,7 @@ async def test_database_errors_cause_no_retry_storm_or_flapping(cluster: Cluster
         for servers in (cluster.pair.standbys[:1], (*cluster.pair.standbys, cluster.pair.primary)):
             observer.reset_mock()
             started = time.monotonic()
-            async with failing_reads(cluster, *servers), Load(read).running() as load:
+            async with failing_reads(cluster, *servers), LoadGenerator(read).running() as load:
                 await load.wait_for_calls(scaled(READS) // 4)
             attempts = observer.attempt_finished.call_count
             ejections = observer.ejected.call_count

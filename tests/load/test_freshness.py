@@ -17,8 +17,8 @@ from proxy import errors
 from proxy.client import ClientOptions, Consistency, MetastoreClient, Response
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
-from tests.support.cluster import DATABASE, Cluster, create_request, scaled
-from tests.support.load import Load
+from tests.support.cluster import DATABASE, Cluster, create_index_request, scaled
+from tests.support.load import LoadGenerator
 from tests.support.processes import PostgresServer
 
 pytestmark = pytest.mark.timing
@@ -95,7 +95,7 @@ async def test_reads_respect_max_lag_while_replay_is_paused(cluster: Cluster) ->
             return response
 
         pauses = 0
-        async with Load(read).running() as load:
+        async with LoadGenerator(read).running() as load:
             while pauses < 2 or load.calls < scaled(READS):
                 standbys = cluster.pair.standbys[pauses % 2 :]
                 pauses += 1
@@ -145,7 +145,9 @@ async def test_lsn_token_guarantees_read_your_writes(
         async def write_and_read(_number: int) -> None:
             index_id = f"token-{next(numbers)}"
             request = pb.IndexMetadataRequest(index_id=index_id)
-            written = await session_client.rpc.create_index(create_request(index_id), timeout=10)
+            written = await session_client.rpc.create_index(
+                create_index_request(index_id), timeout=10
+            )
             reads = {
                 "no_token": client.rpc.index_metadata(request),
                 "session": session_client.rpc.index_metadata(request),
@@ -161,7 +163,7 @@ async def test_lsn_token_guarantees_read_your_writes(
 
         await delay_replay(cluster.pair.standbys[0], "300ms")
         try:
-            async with Load(write_and_read, callers=8).running() as load:
+            async with LoadGenerator(write_and_read, callers=8).running() as load:
                 await load.wait_for_calls(scaled(WRITE_READ_PAIRS))
         finally:
             await delay_replay(cluster.pair.standbys[0], "0")

@@ -19,7 +19,7 @@ from proxy.roles import Role
 from proxy.rpcs import RPCS
 from tests.support.cluster import Cluster, scaled
 from tests.support.documents import compact, index_config, split_metadata, split_query, uid_text
-from tests.support.load import Load
+from tests.support.load import LoadGenerator
 from tests.support.plain import PlainClient
 
 pytestmark = pytest.mark.timing
@@ -82,8 +82,8 @@ async def test_large_responses_do_not_starve_small_requests(cluster: Cluster) ->
             request = pb.IndexMetadataRequest(index_id="web-logs")
             await clients[number % len(clients)].call("IndexMetadata", request)
 
-        small = Load(read_small, callers=6)
-        large = Load(read_large, callers=6)
+        small = LoadGenerator(read_small, callers=6)
+        large = LoadGenerator(read_large, callers=6)
         started = time.monotonic()
         async with small.running(), large.running():
             # This test scales by duration rather than by request count.

@@ -18,8 +18,8 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.monitoring.definitions import PANEL_TARGETS, expand_variables
 from tests.monitoring.prometheus import PrometheusServer
-from tests.support.cluster import Cluster, create_request, dedicated_cluster
-from tests.support.local import fill
+from tests.support.cluster import Cluster, create_index_request, dedicated_cluster
+from tests.support.local import create_sample_index
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
@@ -48,13 +48,13 @@ async def cluster() -> AsyncIterator[Cluster]:
         cluster.add_replica()
         router = cluster.add_router()
         await cluster.start()
-        await fill(primary.address)
+        await create_sample_index(primary.address)
         await cluster.wait_caught_up()
 
         read = pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
         traffic = asyncio.gather(
             send_forever(router, "ListIndexesMetadata", read),
-            send_forever(router, "CreateIndex", create_request("web-logs")),
+            send_forever(router, "CreateIndex", create_index_request("web-logs")),
         )
         yield cluster
         traffic.cancel()

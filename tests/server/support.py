@@ -12,7 +12,7 @@ import msgspec
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing import consistency
 from proxy.rpcs import RPCS
-from tests.support.cluster import create_request
+from tests.support.cluster import create_index_request
 from tests.support.documents import compact, split_metadata, split_query, uid_text
 from tests.support.plain import PlainClient
 from tests.support.postgres import ScratchDatabase
@@ -63,7 +63,7 @@ async def create_splits(
 ) -> str:
     """Create an index and return its UID. Split `n` covers second `n` and is tagged `tenant:n`."""
     async with PlainClient(address) as client:
-        response, _ = await client.call("CreateIndex", create_request(index_id))
+        response, _ = await client.call("CreateIndex", create_index_request(index_id))
     index_uid = uid_text(response.index_uid)
     template = compact(split_metadata("SPLIT_ID", tags=["TAGS"]))
     tags = [f"host:server-{number}" for number in range(extra_tags)]

@@ -11,7 +11,7 @@ from proxy.roles import Role
 from proxy.routing.cache_status import CacheStatus
 from tests.status.support import ScriptedNode, backend, member
 from tests.support.browser import render_page
-from tests.support.local import address, fill, local_config, running
+from tests.support.local import address, create_sample_index, local_config, running
 from tests.support.plain import PlainClient
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
@@ -20,7 +20,7 @@ from tests.support.waiting import until
 async def test_healthy_replica_node(fresh_database: ScratchDatabase) -> None:
     config = local_config("primary-1", Role.METASTORE, fresh_database, heartbeat_interval=0.2)
     async with running(config) as primary:
-        await fill(primary, "web-logs", splits=4)
+        await create_sample_index(primary, "web-logs", splits=4)
         config = local_config("replica-1", Role.READ_REPLICA, fresh_database, primary)
         async with running(config) as replica, PlainClient(address(replica)) as client:
 

@@ -25,7 +25,7 @@ from tests.status.support import find_node
 from tests.status.test_http import get
 from tests.support.browser import render_page
 from tests.support.cluster import DATABASE, dedicated_cluster
-from tests.support.local import address, fill, local_config, running
+from tests.support.local import address, create_sample_index, local_config, running
 from tests.support.plain import PlainClient
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
@@ -95,7 +95,7 @@ async def outage() -> AsyncIterator[InProcessCluster]:
         for name, role in ROLES.items():
             node = running(cluster.config(name, role), is_ready=not cluster.nodes)
             cluster.nodes[name] = await stack.enter_async_context(node)
-        await fill(cluster.nodes["primary-1"], "web-logs")
+        await create_sample_index(cluster.nodes["primary-1"], "web-logs")
         replicas = [cluster.nodes["replica-1"], cluster.nodes["replica-2"]]
         await until(lambda: all(map(has_cached_index, replicas)))
         await until(lambda: not any(cluster.headlines()), cluster.headlines)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from proxy.cli.demo.postgres import SUPERUSER
 from proxy.cli.demo.processes import HOST, scratch_directory
-from tests.support.postgres import SETUP
+from tests.support.postgres import POSTGRES_CONFIG_DIRECTORY
 from tests.support.processes import PostgresPair, PostgresServer
 
 # The superuser password is stored in the template data directory, so all copies share it.
@@ -38,7 +38,7 @@ class ConfiguredPair(PostgresPair):
 
     def configure(self) -> None:
         """Point the servers at a copy of the shipped configuration files."""
-        shutil.copytree(SETUP, self.setup)
+        shutil.copytree(POSTGRES_CONFIG_DIRECTORY, self.setup)
         self.own(self.setup)
         self.settings["config_file"] = str(self.setup / "postgresql.conf")
         self.settings["hba_file"] = str(self.setup / "pg_hba.conf")

@@ -14,7 +14,7 @@ from pathlib import Path
 import asyncpg
 
 from proxy.postgres.schema import SYNC_INDEXES
-from tests.support.processes import PostgresPair, quoted
+from tests.support.processes import PostgresPair, quote_identifier
 
 # The configuration and scripts that we ship for setting up replication.
 POSTGRES_CONFIG_DIRECTORY = Path(__file__).resolve().parents[2] / "config" / "postgres"
@@ -105,8 +105,8 @@ async def create_schema(uri: str) -> None:
 async def select_only_user(scratch: ScratchDatabase) -> AsyncIterator[Credentials]:
     """Yield a temporary user that can only connect and read tables."""
     login = Credentials(f"reader_{os.getpid()}_{next(_name_suffixes)}", secrets.token_urlsafe(12))
-    role = quoted(login.user)
-    database = quoted(scratch.name)
+    role = quote_identifier(login.user)
+    database = quote_identifier(scratch.name)
     await scratch.execute(
         f"""
         CREATE ROLE {role} LOGIN PASSWORD '{login.password}';
