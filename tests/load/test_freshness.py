@@ -138,7 +138,7 @@ async def test_lsn_token_guarantees_read_your_writes(
     (router,) = cluster.nodes_with_role(Role.ROUTER)
     stale_reads = {"session": 0, "per_call": 0, "via_router": 0, "no_token": 0}
     routes = {name: set[str]() for name in stale_reads}
-    numbers = itertools.increment()
+    numbers = itertools.count()
     async with session_client, MetastoreClient(primaries=[router.address]) as router_client:
         await cluster.wait_connected(session_client)
 
