@@ -27,13 +27,13 @@ class Target:
     Attributes:
         host: Host name or IP address, without brackets.
         port: Port number.
-        is_name: True for a `dns:///` target, where each resolved address is a separate backend.
+        has_dns_scheme: True for a `dns:///` target, where each resolved address is a separate backend.
             Any other target is a single backend.
     """
 
     host: str
     port: int
-    is_name: bool = False
+    has_dns_scheme: bool = False
 
     @property
     def address(self) -> str:
@@ -41,7 +41,7 @@ class Target:
         return join_address(self.host, self.port)
 
     def __str__(self) -> str:
-        return f"{_DNS_SCHEME if self.is_name else ''}{self.address}"
+        return f"{_DNS_SCHEME if self.has_dns_scheme else ''}{self.address}"
 
 
 def join_address(host: str, port: int) -> str:
@@ -59,7 +59,7 @@ def parse_target(text: str) -> Target:
     if match is None or not 1 <= int(match["port"]) <= 65535:
         raise ValueError(f"invalid address {text!r}: expected {TARGET_FORMATS}")
     host = str(ipaddress.IPv6Address(match["ipv6"])) if match["ipv6"] else match["name"]
-    return Target(host, int(match["port"]), is_name=bool(match["scheme"]))
+    return Target(host, int(match["port"]), has_dns_scheme=bool(match["scheme"]))
 
 
 def parse_seed(text: str, default_port: int) -> Target:
@@ -80,12 +80,12 @@ def parse_seed(text: str, default_port: int) -> Target:
         if re.fullmatch(_NAME, text):
             return Target(text, default_port)
     target = parse_target(text)
-    if target.is_name:
+    if target.has_dns_scheme:
         raise ValueError(f"seed {text!r} must be a host with or without a port")
     return target
 
 
-async def look_up(host: str, port: int | None, kind: socket.SocketKind) -> list[str]:
+async def resolve_host(host: str, port: int | None, kind: socket.SocketKind) -> list[str]:
     """Resolve a host name to its IP addresses.
 
     Each lookup runs in its own daemon thread. An unresponsive DNS server can block a lookup for a

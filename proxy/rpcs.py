@@ -20,8 +20,8 @@ from proxy.proto.quickwit import metastore_pb2
 SERVICE: Final = "quickwit.metastore.MetastoreService"
 
 # Quickwit's clients time out each attempt after 10 s, but a split stream may run longer.
-UNARY_DEADLINE_SECONDS: Final = 10.0
-STREAM_DEADLINE_SECONDS: Final = 60.0
+UNARY_TIMEOUT_SECONDS: Final = 10.0
+STREAM_TIMEOUT_SECONDS: Final = 60.0
 
 
 @dataclass(frozen=True)
@@ -41,9 +41,9 @@ class Rpc:
     is_streaming: bool = False
 
     @cached_property
-    def deadline(self) -> float:
+    def default_timeout(self) -> float:
         """The client's default timeout in seconds, including retries."""
-        return STREAM_DEADLINE_SECONDS if self.is_streaming else UNARY_DEADLINE_SECONDS
+        return STREAM_TIMEOUT_SECONDS if self.is_streaming else UNARY_TIMEOUT_SECONDS
 
     @cached_property
     def path(self) -> str:

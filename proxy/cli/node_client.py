@@ -92,7 +92,7 @@ async def find_grpc_address(node: Target, config: NodeConfig) -> Target:
     except ConnectionError:
         return node
 
-    candidate = Target(node.host, expected.grpc_port, node.is_name)
+    candidate = Target(node.host, expected.grpc_port, node.has_dns_scheme)
     actual = await NodeClient(candidate, config).get_status()
     # Behind port forwarding, the port that the node reports can lead to an unrelated node.
     if (actual.cluster_id, actual.node_id) != (expected.cluster_id, expected.node_id):

@@ -65,7 +65,7 @@ class ClientCall:
         )
         affects_session = not rpc.is_read or level is Consistency.SESSION
         self.updates_session = session is not None and affects_session
-        self.timeout = rpc.deadline if timeout is None else timeout
+        self.timeout = rpc.default_timeout if timeout is None else timeout
         self.started_at = time.monotonic()
         self.deadline = self.started_at + self.timeout
 

@@ -69,7 +69,7 @@ class BackendChannel:
     async def get_cluster_info(self, timeout: float) -> pb.GetClusterInfoResponse:
         """Fetch the members of the node's cluster, even if it has no primary."""
         method = self._unary_method(f"{_PROXY_SERVICE}/GetClusterInfo")
-        request = pb.GetClusterInfoRequest(without_primary=True).SerializeToString()
+        request = pb.GetClusterInfoRequest(allow_missing_primary=True).SerializeToString()
         return pb.GetClusterInfoResponse.FromString(await method(request, timeout=timeout))
 
     async def watch_health(self, *, wait_for_ready: bool) -> AsyncGenerator[bool, None]:

@@ -315,7 +315,7 @@ class MetastoreClient:
         primaries = [
             backend
             for backend in self.backends()
-            if backend.role is BackendRole.PRIMARY and backend.reason is Eligibility.ELIGIBLE
+            if backend.role is BackendRole.PRIMARY and backend.eligibility is Eligibility.ELIGIBLE
         ]
         return max(primaries, key=lambda primary: primary.has_database, default=None)
 

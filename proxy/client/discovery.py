@@ -11,7 +11,7 @@ from typing import Final
 
 import grpc
 
-from proxy.addresses import Target, join_address, look_up
+from proxy.addresses import Target, join_address, resolve_host
 from proxy.client.failures import describe_connection_error
 from proxy.client.watcher import POLL_TIMEOUT_SECONDS, BackendWatcher
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
@@ -29,7 +29,7 @@ async def resolve(host: str, port: int) -> Sequence[str]:
 
     gRPC's own resolver runs only after a disconnect, so it would never find newly added pods.
     """
-    return await look_up(host, port, socket.SOCK_STREAM)
+    return await resolve_host(host, port, socket.SOCK_STREAM)
 
 
 class Discovery:
@@ -39,7 +39,7 @@ class Discovery:
     configured without a role.
 
     Attributes:
-        has_names: Whether any target is a `dns:///` name.
+        has_dns_targets: Whether any target is a `dns:///` name.
         has_seeds: Whether any target is a seed.
         has_replicas: Whether any target is configured as a replica.
         dns_errors: The names that currently fail to resolve. They keep their last addresses.
@@ -52,7 +52,7 @@ class Discovery:
         source: BackendSource | None,
         observer: ClientObserver,
     ) -> None:
-        self.has_names = any(target.is_name for target in targets)
+        self.has_dns_targets = any(target.has_dns_scheme for target in targets)
         self.has_seeds = BackendRole.UNKNOWN in targets.values()
         self.has_replicas = BackendRole.REPLICA in targets.values()
         self.dns_errors: dict[Target, str] = {}
@@ -63,7 +63,7 @@ class Discovery:
         self._resolved: dict[Target, Sequence[str]] = {}
         self._members: Mapping[str, DiscoveredBackend] = {}
         self._cluster_problem: str | None = None
-        self._is_dns_pending = self.has_names
+        self._is_dns_pending = self.has_dns_targets
         self._is_query_pending = self.has_seeds
 
     async def open(self, on_change: Callable[[], None]) -> None:
@@ -124,7 +124,7 @@ class Discovery:
     def _configured_backends(self) -> dict[str, DiscoveredBackend]:
         backends = {}
         for target, role in self._targets.items():
-            if target.is_name:
+            if target.has_dns_scheme:
                 for address in self._resolved.get(target, ()):
                     backends[address] = DiscoveredBackend(role, authority=target.address)
             else:
@@ -133,7 +133,9 @@ class Discovery:
 
     async def resolve_names(self) -> None:
         """Resolve all `dns:///` targets concurrently."""
-        await asyncio.gather(*(self._resolve(target) for target in self._targets if target.is_name))
+        await asyncio.gather(
+            *(self._resolve(target) for target in self._targets if target.has_dns_scheme)
+        )
         self._is_dns_pending = False
 
     async def _resolve(self, target: Target) -> None:

@@ -155,12 +155,12 @@ class CallExecutor:
         statuses = self.statuses()
         parts = []
         primaries = [status for status in statuses if status.role is BackendRole.PRIMARY]
-        if all(primary.reason is Eligibility.STANDBY for primary in primaries):
+        if all(primary.eligibility is Eligibility.STANDBY for primary in primaries):
             parts.append(f"no primary is known: {discovery.no_primary_reason}")
         parts.extend(f"{name}: {error}" for name, error in discovery.dns_errors.items())
         for status in statuses:
             role = "" if status.role is BackendRole.UNKNOWN else f"{status.role.value} "
-            state = "serving" if status.reason is Eligibility.ELIGIBLE else status.reason
+            state = "serving" if status.eligibility is Eligibility.ELIGIBLE else status.eligibility
             parts.append(f"{role}{status.address}: {status.problem or state}")
         return "; ".join(parts)
 

@@ -64,7 +64,7 @@ class TopologyMonitor:
             self._start_loop(partial(self._rotate_certificates, self._tls))
         await self.discovery.open(self._sync_watchers)
         self._sync_watchers()
-        if self.discovery.has_names:
+        if self.discovery.has_dns_targets:
             self._start_loop(self._resolve_names)
         if self.discovery.has_seeds:
             self._start_loop(self._query_cluster)

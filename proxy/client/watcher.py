@@ -158,7 +158,9 @@ class BackendWatcher:
             # A timeout that fires late suggests that this process was stalled, not the node.
             was_stalled = time.monotonic() - requested_at > 1.5 * POLL_TIMEOUT_SECONDS
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and not was_stalled:
-                self._suspect(f"no response for {POLL_TIMEOUT_SECONDS:g} s", since=requested_at)
+                self._report_poll_problem(
+                    f"no response for {POLL_TIMEOUT_SECONDS:g} s", since=requested_at
+                )
         else:
             self._record_response(response, requested_at)
         return True
@@ -193,14 +195,14 @@ class BackendWatcher:
         )
         if is_replica and not has_data:
             # The node's own health check takes several more seconds to fail.
-            self._suspect("its database is unreachable", since=requested_at)
+            self._report_poll_problem("its database is unreachable", since=requested_at)
         else:
             self._poll_problem = None
 
     def _role_or(self, default: BackendRole) -> BackendRole:
         return default if self.discovered.role is BackendRole.UNKNOWN else self.discovered.role
 
-    def _suspect(self, problem: str, *, since: float) -> None:
+    def _report_poll_problem(self, problem: str, *, since: float) -> None:
         """Take the backend out of service, unless a recent response shows that it is only slow."""
         if self.channel.last_response_at <= since:
             self._poll_problem = problem

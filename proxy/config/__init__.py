@@ -9,7 +9,7 @@ from proxy.config.model import (
     PoolSettings,
     PostgresFlags,
     ProxySettings,
-    TlsSettings,
+    TlsSection,
 )
 from proxy.config.uri import PostgresUri, parse_postgres_uri
 from proxy.config.values import ConfigError
@@ -23,7 +23,7 @@ __all__ = [
     "PostgresFlags",
     "PostgresUri",
     "ProxySettings",
-    "TlsSettings",
+    "TlsSection",
     "config_path",
     "load_config",
     "parse_postgres_uri",

@@ -136,7 +136,7 @@ class PostgresFlags(Struct, frozen=True):
     skip_deferred_migrations: bool = False
 
 
-class TlsSettings(tls.TlsSettings, frozen=True):
+class TlsSection(tls.TlsSettings, frozen=True):
     """The `grpc.tls` and `rest.tls` sections.
 
     Attributes:
@@ -178,7 +178,7 @@ class GrpcSettings(Struct, frozen=True):
     keep_alive: KeepAliveSettings | None = None
     max_connection_age: PositiveDuration | None = None
     max_connection_age_grace: Duration | None = None
-    tls: TlsSettings | None = None
+    tls: TlsSection | None = None
 
 
 class RouterSettings(Struct, frozen=True):
@@ -315,7 +315,7 @@ class NodeConfig(Struct, frozen=True):
     listen_address: Host = "127.0.0.1"
     advertise_address: Host | None = "127.0.0.1"
     rest_listen_port: Port = field(default=7280, name="rest.listen_port")
-    rest_tls: TlsSettings | None = field(default=None, name="rest.tls")
+    rest_tls: TlsSection | None = field(default=None, name="rest.tls")
     grpc_listen_port: Port = 7281
     gossip_listen_port: Port = 7280
     health_listen_port: Port | None = field(default=None, name="health.listen_port")
@@ -359,17 +359,17 @@ class NodeConfig(Struct, frozen=True):
         return "127.0.0.1" if self.listen_address in WILDCARD_ADDRESSES else self.listen_address
 
     @property
-    def finds_backends(self) -> bool:
+    def discovers_backends(self) -> bool:
         """Whether the node discovers backends through gossip."""
         return self.proxy.gossip and self.proxy.discovery == "gossip"
 
     @property
     def has_backends(self) -> bool:
         """Whether backends are configured, either statically or through gossip."""
-        return self.finds_backends or bool(self.proxy.primary or self.proxy.replicas)
+        return self.discovers_backends or bool(self.proxy.primary or self.proxy.replicas)
 
     @property
-    def routes(self) -> bool:
+    def forwards_requests(self) -> bool:
         """Whether the node forwards requests to other nodes."""
         if self.role is not Role.READ_REPLICA:
             return self.role is Role.ROUTER

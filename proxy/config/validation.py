@@ -51,7 +51,7 @@ def _check_tls_paths(config: NodeConfig) -> Iterator[Violation]:
         if tls is None:
             continue
         required = {f"{section}.cert_path": tls.cert_path, f"{section}.key_path": tls.key_path}
-        if tls.verify_client_cert or (section == "grpc.tls" and config.routes):
+        if tls.verify_client_cert or (section == "grpc.tls" and config.forwards_requests):
             required[f"{section}.ca_path"] = tls.ca_path
         for key, path in required.items():
             if not path:
@@ -72,7 +72,7 @@ def check_node(config: NodeConfig) -> Iterator[Violation]:
             "`proxy.search_only` is for clusters without a primary node: it requires the "
             "`metastore_read_replica` role and cannot be combined with `proxy.primary`",
         )
-    if config.routes and not config.has_backends:
+    if config.forwards_requests and not config.has_backends:
         yield Violation(
             {"proxy.primary", "proxy.replicas"},
             "`proxy.primary` must list the `metastore` nodes to route requests to, such as "

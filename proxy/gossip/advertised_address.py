@@ -16,7 +16,7 @@ from ipaddress import ip_address, ip_network
 from typing import Final, TypeAlias
 
 from proxy import errors
-from proxy.addresses import Target, look_up, parse_seed
+from proxy.addresses import Target, parse_seed, resolve_host
 from proxy.gossip.wire import IpAddress
 
 log = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ async def resolve(host: str) -> tuple[IpAddress, ...]:
         return (ip_address(host),)
     try:
         async with asyncio.timeout(DNS_TIMEOUT_SECONDS):
-            hosts = await look_up(host, None, socket.SOCK_DGRAM)
+            hosts = await resolve_host(host, None, socket.SOCK_DGRAM)
     except TimeoutError:
         raise OSError(f"DNS lookup timed out after {DNS_TIMEOUT_SECONDS:g} s") from None
     except UnicodeError as error:

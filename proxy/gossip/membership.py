@@ -237,7 +237,7 @@ class Membership:
             keys.READINESS: keys.READY if is_serving or is_placeholder else keys.NOT_READY,
         }
         if self._config.role.is_read_only:
-            status_keys[keys.LAG_AT_MOST] = _lag_step(self._lag)
+            status_keys[keys.LAG_AT_MOST] = _lag_bucket(self._lag)
         return status_keys
 
     def _advertise(self) -> None:
@@ -319,10 +319,10 @@ def initial_keys(config: NodeConfig, *, grpc: str, rest: str) -> dict[str, str]:
     }
 
 
-def _lag_step(lag: float | None) -> str:
-    for step in keys.LAG_BUCKETS_SECONDS:
-        if lag is not None and lag <= step:
-            return str(step)
+def _lag_bucket(lag: float | None) -> str:
+    for bucket in keys.LAG_BUCKETS_SECONDS:
+        if lag is not None and lag <= bucket:
+            return str(bucket)
     return "unknown"
 
 

@@ -243,7 +243,7 @@ def parse_socket_address(text: str) -> str | None:
         ip = ip_address(target.host)
     except ValueError:
         return None
-    if target.is_name or not is_unicast(ip):
+    if target.has_dns_scheme or not is_unicast(ip):
         return None
     return join_address(str(ip), target.port)
 

@@ -13,7 +13,7 @@ from proxy import errors
 from proxy.metastore.handlers import build_handlers
 from proxy.metastore.list_splits import DEFAULT_MAX_MESSAGE_SIZE, list_splits
 from proxy.postgres import Database
-from proxy.postgres.errors import CONNECTION_LOST, DRIVER_ERRORS, translate
+from proxy.postgres.errors import CONNECTION_LOST, DRIVER_ERRORS, to_metastore_error
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import Rpc
 
@@ -113,8 +113,8 @@ def _is_safe_to_retry(rpc: Rpc, error: Exception) -> bool:
 
 def _translate(rpc: Rpc, request: Message, error: Exception) -> errors.MetastoreError:
     if isinstance(request, _INSERT_REQUESTS):
-        return translate(error, request.index_uid.index_id)
-    translated = translate(error)
+        return to_metastore_error(error, request.index_uid.index_id)
+    translated = to_metastore_error(error)
     if rpc.is_streaming and isinstance(translated, errors.Db):
         return errors.Internal("failed to fetch splits", translated.message)
     return translated

@@ -60,7 +60,7 @@ def create_components(config: NodeConfig, on_change: ChangeCallback) -> Componen
     metrics = Metrics(config.role, config.metrics_labels)
     common = Components(
         metrics=metrics,
-        traffic=TrafficHistory(metrics, time.monotonic(), forwards=config.routes),
+        traffic=TrafficHistory(metrics, time.monotonic(), forwards=config.forwards_requests),
         membership=Membership(config),
         grpc_tls=None if config.grpc.tls is None else TlsFiles(config.grpc.tls, "grpc.tls"),
         rest_tls=None if config.rest_tls is None else TlsFiles(config.rest_tls, "rest.tls"),
@@ -88,7 +88,7 @@ def _compose_primary(
 def _compose_replica(
     config: NodeConfig, common: Components, on_change: ChangeCallback
 ) -> Components:
-    client = _create_client(config, common, on_change) if config.routes else None
+    client = _create_client(config, common, on_change) if config.forwards_requests else None
     database = Database(config.database_uri, config.pool, read_only=True, needs_primary=False)
     monitor = DatabaseMonitor(
         database,
@@ -119,7 +119,9 @@ def _create_client(
         allow_writes=config.role is Role.ROUTER,
         options=ClientOptions.from_config(config),
         observer=common.metrics.routing,
-        backend_source=MembershipDiscovery(common.membership) if config.finds_backends else None,
+        backend_source=MembershipDiscovery(common.membership)
+        if config.discovers_backends
+        else None,
         tls=common.grpc_tls,
         on_change=on_change,
     )

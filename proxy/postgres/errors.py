@@ -17,7 +17,7 @@ READ_ONLY_MESSAGE: Final = (
     "the primary database is currently read-only: its disk is nearly full, a switchover is in "
     "progress, or `default_transaction_read_only` is on"
 )
-RAW_PREFIX: Final = "error returned from database: "
+DATABASE_ERROR_PREFIX: Final = "error returned from database: "
 POOLER_HINT: Final = (
     "if the URI points to a connection pooler, add `pgbouncer=true` to it and move any `options` "
     "to the database role with `ALTER ROLE ... SET`"
@@ -80,7 +80,7 @@ _PERMISSION_DENIED: Final = re.compile(
 )
 
 
-def translate(error: BaseException, index_id: str | None = None) -> errors.MetastoreError:
+def to_metastore_error(error: BaseException, index_id: str | None = None) -> errors.MetastoreError:
     """Convert a driver error into a metastore error.
 
     Args:
@@ -98,7 +98,7 @@ def translate(error: BaseException, index_id: str | None = None) -> errors.Metas
         # Nothing was written, so the request is safe to retry.
         return errors.Unavailable(f"{READ_ONLY_MESSAGE} ({message})")
     if index_id is None and isinstance(error, asyncpg.PostgresError):
-        return errors.Db(f"{RAW_PREFIX}{message}")
+        return errors.Db(f"{DATABASE_ERROR_PREFIX}{message}")
     if index_id is not None and isinstance(error, asyncpg.ForeignKeyViolationError):
         return errors.NotFound(errors.index(index_id))
     return errors.Db(message)

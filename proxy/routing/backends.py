@@ -174,7 +174,7 @@ class BackendStatus:
         address: The gRPC address.
         role: The backend's role.
         state: Connectivity and health.
-        reason: Whether it is eligible for reads under the client's `max_lag` and, if not, why.
+        eligibility: Whether it can serve reads under the client's `max_lag` and, if not, why.
         node_id: The node ID, or empty if unknown.
         zone: The availability zone, or empty if unknown.
         lag: An upper bound on a replica's lag in seconds, if known.
@@ -187,7 +187,7 @@ class BackendStatus:
     address: str
     role: BackendRole
     state: BackendState
-    reason: Eligibility
+    eligibility: Eligibility
     node_id: str = ""
     zone: str = ""
     lag: float | None = None

@@ -204,7 +204,7 @@ def _no_backend(backends: Sequence[BackendStatus]) -> Problem:
 
 
 def _accepts_writes(backend: BackendStatus) -> bool:
-    return backend.role is BackendRole.PRIMARY and backend.reason is not Eligibility.STANDBY
+    return backend.role is BackendRole.PRIMARY and backend.eligibility is not Eligibility.STANDBY
 
 
 def _is_fresh(backend: BackendStatus, max_lag: float | None) -> bool:

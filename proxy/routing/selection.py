@@ -286,7 +286,7 @@ def backend_status(
         address=backend.address,
         role=backend.role,
         state=backend.state,
-        reason=check_eligibility(backend, traffic, Requirements(max_lag=max_lag), now),
+        eligibility=check_eligibility(backend, traffic, Requirements(max_lag=max_lag), now),
         node_id=backend.node_id,
         zone=backend.zone,
         lag=backend.lag(now),

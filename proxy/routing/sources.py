@@ -145,7 +145,11 @@ def _rank_of_peers(local_sources: list[ReadSource], conditions: SourceConditions
 
 def _is_peer_newer(peer: BackendStatus, source: ReadSource, conditions: SourceConditions) -> bool:
     local_lag = conditions.lag(source)
-    if not peer.is_serving or peer.reason is Eligibility.FOREIGN or is_newer(local_lag, peer.lag):
+    if (
+        not peer.is_serving
+        or peer.eligibility is Eligibility.FOREIGN
+        or is_newer(local_lag, peer.lag)
+    ):
         return False
     if is_newer(peer.lag, local_lag):
         return True

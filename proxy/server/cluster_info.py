@@ -59,16 +59,16 @@ class ClusterInfo:
         reason = self._explain_missing_primary(self._membership.view)
         return PrimaryReferral(f"no primary is known: {reason}")
 
-    def describe(self, *, without_primary: bool = False) -> pb.GetClusterInfoResponse:
+    def describe(self, *, allow_missing_primary: bool = False) -> pb.GetClusterInfoResponse:
         """Return the primary nodes and the other members.
 
         Raises:
-            Unavailable: No primary node is known, and `without_primary` is false.
+            Unavailable: No primary node is known, and `allow_missing_primary` is false.
         """
         view = self._membership.view
         reachable = self._reachable_primaries()
         response = pb.GetClusterInfoResponse(
-            cluster_id=self._config.cluster_id, answered_by=self._config.node_id
+            cluster_id=self._config.cluster_id, served_by=self._config.node_id
         )
         if view is not None:
             for member in view.members:
@@ -85,7 +85,7 @@ class ClusterInfo:
             response.primaries.extend(map(_describe_backend, reachable))
         if not response.primaries:
             response.problem = self._explain_missing_primary(view)
-            if not without_primary:
+            if not allow_missing_primary:
                 raise errors.Unavailable(f"no primary is known: {response.problem}")
         return response
 
@@ -109,7 +109,7 @@ class ClusterInfo:
             for backend in self._client.backends()
             if backend.role is BackendRole.PRIMARY
             and backend.is_serving
-            and backend.reason is not Eligibility.STANDBY
+            and backend.eligibility is not Eligibility.STANDBY
         ]
 
     def _primary_problem(self, member: MemberView, reachable: list[BackendStatus]) -> str | None:

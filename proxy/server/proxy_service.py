@@ -143,7 +143,7 @@ class ProxyService:
     ) -> pb.GetClusterInfoResponse:
         """Report the cluster's members, or fail with the reason why no primary node is known."""
         try:
-            return self._cluster_info.describe(without_primary=request.without_primary)
+            return self._cluster_info.describe(allow_missing_primary=request.allow_missing_primary)
         except errors.MetastoreError as error:
             await abort(context, error)
 

@@ -17,7 +17,7 @@ from proxy.routing.cache_status import CacheStatus
 from proxy.routing.database_report import DatabaseReport
 from proxy.routing.freshness import lag_seconds
 from proxy.routing.node_state import NodeReport, NodeState
-from proxy.telemetry.metrics import Metrics, family, or_infinity, single
+from proxy.telemetry.metrics import Metrics, labeled_metric, or_infinity, unlabeled_metric
 from proxy.tls import TlsFiles
 
 
@@ -42,8 +42,10 @@ class NodeGauges(Collector):
         report = state.report
         now = time.monotonic()
         codes = {problem.code for problem in state.problems}
-        yield single("metastore_proxy_ready", state.is_ready)
-        yield family("metastore_proxy_problem", [((code.value,), 1) for code in sorted(codes)])
+        yield unlabeled_metric("metastore_proxy_ready", state.is_ready)
+        yield labeled_metric(
+            "metastore_proxy_problem", [((code.value,), 1) for code in sorted(codes)]
+        )
         # Alerts expect a node with routing metrics to have a primary, unlike a search-only node.
         if report.backends is not None and not self.config.proxy.search_only:
             yield from self._routing(report)
@@ -59,65 +61,73 @@ class NodeGauges(Collector):
             yield from self._tls()
 
     def _routing(self, report: NodeReport) -> Iterator[Metric]:
-        yield single("metastore_proxy_fallbacks_in_flight", report.fallbacks)
-        yield single("metastore_proxy_fallbacks_limit", or_infinity(report.fallback_limit))
-        yield single("metastore_proxy_max_lag_seconds", or_infinity(self.config.proxy.max_lag))
+        yield unlabeled_metric("metastore_proxy_fallbacks_in_flight", report.fallbacks)
+        yield unlabeled_metric(
+            "metastore_proxy_fallbacks_limit", or_infinity(report.fallback_limit)
+        )
+        yield unlabeled_metric(
+            "metastore_proxy_max_lag_seconds", or_infinity(self.config.proxy.max_lag)
+        )
         yield from self.metrics.routing.collect(report.backends or ())
 
     def _pool(self, database: Database) -> Iterator[Metric]:
         pool = database.stats()
         labels = (self.config.role.metastore_kind,)
-        yield family("quickwit_metastore_acquire_connections", [(labels, pool.waiting)])
-        yield family("quickwit_metastore_active_connections", [(labels, pool.open)])
-        yield family("quickwit_metastore_idle_connections", [(labels, pool.idle)])
-        yield family("quickwit_metastore_max_connections", [(labels, pool.max)])
+        yield labeled_metric("quickwit_metastore_acquire_connections", [(labels, pool.waiting)])
+        yield labeled_metric("quickwit_metastore_active_connections", [(labels, pool.open)])
+        yield labeled_metric("quickwit_metastore_idle_connections", [(labels, pool.idle)])
+        yield labeled_metric("quickwit_metastore_max_connections", [(labels, pool.max)])
 
     def _replication(
         self, state: NodeState, database: DatabaseReport, now: float
     ) -> Iterator[Metric]:
         lag = or_infinity(lag_seconds(state.freshness, now))
-        yield single("metastore_proxy_replica_lag_seconds", round(lag, 3))
-        yield single("metastore_proxy_lsn_bytes", database.lsn)
-        yield single("metastore_proxy_heartbeat_age_seconds", database.heartbeat_age(now))
+        yield unlabeled_metric("metastore_proxy_replica_lag_seconds", round(lag, 3))
+        yield unlabeled_metric("metastore_proxy_lsn_bytes", database.lsn)
+        yield unlabeled_metric("metastore_proxy_heartbeat_age_seconds", database.heartbeat_age(now))
         if self.config.role.is_read_only:
-            yield single("metastore_proxy_replica_not_in_recovery", database.is_promoted)
+            yield unlabeled_metric("metastore_proxy_replica_not_in_recovery", database.is_promoted)
 
     def _cache(self, cache: CacheStatus, now: float) -> Iterator[Metric]:
         misses = [((reason.value,), count) for reason, count in self.metrics.cache_misses.items()]
-        yield single("metastore_proxy_cache_hits_total", self.metrics.cache_hits)
-        yield family("metastore_proxy_cache_misses_total", misses)
-        yield single("metastore_proxy_cache_available", cache.is_available)
-        yield single("metastore_proxy_cache_splits", cache.split_count)
-        yield single("metastore_proxy_cache_size_bytes", cache.size_bytes)
-        yield single("metastore_proxy_cache_max_size_bytes", or_infinity(cache.max_size_bytes))
-        yield single("metastore_proxy_cache_load_progress_ratio", cache.load_progress)
-        yield single("metastore_proxy_cache_repaired_rows_total", cache.repaired_rows)
+        yield unlabeled_metric("metastore_proxy_cache_hits_total", self.metrics.cache_hits)
+        yield labeled_metric("metastore_proxy_cache_misses_total", misses)
+        yield unlabeled_metric("metastore_proxy_cache_available", cache.is_available)
+        yield unlabeled_metric("metastore_proxy_cache_splits", cache.split_count)
+        yield unlabeled_metric("metastore_proxy_cache_size_bytes", cache.size_bytes)
+        yield unlabeled_metric(
+            "metastore_proxy_cache_max_size_bytes", or_infinity(cache.max_size_bytes)
+        )
+        yield unlabeled_metric("metastore_proxy_cache_load_progress_ratio", cache.load_progress)
+        yield unlabeled_metric("metastore_proxy_cache_repaired_rows_total", cache.repaired_rows)
         if cache.is_available:
-            yield single("metastore_proxy_cache_lag_seconds", or_infinity(cache.lag(now)))
+            yield unlabeled_metric("metastore_proxy_cache_lag_seconds", or_infinity(cache.lag(now)))
         if cache.last_reconciliation is not None:
-            yield single(
+            yield unlabeled_metric(
                 "metastore_proxy_cache_last_reconciliation_timestamp_seconds",
                 cache.last_reconciliation,
             )
 
     def _gossip(self) -> Iterator[Metric]:
         members = self.membership.member_counts
-        yield single("quickwit_cluster_live_nodes", members.get("live", 0))
-        yield single("quickwit_cluster_ready_nodes", members.get("ready", 0))
-        yield single("quickwit_cluster_dead_nodes", members.get("dead", 0))
-        yield single("quickwit_cluster_zombie_nodes", members.get("zombie", 0))
+        yield unlabeled_metric("quickwit_cluster_live_nodes", members.get("live", 0))
+        yield unlabeled_metric("quickwit_cluster_ready_nodes", members.get("ready", 0))
+        yield unlabeled_metric("quickwit_cluster_dead_nodes", members.get("dead", 0))
+        yield unlabeled_metric("quickwit_cluster_zombie_nodes", members.get("zombie", 0))
         events = sorted(self.membership.event_counts.items())
-        yield family(
+        yield labeled_metric(
             "metastore_proxy_gossip_events_total", [((event,), count) for event, count in events]
         )
         if self.config.role is Role.METASTORE:
-            yield single("metastore_proxy_searcher_fallback", self.membership.is_fallback_active)
+            yield unlabeled_metric(
+                "metastore_proxy_searcher_fallback", self.membership.is_fallback_active
+            )
 
     def _tls(self) -> Iterator[Metric]:
         succeeded = sum(tls.reloads for tls in self.tls_files.values())
         failed = sum(tls.failed_reloads for tls in self.tls_files.values())
-        yield family(
+        yield labeled_metric(
             "quickwit_tls_cert_reloads_total", [(("success",), succeeded), (("failure",), failed)]
         )
         expiries = [((port,), tls.expiry) for port, tls in self.tls_files.items()]
-        yield family("metastore_proxy_tls_certificate_expiry_timestamp_seconds", expiries)
+        yield labeled_metric("metastore_proxy_tls_certificate_expiry_timestamp_seconds", expiries)

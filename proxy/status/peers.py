@@ -69,7 +69,7 @@ def match_peers(
 
     for backend in unmatched.values():
         # Without gossip, the only sign of an outage is a replica that serves without a database.
-        is_cache_only = backend.reason is Eligibility.TOO_OLD and not backend.has_database
+        is_cache_only = backend.eligibility is Eligibility.TOO_OLD and not backend.has_database
         node = NodeStatus(
             name=sanitize_name(backend.node_id or backend.address),
             kind=NodeKind.OTHER,
@@ -160,7 +160,7 @@ def _merge_backend(node: NodeStatus, backend: BackendStatus) -> NodeStatus:
     kind = node.kind
     if kind is NodeKind.OTHER:
         kind = NodeKind.PRIMARY if backend.role is BackendRole.PRIMARY else NodeKind.REPLICA
-    observed = _CONDITION_BY_ELIGIBILITY.get(backend.reason, NodeCondition.READY)
+    observed = _CONDITION_BY_ELIGIBILITY.get(backend.eligibility, NodeCondition.READY)
     return replace(
         node,
         kind=kind,

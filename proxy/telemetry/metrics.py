@@ -336,21 +336,23 @@ class RoutingMetrics(ClientObserver):
             counts = self.backends[key]
             requests += [((*labels, status), count) for status, count in counts.by_status.items()]
             ejections.append((labels, counts.ejections))
-            eligibility += [((*labels, reason), backend.reason == reason) for reason in _REASONS]
+            eligibility += [
+                ((*labels, reason), backend.eligibility == reason) for reason in _REASONS
+            ]
             if backend.role is BackendRole.REPLICA:
                 lags.append((labels, or_infinity(backend.lag)))
             positions.append((labels, backend.lsn))
             in_flight.append((labels, backend.in_flight))
 
-        yield family("metastore_proxy_backend_requests_total", requests)
-        yield family("metastore_proxy_backend_ejections_total", ejections)
-        yield family("metastore_proxy_backend_eligibility", eligibility)
-        yield family("metastore_proxy_backend_lag_seconds", lags)
-        yield family("metastore_proxy_backend_lsn_bytes", positions)
-        yield family("metastore_proxy_backend_requests_in_flight", in_flight)
+        yield labeled_metric("metastore_proxy_backend_requests_total", requests)
+        yield labeled_metric("metastore_proxy_backend_ejections_total", ejections)
+        yield labeled_metric("metastore_proxy_backend_eligibility", eligibility)
+        yield labeled_metric("metastore_proxy_backend_lag_seconds", lags)
+        yield labeled_metric("metastore_proxy_backend_lsn_bytes", positions)
+        yield labeled_metric("metastore_proxy_backend_requests_in_flight", in_flight)
 
 
-def family(name: str, samples: Iterable[LabeledValue]) -> Metric:
+def labeled_metric(name: str, samples: Iterable[LabeledValue]) -> Metric:
     """Build a labeled counter or gauge defined in `series.json`. None is exported as NaN."""
     series = SERIES[name]
     family_type = CounterMetricFamily if series.type == "counter" else GaugeMetricFamily
@@ -360,9 +362,9 @@ def family(name: str, samples: Iterable[LabeledValue]) -> Metric:
     return metric
 
 
-def single(name: str, value: float | None) -> Metric:
+def unlabeled_metric(name: str, value: float | None) -> Metric:
     """Build a counter or gauge without labels."""
-    return family(name, [((), value)])
+    return labeled_metric(name, [((), value)])
 
 
 def or_infinity(value: float | None) -> float:

@@ -61,7 +61,7 @@ async def test_response_is_marked_stale_without_a_primary(nodes: Nodes) -> None:
     async with nodes.client(max_lag=0.3) as client:
         await wait_for_lag(client, nodes.fresh)
         await nodes.primary.stop()
-        await until(lambda: status(client, nodes.fresh).reason == "too_old")
+        await until(lambda: status(client, nodes.fresh).eligibility == "too_old")
         response = await client.rpc.index_metadata(REQUEST)
         assert response.route == "stale"
         assert (response.lag or 0.0) > 0.3
@@ -88,7 +88,7 @@ async def test_replica_that_becomes_stale_during_a_call_is_retried(nodes: Nodes)
     async def reject_once_stale(*call: Any) -> bytes:
         nodes.fresh.unary = empty_response
         await nodes.primary.stop()
-        await until(lambda: status(client, nodes.fresh).reason == "too_old")
+        await until(lambda: status(client, nodes.fresh).eligibility == "too_old")
         return await failing(errors.Unavailable("too old"))(*call)
 
     await nodes.lagging.stop()
@@ -104,7 +104,7 @@ async def test_self_reported_lag_is_used_with_a_quickwit_primary(nodes: Nodes) -
     nodes.lagging.replication = reporting("0/500", lag=60.0, lag_source="standby")
     async with nodes.client(max_lag=5.0) as client:
         assert await served_by(client) == {"fresh"}
-        reasons = {backend.address: backend.reason for backend in client.backends()}
+        reasons = {backend.address: backend.eligibility for backend in client.backends()}
     assert reasons[nodes.fresh.address] == "eligible"
     assert reasons[nodes.lagging.address] == "too_old"
 
@@ -116,7 +116,7 @@ async def test_foreign_replicas_receive_no_calls(
     nodes.lagging.replication = reporting("0/900", cluster_identity="theirs")
     async with nodes.client() as client:
         assert await served_by(client) == {"primary"}
-        assert status(client, nodes.fresh).reason == "foreign"
+        assert status(client, nodes.fresh).eligibility == "foreign"
     assert nodes.fresh.calls.total() == nodes.lagging.calls.total() == 0
     assert caplog.text.count("another cluster's database") == 2
 

@@ -94,12 +94,12 @@ async def test_hung_dns_does_not_block_the_default_executor(
     lookup_started = asyncio.Event()
     loop = asyncio.get_running_loop()
 
-    def look_up(*_: object, **__: object) -> NoReturn:
+    def resolve_host(*_: object, **__: object) -> NoReturn:
         loop.call_soon_threadsafe(lookup_started.set)
         dns_recovered.wait()
         raise OSError("no such name")
 
-    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_host)
     # More names than the default executor has threads.
     targets = [f"dns:///replicas-{number}:7281" for number in range(40)]
     try:

@@ -48,7 +48,7 @@ class LocalCluster(NamedTuple):
 def both_nodes_usable(backends: Collection[BackendStatus]) -> bool:
     """Return whether both nodes are eligible and the replica's lag is known."""
     return len(backends) == 2 and all(
-        backend.reason == "eligible"
+        backend.eligibility == "eligible"
         and (backend.lag is not None or backend.role is BackendRole.PRIMARY)
         for backend in backends
     )

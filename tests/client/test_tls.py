@@ -24,7 +24,7 @@ REQUEST = pb.IndexMetadataRequest(index_id="hdfs-logs")
 NAME = "metastore.test"
 
 
-class Credentials:
+class TlsFixture:
     """A CA and a certificate that serves as both server and client certificate."""
 
     def __init__(self, directory: Path, name: str = "ours") -> None:
@@ -39,12 +39,12 @@ class Credentials:
 
 
 @pytest.fixture
-def files(tmp_path: Path) -> Credentials:
-    return Credentials(tmp_path)
+def files(tmp_path: Path) -> TlsFixture:
+    return TlsFixture(tmp_path)
 
 
 @pytest.fixture
-async def node(files: Credentials) -> AsyncIterator[FakeNode]:
+async def node(files: TlsFixture) -> AsyncIterator[FakeNode]:
     """A node that echoes the client's certificate."""
 
     async def handler(_name: str, _request: bytes, context: Any) -> bytes:
@@ -62,13 +62,13 @@ async def presented_certificate(client: MetastoreClient) -> str:
     return (await client.rpc.index_metadata(REQUEST)).message.index_metadata_serialized_json
 
 
-async def test_mutual_tls(files: Credentials, node: FakeNode) -> None:
+async def test_mutual_tls(files: TlsFixture, node: FakeNode) -> None:
     async with MetastoreClient(node.address, tls=files.settings) as client:
         assert await presented_certificate(client) == files.issued.cert.read_text()
 
 
 async def test_certificate_is_verified_against_the_configured_dns_name(
-    files: Credentials, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+    files: TlsFixture, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(discovery, "resolve", FakeResolver("127.0.0.1").resolve)
     tls = TlsFiles(replace(files.settings, expected_name=None), "tls")
@@ -80,7 +80,7 @@ async def test_certificate_is_verified_against_the_configured_dns_name(
 
 
 async def test_certificate_errors_are_reported(tmp_path: Path, node: FakeNode) -> None:
-    untrusted = Credentials(tmp_path, "theirs")
+    untrusted = TlsFixture(tmp_path, "theirs")
     options = ClientOptions(connect_timeout=0.1, settle_timeout=5.0)
     async with MetastoreClient(
         primaries=[node.address], tls=untrusted.load(), options=options
@@ -95,7 +95,7 @@ async def test_certificate_errors_are_reported(tmp_path: Path, node: FakeNode) -
 
 
 async def test_rotation_fails_no_calls_and_survives_a_rejected_certificate(
-    tmp_path: Path, files: Credentials, node: FakeNode, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, files: TlsFixture, node: FakeNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     tls = files.load()
     async with MetastoreClient(primaries=[node.address], tls=tls) as client:
@@ -108,7 +108,7 @@ async def test_rotation_fails_no_calls_and_survives_a_rejected_certificate(
 
         await until(has_new_certificate)
         second = await presented_certificate(client)
-        untrusted = Credentials(tmp_path, "theirs").issued
+        untrusted = TlsFixture(tmp_path, "theirs").issued
         files.issued.cert.write_bytes(untrusted.cert.read_bytes())
         files.issued.key.write_bytes(untrusted.key.read_bytes())
         await tls.reload()
@@ -118,7 +118,7 @@ async def test_rotation_fails_no_calls_and_survives_a_rejected_certificate(
         assert await presented_certificate(client) == second
 
 
-async def test_close_during_rotation_leaks_no_tasks(files: Credentials, node: FakeNode) -> None:
+async def test_close_during_rotation_leaks_no_tasks(files: TlsFixture, node: FakeNode) -> None:
     def connections() -> int:
         name = f"metastore-client {node.address}"
         return sum(task.get_name() == name for task in asyncio.all_tasks())

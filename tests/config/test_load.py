@@ -164,12 +164,16 @@ def test_one_file_serves_all_roles(load: Load) -> None:
     text = "enabled_services: [indexer]\nproxy: {primary: ['a:1'], forward: true}"
     replica = load(text, services=(), environ={"QW_ENABLED_SERVICES": "metastore-read-replica"})
     assert (replica.role, replica.database_uri.hosts) == (Role.READ_REPLICA, ("db2",))
-    assert (replica.is_database_read_only, replica.routes) == (True, True)
+    assert (replica.is_database_read_only, replica.forwards_requests) == (True, True)
     primary = load(text, environ={"QW_ENABLED_SERVICES": "metastore_read_replica"})
     assert (primary.role, primary.database_uri.hosts) == (Role.METASTORE, ("db1",))
-    assert (primary.is_database_read_only, primary.routes, primary.warnings) == (False, False, ())
+    assert (primary.is_database_read_only, primary.forwards_requests, primary.warnings) == (
+        False,
+        False,
+        (),
+    )
     router = load(text, services=ROUTER)
-    assert (router.role, router.routes) == (Role.ROUTER, True)
+    assert (router.role, router.forwards_requests) == (Role.ROUTER, True)
     # Without a maximum age, clients would stay connected to a draining router.
     assert (router.grpc.max_connection_age, primary.grpc.max_connection_age) == (10.0, None)
     with pytest.raises(ConfigError, match="has no database"):

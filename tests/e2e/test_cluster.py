@@ -60,7 +60,7 @@ async def wait_for_primaries(cluster: Cluster, *primaries: str) -> None:
 async def test_every_node_discovers_all_members(cluster: Cluster) -> None:
     for node in cluster.nodes:
         info = await wait_for_membership(node, "metastore-1", "metastore-2", members=3)
-        assert (info.answered_by, info.cluster_id) == (node.node_id, cluster.cluster_id)
+        assert (info.served_by, info.cluster_id) == (node.node_id, cluster.cluster_id)
         members = {member.node_id: member for member in (*info.primaries, *info.members)}
         assert_members_match_nodes(cluster, members)
 

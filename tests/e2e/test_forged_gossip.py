@@ -11,13 +11,12 @@ import pytest
 from msgspec.structs import replace
 
 from proxy.client import MetastoreClient
-from proxy.config import TlsSettings
 from proxy.gossip import reports, view
 from proxy.node.lifecycle import Node
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import BackendRole, BackendState
-from proxy.tls import TlsFiles
+from proxy.tls import TlsFiles, TlsSettings
 from tests.client.fake_node import FakeNode, reporting
 from tests.gossip import support as gossip
 from tests.support.certificates import CertificateAuthority, tls_settings

@@ -95,7 +95,7 @@ def install_certificate(server: PostgresServer, certificate: CertificateFiles) -
     for source, name in ((certificate.cert, "server.crt"), (certificate.key, "server.key")):
         target = Path(shutil.copyfile(source, server.data / name))
         target.chmod(0o600)
-        server.pair.own(target)
+        server.pair.chown(target)
 
 
 async def test_database_connections_use_tls(tmp_path: Path) -> None:

@@ -49,7 +49,7 @@ async def test_no_read_fails_while_replicas_are_killed_and_frozen(
     async def wait_until_serving(node: NodeProcess, expected: bool) -> None:
         await client.wait_until(
             lambda backends: any(
-                backend.address == node.address and (backend.reason == "eligible") is expected
+                backend.address == node.address and (backend.eligibility == "eligible") is expected
                 for backend in backends
             ),
             timeout=60,

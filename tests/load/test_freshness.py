@@ -119,7 +119,7 @@ async def test_reads_respect_max_lag_while_replay_is_paused(cluster: Cluster) ->
 async def wait_for_stale_replicas(client: MetastoreClient, count: int) -> None:
     """Wait until exactly `count` replicas exceed the client's `max_lag`."""
     await client.wait_until(
-        lambda backends: [backend.reason for backend in backends].count("too_old") == count,
+        lambda backends: [backend.eligibility for backend in backends].count("too_old") == count,
         timeout=60,
     )
 

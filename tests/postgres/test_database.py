@@ -13,7 +13,7 @@ import pytest
 from proxy import errors
 from proxy.config import PoolSettings
 from proxy.postgres import Database
-from proxy.postgres.errors import CONNECTION_LOST, translate
+from proxy.postgres.errors import CONNECTION_LOST, to_metastore_error
 from proxy.postgres.pool import PoolStats
 from proxy.telemetry.calls import CallRecord, current_call
 from tests.postgres.support import (
@@ -284,7 +284,7 @@ class TestStreams:
             with pytest.raises(CONNECTION_LOST) as caught:
                 await anext(batches)
             assert await database.fetchval("SELECT 1") == 1
-        assert reason in str(translate(caught.value))
+        assert reason in str(to_metastore_error(caught.value))
         assert reason in [vars(record).get("reason") for record in caplog.records]
 
 

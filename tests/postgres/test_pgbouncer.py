@@ -11,7 +11,7 @@ import pytest
 from proxy import errors
 from proxy.config import PoolSettings, parse_postgres_uri
 from proxy.postgres import Database, migrations
-from proxy.postgres.errors import translate
+from proxy.postgres.errors import to_metastore_error
 from proxy.postgres.parameters import session_settings
 from proxy.roles import Role
 from tests.postgres.pgbouncer import pgbouncer
@@ -122,4 +122,4 @@ async def test_lost_prepared_statement_suggests_the_pgbouncer_flag(
         await connection.execute("DEALLOCATE ALL")
         with pytest.raises(asyncpg.InvalidSQLStatementNameError) as caught:
             await connection.fetchval("SELECT 1")
-    assert "add `pgbouncer=true`" in str(translate(caught.value))
+    assert "add `pgbouncer=true`" in str(to_metastore_error(caught.value))

@@ -97,7 +97,7 @@ def _backend(role: BackendRole, lag: float | None = None, lsn: int = LSN) -> Bac
         address=role.value,
         role=role,
         state=BackendState.SERVING,
-        reason=Eligibility.ELIGIBLE,
+        eligibility=Eligibility.ELIGIBLE,
         lag=lag,
         lsn=lsn,
     )

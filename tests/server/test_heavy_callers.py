@@ -41,7 +41,7 @@ TAGS_PER_LARGE_SPLIT = 300
 
 
 @dataclass(frozen=True)
-class Deployment:
+class ServingNodes:
     """One node for each way of serving a list, and the UIDs of two indexes."""
 
     database: ScratchDatabase
@@ -51,7 +51,7 @@ class Deployment:
 
 
 @pytest.fixture(scope="module")
-async def deployment(pg: PostgresPair, migrated_template: str) -> AsyncIterator[Deployment]:
+async def deployment(pg: PostgresPair, migrated_template: str) -> AsyncIterator[ServingNodes]:
     async with (
         scratch_database(pg, template=migrated_template) as database,
         cluster_with_postgres(pg, scratch_directory()) as cluster,
@@ -68,10 +68,10 @@ async def deployment(pg: PostgresPair, migrated_template: str) -> AsyncIterator[
         await cluster.start()
         await wait_until_cached(replica.address, small_index, SMALL_SPLITS)
         nodes = {"cached": replica, "sql": primary, "forwarded": router}
-        yield Deployment(database, nodes, small_index, large_index)
+        yield ServingNodes(database, nodes, small_index, large_index)
 
 
-async def test_concurrent_searches_queue_instead_of_failing(deployment: Deployment) -> None:
+async def test_concurrent_searches_queue_instead_of_failing(deployment: ServingNodes) -> None:
     async with PlainClient(deployment.nodes["cached"].address) as client:
         streams = [
             start_search(client.channel, deployment.small_index)
@@ -85,7 +85,7 @@ async def test_concurrent_searches_queue_instead_of_failing(deployment: Deployme
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("path", ["cached", "sql"])
 async def test_memory_is_bounded_while_listing_large_splits(
-    deployment: Deployment, path: str
+    deployment: ServingNodes, path: str
 ) -> None:
     node = deployment.nodes[path]
     process = Path(f"/proc/{node.pid}")
@@ -100,7 +100,7 @@ async def test_memory_is_bounded_while_listing_large_splits(
 
 
 @pytest.mark.parametrize("path", ["cached", "sql", "forwarded"])
-async def test_unread_lists_do_not_block_other_callers(deployment: Deployment, path: str) -> None:
+async def test_unread_lists_do_not_block_other_callers(deployment: ServingNodes, path: str) -> None:
     node = deployment.nodes[path]
     async with unbuffered_channel(node.address) as channel:
         unread = [start_search(channel, deployment.large_index) for _ in range(20)]
@@ -122,7 +122,7 @@ async def test_unread_lists_do_not_block_other_callers(deployment: Deployment, p
 
 
 async def test_slow_list_keeps_its_snapshot_without_blocking_checkpoints(
-    deployment: Deployment,
+    deployment: ServingNodes,
 ) -> None:
     replica = deployment.nodes["cached"]
     database = deployment.database
@@ -152,7 +152,7 @@ async def test_slow_list_keeps_its_snapshot_without_blocking_checkpoints(
 
 @pytest.mark.parametrize("term_count", [2, 1000, 65_536])
 async def test_terms_query_is_served_from_the_cache(
-    deployment: Deployment, term_count: int
+    deployment: ServingNodes, term_count: int
 ) -> None:
     tenants = range(0, 100 * term_count, 100)
     terms = [{"Or": [tag("tenant!", False), tag(f"tenant:{tenant}")]} for tenant in tenants]
@@ -167,7 +167,7 @@ async def test_terms_query_is_served_from_the_cache(
     assert sorted(listing.split_ids) == sorted(expected)
 
 
-async def test_tags_with_json_punctuation_match_as_in_sql(deployment: Deployment) -> None:
+async def test_tags_with_json_punctuation_match_as_in_sql(deployment: ServingNodes) -> None:
     primary = deployment.nodes["sql"].address
     replica = deployment.nodes["cached"].address
     tags = ["a", 'x"a', "a\\", '\\"', ",", "", "[a]", "é"]
@@ -190,7 +190,7 @@ async def test_tags_with_json_punctuation_match_as_in_sql(deployment: Deployment
             assert listing.split_ids == [f"punctuation-{number}"], text
 
 
-async def test_hits_and_misses_are_counted(deployment: Deployment) -> None:
+async def test_hits_and_misses_are_counted(deployment: ServingNodes) -> None:
     replica = deployment.nodes["cached"]
     hits = await read_metric(replica, "metastore_proxy_cache_hits_total")
     misses = await read_metric(replica, "metastore_proxy_cache_misses_total")

@@ -43,13 +43,13 @@ def available_cache(freshness: Freshness | None, **fields: Any) -> CacheStatus:
     return CacheStatus(CacheState.AVAILABLE, freshness=freshness, load_progress=1.0, **fields)
 
 
-def backend(name: str, reason: str = "eligible", **fields: Any) -> BackendStatus:
+def backend(name: str, eligibility: str = "eligible", **fields: Any) -> BackendStatus:
     """Return a backend, which is a primary if its name starts with `primary`."""
     role = BackendRole.PRIMARY if name.startswith("primary") else BackendRole.REPLICA
     states = {state.value: state for state in BackendState}
-    state = states.get(reason, BackendState.SERVING)
+    state = states.get(eligibility, BackendState.SERVING)
     fields.setdefault("has_database", state is BackendState.SERVING)
-    return BackendStatus(f"{name}:1", role, state, Eligibility(reason), node_id=name, **fields)
+    return BackendStatus(f"{name}:1", role, state, Eligibility(eligibility), node_id=name, **fields)
 
 
 def member(
@@ -96,12 +96,12 @@ class ScriptedNode:
         self.problem_start_times: Mapping[ProblemCode, float] = {}
         self.report = NodeReport(
             database=HEALTHY if role.has_database else None,
-            backends=() if self.config.routes else None,
+            backends=() if self.config.forwards_requests else None,
             fallback_limit=32,
             max_lag=self.config.proxy.max_lag if role is Role.READ_REPLICA else None,
         )
         self.metrics = Metrics(role)
-        self.traffic = TrafficHistory(self.metrics, NOW, forwards=self.config.routes)
+        self.traffic = TrafficHistory(self.metrics, NOW, forwards=self.config.forwards_requests)
         self.membership = Membership(self.config)
         self.set_members()
         self.reporter = StatusReporter(

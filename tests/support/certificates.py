@@ -8,7 +8,7 @@ from pathlib import Path
 
 import trustme
 
-from proxy.config import TlsSettings
+from proxy.tls import TlsSettings
 
 
 @dataclass(frozen=True)

@@ -136,7 +136,7 @@ class Cluster:
         count = len([node for node in self.nodes if node.role.has_database])
 
         def all_eligible(backends: Collection[BackendStatus]) -> bool:
-            return [backend.reason for backend in backends] == ["eligible"] * count
+            return [backend.eligibility for backend in backends] == ["eligible"] * count
 
         await client.wait_until(all_eligible, 30)
 

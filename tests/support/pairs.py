@@ -39,7 +39,7 @@ class ConfiguredPair(PostgresPair):
     def configure(self) -> None:
         """Point the servers at a copy of the shipped configuration files."""
         shutil.copytree(POSTGRES_CONFIG_DIRECTORY, self.setup)
-        self.own(self.setup)
+        self.chown(self.setup)
         self.settings["config_file"] = str(self.setup / "postgresql.conf")
         self.settings["hba_file"] = str(self.setup / "pg_hba.conf")
 

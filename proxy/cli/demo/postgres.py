@@ -150,7 +150,7 @@ class PostgresPair:
         return self.servers[1]
 
     @property
-    def login(self) -> dict[str, str]:
+    def libpq_environment(self) -> dict[str, str]:
         """The libpq environment variables for connecting to the primary."""
         port = str(self.primary.port)
         return {"PGHOST": HOST, "PGPORT": port, "PGUSER": SUPERUSER, "PGPASSWORD": self.password}
@@ -168,7 +168,7 @@ class PostgresPair:
                 )
             if not is_world_accessible(self.binaries):
                 self.binaries = _copy_installation(self.binaries, self.directory)
-            self.own(self.directory)
+            self.chown(self.directory)
         self.servers.append(self.server_class("primary", self))
         try:
             await self.initialize()
@@ -186,7 +186,7 @@ class PostgresPair:
         await standby.start()
         return standby
 
-    def own(self, path: Path) -> None:
+    def chown(self, path: Path) -> None:
         """Recursively transfer ownership of a path to the user that runs the servers."""
         if IS_ROOT:
             for item in (path, *path.rglob("*")):
@@ -196,7 +196,7 @@ class PostgresPair:
         """Create the primary's data directory."""
         password_file = self.directory / "password"
         password_file.write_text(self.password)
-        self.own(password_file)
+        self.chown(password_file)
         login = ["-U", SUPERUSER, f"--pwfile={password_file}", "--auth=scram-sha-256"]
         options = ["--encoding=UTF8", "--locale=C", "--no-sync"]
         await self.primary.run("initdb", "-D", self.primary.data, *login, *options)
@@ -205,7 +205,7 @@ class PostgresPair:
         """Take a base backup for a standby, with its own replication slot."""
         options = ["--create-slot", f"--slot={standby.name}", "--write-recovery-conf"]
         options += ["--checkpoint=fast", "--no-sync"]
-        await standby.run("pg_basebackup", "-D", standby.data, *options, **self.login)
+        await standby.run("pg_basebackup", "-D", standby.data, *options, **self.libpq_environment)
 
     async def stop(self) -> None:
         """Stop all servers and remove the directory. Idempotent."""

@@ -54,7 +54,7 @@ async def run_tour(*, leave_running: bool) -> int:
     async with AsyncExitStack() as stack:
         click.echo("1. Start a PostgreSQL primary and a streaming standby")
         pair = await stack.enter_async_context(PostgresPair())
-        await pair.primary.run("createdb", DATABASE, **pair.login)
+        await pair.primary.run("createdb", DATABASE, **pair.libpq_environment)
         click.echo("2. Start a primary node (metastore-1), two replica nodes and a router")
         cluster = DemoCluster(pair)
         for node in cluster.nodes:

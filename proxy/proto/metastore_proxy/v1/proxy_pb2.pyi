@@ -106,17 +106,17 @@ Global___GetReplicationResponse: _TypeAlias = GetReplicationResponse  # noqa: Y0
 class GetClusterInfoRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    WITHOUT_PRIMARY_FIELD_NUMBER: _builtins.int
-    without_primary: _builtins.bool
+    ALLOW_MISSING_PRIMARY_FIELD_NUMBER: _builtins.int
+    allow_missing_primary: _builtins.bool
     """Succeed even if no primary is known. `problem` then gives the reason."""
     def __init__(
         self,
         *,
-        without_primary: _builtins.bool = ...,
+        allow_missing_primary: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["without_primary", b"without_primary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_missing_primary", b"allow_missing_primary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -127,13 +127,13 @@ class GetClusterInfoResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
-    ANSWERED_BY_FIELD_NUMBER: _builtins.int
+    SERVED_BY_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     PRIMARIES_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
-    answered_by: _builtins.str
+    served_by: _builtins.str
     """The ID of the responding node."""
     source: _builtins.str
     """`gossip`, or `static` if gossip is disabled or has found no primary. With `static`, a primary
@@ -154,7 +154,7 @@ class GetClusterInfoResponse(_message.Message):
         self,
         *,
         cluster_id: _builtins.str = ...,
-        answered_by: _builtins.str = ...,
+        served_by: _builtins.str = ...,
         source: _builtins.str = ...,
         primaries: _abc.Iterable[Global___ClusterMember] | None = ...,
         members: _abc.Iterable[Global___ClusterMember] | None = ...,
@@ -162,7 +162,7 @@ class GetClusterInfoResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_by", b"answered_by", "cluster_id", b"cluster_id", "members", b"members", "primaries", b"primaries", "problem", b"problem", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "members", b"members", "primaries", b"primaries", "problem", b"problem", "served_by", b"served_by", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
