@@ -27,8 +27,8 @@ class Target:
     Attributes:
         host: Host name or IP address, without brackets.
         port: Port number.
-        has_dns_scheme: True for a `dns:///` target, where each resolved address is a separate backend.
-            Any other target is a single backend.
+        has_dns_scheme: True for a `dns:///` target, where each resolved address is a separate
+            backend. Any other target is a single backend.
     """
 
     host: str

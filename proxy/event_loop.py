@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 # Identical lookups share a pending one for this long. After that, it is presumed stuck.
 LOOKUP_SHARING_SECONDS: Final = 5.0
 
-_T = TypeVar("_T")
+T = TypeVar("T")
 
 
 class IsolatedDnsEventLoop(asyncio.SelectorEventLoop):
@@ -44,14 +44,14 @@ class IsolatedDnsEventLoop(asyncio.SelectorEventLoop):
         return await asyncio.wrap_future(lookup)
 
 
-def run(main: Coroutine[Any, Any, _T]) -> _T:
+def run(main: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, but on an `IsolatedDnsEventLoop`."""
     with asyncio.Runner(loop_factory=IsolatedDnsEventLoop) as runner:
         return runner.run(main)
 
 
-def _run_in_daemon_thread(function: Callable[[], _T]) -> Future[_T]:
-    future: Future[_T] = Future()
+def _run_in_daemon_thread(function: Callable[[], T]) -> Future[T]:
+    future: Future[T] = Future()
     # A running future cannot be canceled, so one waiter's timeout does not affect the others.
     future.set_running_or_notify_cancel()
 

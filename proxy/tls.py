@@ -12,10 +12,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
+import time
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
-from time import gmtime, strftime, time
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -164,9 +164,9 @@ class TlsFiles:
             return
         fields = {
             "section": self.section,
-            "valid_until": strftime("%F %R UTC", gmtime(self.expiry)),
+            "valid_until": time.strftime("%F %R UTC", time.gmtime(self.expiry)),
         }
-        if self.expiry < time():
+        if self.expiry < time.time():
             log.error(
                 "TLS certificate has expired; peers will reject it until it is renewed",
                 extra=fields,

@@ -41,7 +41,7 @@ _BLOCKED: Final = Problem(
 )
 _STORAGE_PROBLEMS: Final = (ProblemCode.CACHE_TOO_LARGE, ProblemCode.CACHE_DIRECTORY_UNUSABLE)
 
-_log = logging.getLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 class Cache:
@@ -166,7 +166,7 @@ class Cache:
                 finally:
                     self._contents = None
         except UnusableFileError as error:
-            _log.warning(
+            log.warning(
                 "discarding the cache file", extra={"path": str(file.path), "reason": str(error)}
             )
             await asyncio.to_thread(file.delete)
@@ -188,7 +188,7 @@ class Cache:
                 async with self._connect() as source:
                     ratio = await source.data_size_bytes() / max(1, space_bytes)
             except (errors.Connection, ReconciliationNeededError, *DRIVER_ERRORS) as error:
-                _log.debug("cannot measure the database", extra={"reason": str(error)})
+                log.debug("cannot measure the database", extra={"reason": str(error)})
             else:
                 failed_ratio = failed_ratio or ratio
                 if ratio < failed_ratio * RETRY_SIZE_FACTOR:
@@ -208,7 +208,7 @@ class Cache:
             except UnusableFileError:
                 raise
             except ReconciliationNeededError as reason:
-                _log.info("reconciling the cache", extra={"reason": str(reason)})
+                log.info("reconciling the cache", extra={"reason": str(reason)})
                 await self._back_off()
             except errors.Connection as error:
                 self._report(Problem(ProblemCode.CACHE_SYNC_FAILED, str(error)))
@@ -218,7 +218,7 @@ class Cache:
                 self._report(_BLOCKED)
             except Exception as error:
                 if not isinstance(error, DRIVER_ERRORS):
-                    _log.exception("unexpected error during cache sync")
+                    log.exception("unexpected error during cache sync")
                 self._report(Problem(ProblemCode.CACHE_SYNC_FAILED, self._database.explain(error)))
                 await self._back_off()
 
@@ -276,7 +276,7 @@ class Cache:
         if problem != self._problem:
             # The database monitor already warns about outages.
             level = logging.WARNING if problem.code in _STORAGE_PROBLEMS else logging.INFO
-            _log.log(level, "cache sync failed", extra={"reason": problem.detail})
+            log.log(level, "cache sync failed", extra={"reason": problem.detail})
         self._problem = problem
 
     def _count_repairs(self, row_count: int) -> None:

@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from time import monotonic
-from typing import Final, TypeVar
+from typing import Final, TypeAlias, TypeVar
 
 from proxy import errors
 
 T = TypeVar("T")
-Read = Callable[[sqlite3.Connection], T]
+Read: TypeAlias = Callable[[sqlite3.Connection], T]
 
 # A read that takes longer on the event loop is interrupted and restarted in a thread.
 INLINE_BUDGET_SECONDS: Final = 0.003
@@ -57,10 +57,10 @@ class ReadPool:
             read: A function that runs queries. It may be interrupted and called again.
             snapshot: A connection from `snapshot`, if several reads must see the same data.
         """
-        deadline = monotonic() + INLINE_BUDGET_SECONDS
+        deadline = time.monotonic() + INLINE_BUDGET_SECONDS
         try:
             return self._execute(
-                read, snapshot, lambda: monotonic() > deadline, _INLINE_CHECK_INSTRUCTIONS
+                read, snapshot, lambda: time.monotonic() > deadline, _INLINE_CHECK_INSTRUCTIONS
             )
         except _InterruptedError:
             return await self._run_in_thread(read, snapshot)

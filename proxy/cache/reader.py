@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 from google.protobuf.message import Message
@@ -28,8 +28,10 @@ MESSAGE_BYTES: Final = 256 * 1024
 # Lists with more messages are bulk transfers, which give way to other reads.
 MAX_INLINE_MESSAGES: Final = 8
 
-IndexRequest = pb.IndexMetadataRequest | pb.IndexesMetadataRequest | pb.ListIndexesMetadataRequest
-CacheQuery = IndexRequest | SplitSearch
+IndexRequest: TypeAlias = (
+    pb.IndexMetadataRequest | pb.IndexesMetadataRequest | pb.ListIndexesMetadataRequest
+)
+CacheQuery: TypeAlias = IndexRequest | SplitSearch
 
 # The query that searchers send, apart from its indexes, time range and tags.
 _SEARCH_TEMPLATE: Final = ListSplitsQuery(

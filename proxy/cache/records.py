@@ -115,12 +115,12 @@ class SplitRange(Struct, frozen=True):
         return self.start != "" or self.end is not None
 
 
-_Version = TypeVar("_Version", SplitVersion, IndexVersion)
+VersionT = TypeVar("VersionT", SplitVersion, IndexVersion)
 
 
-def batch_by_size(versions: Iterable[_Version]) -> Iterator[list[_Version]]:
+def batch_by_size(versions: Iterable[VersionT]) -> Iterator[list[VersionT]]:
     """Group rows into batches that each refer to at most `BATCH_BYTES` of JSON."""
-    batch: list[_Version] = []
+    batch: list[VersionT] = []
     batch_bytes = 0
     for version in versions:
         if batch and batch_bytes + version.size_bytes > BATCH_BYTES:

@@ -40,7 +40,7 @@ IN_SYNC_SECONDS: Final = 5.0
 # Verification applies concurrent deletes to indexes below this size instead of reporting them.
 MAX_VERIFY_RECOUNT_SPLITS: Final = 100_000
 
-_log = logging.getLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 class LagMonitor(Protocol):
@@ -138,7 +138,7 @@ class SyncSession:
         await self._repair_and_publish(differing)
         elapsed = self._clock.monotonic() - self._reconciliation_start.monotonic
         fields = {"splits": self._store.split_count, "seconds": round(elapsed, 2)}
-        _log.info("the cache is in sync", extra=fields)
+        log.info("the cache is in sync", extra=fields)
 
     async def step(self) -> None:
         """Poll once, and continue a verification or the routine reconciliation."""
@@ -170,7 +170,7 @@ class SyncSession:
                 return
             differing = await self._continue_reconciliation()
         if differing:
-            _log.info("reconciliation found differences", extra={"indexes": len(differing)})
+            log.info("reconciliation found differences", extra={"indexes": len(differing)})
             await self._repair_indexes(differing)
         else:
             await self._publish()

@@ -47,8 +47,8 @@ _IN_RANGE: Final = "index_uid = ? AND split_id >= ? AND split_id < coalesce(?, x
 _RANGE_DIGEST: Final = f"SELECT count(*), coalesce(sum(version), 0) FROM splits WHERE {_IN_RANGE}"  # noqa: S608
 _RANGE_IDS: Final = f"SELECT json_group_array(split_id) FROM splits WHERE {_IN_RANGE}"  # noqa: S608
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class UnusableFileError(Exception):
@@ -60,12 +60,12 @@ class CacheFullError(UnusableFileError):
 
 
 def _in_writer_thread(
-    method: Callable[Concatenate[Store, _P], _T],
-) -> Callable[Concatenate[Store, _P], Awaitable[_T]]:
+    method: Callable[Concatenate[Store, P], T],
+) -> Callable[Concatenate[Store, P], Awaitable[T]]:
     """Turn a blocking `Store` method into a coroutine, and translate its errors."""
 
     @functools.wraps(method)
-    async def wrapper(store: Store, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    async def wrapper(store: Store, /, *args: P.args, **kwargs: P.kwargs) -> T:
         try:
             return await asyncio.wrap_future(store.executor.submit(method, store, *args, **kwargs))
         except (sqlite3.Error, OSError, msgspec.DecodeError) as error:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from datetime import datetime
-from typing import Final, Literal
+from typing import Final, Literal, TypeAlias
 
-Timestamp = int | datetime
-SortBy = Literal["IndexUid", "Staleness", "MaturityTimestamp"]
-OneOrMore = str | Iterable[str]
+Timestamp: TypeAlias = int | datetime
+SortBy: TypeAlias = Literal["IndexUid", "Staleness", "MaturityTimestamp"]
+OneOrMore: TypeAlias = str | Iterable[str]
 
 _UNBOUNDED_RANGE: Final = {"start": "Unbounded", "end": "Unbounded"}
 

@@ -218,7 +218,7 @@ class CallExecutor:
         now = time.monotonic()
         if call.busy_since is None:
             call.busy_since = now
-        backoff = random.uniform(*_BUSY_BACKOFF_RANGE_SECONDS)  # noqa: S311
+        backoff = random.uniform(*_BUSY_BACKOFF_RANGE_SECONDS)
         if now + backoff > min(call.busy_since + self._options.busy_timeout, call.deadline):
             if Failure.BUSY not in call.failures.values():
                 self._observer.fallback_rejected(call.rpc)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeAlias, TypeVar
 
 import msgspec
 import zstandard
@@ -14,7 +14,7 @@ from proxy.errors import JsonDeserializeError
 T = TypeVar("T")
 DocumentT = TypeVar("DocumentT", bound="Document")
 
-SplitState = Literal["Staged", "Published", "MarkedForDeletion"]
+SplitState: TypeAlias = Literal["Staged", "Published", "MarkedForDeletion"]
 
 
 class Listing(list[T]):

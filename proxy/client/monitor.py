@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 
 from proxy.client.channel import BackendChannel
 from proxy.client.discovery import Discovery
@@ -25,7 +25,7 @@ _TLS_CHECK_INTERVAL_SECONDS: Final = 1.0
 _TLS_CONNECT_TIMEOUT_SECONDS: Final = 5.0
 
 # Receives the previous and the new topology.
-TopologyListener = Callable[[Topology, Topology], None]
+TopologyListener: TypeAlias = Callable[[Topology, Topology], None]
 
 
 class TopologyMonitor:

@@ -210,7 +210,7 @@ class BackendWatcher:
 
 def with_jitter(interval: float) -> float:
     """Randomize an interval so that clients do not act in lockstep."""
-    return interval * random.uniform(0.8, 1.2)  # noqa: S311
+    return interval * random.uniform(0.8, 1.2)
 
 
 def _parse_report(response: pb.GetReplicationResponse, requested_at: float) -> ReplicationReport:

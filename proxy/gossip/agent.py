@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from random import Random
-from typing import Final
+from typing import Final, TypeAlias
 
 from proxy import errors
 from proxy.addresses import join_address, parse_seed
@@ -34,9 +34,9 @@ from proxy.gossip.wire import MAX_DATAGRAM_BYTES, Endpoint, IpAddress, MemberId
 
 log = logging.getLogger(__name__)
 
-ViewListener = Callable[[ClusterView], None]
+ViewListener: TypeAlias = Callable[[ClusterView], None]
 
-_RECEIVE_BUFFER_BYTES: Final = 1 << 20
+_RECEIVE_BUFFER_BYTES: Final = 1024 * 1024
 # Changed keys trigger an early round, but rounds stay this fraction of an interval apart, because
 # the peers' failure detectors expect a steady rate.
 _MIN_TICK_INTERVALS: Final = 0.1
@@ -91,7 +91,7 @@ class GossipAgent:
         settings = GossipSettings(config.cluster_id, self._interval, config.gossip_protocol_version)
         try:
             me = MemberId(node_id, generation, advertise, self.port)
-            self._protocol = GossipProtocol(me, settings, keys[node_id], now=now, rng=Random())  # noqa: S311
+            self._protocol = GossipProtocol(me, settings, keys[node_id], now=now, rng=Random())
             for other_id in keys.keys() - {node_id}:
                 self._protocol.add_member(other_id, keys[other_id], now)
             self._seeds = [parse_seed(seed, self.port) for seed in config.peer_seeds]

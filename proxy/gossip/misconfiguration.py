@@ -45,14 +45,15 @@ class _ObservedWriter:
 
 
 class MisconfigurationDetector:
-    """Compares this node's identity with the heartbeat writer and the cluster's members.
-
-    Args:
-        identity: This node.
-        discovery_time: How long gossip may take to discover a node, in seconds.
-    """
+    """Compares this node's identity with the heartbeat writer and the cluster's members."""
 
     def __init__(self, identity: HeartbeatWriter, *, discovery_time: float) -> None:
+        """Create a detector.
+
+        Args:
+            identity: This node.
+            discovery_time: How long gossip may take to discover a node, in seconds.
+        """
         self._identity = identity
         self._discovery_time = discovery_time
         self._writer: _ObservedWriter | None = None

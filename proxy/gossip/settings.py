@@ -22,8 +22,8 @@ class GossipLimits:
     members: int = 4_096
     node_id: int = 512
     keys: int = 32_768
-    member_bytes: int = 8 << 20
-    total_bytes: int = 64 << 20
+    member_bytes: int = 8 * 1024 * 1024
+    total_bytes: int = 64 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)

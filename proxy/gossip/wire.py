@@ -42,8 +42,8 @@ _GENERATION_AND_TAG: Final = struct.Struct("<QB")
 EMPTY_STREAM: Final = b"\0"
 MAX_BLOCK_BYTES: Final = 65_535
 # Without this limit, a datagram full of 20-byte frames could expand to 200 MB.
-MAX_STREAM_BYTES: Final = 4 << 20
-_MAX_WINDOW_BYTES: Final = 8 << 20
+MAX_STREAM_BYTES: Final = 4 * 1024 * 1024
+_MAX_WINDOW_BYTES: Final = 8 * 1024 * 1024
 # These limit the CPU time per datagram. Real clusters stay far below them.
 MAX_DIGEST_ENTRIES: Final = 16_384
 MAX_OPERATIONS: Final = 65_536

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
 import asyncpg
 
@@ -24,7 +24,7 @@ from proxy.postgres import Database
 BATCH_ROWS: Final = 2000
 _BYTES_PER_ROW: Final = 2000
 
-Batches = AsyncGenerator[list[asyncpg.Record], None]
+Batches: TypeAlias = AsyncGenerator[list[asyncpg.Record], None]
 
 
 @dataclass(frozen=True)

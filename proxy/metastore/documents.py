@@ -8,20 +8,20 @@ from __future__ import annotations
 
 import re
 from functools import cache
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final, TypeAlias, TypeVar
 
 import msgspec
 
 from proxy.errors import InvalidArgument, JsonDeserializeError
 
 T = TypeVar("T")
-Fields = dict[str, msgspec.Raw]
+Fields: TypeAlias = dict[str, msgspec.Raw]
 
 
 # Column ranges: non-negative `integer`, non-negative `bigint`, and `bigint`.
-SmallCount = Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
-Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-Integer = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
+SmallCount: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
+Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+Integer: TypeAlias = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 # msgspec uses one exception type for wrong types and violated limits, so match on its message.
 _OUT_OF_RANGE: Final = re.compile(r"Expected `\w+` (of length )?(<=|>= -)")
 

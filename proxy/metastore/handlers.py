@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 from google.protobuf.message import Message
 
@@ -26,7 +26,7 @@ from proxy.metastore.splits import SplitTable
 from proxy.postgres import Database
 
 # Each handler takes its RPC's request type, and returns None if the response has no fields.
-UnaryHandler = Callable[[Database, Any], Awaitable[Message | None]]
+UnaryHandler: TypeAlias = Callable[[Database, Any], Awaitable[Message | None]]
 
 
 def build_handlers(*, max_message_size: int, redact_secrets: bool) -> dict[str, UnaryHandler]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Final, Literal
+from typing import Final, Literal, TypeAlias
 
 import asyncpg
 import msgspec
@@ -23,11 +23,11 @@ from proxy.postgres import Database
 
 STRUCT_NAME: Final = "IndexMetadata"
 CURRENT_VERSION: Final = "0.9"
-FormatVersion = Literal["0.7", "0.8", "0.9"]
+FormatVersion: TypeAlias = Literal["0.7", "0.8", "0.9"]
 _REQUIRED_KEYS: Final = {"version", "index_uid", "index_config", "checkpoint", "sources"}
 
 # Source ID -> partition ID -> position.
-Checkpoint = dict[str, dict[str, str]]
+Checkpoint: TypeAlias = dict[str, dict[str, str]]
 
 
 class _StoredSource(msgspec.Struct):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 import asyncpg
 import zstandard
@@ -34,7 +34,7 @@ class RenderedIndex(NamedTuple):
     metadata_json: bytes
 
 
-IndexBatches = AsyncGenerator[Sequence[RenderedIndex], None]
+IndexBatches: TypeAlias = AsyncGenerator[Sequence[RenderedIndex], None]
 
 
 class IndexReader(Protocol):

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing
 from itertools import starmap
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -38,7 +38,7 @@ _MAX_SQL_TAG_GROUPS: Final = 64
 # The protobuf tag of `splits_serialized_json`: field 1, length-delimited.
 _SPLITS_FIELD_TAG: Final = b"\x0a"
 
-_SplitBatches = AsyncGenerator[list[SplitRow], None]
+_SplitBatches: TypeAlias = AsyncGenerator[list[SplitRow], None]
 
 
 async def list_splits(

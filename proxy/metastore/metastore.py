@@ -37,13 +37,7 @@ _ROLLED_BACK: Final = (
 
 
 class Metastore:
-    """Serves the metastore RPCs from one database. All failures are raised as `MetastoreError`.
-
-    Args:
-        database: The connection pool. If it is read-only, writes fail without reaching PostgreSQL.
-        max_message_size: Maximum size of a response message in bytes.
-        redact_secrets: Whether reads hide the credentials in source parameters.
-    """
+    """Serves the metastore RPCs from one database. All failures are raised as `MetastoreError`."""
 
     def __init__(
         self,
@@ -52,6 +46,13 @@ class Metastore:
         max_message_size: int = DEFAULT_MAX_MESSAGE_SIZE,
         redact_secrets: bool = False,
     ) -> None:
+        """Create a metastore.
+
+        Args:
+            database: The connection pool. If it is read-only, writes never reach PostgreSQL.
+            max_message_size: Maximum size of a response message in bytes.
+            redact_secrets: Whether reads hide the credentials in source parameters.
+        """
         self.database = database
         self._max_message_size = max_message_size
         self._handlers = build_handlers(

@@ -6,7 +6,7 @@ do not check that the index exists.
 
 from __future__ import annotations
 
-from typing import Final, get_args
+from typing import Final, TypeAlias, get_args
 
 import asyncpg
 
@@ -27,12 +27,14 @@ from proxy.metastore.statements import statement
 from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
-_StageRequest = pb.StageMetricsSplitsRequest | pb.StageSketchSplitsRequest
-_PublishRequest = pb.PublishMetricsSplitsRequest | pb.PublishSketchSplitsRequest
-_ListRequest = pb.ListMetricsSplitsRequest | pb.ListSketchSplitsRequest
-_ListResponse = pb.ListMetricsSplitsResponse | pb.ListSketchSplitsResponse
-_MarkRequest = pb.MarkMetricsSplitsForDeletionRequest | pb.MarkSketchSplitsForDeletionRequest
-_DeleteRequest = pb.DeleteMetricsSplitsRequest | pb.DeleteSketchSplitsRequest
+_StageRequest: TypeAlias = pb.StageMetricsSplitsRequest | pb.StageSketchSplitsRequest
+_PublishRequest: TypeAlias = pb.PublishMetricsSplitsRequest | pb.PublishSketchSplitsRequest
+_ListRequest: TypeAlias = pb.ListMetricsSplitsRequest | pb.ListSketchSplitsRequest
+_ListResponse: TypeAlias = pb.ListMetricsSplitsResponse | pb.ListSketchSplitsResponse
+_MarkRequest: TypeAlias = (
+    pb.MarkMetricsSplitsForDeletionRequest | pb.MarkSketchSplitsForDeletionRequest
+)
+_DeleteRequest: TypeAlias = pb.DeleteMetricsSplitsRequest | pb.DeleteSketchSplitsRequest
 
 _STATES: Final = get_args(SplitState)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import TypeAlias
 
 import asyncpg
 
@@ -23,7 +24,7 @@ from proxy.metastore.statements import statement
 from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb
 
-PublishRequest = (
+PublishRequest: TypeAlias = (
     pb.PublishSplitsRequest | pb.PublishMetricsSplitsRequest | pb.PublishSketchSplitsRequest
 )
 

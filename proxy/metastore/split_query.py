@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
-from typing import Annotated, Final, Literal, cast
+from typing import Annotated, Final, Literal, TypeAlias, cast
 
 import msgspec
 
@@ -13,16 +13,16 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
-Unsigned = Annotated[int, msgspec.Meta(ge=0)]
-SplitState = Literal["Staged", "Published", "MarkedForDeletion"]
+Unsigned: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
+SplitState: TypeAlias = Literal["Staged", "Published", "MarkedForDeletion"]
 
 # These lists become statement parameters, which asyncpg encodes on the event loop.
-StateList = Annotated[list[SplitState], msgspec.Meta(max_length=1000)]
-NameList = Annotated[list[str], msgspec.Meta(max_length=100_000)]
-SplitIdList = Annotated[list[str], msgspec.Meta(max_length=500_000)]
+StateList: TypeAlias = Annotated[list[SplitState], msgspec.Meta(max_length=1000)]
+NameList: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=100_000)]
+SplitIdList: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=500_000)]
 
 # Year, day of year, hour, minute, second, nanosecond, and UTC offset in hours, minutes and seconds.
-_DatetimeTuple = tuple[int, int, int, int, int, int, int, int, int]
+_DatetimeTuple: TypeAlias = tuple[int, int, int, int, int, int, int, int, int]
 
 
 class FiniteBound(msgspec.Struct, forbid_unknown_fields=True, rename="pascal"):
@@ -51,7 +51,7 @@ class FiniteBound(msgspec.Struct, forbid_unknown_fields=True, rename="pascal"):
         return cast("int", self.included if self.is_inclusive else self.excluded)
 
 
-Bound = Literal["Unbounded"] | FiniteBound
+Bound: TypeAlias = Literal["Unbounded"] | FiniteBound
 
 
 class FilterRange(msgspec.Struct):

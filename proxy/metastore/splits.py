@@ -11,7 +11,7 @@ import asyncio
 import time
 from collections.abc import Iterator, Sequence
 from enum import StrEnum
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 from msgspec import Meta
@@ -29,7 +29,7 @@ STAGED_STRUCT_NAME: Final = "alloc::vec::Vec<quickwit_metastore::split_metadata:
 
 # Larger StageSplits requests are prepared in a thread, to keep the event loop responsive.
 _MAX_INLINE_STAGE_BYTES: Final = 1024 * 1024
-_SplitFields = Annotated[documents.Fields, Meta(max_length=1000)]
+_SplitFields: TypeAlias = Annotated[documents.Fields, Meta(max_length=1000)]
 
 # Bulk changes are committed in batches, which are sized to take about this long.
 _TARGET_BATCH_SECONDS: Final = 0.5

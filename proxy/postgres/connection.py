@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
-from time import monotonic
+import time
 from typing import Any, Final, TypeAlias
 
 import asyncpg
@@ -78,7 +78,7 @@ class TrackedConnection(asyncpg.Connection):
         self, protocol: Any, transport: asyncio.Transport, *args: Any, **kwargs: Any
     ) -> None:
         super().__init__(protocol, transport, *args, **kwargs)
-        self.lifetime_started_at = monotonic()
+        self.lifetime_started_at = time.monotonic()
         self.acquired_at: float | None = None
         self.idle_since: float | None = None
         self.termination = TerminationRecorder(protocol)
@@ -88,17 +88,17 @@ class TrackedConnection(asyncpg.Connection):
 
     def restart_lifetime(self) -> None:
         """Postpone the connection's replacement by a full lifetime."""
-        self.lifetime_started_at = monotonic()
+        self.lifetime_started_at = time.monotonic()
 
     def mark_acquired(self) -> None:
         """Record that the pool has handed out the connection."""
-        self.acquired_at = monotonic()
+        self.acquired_at = time.monotonic()
         self.idle_since = None
 
     def mark_idle(self) -> None:
         """Record that the connection is back in the pool."""
         self.acquired_at = None
-        self.idle_since = monotonic()
+        self.idle_since = time.monotonic()
 
     def idle_seconds(self, now: float) -> float:
         """Return how long the connection had been idle in the pool at `now`."""

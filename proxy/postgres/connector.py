@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from time import monotonic
 from typing import Final
 
 import asyncpg
@@ -30,7 +30,7 @@ from proxy.redaction import redact, redact_words
 LOGIN_BACKOFF_SECONDS: Final = 1.0
 CLOSE_TIMEOUT_SECONDS: Final = 2.0
 
-_log = logging.getLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 class Connector:
@@ -67,7 +67,7 @@ class Connector:
         """Whether the server rejects new connections, which makes the open ones irreplaceable."""
         if isinstance(self._last_error, asyncpg.TooManyConnectionsError):
             # A full server usually has free slots again soon.
-            return monotonic() - self._last_error_at < 2 * LOGIN_BACKOFF_SECONDS
+            return time.monotonic() - self._last_error_at < 2 * LOGIN_BACKOFF_SECONDS
         return isinstance(self._last_error, LOGIN_REJECTED)
 
     async def connect(
@@ -84,7 +84,7 @@ class Connector:
             command_timeout: Default client-side timeout for statements, in seconds.
             reselect: Compare all hosts, and close existing connections if another host is better.
         """
-        is_backing_off = monotonic() - self._last_error_at < LOGIN_BACKOFF_SECONDS
+        is_backing_off = time.monotonic() - self._last_error_at < LOGIN_BACKOFF_SECONDS
         if is_backing_off and isinstance(self._last_error, LOGIN_REJECTED):
             raise self._last_error.with_traceback(None)
         dial = partial(self._dial, application_name, command_timeout)
@@ -94,7 +94,7 @@ class Connector:
                 await self._verify_settings(connection)
         except DRIVER_ERRORS as error:
             self._last_error = error
-            self._last_error_at = monotonic()
+            self._last_error_at = time.monotonic()
             if isinstance(error, TEMPORARILY_UNAVAILABLE):
                 self.unavailable_at = self._last_error_at
             raise
@@ -107,7 +107,7 @@ class Connector:
         """Open a connection and close it again.
 
         Raises:
-            errors.Connection: The attempt failed.
+            Connection: The attempt failed.
         """
         with self.translate_errors():
             connection = await self.connect(reselect=reselect)
@@ -154,7 +154,7 @@ class Connector:
             return
         try:
             dropped = await connection.fetchval(
-                read_query("proxy.postgres", "health/dropped_settings"),
+                read_query(__package__, "health/dropped_settings"),
                 list(settings.keys()),
                 list(settings.values()),
                 timeout=self.selector.response_timeout,
@@ -175,7 +175,7 @@ class Connector:
             )
             if server.host_index != selected.host_index or is_old_primary:
                 # Running statements fail, which is better than acknowledging writes that get lost.
-                _log.warning("closing a connection to a database server that has been replaced")
+                log.warning("closing a connection to a database server that has been replaced")
                 connection.terminate()
             elif is_writable and server.position.is_read_only and connection.acquired_at is None:
                 # A session keeps the `ALTER DATABASE` settings that it started with.

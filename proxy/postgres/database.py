@@ -83,7 +83,7 @@ class Database:
         """Open the pool, unless it is already open.
 
         Raises:
-            errors.Connection: The database is unreachable or rejected the login.
+            Connection: The database is unreachable or rejected the login.
         """
         await self.pool.open()
 
@@ -125,7 +125,7 @@ class Database:
             command_timeout: Default client-side timeout for statements, in seconds.
 
         Raises:
-            errors.Connection: The database is unreachable or rejected the login.
+            Connection: The database is unreachable or rejected the login.
         """
         with self.connector.translate_errors():
             return await self.connector.connect(application_name, command_timeout=command_timeout)

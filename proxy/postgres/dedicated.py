@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from time import monotonic
 
 from proxy import errors
 from proxy.postgres.connection import Connection
@@ -35,9 +35,9 @@ class DedicatedConnection:
         """Acquire exclusive use of the connection.
 
         Raises:
-            errors.Connection: The connection could not be opened.
-            errors.Timeout: The server exceeded `ServerSelector.response_timeout`.
-            errors.Db: A statement failed.
+            Connection: The connection could not be opened.
+            Timeout: The server exceeded `ServerSelector.response_timeout`.
+            Db: A statement failed.
         """
         async with self._lock:
             selector = self._database.connector.selector
@@ -73,7 +73,7 @@ class DedicatedConnection:
                 )
         except (errors.Connection, TimeoutError) as error:
             pool = self._database.pool
-            is_responding = monotonic() - pool.last_response_at < timeout
+            is_responding = time.monotonic() - pool.last_response_at < timeout
             is_up = is_responding or isinstance(error.__cause__, LOGIN_REJECTED)
             if not is_up or pool.stats().idle == 0:
                 raise

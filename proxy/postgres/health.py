@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from time import monotonic
+import time
 from typing import Final
 
 from proxy import errors
@@ -65,7 +65,7 @@ class SchemaHealth:
             self.problem = denied
             self.warnings = []
             return
-        if not self.is_ready or monotonic() >= self._next_schema_check_at:
+        if not self.is_ready or time.monotonic() >= self._next_schema_check_at:
             await self._check_schema(connection)
         self.problem = None if self.is_ready else self._schema_problem
         self.warnings = [] if denied is None else [denied]
@@ -90,13 +90,13 @@ class SchemaHealth:
                     interval = SCHEMA_CHECK_INTERVAL_SECONDS
             elif self.status.is_empty:
                 self.is_ready = False
-        self._next_schema_check_at = monotonic() + interval
+        self._next_schema_check_at = time.monotonic() + interval
 
     async def _check_privileges(self, connection: Connection) -> Problem | None:
         user = self._database.uri.user
         read_only = self._database.read_only
         denied = await connection.fetch(
-            read_query("proxy.postgres", "health/denied_tables"),
+            read_query(__package__, "health/denied_tables"),
             [*_DATA_TABLES, MIGRATIONS_TABLE],
             [] if read_only else _DATA_TABLES,
         )
@@ -106,7 +106,7 @@ class SchemaHealth:
         code = ProblemCode.PRIVILEGES_INCOMPLETE
         if any(table["name"] in required and not table["can_read"] for table in denied):
             code = ProblemCode.PRIVILEGES_MISSING
-        if await connection.fetchval(read_query("proxy.postgres", "health/role_is_dropped")):
+        if await connection.fetchval(read_query(__package__, "health/role_is_dropped")):
             # Sessions remain tied to the old role even if one with the same name is created.
             for orphaned in self._database.connector.open_connections:
                 orphaned.terminate()

@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 import zlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from enum import StrEnum
-from time import perf_counter_ns
 from typing import Final, TypeAlias
 
 from proxy import errors
@@ -60,7 +60,7 @@ _OWNER_HINT: Final = (
     "`QW_POSTGRES_SKIP_MIGRATIONS=true`"
 )
 
-_log = logging.getLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,8 +118,8 @@ async def apply(
         The migrations that were applied.
 
     Raises:
-        errors.Connection: The database is unreachable, or the connection was lost.
-        errors.Internal: A migration failed, the database is read-only, or its recorded migrations
+        Connection: The database is unreachable, or the connection was lost.
+        Internal: A migration failed, the database is read-only, or its recorded migrations
             do not allow the upgrade.
     """
     if migrations is None:
@@ -160,7 +160,7 @@ async def apply_deferred(
                 await _disable_timeouts(connection, is_local=False)
             return await _run_deferred(database, connection, on_progress)
     except errors.MetastoreError as error:
-        _log.warning("deferred migrations failed", extra={"error": str(error)})
+        log.warning("deferred migrations failed", extra={"error": str(error)})
         return DeferredOutcome.FAILED
 
 
@@ -183,9 +183,9 @@ async def _run_deferred(
             return DeferredOutcome.ELSEWHERE
         async with _report_build_progress(database, name, on_progress):
             if state is IndexState.INVALID:
-                _log.warning("dropping an invalid index", extra={"index": name})
+                log.warning("dropping an invalid index", extra={"index": name})
                 await connection.execute(f"DROP INDEX CONCURRENTLY IF EXISTS {name}")
-            _log.info("building index", extra={"index": name})
+            log.info("building index", extra={"index": name})
             await connection.execute(create_statement)
         outcome = DeferredOutcome.APPLIED
     # Index migrations use IF NOT EXISTS, so at this point they are only recorded.
@@ -229,7 +229,7 @@ async def _acquire_lock(connection: Connection) -> None:
     has_logged = False
     while not await connection.fetchval(try_lock, key, timeout=LOCK_QUERY_TIMEOUT_SECONDS):
         if not has_logged:
-            _log.info("waiting for another node to finish its migrations")
+            log.info("waiting for another node to finish its migrations")
             has_logged = True
         await asyncio.sleep(LOCK_POLL_INTERVAL_SECONDS)
 
@@ -249,8 +249,8 @@ async def _find_pending(
 
 
 async def _run_migration(connection: Connection, migration: Migration) -> None:
-    _log.info("applying migration", extra={"migration": str(migration)})
-    started_ns = perf_counter_ns()
+    log.info("applying migration", extra={"migration": str(migration)})
+    started_ns = time.perf_counter_ns()
     try:
         await connection.execute(migration.sql)
     except DRIVER_ERRORS as error:
@@ -261,7 +261,7 @@ async def _run_migration(connection: Connection, migration: Migration) -> None:
         migration.version,
         migration.description,
         migration.checksum,
-        perf_counter_ns() - started_ns,
+        time.perf_counter_ns() - started_ns,
     )
 
 

@@ -16,7 +16,7 @@ from proxy.telemetry.metrics import Metrics
 INITIAL_BACKOFF_SECONDS: Final = 5.0
 MAX_BACKOFF_SECONDS: Final = 600.0
 
-_log = logging.getLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 class Migrator:
@@ -34,7 +34,7 @@ class Migrator:
         """Apply the required migrations. See `migrations.apply` for the errors."""
         lock = not self._flags.skip_migration_locking
         applied = await migrations.apply(self._database, lock=lock)
-        _log.info("migrations complete", extra={"applied": len(applied)})
+        log.info("migrations complete", extra={"applied": len(applied)})
 
     async def maintain_indexes(self) -> None:
         """Apply the deferred migrations, and again whenever a sync index is missing or invalid."""

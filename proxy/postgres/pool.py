@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
-from time import monotonic, perf_counter
 from typing import Any, Final
 
 import asyncpg
@@ -44,7 +44,7 @@ CLEANUP_TIMEOUT_SECONDS: Final = 2.0
 # How long the backlog of an outage is expected to keep arriving once the database is back.
 RECOVERY_SECONDS: Final = 3.0
 
-_log = logging.getLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,7 @@ class ConnectionPool:
     def is_recovering(self) -> bool:
         """Whether the database is unavailable, or has only just come back."""
         is_unavailable = self._connector.unavailable_at > self._recovered_at
-        return is_unavailable or monotonic() - self._recovered_at < RECOVERY_SECONDS
+        return is_unavailable or time.monotonic() - self._recovered_at < RECOVERY_SECONDS
 
     def stats(self) -> PoolStats:
         """Return the current pool usage."""
@@ -101,7 +101,7 @@ class ConnectionPool:
         """Open the initial connections, unless the pool is already open.
 
         Raises:
-            errors.Connection: The database is unreachable or rejected the login.
+            Connection: The database is unreachable or rejected the login.
         """
         if self._pool is not None:
             return
@@ -136,7 +136,7 @@ class ConnectionPool:
         """Hold one slot of a quota that limits a kind of request to part of the pool.
 
         Raises:
-            errors.Db: No slot became free within the acquire timeout.
+            Db: No slot became free within the acquire timeout.
         """
         try:
             with self._measure_wait():
@@ -159,8 +159,8 @@ class ConnectionPool:
             fail_fast: Do not wait for an unavailable server.
 
         Raises:
-            errors.Unavailable: The pool is not open.
-            errors.Db: No connection became available in time.
+            Unavailable: The pool is not open.
+            Db: No connection became available in time.
         """
         pool = self._pool
         if pool is None:
@@ -170,10 +170,10 @@ class ConnectionPool:
                 pool, writes=writes, fail_fast=fail_fast
             )
         if self._connector.unavailable_at > self._recovered_at:
-            self._recovered_at = monotonic()
+            self._recovered_at = time.monotonic()
         # asyncpg detaches its proxy when the connection is lost, so this cannot be read later.
         termination = connection.termination
-        started = perf_counter()
+        started = time.perf_counter()
         release_timeout: float | None = CLEANUP_TIMEOUT_SECONDS
         try:
             yield connection
@@ -181,29 +181,29 @@ class ConnectionPool:
         except CONNECTION_LOST as error:
             if (reason := termination.reason) is None:
                 raise
-            _log.warning("the database closed a connection", extra={"reason": reason})
+            log.warning("the database closed a connection", extra={"reason": reason})
             message = f"the database closed the connection: {reason}"
             raise asyncpg.ConnectionDoesNotExistError(message) from error
         finally:
             if (call := current_call.get()) is not None:
-                call.database_time += perf_counter() - started
+                call.database_time += time.perf_counter() - started
             # The caller already has a result or a more relevant error.
             with suppress(*DRIVER_ERRORS):
                 await pool.release(connection, timeout=release_timeout)
 
     @contextmanager
     def _measure_wait(self) -> Iterator[None]:
-        started = perf_counter()
+        started = time.perf_counter()
         self._waiting += 1
         try:
             yield
         finally:
             self._waiting -= 1
-            waited = perf_counter() - started
+            waited = time.perf_counter() - started
             if (call := current_call.get()) is not None:
                 call.pool_wait += waited
             if waited > SLOW_ACQUIRE_SECONDS:
-                _log.warning("slow to acquire a database connection", extra={"seconds": waited})
+                log.warning("slow to acquire a database connection", extra={"seconds": waited})
 
     async def _check_out_with_retries(
         self, pool: asyncpg.Pool[asyncpg.Record], *, writes: bool, fail_fast: bool
@@ -259,7 +259,7 @@ class ConnectionPool:
         return connection if is_usable else None
 
     async def _is_usable(self, connection: TrackedConnection, *, writes: bool) -> bool:
-        was_idle = connection.idle_seconds(monotonic()) > PING_AFTER_IDLE_SECONDS
+        was_idle = connection.idle_seconds(time.monotonic()) > PING_AFTER_IDLE_SECONDS
         connection.mark_acquired()
         if await self._is_expired(connection):
             return False
@@ -270,7 +270,7 @@ class ConnectionPool:
     async def _is_expired(self, connection: TrackedConnection) -> bool:
         """Return whether a connection has exceeded `max_lifetime` and can be replaced."""
         lifetime = self.settings.max_lifetime
-        if lifetime is None or monotonic() - connection.lifetime_started_at <= lifetime:
+        if lifetime is None or time.monotonic() - connection.lifetime_started_at <= lifetime:
             return False
         if self._connector.is_login_rejected:
             return False
@@ -282,7 +282,7 @@ class ConnectionPool:
         return True
 
     async def _ping(self, connection: TrackedConnection) -> None:
-        started = monotonic()
+        started = time.monotonic()
         # A slow response is no reason to give up a connection that cannot be replaced.
         timeout = OUTAGE_WAIT_SECONDS if self._connector.is_login_rejected else PING_TIMEOUT_SECONDS
         try:
@@ -298,4 +298,4 @@ class ConnectionPool:
 
     async def _on_idle(self, connection: Any) -> None:
         connection.mark_idle()
-        self.last_response_at = monotonic()
+        self.last_response_at = time.monotonic()

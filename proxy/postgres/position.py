@@ -77,7 +77,7 @@ async def read_position(
     while True:
         query = queries.pop(0)
         try:
-            (row,) = await connection.fetch(read_query("proxy.postgres", f"position/{query}"))
+            (row,) = await connection.fetch(read_query(__package__, f"position/{query}"))
         except FUNCTION_UNAVAILABLE as error:
             if not queries:
                 raise

@@ -165,7 +165,7 @@ class SchemaStatus:
 @cache
 def known_migrations(*, deferred: bool) -> tuple[Migration, ...]:
     """Return either the required or the deferred migrations, in version order."""
-    directory = resources.files("proxy.postgres").joinpath("sql", "migrations")
+    directory = resources.files(__package__).joinpath("sql", "migrations")
     manifest = json.loads(directory.joinpath("manifest.json").read_text(encoding="utf-8"))
     track = "deferred" if deferred else "required"
     return tuple(
@@ -186,8 +186,8 @@ async def inspect_schema(database: Database) -> SchemaStatus:
     """Read the schema status over a temporary connection. The pool need not be open.
 
     Raises:
-        errors.Connection: The database is unreachable.
-        errors.Internal: The migrations table cannot be read.
+        Connection: The database is unreachable.
+        Internal: The migrations table cannot be read.
     """
     connection = await database.connect()
     try:
@@ -285,4 +285,4 @@ def translate_schema_errors(
 
 def schema_query(name: str) -> str:
     """Return a statement from `sql/schema`."""
-    return read_query("proxy.postgres", f"schema/{name}")
+    return read_query(__package__, f"schema/{name}")

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from time import monotonic
 from typing import Final, TypeAlias
 
 from proxy.addresses import join_address
@@ -25,7 +25,7 @@ CONNECT_TIMEOUT_SECONDS: Final = 5.0
 # A server counts as unresponsive once it is this much slower than expected.
 RESPONSE_MARGIN_SECONDS: Final = 1.0
 
-_log = logging.getLogger(__name__)
+log = logging.getLogger(__name__)
 
 # Opens a connection to a URI that has a single host.
 Dial: TypeAlias = Callable[[PostgresUri], Awaitable[TrackedConnection]]
@@ -177,12 +177,12 @@ class ServerSelector:
 
     async def _wait_for(self, attempts: Collection[_ConnectTask]) -> None:
         """Wait for all attempts, but not much longer than the first successful one took."""
-        started = monotonic()
+        started = time.monotonic()
         pending = set(attempts)
         while pending:
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             if any(attempt.exception() is None for attempt in done):
-                self.response_timeout = RESPONSE_MARGIN_SECONDS + 2 * (monotonic() - started)
+                self.response_timeout = RESPONSE_MARGIN_SECONDS + 2 * (time.monotonic() - started)
                 break
         if pending:
             await asyncio.wait(pending, timeout=self.response_timeout)
@@ -212,7 +212,7 @@ class ServerSelector:
         current = self._current
         if not self._is_multi_host and _span_multiple_clusters(*servers, current):
             # With a single host, the server must have been restored or upgraded in place.
-            _log.warning("the database server's system identifier has changed")
+            log.warning("the database server's system identifier has changed")
             current = None
         try:
             return select_server(

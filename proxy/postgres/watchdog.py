@@ -8,8 +8,8 @@ confirms that it is not working on the request.
 from __future__ import annotations
 
 import logging
+import time
 from dataclasses import dataclass
-from time import monotonic
 from typing import Final
 
 from proxy.postgres.database import Database
@@ -18,7 +18,7 @@ from proxy.postgres.queries import read_query
 
 SLOW_REQUEST_SECONDS: Final = 4.0
 
-_log = logging.getLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,9 +46,9 @@ async def check_slow_sessions(
     """Return what slow requests are waiting for, and close connections whose session is lost.
 
     Raises:
-        errors.MetastoreError: The server could not be queried.
+        MetastoreError: The server could not be queried.
     """
-    cutoff = monotonic() - SLOW_REQUEST_SECONDS
+    cutoff = time.monotonic() - SLOW_REQUEST_SECONDS
     slow = {
         connection: server.position
         for connection, server in database.connector.open_connections.items()
@@ -58,7 +58,7 @@ async def check_slow_sessions(
         return []
     pids = [position.backend_pid for position in slow.values()]
     async with monitor_connection.acquire() as observer:
-        rows = await observer.fetch(read_query("proxy.postgres", "health/sessions"), pids)
+        rows = await observer.fetch(read_query(__package__, "health/sessions"), pids)
     sessions = {row["pid"]: SessionActivity(**row) for row in rows}
     for connection, position in slow.items():
         session = sessions[position.backend_pid]
@@ -72,6 +72,6 @@ async def check_slow_sessions(
         )
         is_same_request = connection.acquired_at is not None and connection.acquired_at < cutoff
         if is_same_session and is_same_request:
-            _log.warning("closing a connection whose database session was lost")
+            log.warning("closing a connection whose database session was lost")
             connection.terminate()
     return list(sessions.values())

@@ -98,7 +98,7 @@ class HeartbeatPublisher:
             The current heartbeat if another node is writing it, otherwise None.
 
         Raises:
-            errors.MetastoreError: The database is unreachable or rejected the write.
+            MetastoreError: The database is unreachable or rejected the write.
         """
         async with self._connection.acquire() as connection:
             # Usually the row still holds our last value, so there is no need to read it first.
@@ -141,4 +141,4 @@ class HeartbeatPublisher:
 
 
 def _query(name: str) -> str:
-    return read_query("proxy.replication", name)
+    return read_query(__package__, name)

@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
-from time import monotonic
 from typing import Final
 
 from proxy import errors
@@ -58,7 +58,7 @@ _MIGRATION_METRIC_LABELS: Final = {
     MigrationState.UNKNOWN: "unknown",
 }
 
-_log = logging.getLogger(__name__)
+log = logging.getLogger(__name__)
 
 
 class DatabaseMonitor:
@@ -116,13 +116,13 @@ class DatabaseMonitor:
         """How current the database's data is, or None if unknown."""
         if self._database.needs_primary and self._probe.freshness is not None:
             # A primary is up to date by definition.
-            return Freshness(monotonic(), LagSource.WAL)
+            return Freshness(time.monotonic(), LagSource.WAL)
         return self._probe.freshness
 
     @property
     def lag(self) -> float | None:
         """The database's lag in seconds, or None if unknown."""
-        return lag_seconds(self.freshness, monotonic())
+        return lag_seconds(self.freshness, time.monotonic())
 
     def freshness_of(self, incarnation: str) -> Freshness | None:
         """Return `freshness`, provided that it was measured on the given run of a server."""
@@ -145,7 +145,7 @@ class DatabaseMonitor:
             writer: This node's identity in the heartbeats that it writes.
 
         Raises:
-            errors.Internal: A required migration failed.
+            Internal: A required migration failed.
         """
         config = self._config
         await self._retry_until_connected(self._database.open)
@@ -181,7 +181,7 @@ class DatabaseMonitor:
         failures = 0
         first_failure_at = 0.0
         while True:
-            started = monotonic()
+            started = time.monotonic()
             try:
                 await self._check_replication()
                 await self._check_sessions()
@@ -264,7 +264,7 @@ class DatabaseMonitor:
                 else:
                     self._set_warning(ProblemCode.HEARTBEAT_FAILED, None)
                     if peer_heartbeat is None:
-                        self._heartbeat_at = monotonic()
+                        self._heartbeat_at = time.monotonic()
                     else:
                         self._heartbeat_at = None
                         self._on_heartbeat(peer_heartbeat, 0.0)
@@ -297,10 +297,10 @@ class DatabaseMonitor:
 def _log_new_problems(previous: DatabaseReport, report: DatabaseReport) -> None:
     problem = report.problem
     if problem and problem != previous.problem and problem.code is not ProblemCode.STARTING:
-        _log.warning("cannot serve from the database", extra={"reason": problem.detail})
+        log.warning("cannot serve from the database", extra={"reason": problem.detail})
     for warning in report.warnings:
         if warning not in previous.warnings:
-            _log.warning(warning.detail, extra={"problem": warning.code.value})
+            log.warning(warning.detail, extra={"problem": warning.code.value})
 
 
 def _connection_problem(error: errors.MetastoreError) -> Problem:
@@ -310,4 +310,4 @@ def _connection_problem(error: errors.MetastoreError) -> Problem:
 
 
 async def _sleep_with_jitter(seconds: float) -> None:
-    await asyncio.sleep(seconds * random.uniform(0.9, 1.1))  # noqa: S311 - not for security
+    await asyncio.sleep(seconds * random.uniform(0.9, 1.1))

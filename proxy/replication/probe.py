@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from time import monotonic
 from typing import Final
 
 from proxy import errors
@@ -54,7 +54,7 @@ class ReplicationProbe:
         self._reader = reader
         self._primary_history = primary_history
         self._estimator = LagEstimator()
-        self._discovery_deadline = monotonic() + PRIMARY_DISCOVERY_SECONDS
+        self._discovery_deadline = time.monotonic() + PRIMARY_DISCOVERY_SECONDS
         self._was_standby = False
 
     @property
@@ -71,7 +71,7 @@ class ReplicationProbe:
         """Take one sample and update the estimate.
 
         Raises:
-            errors.MetastoreError: The database could not be queried.
+            MetastoreError: The database could not be queried.
         """
         try:
             sample = await self._reader.sample()
@@ -95,7 +95,7 @@ class ReplicationProbe:
     def _estimate(self, sample: ReplicationSample) -> LagEstimate:
         history = None if self._primary_history is None else self._primary_history()
         estimate = self._estimator.estimate(sample, history or PrimaryHistory())
-        is_discovering = history is not None and monotonic() < self._discovery_deadline
+        is_discovering = history is not None and time.monotonic() < self._discovery_deadline
         if is_discovering and estimate.problem is not None and estimate.freshness is not None:
             return LagEstimate(None)
         return estimate

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import suppress
 from dataclasses import replace
-from time import monotonic
 from typing import Final
 
 from proxy import errors
@@ -50,12 +50,12 @@ class ReplicationReader:
         """Collect the inputs for one lag estimate.
 
         Raises:
-            errors.MetastoreError: The database could not be queried.
+            MetastoreError: The database could not be queried.
         """
-        requested_at = monotonic()
+        requested_at = time.monotonic()
         if self._database.needs_primary:
             position = await self.read_position()
-            return ReplicationSample(requested_at, monotonic(), position)
+            return ReplicationSample(requested_at, time.monotonic(), position)
         async with self._connection.acquire() as connection:
             self._heartbeat = await read_heartbeat(connection)
         position = await self.read_position()
@@ -72,20 +72,28 @@ class ReplicationReader:
                     if self._heartbeat is None and not self._database.uri.is_pooled:
                         has_writer = await _has_writer(connection)
         return ReplicationSample(
-            requested_at, monotonic(), position, self._heartbeat, receiver, subscription, has_writer
+            requested_at,
+            time.monotonic(),
+            position,
+            self._heartbeat,
+            receiver,
+            subscription,
+            has_writer,
         )
 
     async def read_position(self) -> ServerPosition:
         """Return a position queried after this call began. Concurrent calls share one query.
 
         Raises:
-            errors.MetastoreError: The database could not be queried.
+            MetastoreError: The database could not be queried.
         """
-        called_at = monotonic()
+        called_at = time.monotonic()
         async with self._lock:
             if self._result is None or self._queried_at < called_at:
-                await asyncio.sleep(self._queried_at + MIN_QUERY_INTERVAL_SECONDS - monotonic())
-                started = monotonic()
+                await asyncio.sleep(
+                    self._queried_at + MIN_QUERY_INTERVAL_SECONDS - time.monotonic()
+                )
+                started = time.monotonic()
                 try:
                     self._result = await self._query_position()
                 except errors.MetastoreError as error:
@@ -102,11 +110,11 @@ class ReplicationReader:
             False if it is still behind after `timeout` seconds.
 
         Raises:
-            errors.MetastoreError: The database is unreachable or does not expose its position.
+            MetastoreError: The database is unreachable or does not expose its position.
         """
         if self._has_recently_reached(lsn):
             return True
-        deadline = monotonic() + timeout
+        deadline = time.monotonic() + timeout
         while True:
             position = await self.read_position()
             if position.lsn is None:
@@ -116,7 +124,7 @@ class ReplicationReader:
                 raise errors.Db(position.lsn_error or "the WAL position is unavailable")
             if position.lsn >= lsn:
                 return True
-            remaining = deadline - monotonic()
+            remaining = deadline - time.monotonic()
             if remaining <= 0:
                 return False
             await asyncio.sleep(min(MIN_QUERY_INTERVAL_SECONDS, remaining))
@@ -126,16 +134,16 @@ class ReplicationReader:
         if position is None or position.lsn is None or position.lsn < lsn:
             return False
         return (
-            monotonic() - self._queried_at < POSITION_TTL_SECONDS
+            time.monotonic() - self._queried_at < POSITION_TTL_SECONDS
             and self._connection.is_open
             and self._database.is_connected_only_to(position.incarnation)
         )
 
     async def _query_position(self) -> ServerPosition:
         previous = self.last_position
-        if monotonic() - self._full_query_at > FULL_QUERY_INTERVAL_SECONDS:
+        if time.monotonic() - self._full_query_at > FULL_QUERY_INTERVAL_SECONDS:
             previous = None
-            self._full_query_at = monotonic()
+            self._full_query_at = time.monotonic()
         async with self._connection.acquire() as connection:
             position = await read_position(connection, previous)
         heartbeat = self._heartbeat
@@ -148,17 +156,17 @@ class ReplicationReader:
 
 
 async def _read_receiver(connection: Connection) -> ReceiverStatus:
-    (row,) = await connection.fetch(read_query("proxy.replication", "receiver"))
+    (row,) = await connection.fetch(read_query(__package__, "receiver"))
     return ReceiverStatus(**row)
 
 
 async def _read_subscription(connection: Connection) -> SubscriptionState:
-    is_running = await connection.fetchval(read_query("proxy.replication", "subscription"))
+    is_running = await connection.fetchval(read_query(__package__, "subscription"))
     if is_running is None:
         return SubscriptionState.NONE
     return SubscriptionState.RUNNING if is_running else SubscriptionState.STOPPED
 
 
 async def _has_writer(connection: Connection) -> bool:
-    sql = read_query("proxy.replication", "has_writer")
+    sql = read_query(__package__, "has_writer")
     return bool(await connection.fetchval(sql, APPLICATION_NAME))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 from proxy.routing.circuit_breaker import CircuitBreaker
 from proxy.routing.freshness import Freshness, lag_seconds
@@ -82,7 +82,7 @@ class DiscoveredBackend:
     zone: str = ""
 
 
-BackendsListener = Callable[[Mapping[str, DiscoveredBackend]], None]
+BackendsListener: TypeAlias = Callable[[Mapping[str, DiscoveredBackend]], None]
 
 
 class BackendSource(Protocol):

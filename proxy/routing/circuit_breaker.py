@@ -59,7 +59,7 @@ class CircuitBreaker:
         if self._consecutive_failures < FAILURE_THRESHOLD:
             return False
         # Jitter keeps clients from probing the backend simultaneously.
-        self.open_until = now + self._backoff * random.uniform(0.5, 1.0)  # noqa: S311
+        self.open_until = now + self._backoff * random.uniform(0.5, 1.0)
         self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
         self._is_half_open = False
         return True

@@ -23,7 +23,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from proxy.routing.backends import (
     Backend,
@@ -44,7 +44,7 @@ LAG_TOLERANCE_SECONDS: Final = 1.0
 # yet. It has probably replayed the position since the last poll, and otherwise waits briefly.
 _CAUGHT_UP_LAG_SECONDS: Final = 0.75
 
-_ByEligibility = defaultdict[Eligibility, list[Backend]]
+_ByEligibility: TypeAlias = defaultdict[Eligibility, list[Backend]]
 
 
 class Route(StrEnum):

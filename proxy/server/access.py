@@ -17,14 +17,15 @@ from proxy.telemetry.metrics import Metrics
 
 
 class WriteGuard:
-    """Authorizes writes and records their outcome in the audit log.
-
-    Args:
-        allowed_writers: Certificate identities that may write, or None to allow every client.
-        metrics: Counts denied calls.
-    """
+    """Authorizes writes and records their outcome in the audit log."""
 
     def __init__(self, allowed_writers: Sequence[str] | None, metrics: Metrics) -> None:
+        """Create a guard.
+
+        Args:
+            allowed_writers: Certificate identities that may write, or None to allow every client.
+            metrics: Counts denied calls.
+        """
         self._writers: set[str] | None = None
         if allowed_writers is not None:
             self._writers = {_normalize(identity) for identity in allowed_writers}

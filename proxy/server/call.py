@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -22,7 +22,7 @@ from proxy.telemetry.calls import CallRecord, Metadata
 # Quickwit's clients send no deadline, but cancel a call after this long.
 QUICKWIT_TIMEOUT_SECONDS: Final = 10.0
 
-ResponseMessages = AsyncGenerator[bytes, None]
+ResponseMessages: TypeAlias = AsyncGenerator[bytes, None]
 
 
 @dataclass(kw_only=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, TypeAlias
 
 import grpc
 
@@ -21,7 +21,7 @@ _STALL_CHECK_INTERVAL_SECONDS: Final = 0.2
 _STATUS_CODES: Final = {Code(status.value[0]): status for status in grpc.StatusCode}
 _CONNECTION_HEADERS: Final = frozenset({"content-type", "te", "user-agent", "connection", "host"})
 
-Context = grpc.aio.ServicerContext[Any, Any]
+Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 
 class ResponseWriter:

@@ -51,17 +51,19 @@ class _Counters:
 class TrafficHistory:
     """A node's recent traffic, in bounded memory. Times are monotonic seconds.
 
-    Args:
-        metrics: The counters to sample.
-        now: The time at which the history starts.
-        forwards: Whether the node forwards requests to other nodes.
-
     Attributes:
         coarse_request_rate: The sampled request rate, updated only when it changes noticeably.
         problem: Set if requests were failing during the last sampling interval.
     """
 
     def __init__(self, metrics: Metrics, now: float, *, forwards: bool) -> None:
+        """Start the history with a first sample.
+
+        Args:
+            metrics: The counters to sample.
+            now: The time at which the history starts.
+            forwards: Whether the node forwards requests to other nodes.
+        """
         self.coarse_request_rate = 0.0
         self.problem: Problem | None = None
         self._metrics = metrics

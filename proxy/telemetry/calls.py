@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cached_property
 from random import getrandbits
-from typing import Final
+from typing import Final, TypeAlias
 
 from proxy.errors import Code
 from proxy.routing.backends import BackendRole
@@ -20,7 +20,7 @@ from proxy.rpcs import Rpc
 
 REQUEST_ID: Final = "x-request-id"
 
-Metadata = Sequence[tuple[str, str | bytes]]
+Metadata: TypeAlias = Sequence[tuple[str, str | bytes]]
 
 # Request IDs that are safe to log and forward without escaping.
 _VALID_ID: Final = re.compile(r"[A-Za-z0-9._:/+=@~-]{1,128}")

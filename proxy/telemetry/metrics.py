@@ -127,10 +127,6 @@ class Metrics:
 
     Metrics that do not apply to the node's role can be updated but are not exported.
 
-    Args:
-        role: The node's role.
-        labels: Constant labels for every sample. A sample's own labels take precedence.
-
     Attributes:
         received: Requests that this node received, whether it served or forwarded them.
         stale_responses: Responses that exceeded `proxy.max_lag`.
@@ -141,6 +137,12 @@ class Metrics:
     """
 
     def __init__(self, role: Role, labels: Iterable[tuple[str, str]] = ()) -> None:
+        """Create and register the metrics.
+
+        Args:
+            role: The node's role.
+            labels: Constant labels for every sample. A sample's own labels take precedence.
+        """
         # Quickwit has no `_created` series, and they double the size of a scrape.
         disable_created_metrics()
         self.received = RequestCounts()

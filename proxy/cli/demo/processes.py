@@ -149,15 +149,7 @@ class ChildProcess:
 
 
 class NodeProcess(ChildProcess):
-    """A `metastore-proxy run` process that keeps its ports and `data_dir` across restarts.
-
-    Args:
-        node_id: Node ID, also used to name the log file and the data directory.
-        role: The node's role.
-        directory: Parent of the log file and the data directory.
-        variables: Additional environment variables.
-        rest_port: HTTP and gossip port, or 0 to pick a free one.
-    """
+    """A `metastore-proxy run` process that keeps its ports and `data_dir` across restarts."""
 
     def __init__(
         self,
@@ -167,6 +159,15 @@ class NodeProcess(ChildProcess):
         variables: Mapping[str, str],
         rest_port: int = 0,
     ) -> None:
+        """Choose the node's ports without starting it.
+
+        Args:
+            node_id: Node ID, also used to name the log file and the data directory.
+            role: The node's role.
+            directory: Parent of the log file and the data directory.
+            variables: Additional environment variables.
+            rest_port: HTTP and gossip port, or 0 to pick a free one.
+        """
         super().__init__(node_id, directory)
         self.node_id = node_id
         self.role = role
