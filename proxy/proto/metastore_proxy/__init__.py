@@ -1,0 +1,1 @@
+"""This project's extensions to Quickwit's protocol."""

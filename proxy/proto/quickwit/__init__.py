@@ -1,0 +1,1 @@
+"""Quickwit's gRPC protocol."""
