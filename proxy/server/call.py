@@ -77,6 +77,12 @@ class ServerCall(CallRecord):
             self.request = decode_request(self.method, self.payload)
         return self.request
 
+    def release_request(self) -> None:
+        """Drop all forms of the request, which can be large, once the call has finished."""
+        self.payload = b""
+        self.request = None
+        self.cache_query = None
+
     def start_attempt(self, *, fail_fast: bool) -> None:
         """Prepare to try a source, discarding whatever the previous source reported."""
         self.fail_fast = fail_fast

@@ -122,6 +122,8 @@ class MetastoreService:
             self._record(call, context, code, seconds)
             traces.end_span(span, code, call)
             current_call.reset(token)
+            # Timers and connections created during the call keep it alive through `current_call`.
+            call.release_request()
         return response
 
     async def _authorize_and_respond(
