@@ -6,10 +6,10 @@ import asyncio
 import ipaddress
 import re
 import socket
-from concurrent.futures import Future
 from dataclasses import dataclass
-from threading import Thread
 from typing import Final
+
+from proxy.event_loop import start_lookup_thread
 
 _DNS_SCHEME: Final = "dns:///"
 TARGET_FORMATS: Final = "`host:port`, `[v6]:port` or `dns:///name:port`"
@@ -95,17 +95,6 @@ async def resolve_host(host: str, port: int | None, kind: socket.SocketKind) -> 
         OSError: The name cannot be resolved.
         UnicodeError: The name is not valid IDNA.
     """
-    result: Future[list[str]] = Future()
-
-    def resolve() -> None:
-        if not result.set_running_or_notify_cancel():
-            return
-        try:
-            records = socket.getaddrinfo(host, port, type=kind)
-        except (OSError, UnicodeError) as error:
-            result.set_exception(error)
-        else:
-            result.set_result([str(address[0]) for *_, address in records])
-
-    Thread(target=resolve, name=f"resolve {host}", daemon=True).start()
-    return await asyncio.wrap_future(result)
+    lookup = start_lookup_thread(lambda: socket.getaddrinfo(host, port, type=kind))
+    records = await asyncio.wrap_future(lookup)
+    return [str(address[0]) for *_, address in records]

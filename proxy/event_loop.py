@@ -39,7 +39,7 @@ class IsolatedDnsEventLoop(asyncio.SelectorEventLoop):
         key = (host, port, frozenset(hints.items()))
         if key not in self._lookups:
             resolve = partial(socket.getaddrinfo, host, port, **hints)
-            self._lookups[key] = (now, _run_in_daemon_thread(resolve))
+            self._lookups[key] = (now, start_lookup_thread(resolve))
         _, lookup = self._lookups[key]
         return await asyncio.wrap_future(lookup)
 
@@ -50,7 +50,8 @@ def run(main: Coroutine[Any, Any, T]) -> T:
         return runner.run(main)
 
 
-def _run_in_daemon_thread(function: Callable[[], T]) -> Future[T]:
+def start_lookup_thread(function: Callable[[], T]) -> Future[T]:
+    """Run a blocking DNS lookup in a new daemon thread, and return its future result."""
     future: Future[T] = Future()
     # A running future cannot be canceled, so one waiter's timeout does not affect the others.
     future.set_running_or_notify_cancel()

@@ -95,6 +95,11 @@ def index_uid_message(text: str) -> common_pb2.IndexUid:
     return common_pb2.IndexUid(index_id=index_id, incarnation_id=decode_ulid(ulid))
 
 
+def index_id_of(index_uid: str) -> str:
+    """Extract the index ID from `<index_id>:<ULID>`."""
+    return index_uid.partition(":")[0]
+
+
 def doc_mapping_uid_message(text: str) -> common_pb2.DocMappingUid:
     """Convert a ULID to a doc mapping UID message.
 

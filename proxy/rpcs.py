@@ -7,10 +7,10 @@ classification by running every RPC in a read-only transaction.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Final
+from typing import Final, TypeAlias
 
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
@@ -18,6 +18,14 @@ from google.protobuf.message_factory import GetMessageClass
 from proxy.proto.quickwit import metastore_pb2
 
 SERVICE: Final = "quickwit.metastore.MetastoreService"
+PROXY_SERVICE: Final = "metastore.proxy.v1.ProxyService"
+
+# grpcio's channel and server options are signed 32-bit integers.
+MAX_GRPC_OPTION: Final = 2**31 - 1
+
+# gRPC metadata as (key, value) pairs. Keys that end in `-bin` have binary values.
+Metadata: TypeAlias = Sequence[tuple[str, str | bytes]]
+
 
 # Quickwit's clients time out each attempt after 10 s, but a split stream may run longer.
 UNARY_TIMEOUT_SECONDS: Final = 10.0

@@ -116,7 +116,7 @@ class SyncSource:
     def __init__(
         self, connection: Connection, server: ServerPosition, clock: Clock, *, redact_secrets: bool
     ) -> None:
-        self.system_id = server.identity.partition("/")[0] if server.identity else None
+        self.system_id = server.system_id
         self.incarnation = server.incarnation
         self.is_blocked = False
         self.busy_seconds = 0.0

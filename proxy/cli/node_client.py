@@ -17,10 +17,10 @@ from proxy.client.channel import create_channel
 from proxy.client.failures import describe_connection_error
 from proxy.config import NodeConfig
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
+from proxy.rpcs import PROXY_SERVICE
 from proxy.status.model import Status
 from proxy.tls import TlsFiles
 
-_SERVICE_PATH: Final = "/metastore.proxy.v1.ProxyService"
 _PROBE_TIMEOUT_SECONDS: Final = 2.0
 
 
@@ -39,7 +39,7 @@ class NodeClient:
         """Return the node's status."""
         async with self._connect() as channel:
             method = channel.unary_unary(
-                f"{_SERVICE_PATH}/GetStatus",
+                f"/{PROXY_SERVICE}/GetStatus",
                 request_serializer=pb.GetStatusRequest.SerializeToString,
                 response_deserializer=pb.GetStatusResponse.FromString,
             )
@@ -50,7 +50,7 @@ class NodeClient:
         """Start a cache verification and yield its events."""
         async with self._connect() as channel:
             method = channel.unary_stream(
-                f"{_SERVICE_PATH}/VerifyCache",
+                f"/{PROXY_SERVICE}/VerifyCache",
                 request_serializer=pb.VerifyCacheRequest.SerializeToString,
                 response_deserializer=pb.VerifyCacheResponse.FromString,
             )

@@ -13,6 +13,7 @@ from rich.console import Console
 from rich.table import Table
 
 from proxy.cli.messages import JsonObject, message_to_json
+from proxy.ids import index_id_of
 
 # Cell values by column header.
 _TableRow: TypeAlias = dict[str, str | int]
@@ -24,7 +25,7 @@ _MIN_NUMBER_WIDTH: Final = 11
 
 def _index_row(index: JsonObject) -> _TableRow:
     return {
-        "INDEX": index["index_uid"].partition(":")[0],
+        "INDEX": index_id_of(index["index_uid"]),
         "SOURCES": len(index["sources"]),
         "CREATED (UTC)": _format_time(index["create_timestamp"]),
         "URI": index["index_config"]["index_uri"],
@@ -40,7 +41,7 @@ def _split_row(split: JsonObject) -> _TableRow:
         "BYTES": split["footer_offsets"]["end"],
         "FROM (UTC)": _format_time(time_range.get("start")),
         "TO (UTC)": _format_time(time_range.get("end")),
-        "INDEX": split["index_uid"].partition(":")[0],
+        "INDEX": index_id_of(split["index_uid"]),
     }
 
 

@@ -21,7 +21,8 @@ from proxy.routing.backends import Backend, BackendRole
 from proxy.routing.requirements import may_use_replica
 from proxy.routing.retries import Failure
 from proxy.routing.selection import Route, Selection
-from proxy.telemetry.calls import ClientObserver, Metadata
+from proxy.rpcs import Metadata
+from proxy.telemetry.calls import ClientObserver
 from proxy.telemetry.traces import end_span, inject, start_client_span
 
 T = TypeVar("T")
@@ -68,9 +69,7 @@ class Attempt:
         self._span = start_client_span(
             call.rpc, backend.address, backend.role, route=route, attempt=len(call.attempted)
         )
-        metadata = _request_metadata(call, backend, route)
-        if self._span is not None:
-            metadata = inject(self._span, metadata)
+        metadata = inject(self._span, _request_metadata(call, backend, route))
         timeout = max(0.0, call.deadline - self._started_at)
         self._grpc_call = channel.send(call.rpc, call.request, timeout, metadata)
 
@@ -110,8 +109,7 @@ class Attempt:
     def close(self) -> None:
         """Cancel the gRPC call if it is still running, and record the outcome."""
         self._grpc_call.cancel()
-        if self._span is not None:
-            end_span(self._span, self._code)
+        end_span(self._span, self._code)
         self._observer.attempt_finished(
             self.call.rpc,
             self.backend.address,

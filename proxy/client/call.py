@@ -8,8 +8,7 @@ from proxy import errors
 from proxy.routing.consistency import ALLOW_REPLICA, Consistency, parse_lsn, read_headers
 from proxy.routing.requirements import ClientSession, resolve_requirements
 from proxy.routing.retries import Failure
-from proxy.rpcs import Rpc
-from proxy.telemetry.calls import Metadata
+from proxy.rpcs import Metadata, Rpc
 
 
 class ClientCall:

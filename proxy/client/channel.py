@@ -11,15 +11,12 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from proxy.client.options import ClientOptions
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
-from proxy.rpcs import Rpc
-from proxy.telemetry.calls import Metadata
+from proxy.rpcs import MAX_GRPC_OPTION, PROXY_SERVICE, Metadata, Rpc
 from proxy.tls import TlsFiles
 
-_PROXY_SERVICE: Final = "/metastore.proxy.v1.ProxyService"
 # Our nodes report `read.stale`. Quickwit's nodes only report their overall health ("").
 _HEALTH_SERVICES: Final = ("read.stale", "")
 
-_MAX_INT32: Final = 0x7FFFFFFF
 # Headroom for a message that is exactly at the size limit.
 _FRAMING_BYTES: Final = 64 * 1024
 # Quickwit does not truncate errors that list many splits.
@@ -63,12 +60,12 @@ class BackendChannel:
 
     async def get_replication(self, timeout: float) -> pb.GetReplicationResponse:
         """Fetch the node's role, WAL position and lag."""
-        method = self._unary_method(f"{_PROXY_SERVICE}/GetReplication")
+        method = self._unary_method(f"/{PROXY_SERVICE}/GetReplication")
         return pb.GetReplicationResponse.FromString(await method(b"", timeout=timeout))
 
     async def get_cluster_info(self, timeout: float) -> pb.GetClusterInfoResponse:
         """Fetch the members of the node's cluster, even if it has no primary."""
-        method = self._unary_method(f"{_PROXY_SERVICE}/GetClusterInfo")
+        method = self._unary_method(f"/{PROXY_SERVICE}/GetClusterInfo")
         request = pb.GetClusterInfoRequest(allow_missing_primary=True).SerializeToString()
         return pb.GetClusterInfoResponse.FromString(await method(request, timeout=timeout))
 
@@ -116,7 +113,7 @@ def create_channel(
     tls: TlsFiles | None = None,
 ) -> grpc.aio.Channel:
     """Create a grpcio channel to `address`, which `authority`, if given, was resolved to."""
-    max_message_bytes = min(options.max_message_size + _FRAMING_BYTES, _MAX_INT32)
+    max_message_bytes = min(options.max_message_size + _FRAMING_BYTES, MAX_GRPC_OPTION)
     ping_interval = max(options.ping_interval, options.freshness_interval)
     arguments: list[tuple[str, int | str]] = [
         ("grpc.max_receive_message_length", max_message_bytes),
@@ -130,7 +127,7 @@ def create_channel(
         ("grpc.max_reconnect_backoff_ms", 1000),
         # Despite its name, this is the timeout of a single connection attempt.
         ("grpc.min_reconnect_backoff_ms", 1500),
-        ("grpc.keepalive_time_ms", round(min(1000 * ping_interval, _MAX_INT32))),
+        ("grpc.keepalive_time_ms", round(min(1000 * ping_interval, MAX_GRPC_OPTION))),
         # This detects a stopped peer. `grpc.keepalive_timeout_ms` has no effect.
         ("grpc.http2.ping_timeout_ms", 1000),
         ("grpc.keepalive_permit_without_calls", 1),

@@ -349,11 +349,6 @@ class MetastoreClient:
         return self._monitor.topology.primary_history
 
     @property
-    def max_lag(self) -> float | None:
-        """The client-wide lag limit in seconds, if any."""
-        return self.options.max_lag
-
-    @property
     def fallbacks(self) -> int:
         """The number of reads that primaries are currently serving in place of replicas."""
         return self._executor.fallbacks

@@ -10,6 +10,7 @@ import zstandard
 
 from proxy.client.responses import ResponseInfo
 from proxy.errors import JsonDeserializeError
+from proxy.ids import index_id_of
 
 T = TypeVar("T")
 DocumentT = TypeVar("DocumentT", bound="Document")
@@ -107,7 +108,7 @@ class Index(Document, frozen=True):
     @property
     def id(self) -> str:
         """The index ID."""
-        return self.uid.partition(":")[0]
+        return index_id_of(self.uid)
 
     @property
     def uri(self) -> str:

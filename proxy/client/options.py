@@ -7,7 +7,7 @@ from typing import Final, Self, TypedDict
 
 from proxy.config import NodeConfig
 from proxy.routing.consistency import Consistency
-from proxy.telemetry.calls import Metadata
+from proxy.rpcs import Metadata
 
 _MIB: Final = 1024 * 1024
 # Replica nodes rarely forward calls, and each of them monitors all the others. To keep that

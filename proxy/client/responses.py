@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator
 from dataclasses import dataclass, fields
 from typing import Generic, Self, TypeVar
 
-from proxy.telemetry.calls import Metadata
+from proxy.rpcs import Metadata
 
 T_co = TypeVar("T_co", covariant=True)
 

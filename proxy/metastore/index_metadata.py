@@ -15,9 +15,9 @@ import asyncpg
 import msgspec
 
 from proxy import errors
+from proxy.ids import index_id_of
 from proxy.metastore import documents
 from proxy.metastore.documents import Fields
-from proxy.metastore.requests import index_id_of
 from proxy.metastore.statements import statement
 from proxy.postgres import Database
 

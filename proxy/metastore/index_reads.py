@@ -11,10 +11,11 @@ import asyncpg
 import zstandard
 
 from proxy import errors, ids
+from proxy.ids import index_id_of
 from proxy.metastore.batches import DocumentQuery, fetch_batches
 from proxy.metastore.index_metadata import render_index_metadata
 from proxy.metastore.index_patterns import IndexPatterns
-from proxy.metastore.requests import index_id_of, required_index_uid
+from proxy.metastore.requests import required_index_uid
 from proxy.metastore.source_secrets import redact_source_secrets
 from proxy.metastore.statements import statement
 from proxy.postgres import Database

@@ -7,10 +7,11 @@ import time
 import asyncpg
 
 from proxy import errors, ids
+from proxy.ids import index_id_of
 from proxy.metastore import documents, index_config, sources
 from proxy.metastore.index_metadata import CURRENT_VERSION, lock
 from proxy.metastore.index_patterns import IndexPatterns
-from proxy.metastore.requests import index_id_of, required_index_uid
+from proxy.metastore.requests import required_index_uid
 from proxy.metastore.statements import statement
 from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb

@@ -11,12 +11,15 @@ from proxy.metastore.documents import U64, Count, Integer, SmallCount
 from proxy.metastore.split_query import (
     Bound,
     FilterRange,
-    FiniteBound,
     NameList,
     StateList,
     Unsigned,
 )
-from proxy.metastore.split_sql import INTEGER_COMPARISON, IS_IMMATURE, IS_MATURE, add_range
+from proxy.metastore.split_sql import (
+    INTEGER_COMPARISON,
+    add_maturity,
+    add_range,
+)
 from proxy.metastore.splits import Immature, Mature, maturity_timestamp
 from proxy.metastore.statements import WhereClause
 
@@ -146,7 +149,5 @@ class ListParquetSplitsQuery(msgspec.Struct, kw_only=True):
         add_range(where, self.update_timestamp, _EPOCH_COMPARISON, "update_timestamp")
         add_range(where, self.create_timestamp, _EPOCH_COMPARISON, "create_timestamp")
         add_range(where, self.delete_opstamp, INTEGER_COMPARISON, "delete_opstamp")
-        if isinstance(self.mature, FiniteBound):
-            where.add(IS_MATURE, self.mature.included)
-            where.add(IS_IMMATURE, self.mature.excluded)
+        add_maturity(where, self.mature)
         return where

@@ -1,4 +1,4 @@
-"""Helpers for the index UIDs in requests."""
+"""Validation of the index UIDs in requests."""
 
 from __future__ import annotations
 
@@ -17,8 +17,3 @@ def required_index_uid(message: Message, field: str = "index_uid") -> str:
     if not message.HasField(field):
         raise InvalidArgument(f"field `{field}` is required")
     return ids.index_uid_text(getattr(message, field), field)
-
-
-def index_id_of(index_uid: str) -> str:
-    """Extract the index ID from `<index_id>:<ULID>`."""
-    return index_uid.partition(":")[0]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.metastore import documents
-from proxy.metastore.split_query import FilterRange, FiniteBound, ListSplitsQuery
+from proxy.metastore.split_query import Bound, FilterRange, FiniteBound, ListSplitsQuery
 from proxy.metastore.statements import WhereClause
 from proxy.metastore.tag_filter import TagGroup
 
@@ -18,8 +18,8 @@ _NULLABLE_COMPARISON: Final = "({column} {operator} {value}::bigint OR {column} 
 _AFTER_SPLIT: Final = "(index_uid, split_id) > (({value}::text[])[1], ({value}::text[])[2])"
 
 # Splits that were created mature have the epoch as their maturity timestamp.
-IS_MATURE: Final = f"maturity_timestamp <= GREATEST({_TIMESTAMP_VALUE}, 'epoch')"
-IS_IMMATURE: Final = f"maturity_timestamp > {_TIMESTAMP_VALUE}"
+_IS_MATURE: Final = f"maturity_timestamp <= GREATEST({_TIMESTAMP_VALUE}, 'epoch')"
+_IS_IMMATURE: Final = f"maturity_timestamp > {_TIMESTAMP_VALUE}"
 
 _SORT_COLUMNS: Final = {
     "None": (),
@@ -44,9 +44,7 @@ def column_filters(query: ListSplitsQuery) -> WhereClause:
     add_range(where, query.update_timestamp, _TIMESTAMP_COMPARISON, "update_timestamp")
     add_range(where, query.create_timestamp, _TIMESTAMP_COMPARISON, "create_timestamp")
     add_range(where, query.delete_opstamp, INTEGER_COMPARISON, "delete_opstamp")
-    if isinstance(query.mature, FiniteBound):
-        where.add(IS_MATURE, query.mature.included)
-        where.add(IS_IMMATURE, query.mature.excluded)
+    add_maturity(where, query.mature)
     return where
 
 
@@ -111,3 +109,10 @@ def add_range(
     if isinstance(bounds.end, FiniteBound):
         operator = "<=" if bounds.end.is_inclusive else "<"
         where.add(comparison, bounds.end.value, column=column_for_end or column, operator=operator)
+
+
+def add_maturity(where: WhereClause, bound: Bound) -> None:
+    """Select the splits that are mature at an inclusive bound, or immature at an exclusive one."""
+    if isinstance(bound, FiniteBound):
+        where.add(_IS_MATURE, bound.included)
+        where.add(_IS_IMMATURE, bound.excluded)

@@ -17,10 +17,11 @@ import msgspec
 from msgspec import Meta
 
 from proxy import errors, ids
+from proxy.ids import index_id_of
 from proxy.metastore import documents
 from proxy.metastore.documents import U64, Count, Integer
 from proxy.metastore.index_metadata import FormatVersion
-from proxy.metastore.requests import index_id_of, required_index_uid
+from proxy.metastore.requests import required_index_uid
 from proxy.metastore.statements import BIGINT_MAX, statement
 from proxy.postgres import Database
 from proxy.proto.quickwit import metastore_pb2 as pb

@@ -10,7 +10,7 @@ from proxy.config import NodeConfig
 from proxy.metastore import Metastore
 from proxy.node.components import Components
 from proxy.node.state_tracker import StateTracker
-from proxy.rpcs import SERVICE
+from proxy.rpcs import PROXY_SERVICE, SERVICE
 from proxy.server.access import WriteGuard
 from proxy.server.cache_handler import CacheHandler
 from proxy.server.call import CallHandler
@@ -21,7 +21,7 @@ from proxy.server.forwarding_handler import ForwardingHandler
 from proxy.server.grpc_server import GrpcServer
 from proxy.server.handler_chain import HandlerChain
 from proxy.server.metastore_service import MetastoreService
-from proxy.server.proxy_service import PROXY_SERVICE, ProxyService
+from proxy.server.proxy_service import ProxyService
 from proxy.status.gauges import NodeGauges
 from proxy.status.http import HttpServer
 from proxy.status.reporter import StatusReporter

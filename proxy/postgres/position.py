@@ -59,6 +59,11 @@ class ServerPosition:
     lsn_error: str | None = None
     query: PositionQuery = PositionQuery.FULL
 
+    @property
+    def system_id(self) -> str | None:
+        """The system identifier of the server's cluster, or None if unknown."""
+        return self.identity.partition("/")[0] if self.identity else None
+
 
 async def read_position(
     connection: Connection, previous: ServerPosition | None = None

@@ -116,9 +116,8 @@ def _select_primary(
 
 
 def _span_multiple_clusters(*servers: DatabaseServer | None) -> bool:
-    identities = [server.position.identity for server in servers if server is not None]
-    system_identifiers = {identity.partition("/")[0] for identity in identities if identity}
-    return len(system_identifiers) > 1
+    system_ids = {server.position.system_id for server in servers if server is not None}
+    return len(system_ids - {None}) > 1
 
 
 class ServerSelector:

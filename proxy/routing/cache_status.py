@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum, auto
 
 from proxy.problems import Problem
-from proxy.routing.freshness import Freshness
+from proxy.routing.freshness import Freshness, lag_seconds
 
 
 class CacheState(StrEnum):
@@ -64,4 +64,4 @@ class CacheStatus:
 
     def lag(self, now: float) -> float | None:
         """Return the lag in seconds at monotonic time `now`, or None if it is unknown."""
-        return None if self.freshness is None else self.freshness.lag(now)
+        return lag_seconds(self.freshness, now)

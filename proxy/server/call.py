@@ -16,8 +16,8 @@ from proxy.cache.reader import CacheQuery
 from proxy.config import NodeConfig
 from proxy.routing import consistency
 from proxy.routing.freshness import Freshness
-from proxy.rpcs import Rpc
-from proxy.telemetry.calls import CallRecord, Metadata
+from proxy.rpcs import Metadata, Rpc
+from proxy.telemetry.calls import CallRecord
 
 # Quickwit's clients send no deadline, but cancel a call after this long.
 QUICKWIT_TIMEOUT_SECONDS: Final = 10.0

@@ -13,9 +13,10 @@ from proxy.roles import Role
 from proxy.routing import consistency
 from proxy.routing.backends import BackendRole, BackendStatus
 from proxy.routing.consistency import Consistency
+from proxy.rpcs import Metadata
 from proxy.server.call import ResponseMessages, ServerCall
 from proxy.server.responses import end_to_end_metadata
-from proxy.telemetry.calls import REQUEST_ID, Metadata
+from proxy.telemetry.calls import REQUEST_ID
 
 # More than any reasonable deployment needs.
 MAX_HOPS: Final = 4

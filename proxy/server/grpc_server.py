@@ -15,7 +15,7 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2
 from proxy import errors
 from proxy.addresses import join_address
 from proxy.config import GrpcSettings, NodeConfig
-from proxy.rpcs import SERVICE
+from proxy.rpcs import MAX_GRPC_OPTION, SERVICE
 from proxy.server.health import HealthService
 from proxy.server.large_requests import SmallRequestsOnly
 from proxy.tls import TlsFiles
@@ -24,8 +24,6 @@ REFLECTION_V1: Final = "grpc.reflection.v1.ServerReflection"
 
 # Quickwit's limit. By default, grpcio starts to reject requests at random at half this size.
 _MAX_METADATA_BYTES: Final = 16 * 1024
-# grpcio's options are 32-bit integers.
-_INT32_MAX: Final = 0x7FFFFFFF
 
 
 def server_options(settings: GrpcSettings) -> list[tuple[str, Any]]:
@@ -35,8 +33,8 @@ def server_options(settings: GrpcSettings) -> list[tuple[str, Any]]:
     oversized one gets an error that names the setting. Clients may ping at any rate.
     """
     options: dict[str, Any] = {
-        "grpc.max_receive_message_length": min(2 * settings.max_message_size, _INT32_MAX),
-        "grpc.max_send_message_length": min(settings.max_message_size + 1024, _INT32_MAX),
+        "grpc.max_receive_message_length": min(2 * settings.max_message_size, MAX_GRPC_OPTION),
+        "grpc.max_send_message_length": min(settings.max_message_size + 1024, MAX_GRPC_OPTION),
         "grpc.max_metadata_size": _MAX_METADATA_BYTES,
         "grpc.absolute_max_metadata_size": 2 * _MAX_METADATA_BYTES,
         # `large_requests` decompresses requests, within a memory budget.
@@ -56,7 +54,7 @@ def server_options(settings: GrpcSettings) -> list[tuple[str, Any]]:
     }
     for name, seconds in durations.items():
         if seconds is not None:
-            options[name] = min(int(seconds * 1000), _INT32_MAX)
+            options[name] = min(int(seconds * 1000), MAX_GRPC_OPTION)
     return list(options.items())
 
 

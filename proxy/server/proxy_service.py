@@ -19,14 +19,12 @@ from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.routing.consistency import format_lsn
 from proxy.routing.freshness import Freshness, is_stale
-from proxy.rpcs import Rpc
+from proxy.rpcs import PROXY_SERVICE, Rpc
 from proxy.server.access import WriteGuard
 from proxy.server.call import ServerCall
 from proxy.server.caller import Caller
 from proxy.server.cluster_info import ClusterInfo
 from proxy.server.responses import Context, ResponseWriter, abort
-
-PROXY_SERVICE: Final = "metastore.proxy.v1.ProxyService"
 
 # The fraction of the caller's timeout that the database may take to report its WAL position.
 _DATABASE_TIMEOUT_FRACTION: Final = 0.7

@@ -13,13 +13,13 @@ from typing import Final
 
 from google.protobuf.message import DecodeError, Message
 
+from proxy.ids import MAX_IDENTIFIER_CHARS
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import Rpc
 
 MAX_SUMMARY_LENGTH: Final = 512
 MAX_VALUE_LENGTH: Final = 80
 MAX_SUMMARIZED_REQUEST_BYTES: Final = 1024 * 1024
-_MAX_INDEX_ID_LENGTH: Final = 255
 
 # Fields that are shown in addition to numbers and booleans.
 _NAME_FIELDS: Final = ("index_id", "index_id_patterns", "index_uid", "source_id", "template_id")
@@ -42,7 +42,7 @@ def target_index(request: Message) -> str | None:
         index_id = getattr(request, "index_id", None)
         if not index_id and hasattr(request, "index_uid"):
             index_id = request.index_uid.index_id
-    return index_id[:_MAX_INDEX_ID_LENGTH] if index_id else None
+    return index_id[:MAX_IDENTIFIER_CHARS] if index_id else None
 
 
 def summarize_request(rpc: Rpc, payload: bytes) -> str:

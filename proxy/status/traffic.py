@@ -11,6 +11,7 @@ from urllib.parse import unquote
 
 from proxy.gossip.reports import sanitize_name
 from proxy.problems import Problem, ProblemCode
+from proxy.routing.selection import Route
 from proxy.status.model import BusyKey, RouteStatus
 from proxy.telemetry.metrics import Metrics
 
@@ -20,8 +21,8 @@ HISTORY_LENGTH: Final = 36
 MAX_BUSIEST_KEYS: Final = 8
 
 _RECEIVED: Final = "received"
-_STALE: Final = "stale"
-_FORWARDED_ROUTES: Final = ("replica", "primary", "fallback")
+_STALE: Final = Route.STALE.value
+_FORWARDED_ROUTES: Final = (Route.REPLICA.value, Route.PRIMARY.value, Route.FALLBACK.value)
 # The busiest keys and the hit ratio cover the last minute.
 _RECENT_INTERVALS: Final = 12
 _KEYS_PER_SAMPLE: Final = 64

@@ -7,20 +7,18 @@ and traces read the result.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cached_property
 from random import getrandbits
-from typing import Final, TypeAlias
+from typing import Final
 
 from proxy.errors import Code
 from proxy.routing.backends import BackendRole
-from proxy.rpcs import Rpc
+from proxy.rpcs import Metadata, Rpc
 
 REQUEST_ID: Final = "x-request-id"
 
-Metadata: TypeAlias = Sequence[tuple[str, str | bytes]]
 
 # Request IDs that are safe to log and forward without escaping.
 _VALID_ID: Final = re.compile(r"[A-Za-z0-9._:/+=@~-]{1,128}")

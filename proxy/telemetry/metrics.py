@@ -38,6 +38,7 @@ from proxy import __version__
 from proxy.errors import Code
 from proxy.roles import Role
 from proxy.routing.backends import BackendRole, BackendStatus, Eligibility
+from proxy.routing.selection import Route
 from proxy.rpcs import RPCS, Rpc
 from proxy.telemetry.calls import ClientObserver
 from proxy.telemetry.top_keys import TopKeys
@@ -297,7 +298,7 @@ class RoutingMetrics(ClientObserver):
     ) -> None:
         """Count an attempt by route and by backend."""
         self._routed.labels(rpc.metric_name, route, role.value, code.name.lower()).inc()
-        if code is Code.OK and route == "stale":
+        if code is Code.OK and route == Route.STALE:
             self._metrics.stale_response(rpc)
         self.routes[route].add(code)
         self.backends[address, role].add(code)

@@ -21,8 +21,8 @@ from proxy import __version__
 from proxy.config import ConfigError, NodeConfig
 from proxy.errors import Code
 from proxy.routing.backends import BackendRole
-from proxy.rpcs import SERVICE, Rpc
-from proxy.telemetry.calls import CallRecord, Metadata
+from proxy.rpcs import SERVICE, Metadata, Rpc
+from proxy.telemetry.calls import CallRecord
 
 _PROPAGATOR: Final = TraceContextTextMapPropagator()
 

@@ -15,8 +15,7 @@ from proxy import errors
 from proxy.client import ClientOptions, MetastoreClient
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.backends import BackendState
-from proxy.rpcs import RPCS
-from proxy.telemetry.calls import Metadata
+from proxy.rpcs import RPCS, Metadata
 from tests.client import fake_node
 from tests.client.conftest import Nodes
 from tests.client.fake_node import FakeNode, Gate

@@ -20,8 +20,7 @@ from msgspec.structs import replace
 from proxy import errors
 from proxy.node.lifecycle import Node
 from proxy.roles import Role
-from proxy.rpcs import RPCS
-from proxy.telemetry.calls import Metadata
+from proxy.rpcs import RPCS, Metadata
 from proxy.tls import TlsFiles
 from tests.support.certificates import CertificateFiles, tls_settings
 from tests.support.documents import compact, index_config, uid_text
