@@ -71,7 +71,9 @@ class Code(IntEnum):
 
 # The subject of an error in Quickwit's format, such as `{"index": {"index_id": "web-logs"}}`.
 # Use the functions below to create one.
-Entity: TypeAlias = Annotated[dict[str, dict[str, Any]], msgspec.Meta(min_length=1, max_length=1)]
+Entity: TypeAlias = Annotated[
+    dict[str, dict[str, object]], msgspec.Meta(min_length=1, max_length=1)
+]
 
 
 def index(index_id: str) -> Entity:
@@ -133,7 +135,7 @@ def _format_field(value: str | Entity) -> str:
     if isinstance(value, str):
         return value
     ((kind, names),) = value.items()
-    parts = [", ".join(name) if isinstance(name, list) else name for name in names.values()]
+    parts = [", ".join(name) if isinstance(name, list) else str(name) for name in names.values()]
     return f"{kind.replace('_', ' ')} `{'/'.join(parts)}`"
 
 

@@ -44,7 +44,7 @@ class IsolatedDnsEventLoop(asyncio.SelectorEventLoop):
         return await asyncio.wrap_future(lookup)
 
 
-def run(main: Coroutine[Any, Any, T]) -> T:
+def run(main: Coroutine[object, None, T]) -> T:
     """Like `asyncio.run`, but on an `IsolatedDnsEventLoop`."""
     with asyncio.Runner(loop_factory=IsolatedDnsEventLoop) as runner:
         return runner.run(main)

@@ -5,7 +5,7 @@ Tasks are numbered by opstamps from a single database sequence, which starts at 
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, cast
 
 import asyncpg
 import msgspec
@@ -38,7 +38,7 @@ async def last_delete_opstamp(
     """Return an index's highest opstamp, or 0 if it has no tasks or does not exist."""
     index_uid = required_index_uid(request)
     opstamp = await database.fetchval(statement("delete_tasks/last_opstamp"), index_uid)
-    return pb.LastDeleteOpstampResponse(last_delete_opstamp=opstamp)
+    return pb.LastDeleteOpstampResponse(last_delete_opstamp=cast("int", opstamp))
 
 
 async def create_delete_task(database: Database, request: pb.DeleteQuery) -> pb.DeleteTask:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import uuid
+from typing import cast
 
 from proxy.metastore.statements import statement
 from proxy.postgres import Database
@@ -17,4 +18,4 @@ async def get_cluster_identity(
     This is always a write, because a single upsert both stores and reads the value.
     """
     value = await database.fetchval(statement("identity/get"), str(uuid.uuid4()))
-    return pb.GetClusterIdentityResponse(uuid=value)
+    return pb.GetClusterIdentityResponse(uuid=cast("str", value))

@@ -54,9 +54,8 @@ async def stage_splits(table: SplitTable, database: Database, request: _StageReq
     for text in request.splits_metadata_json:
         split = documents.decode(text, ParquetSplitMetadata, METADATA_STRUCT_NAME)
         split_ids.append(split.split_id)
-        rows.append(
-            split.to_columns(documents.decode(text, documents.Fields, METADATA_STRUCT_NAME))
-        )
+        fields = documents.decode(text, documents.Fields, METADATA_STRUCT_NAME)
+        rows.append(split.to_columns(fields))
     if not rows:
         return
     sql = statement("parquet/stage", table=table)
@@ -79,9 +78,8 @@ async def publish_splits(table: SplitTable, database: Database, request: _Publis
     """
     staged = request.staged_split_ids
     replaced = request.replaced_split_ids
-    async with publish_transaction(
-        database, request, statement("parquet/publish", table=table)
-    ) as counts:
+    sql = statement("parquet/publish", table=table)
+    async with publish_transaction(database, request, sql) as counts:
         if counts["published"] != len(staged):
             raise errors.NotFound(errors.splits(staged))
         if counts["marked"] != len(replaced):
@@ -117,7 +115,8 @@ async def list_splits(
 
 def _render_split(table: SplitTable, row: asyncpg.Record) -> str:
     """Render a row as JSON. The document is nested, so its keys cannot shadow the columns."""
-    split_id, state, updated, metadata = row
+    split_id = row["split_id"]
+    metadata = row["document"]
     try:
         documents.decode(metadata, ParquetSplitMetadata, METADATA_STRUCT_NAME)
     except errors.JsonDeserializeError as error:
@@ -125,7 +124,8 @@ def _render_split(table: SplitTable, row: asyncpg.Record) -> str:
         raise errors.Internal(
             f"failed to deserialize {family} split '{split_id}'", str(error)
         ) from error
-    state = state if state in _STATES else "Staged"
+    state = row["split_state"] if row["split_state"] in _STATES else "Staged"
+    updated = row["update_timestamp"]
     return f'{{"state":"{state}","update_timestamp":{updated},"metadata":{metadata}}}'
 
 

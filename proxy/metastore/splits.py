@@ -11,7 +11,7 @@ import asyncio
 import time
 from collections.abc import Iterator, Sequence
 from enum import StrEnum
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final, TypeAlias, cast
 
 import msgspec
 from msgspec import Meta
@@ -235,7 +235,8 @@ async def delete_marked(
     sql = statement("splits/in_use", table=table)
     in_use: list[str] = []
     for chunk in _chunks(split_ids):
-        in_use.extend(await database.fetchval(sql, index_uid, chunk) or ())
+        chunk_in_use = cast("list[str] | None", await database.fetchval(sql, index_uid, chunk))
+        in_use.extend(chunk_in_use or ())
     if in_use:
         raise errors.FailedPrecondition(
             errors.splits(in_use), f"splits `{', '.join(in_use)}` are not deletable"

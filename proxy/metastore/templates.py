@@ -5,7 +5,7 @@ Templates are stored and returned exactly as received.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -82,7 +82,7 @@ async def get_index_template(
     template_json = await database.fetchval(statement("templates/get"), request.template_id)
     if template_json is None:
         raise errors.NotFound(errors.index_template(request.template_id))
-    return pb.GetIndexTemplateResponse(index_template_json=template_json)
+    return pb.GetIndexTemplateResponse(index_template_json=cast("str", template_json))
 
 
 async def find_index_template_matches(

@@ -7,7 +7,7 @@ import copy
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import asyncpg
 
@@ -182,7 +182,7 @@ class Database:
         async with self.acquire() as connection:
             return await connection.fetchrow(sql, *args)
 
-    async def fetchval(self, sql: str, *args: object) -> Any:
+    async def fetchval(self, sql: str, *args: object) -> object:
         """Run a query and return the first column of its first row."""
         async with self.acquire() as connection:
             return await connection.fetchval(sql, *args)

@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final
+from typing import Final, NamedTuple
 
 from proxy.postgres.position import ServerPosition
 from proxy.problems import Problem, ProblemCode
@@ -145,12 +145,17 @@ class LagEstimate:
     problem: Problem | None = None
 
 
+class _SkewSample(NamedTuple):
+    observed_at: float
+    seconds: float
+
+
 class LagEstimator:
     """Turns a series of samples from one server into lag estimates."""
 
     def __init__(self) -> None:
-        # A sliding-window maximum: (time, skew) pairs in order of decreasing skew.
-        self._clock_skews: deque[tuple[float, float]] = deque()
+        # A sliding-window maximum, with the samples in order of decreasing skew.
+        self._clock_skews: deque[_SkewSample] = deque()
         self._writer_seen_at: float | None = None
         self._received_wal = WalHistory()
         self._last_received_lsn: int | None = None
@@ -274,12 +279,12 @@ class LagEstimator:
 
     def _max_recent_skew(self, skew: float, now: float) -> float:
         skews = self._clock_skews
-        while skews and skews[0][0] < now - CLOCK_SKEW_WINDOW_SECONDS:
+        while skews and skews[0].observed_at < now - CLOCK_SKEW_WINDOW_SECONDS:
             skews.popleft()
-        while skews and skews[-1][1] <= skew:
+        while skews and skews[-1].seconds <= skew:
             skews.pop()
-        skews.append((now, skew))
-        return skews[0][1]
+        skews.append(_SkewSample(now, skew))
+        return skews[0].seconds
 
 
 def _was_written_here(heartbeat: Heartbeat, sample: ReplicationSample) -> bool:

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from proxy import errors
 from proxy.server.audit import AuditLog, AuditOutcome
 from proxy.server.call import ServerCall
-from proxy.server.caller import Caller
+from proxy.server.caller import CallerInfo
 from proxy.telemetry.metrics import Metrics
 
 
@@ -33,7 +33,7 @@ class WriteGuard:
         self._audit_log = AuditLog()
 
     @contextmanager
-    def authorize(self, call: ServerCall, caller: Caller) -> Iterator[None]:
+    def authorize(self, call: ServerCall, caller: CallerInfo) -> Iterator[None]:
         """Run the body of the `with` statement only if the caller may write, and audit the result.
 
         Raises:
@@ -56,7 +56,7 @@ class WriteGuard:
                 self._metrics.request_denied(call.method)
             self._audit_log.record(call, caller, outcome, failure)
 
-    def _check(self, call: ServerCall, caller: Caller) -> None:
+    def _check(self, call: ServerCall, caller: CallerInfo) -> None:
         if self._writers is None:
             return
         if any(_normalize(identity) in self._writers for identity in caller.identities):
@@ -67,7 +67,7 @@ class WriteGuard:
             reason = f"`{caller.identity}` is not in `proxy.allowed_writers`"
         else:
             reason = "the client certificate has no DNS or URI SAN to match `proxy.allowed_writers`"
-        raise errors.Forbidden(f"{call.rpc} requires write access, but {reason}")
+        raise errors.Forbidden(f"{call.rpc_name} requires write access, but {reason}")
 
 
 def _normalize(identity: str) -> str:

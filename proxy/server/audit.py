@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from proxy import errors
 from proxy.ids import MAX_IDENTIFIER_CHARS, index_uid_text
 from proxy.server.call import ServerCall
-from proxy.server.caller import Caller
+from proxy.server.caller import CallerInfo
 
 # `configure_logs` keeps this logger enabled at every log level. All lines use the INFO level,
 # because repeated warnings are filtered out.
@@ -89,7 +89,7 @@ class AuditLog:
     def record(
         self,
         call: ServerCall,
-        caller: Caller,
+        caller: CallerInfo,
         outcome: AuditOutcome,
         error: errors.MetastoreError | None = None,
     ) -> None:
@@ -98,11 +98,11 @@ class AuditLog:
             if not self._admit_denial(call, caller):
                 self._suppressed_denials += 1
                 return
-        elif call.rpc not in AUDITED_RPCS:
+        elif call.rpc_name not in AUDITED_RPCS:
             return
         # In JSON logs, `target` is the name of the logger, as it is in Quickwit.
         fields: dict[str, object] = {
-            "rpc": call.rpc,
+            "rpc": call.rpc_name,
             "resource": _describe_target(call, outcome),
             "outcome": outcome.value,
             "peer": caller.address,
@@ -116,12 +116,12 @@ class AuditLog:
             self._suppressed_denials = 0
         log.info("audit", extra=fields)
 
-    def _admit_denial(self, call: ServerCall, caller: Caller) -> bool:
+    def _admit_denial(self, call: ServerCall, caller: CallerInfo) -> bool:
         now = self._clock()
         if now - self._window_started >= DENIAL_WINDOW_SECONDS:
             self._window_started = now
             self._denials_in_window.clear()
-        key = (caller.host, caller.identity, call.rpc)
+        key = (caller.host, caller.identity, call.rpc_name)
         self._denials_in_window[key] += 1
         return self._denials_in_window[key] <= DENIALS_PER_WINDOW
 

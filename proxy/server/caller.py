@@ -11,7 +11,7 @@ from proxy.tls import certificate_identities
 
 
 @dataclass(frozen=True, slots=True)
-class Caller:
+class CallerInfo:
     """The client at the other end of a connection.
 
     Attributes:

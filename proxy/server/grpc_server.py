@@ -26,13 +26,13 @@ REFLECTION_V1: Final = "grpc.reflection.v1.ServerReflection"
 _MAX_METADATA_BYTES: Final = 16 * 1024
 
 
-def server_options(settings: GrpcSettings) -> list[tuple[str, Any]]:
+def server_options(settings: GrpcSettings) -> list[tuple[str, int]]:
     """Return the channel options for the gRPC server.
 
     Requests up to twice `max_message_size` are accepted by the transport, so that a slightly
     oversized one gets an error that names the setting. Clients may ping at any rate.
     """
-    options: dict[str, Any] = {
+    options = {
         "grpc.max_receive_message_length": min(2 * settings.max_message_size, MAX_GRPC_OPTION),
         "grpc.max_send_message_length": min(settings.max_message_size + 1024, MAX_GRPC_OPTION),
         "grpc.max_metadata_size": _MAX_METADATA_BYTES,

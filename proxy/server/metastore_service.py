@@ -19,7 +19,7 @@ from proxy.routing.selection import Route
 from proxy.rpcs import RPCS, SERVICE, Rpc
 from proxy.server.access import WriteGuard
 from proxy.server.call import QUICKWIT_TIMEOUT_SECONDS, CallHandler, ServerCall
-from proxy.server.caller import Caller
+from proxy.server.caller import CallerInfo
 from proxy.server.cluster_info import ClusterInfo
 from proxy.server.large_requests import LargeRequestAdmission
 from proxy.server.request_limits import is_small
@@ -70,7 +70,7 @@ class MetastoreService:
     async def _serve(self, rpc: Rpc, payload: bytes, context: Context) -> bytes | None:
         timeout: float | None = context.time_remaining()
         call = ServerCall(
-            rpc=rpc.name,
+            rpc_name=rpc.name,
             metadata=tuple(context.invocation_metadata() or ()),
             method=rpc,
             payload=payload,
@@ -112,7 +112,7 @@ class MetastoreService:
         except Exception as error:
             # This is a bug. Log the traceback, but do not reveal it to the caller.
             code = Code.INTERNAL
-            log.exception("unexpected error while serving a request", extra={"rpc": call.rpc})
+            log.exception("unexpected error while serving a request", extra={"rpc": call.rpc_name})
             raise errors.Internal("unexpected error", type(error).__name__) from None
         finally:
             self.in_flight -= 1
@@ -131,7 +131,7 @@ class MetastoreService:
     ) -> bytes | None:
         if call.method.is_read:
             return await self._respond(call, context, writer)
-        with self._write_guard.authorize(call, Caller.from_context(context)):
+        with self._write_guard.authorize(call, CallerInfo.from_context(context)):
             return await self._respond(call, context, writer)
 
     async def _respond(
@@ -151,7 +151,7 @@ class MetastoreService:
                     call.sent_bytes = len(message)
         if response is not None and len(response) > self._max_message_size:
             raise errors.Internal(
-                f"the {call.rpc} response is {len(response)} bytes, which exceeds "
+                f"the {call.rpc_name} response is {len(response)} bytes, which exceeds "
                 f"`grpc.max_message_size` ({self._max_message_size})",
                 "request less data, or raise the limit on this node and its clients",
             )
@@ -210,9 +210,9 @@ def _log_fields(
     call: ServerCall, context: Context, code: Code, seconds: float
 ) -> dict[str, object]:
     """Return the fields of a call's log line, omitting those that are zero or unknown."""
-    caller = Caller.from_context(context)
+    caller = CallerInfo.from_context(context)
     fields = {
-        "rpc": call.rpc,
+        "rpc": call.rpc_name,
         "seconds": round(seconds, 4),
         "code": code.name,
         "peer": caller.address,

@@ -22,7 +22,7 @@ from proxy.routing.freshness import Freshness, is_stale
 from proxy.rpcs import PROXY_SERVICE, Rpc
 from proxy.server.access import WriteGuard
 from proxy.server.call import ServerCall
-from proxy.server.caller import Caller
+from proxy.server.caller import CallerInfo
 from proxy.server.cluster_info import ClusterInfo
 from proxy.server.responses import Context, ResponseWriter, abort
 
@@ -152,7 +152,7 @@ class ProxyService:
     async def verify_cache(self, _request: bytes, context: Context) -> None:
         """Verify and repair the cache, streaming progress and differences to the caller."""
         call = ServerCall(
-            rpc=_VERIFY_CACHE.name,
+            rpc_name=_VERIFY_CACHE.name,
             metadata=tuple(context.invocation_metadata() or ()),
             method=_VERIFY_CACHE,
             payload=b"",
@@ -161,7 +161,7 @@ class ProxyService:
         # Without a stall timeout, a caller that stops reading would block all later runs.
         writer = ResponseWriter(context, call, self._config.proxy.stalled_stream_timeout)
         try:
-            with self._write_guard.authorize(call, Caller.from_context(context)):
+            with self._write_guard.authorize(call, CallerInfo.from_context(context)):
                 if self._cache is None:
                     raise errors.Unavailable(
                         f"node {self._config.node_id} has no cache: only replica nodes with "

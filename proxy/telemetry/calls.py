@@ -32,7 +32,7 @@ class CallRecord:
     """Measurements for one gRPC call.
 
     Attributes:
-        rpc: The method name.
+        rpc_name: The method name.
         metadata: The request metadata.
         pool_wait: Seconds spent waiting for a database connection.
         database_time: Seconds spent holding a database connection.
@@ -45,7 +45,7 @@ class CallRecord:
         route: Why that node was selected.
     """
 
-    rpc: str
+    rpc_name: str
     metadata: Metadata = ()
     pool_wait: float = 0.0
     database_time: float = 0.0

@@ -59,7 +59,7 @@ def start_server_span(call: CallRecord) -> Span | None:
     # The empty context makes a request without a parent start a new trace.
     parent = _PROPAGATOR.extract(carrier, context.Context())
     span = tracer.start_span(
-        f"{SERVICE}/{call.rpc}", parent, SpanKind.SERVER, _rpc_attributes(call.rpc)
+        f"{SERVICE}/{call.rpc_name}", parent, SpanKind.SERVER, _rpc_attributes(call.rpc_name)
     )
     context.attach(trace.set_span_in_context(span))
     call.trace_id = trace.format_trace_id(span.get_span_context().trace_id)

@@ -12,10 +12,10 @@ import pytest
 from proxy.rpcs import RPCS
 from proxy.server.audit import DENIAL_WINDOW_SECONDS, DENIALS_PER_WINDOW, AuditLog, AuditOutcome
 from proxy.server.call import ServerCall
-from proxy.server.caller import Caller
+from proxy.server.caller import CallerInfo
 from proxy.telemetry.logs import configure_logs
 
-CALLER = Caller("10.0.0.1:50000", ("indexer.example",))
+CALLER = CallerInfo("10.0.0.1:50000", ("indexer.example",))
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def output() -> Iterator[io.StringIO]:
 def make_call(name: str, **fields: object) -> ServerCall:
     payload = RPCS[name].request_type(**fields).SerializeToString()
     metadata = (("x-request-id", "same-id"),)
-    return ServerCall(rpc=name, metadata=metadata, method=RPCS[name], payload=payload, peer="")
+    return ServerCall(rpc_name=name, metadata=metadata, method=RPCS[name], payload=payload, peer="")
 
 
 def read_lines(output: io.StringIO) -> list[dict[str, object]]:
@@ -58,7 +58,7 @@ def test_denials_are_limited_per_caller_and_rpc(output: io.StringIO) -> None:
 
     audit_log.record(make_call("DeleteIndex"), CALLER, AuditOutcome.DENIED)
     assert read_lines(output)[-1]["suppressed_denials"] == 5
-    audit_log.record(make_call("PublishSplits"), Caller("10.0.0.2:1"), AuditOutcome.DENIED)
+    audit_log.record(make_call("PublishSplits"), CallerInfo("10.0.0.2:1"), AuditOutcome.DENIED)
     now += DENIAL_WINDOW_SECONDS
     audit_log.record(make_call("PublishSplits"), CALLER, AuditOutcome.DENIED)
     assert len(read_lines(output)) == DENIALS_PER_WINDOW + 3
@@ -68,7 +68,7 @@ def test_denials_are_limited_per_caller_and_rpc(output: io.StringIO) -> None:
 def test_caller_cannot_forge_lines(output: io.StringIO, log_format: str) -> None:
     configure_logs(log_format, stream=output)
     call = make_call("DeleteSource", source_id='x" outcome=succeeded\n\u2028\x1b[2K')
-    AuditLog().record(call, Caller("10.0.0.1:1", ("a\nb",)), AuditOutcome.DENIED)
+    AuditLog().record(call, CallerInfo("10.0.0.1:1", ("a\nb",)), AuditOutcome.DENIED)
     (line,) = output.getvalue().splitlines()
     assert line.isprintable()
     assert "outcome=succeeded" not in line
