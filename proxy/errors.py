@@ -42,6 +42,7 @@ ERROR_METADATA_KEY: Final = "qw-error-bin"
 # gRPC drops trailing metadata above 8 KiB, so long strings and ID lists are truncated. Each error
 # is sent twice: as base64-encoded JSON and as a percent-encoded status message.
 MAX_TEXT_BYTES: Final = 1024
+_MAX_ESCAPED_TEXT_BYTES: Final = 1280
 MAX_IDS_BYTES: Final = 1024
 MAX_STATUS_BYTES: Final = 2560
 _PRINTABLE: Final = "".join(map(chr, range(0x20, 0x7F)))
@@ -117,7 +118,7 @@ def _truncate_text(text: str) -> str:
     raw = text.encode("utf-8", "replace")
     prefix = raw[:MAX_TEXT_BYTES].decode("utf-8", "ignore")
     # A control character takes six bytes in JSON.
-    while len(msgspec.json.encode(prefix)) > 1.25 * MAX_TEXT_BYTES:
+    while len(msgspec.json.encode(prefix)) > _MAX_ESCAPED_TEXT_BYTES:
         prefix = prefix[: len(prefix) // 2]
     size = len(prefix.encode())
     return prefix if size == len(raw) else f"{prefix}... ({len(raw)} bytes)"

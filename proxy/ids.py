@@ -18,6 +18,7 @@ from proxy.proto.quickwit import common_pb2
 _ULID_CHARS: Final = 26
 _ULID_BYTES: Final = 16
 MAX_IDENTIFIER_CHARS: Final = 255
+MIN_IDENTIFIER_CHARS: Final = 3
 # Invalid IDs are truncated in error messages to leave room for the explanation.
 MAX_ECHOED_CHARS: Final = 300
 NIL_ULID: Final = "0" * _ULID_CHARS
@@ -124,7 +125,7 @@ def identifier_problem(label: str, value: str) -> str | None:
     )
 
 
-def index_pattern_problem(pattern: str, min_length: int = 3) -> str | None:
+def index_pattern_problem(pattern: str, min_length: int = MIN_IDENTIFIER_CHARS) -> str | None:
     """Return an error message if an index ID pattern is invalid, and None otherwise.
 
     Args:
@@ -140,5 +141,5 @@ def index_pattern_problem(pattern: str, min_length: int = 3) -> str | None:
     if "**" in pattern:
         return f"{subject}: patterns must not contain `**`"
     if "*" not in pattern and len(pattern) < min_length:
-        return f"{subject}: an index ID must have at least 3 characters"
+        return f"{subject}: an index ID must have at least {MIN_IDENTIFIER_CHARS} characters"
     return None

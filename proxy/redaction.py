@@ -81,10 +81,8 @@ def redact_query(query: str) -> str:
 
 def _redact_uri_query(match: re.Match[str]) -> str:
     base, query = match.groups()
-    first_name = query.partition("=")[0]
-    is_parameter = _PUBLIC_PARAMETER.fullmatch(first_name) or _SECRET_PARAMETER.fullmatch(
-        first_name
-    )
+    name, _, _ = query.partition("=")
+    is_parameter = _PUBLIC_PARAMETER.fullmatch(name) or _SECRET_PARAMETER.fullmatch(name)
     if "@" in query and not is_parameter:
         # The ? may be part of the password, so no part of this URI is safe to show.
         return f"{base.partition('://')[0]}://{REDACTED}"

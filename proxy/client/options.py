@@ -14,6 +14,7 @@ _MIB: Final = 1024 * 1024
 # traffic low, they poll and ping less often than routers do.
 _PEER_POLL_INTERVAL_SECONDS: Final = 1.0
 _PEER_PING_INTERVAL_SECONDS: Final = 5.0
+_MIN_POLLS_PER_MAX_LAG: Final = 4
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,7 +70,7 @@ class ClientOptions:
             peer_interval = _PEER_POLL_INTERVAL_SECONDS
             if proxy.max_lag is not None:
                 # A peer must not appear stale merely because its last poll is old.
-                peer_interval = min(peer_interval, proxy.max_lag / 4)
+                peer_interval = min(peer_interval, proxy.max_lag / _MIN_POLLS_PER_MAX_LAG)
             poll_interval = max(poll_interval, peer_interval)
             ping_interval = _PEER_PING_INTERVAL_SECONDS
         return cls(

@@ -26,6 +26,8 @@ log = logging.getLogger(__name__)
 
 # A node that responds to neither a poll nor any call for this long is considered unresponsive.
 POLL_TIMEOUT_SECONDS: Final = 1.0
+# A timeout that fires this late suggests that this process was stalled, not the node.
+_LATE_TIMEOUT_SECONDS: Final = 1.5 * POLL_TIMEOUT_SECONDS
 # Back off before reconnecting if the previous connection was shorter than this.
 _STABLE_CONNECTION_SECONDS: Final = 1.0
 _RECONNECT_BACKOFF_SECONDS: Final = 0.1
@@ -155,8 +157,7 @@ class BackendWatcher:
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 self._record_quickwit_node()
                 return False
-            # A timeout that fires late suggests that this process was stalled, not the node.
-            was_stalled = time.monotonic() - requested_at > 1.5 * POLL_TIMEOUT_SECONDS
+            was_stalled = time.monotonic() - requested_at > _LATE_TIMEOUT_SECONDS
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and not was_stalled:
                 self._report_poll_problem(
                     f"no response for {POLL_TIMEOUT_SECONDS:g} s", since=requested_at

@@ -31,6 +31,7 @@ _PRIVATE_NETWORKS: Final = tuple(
 )
 # Addresses that are unlikely to be assigned, and so usually match the default route.
 _ROUTE_PROBE_HOSTS: Final = ("10.254.254.254", "fdff::1")
+_DISCARD_PORT: Final = 9
 
 
 async def resolve(host: str) -> tuple[IpAddress, ...]:
@@ -113,7 +114,8 @@ def source_address(target: IpAddress) -> IpAddress | None:
     """Return the local address used to reach `target`, or None if there is no route."""
     family = socket.AF_INET if target.version == 4 else socket.AF_INET6
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect((str(target), 9))  # selects a route without sending anything
+        # Connecting a UDP socket selects a route without sending anything.
+        probe.connect((str(target), _DISCARD_PORT))
         return ip_address(probe.getsockname()[0].partition("%")[0])
     return None
 

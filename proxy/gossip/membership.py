@@ -30,6 +30,8 @@ log = logging.getLogger(__name__)
 _PROPAGATION_INTERVALS: Final = 2.0
 # Peers send a message every interval. After this many without one, the node has no peers.
 _ISOLATION_INTERVALS: Final = 5.0
+# Additional time that gossip may take to discover a node before it is reported as missing.
+_DISCOVERY_MARGIN_SECONDS: Final = 2.0
 
 
 class Availability(Enum):
@@ -145,7 +147,7 @@ class Membership:
 
         Args:
             grpc_port: The bound gRPC port, if it differs from the configured one.
-            rest_port: The bound HTTP port, likewise.
+            rest_port: The bound HTTP port, if it differs from the configured one.
 
         Raises:
             Io: There is no address to advertise, or the gossip port cannot be bound.
@@ -183,7 +185,7 @@ class Membership:
             self._agent.open()
         else:
             self._set_standalone_view(node_keys | self._status_keys())
-        discovery_time = 2.0 + _ISOLATION_INTERVALS * config.gossip_interval
+        discovery_time = _DISCOVERY_MARGIN_SECONDS + _ISOLATION_INTERVALS * config.gossip_interval
         self._detector = MisconfigurationDetector(self.writer, discovery_time=discovery_time)
 
     async def close(self) -> None:
@@ -231,6 +233,7 @@ class Membership:
             and self.view is not None
             and needs_placeholder(self.view, time.monotonic())
         )
+        # A placeholder looks ready to Quickwit but cannot serve; see `searcher_fallback`.
         # Keys arrive in this order, so our nodes never mistake a placeholder for a working node.
         status_keys = {
             keys.SERVING: "true" if is_serving else "false",

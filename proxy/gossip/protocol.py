@@ -42,6 +42,8 @@ log = logging.getLogger(__name__)
 FANOUT: Final = 3
 # Chitchat does not limit digests, and fails when one fills the entire datagram.
 MAX_DIGEST_BYTES: Final = 60_000
+# Entries vary in size, so truncation aims slightly below the limit.
+_TRUNCATED_DIGEST_BYTES: Final = 0.98 * MAX_DIGEST_BYTES
 # How long a peer warning remains in the view after it last occurred.
 WARNING_TTL_SECONDS: Final = 60.0
 _MAX_WARNINGS: Final = 10
@@ -244,7 +246,7 @@ class GossipProtocol:
             reverse=True,
         )
         while len(digest) > MAX_DIGEST_BYTES:
-            fraction = 0.98 * MAX_DIGEST_BYTES / len(digest)
+            fraction = _TRUNCATED_DIGEST_BYTES / len(digest)
             members = members[: int(fraction * len(members))]
             digest = self._encode_digest(members, version)
         return digest

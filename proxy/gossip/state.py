@@ -125,9 +125,9 @@ class MemberState:
                 continue
             if record.status == SET or record.version > self.last_gc_version:
                 existing = self._records.get(record.key)
-                size = (
-                    self.size + _record_size(record) - (_record_size(existing) if existing else 0)
-                )
+                size = self.size + _record_size(record)
+                if existing is not None:
+                    size -= _record_size(existing)
                 if size > max_size or (existing is None and len(self._records) >= max_keys):
                     return
                 self._put(record, now)

@@ -207,12 +207,12 @@ class ClusterView:
         As in Quickwit's metrics, `dead` covers every member that is not live, including zombies.
         """
         members = self.members + self.expired
-        live = sum(member.is_live for member in members)
+        live = sum(1 for member in members if member.is_live)
         return {
             "live": live,
-            "ready": sum(member.is_ready for member in members),
+            "ready": sum(1 for member in members if member.is_ready),
             "dead": len(members) - live,
-            "zombie": sum(member.is_zombie for member in members),
+            "zombie": sum(1 for member in members if member.is_zombie),
         }
 
 

@@ -216,10 +216,10 @@ async def update_splits_delete_opstamp(
     opstamp = request.delete_opstamp
     if opstamp > BIGINT_MAX:
         raise errors.InvalidArgument(f"field `delete_opstamp` must be at most {BIGINT_MAX}")
+    if not request.split_ids:
+        return
     sql = statement("splits/update_opstamp")
-    if request.split_ids and not await modify_in_batches(
-        database, sql, index_uid, request.split_ids, opstamp
-    ):
+    if not await modify_in_batches(database, sql, index_uid, request.split_ids, opstamp):
         await _require_index(database, "splits/index_uid_exists", index_uid)
 
 

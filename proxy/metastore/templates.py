@@ -46,11 +46,13 @@ async def create_index_template(database: Database, request: pb.CreateIndexTempl
             f"invalid index template `{template.template_id[: ids.MAX_ECHOED_CHARS]}`: `{problem}`"
         )
     patterns = [pattern.replace("*", "%") for pattern in template.index_id_patterns]
+    included = [pattern for pattern in patterns if not pattern.startswith("-")]
+    excluded = [pattern[1:] for pattern in patterns if pattern.startswith("-")]
     created = await database.fetchval(
         statement("templates/upsert" if request.overwrite else "templates/insert"),
         template.template_id,
-        [pattern for pattern in patterns if not pattern.startswith("-")],
-        [pattern[1:] for pattern in patterns if pattern.startswith("-")],
+        included,
+        excluded,
         template.priority,
         request.index_template_json,
     )
@@ -64,8 +66,10 @@ def _validation_error(template: _IndexTemplate) -> str | None:
     if problem := ids.identifier_problem("template", template.template_id):
         return problem
     for pattern in template.index_id_patterns:
-        # Quickwit counts the `-` of an exclusion toward the minimum length.
-        min_length = 2 if pattern.startswith("-") else 3
+        min_length = ids.MIN_IDENTIFIER_CHARS
+        if pattern.startswith("-"):
+            # Quickwit counts the `-` of an exclusion toward the minimum length.
+            min_length -= 1
         if problem := ids.index_pattern_problem(pattern.removeprefix("-"), min_length):
             return problem
     return None

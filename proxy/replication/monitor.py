@@ -214,7 +214,7 @@ class DatabaseMonitor:
         sessions = await check_slow_sessions(self._database, self._connection)
         lacks_standby = any(session.waits_for_standby for session in sessions)
         if self._database.needs_primary and self.position is not None:
-            lacks_standby |= self.position.lacks_synchronous_standby
+            lacks_standby = lacks_standby or self.position.lacks_synchronous_standby
         self._set_warning(
             ProblemCode.SYNCHRONOUS_STANDBY_MISSING, _STANDBY_MISSING if lacks_standby else None
         )

@@ -85,7 +85,8 @@ class ReplicationProbe:
         estimate = self._estimate(sample)
         self.position = position
         self.freshness = estimate.freshness
-        self._was_standby |= position.in_recovery
+        if position.in_recovery:
+            self._was_standby = True
         self.warnings = list(self._find_warnings(position, estimate))
         if not self._database.is_connected_only_to(position.incarnation):
             self.freshness = None

@@ -178,9 +178,8 @@ class PrimaryHistory:
         candidates = []
         lsn = self.replayed_lsn(report)
         if (estimate := report.freshness) is not None:
-            is_superseded = estimate.source is LagSource.STANDBY and self.is_current(
-                report.requested_at
-            )
+            is_primary_reporting = self.is_current(report.requested_at)
+            is_superseded = estimate.source is LagSource.STANDBY and is_primary_reporting
             is_contradicted = lsn is not None and self.wal.contradicts(estimate, lsn)
             if not is_superseded and not is_contradicted:
                 candidates.append(estimate)

@@ -149,7 +149,7 @@ def _read_candidates(
     is_last_attempt: bool,
     now: float,
 ) -> tuple[list[Backend], Route]:
-    """Apply steps 1 to 5 of the module docstring."""
+    """Return the best backends for a read, in the order of preference in the module docstring."""
     serving_primaries = _serving(primaries)
     eligible = replicas[Eligibility.ELIGIBLE]
     if eligible and not (is_last_attempt and serving_primaries and may_fall_back):
@@ -253,9 +253,7 @@ def check_eligibility(
     if health is not Eligibility.ELIGIBLE:
         return health
     if backend.role is BackendRole.REPLICA:
-        if requirements.max_lag is not None and is_stale(
-            backend.freshness, requirements.max_lag, now
-        ):
+        if is_stale(backend.freshness, requirements.max_lag, now):
             return Eligibility.UNKNOWN_LAG if backend.freshness is None else Eligibility.TOO_OLD
         if requirements.depends_on_lsn:
             if backend.replayed_lsn is None:

@@ -24,6 +24,8 @@ REFLECTION_V1: Final = "grpc.reflection.v1.ServerReflection"
 
 # Quickwit's limit. By default, grpcio starts to reject requests at random at half this size.
 _MAX_METADATA_BYTES: Final = 16 * 1024
+# Headroom for a response that is exactly at the size limit.
+_FRAMING_BYTES: Final = 1024
 
 
 def server_options(settings: GrpcSettings) -> list[tuple[str, int]]:
@@ -34,7 +36,9 @@ def server_options(settings: GrpcSettings) -> list[tuple[str, int]]:
     """
     options = {
         "grpc.max_receive_message_length": min(2 * settings.max_message_size, MAX_GRPC_OPTION),
-        "grpc.max_send_message_length": min(settings.max_message_size + 1024, MAX_GRPC_OPTION),
+        "grpc.max_send_message_length": min(
+            settings.max_message_size + _FRAMING_BYTES, MAX_GRPC_OPTION
+        ),
         "grpc.max_metadata_size": _MAX_METADATA_BYTES,
         "grpc.absolute_max_metadata_size": 2 * _MAX_METADATA_BYTES,
         # `large_requests` decompresses requests, within a memory budget.

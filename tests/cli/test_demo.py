@@ -19,6 +19,8 @@ from proxy.cli.demo.processes import ProcessError, scratch_directory
 from tests.support.waiting import until
 
 TIMEOUT_SECONDS = 90
+# Two databases and four nodes.
+SERVER_COUNT = 6
 
 
 class Demo:
@@ -49,7 +51,7 @@ class Demo:
 
     def files(self) -> list[Path]:
         """Return the contents of the temporary directory."""
-        return [*self._directory.iterdir()]
+        return list(self._directory.iterdir())
 
     def leftovers(self) -> list[object]:
         """Return the files and child processes that still exist."""
@@ -66,10 +68,11 @@ def is_running(process: psutil.Process) -> bool:
 async def demo(*arguments: str, **variables: str) -> AsyncIterator[Demo]:
     directory = scratch_directory()
     directory.chmod(0o755)
+    # Ignore SIGQUIT, as a shell does for background jobs.
+    shell = ["sh", "-c", 'trap "" QUIT; exec "$@"', "sh"]
+    command = [*shell, sys.executable, "-m", "proxy", "demo", *arguments]
     process = await asyncio.create_subprocess_exec(
-        # Ignore SIGQUIT, as a shell does for background jobs.
-        *("sh", "-c", 'trap "" QUIT; exec "$@"', "sh"),
-        *(sys.executable, "-m", "proxy", "demo", *arguments),
+        *command,
         env={**os.environ, "TMPDIR": str(directory), **variables},
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
@@ -92,7 +95,7 @@ def counts(output: str, event: str) -> list[int]:
 async def test_demo_fails_over_and_cleans_up() -> None:
     async with demo("--exit") as tour:
         await tour.read_until("start both replica nodes")
-        assert len(tour.leftovers()) > 6
+        assert len(tour.leftovers()) > SERVER_COUNT
         assert await tour.finish() == 0, tour.output
         assert tour.files() == []
         # The cleanup shell has closed its output but may not have exited yet.
@@ -112,7 +115,7 @@ async def test_demo_fails_over_and_cleans_up() -> None:
 async def test_killed_demo_cleans_up() -> None:
     async with demo() as tour:
         await tour.read_until("3. Create the index")
-        assert len(tour.leftovers()) > 6
+        assert len(tour.leftovers()) > SERVER_COUNT
         tour.process.send_signal(signal.SIGKILL)
         assert await tour.finish() == -signal.SIGKILL
         await until(lambda: not tour.leftovers(), tour.leftovers)

@@ -19,6 +19,7 @@ from proxy.cli.demo.processes import HOST, ChildProcess, ProcessError, free_port
 BINARIES_VARIABLE: Final = "METASTORE_PROXY_PG_BIN"
 SUPERUSER: Final = "postgres"
 _START_TIMEOUT_SECONDS: Final = 60
+_STOP_TIMEOUT_SECONDS: Final = 20
 SETTINGS: Final = {
     "fsync": "off",
     "max_connections": "200",
@@ -120,7 +121,7 @@ class PostgresServer(ChildProcess):
     async def abort(self) -> None:
         """Shut down immediately, dropping connections. The next start runs crash recovery."""
         self.send_signal(signal.SIGQUIT)
-        await self.wait(20)
+        await self.wait(_STOP_TIMEOUT_SECONDS)
 
 
 class PostgresPair:
