@@ -1,7 +1,7 @@
 """Problems that a node's components report.
 
-Decisions and gossip use only the code. The wording that operators read is chosen by
-`proxy.status.diagnostics`.
+Decisions and gossip use only the code. The wording that operators read is defined in
+`proxy.status.causes`.
 """
 
 from __future__ import annotations

@@ -150,7 +150,7 @@ class Cache:
                 self._report(Problem(ProblemCode.CACHE_DIRECTORY_UNUSABLE, detail))
             await self._back_off()
 
-    # Failures of the file
+    # Recovery from file errors
 
     async def _use_file(self, file: CacheFile) -> None:
         """Serve and sync a file until it has to be discarded."""
@@ -179,7 +179,7 @@ class Cache:
                 self._problem = Problem(ProblemCode.CACHE_SYNC_FAILED, str(error))
 
     async def _wait_for_space(self, file: CacheFile) -> None:
-        """Wait until the data has shrunk, or the free space has grown, enough for another try."""
+        """Wait until the data has shrunk, or the free space has grown, enough for a retry."""
         failed_ratio = None
         while True:
             space_bytes = min(self._options.max_size_bytes, file.free_bytes())
@@ -196,7 +196,7 @@ class Cache:
                 delay = max(delay, source.busy_seconds / RECONCILE_CPU_SHARE)
             await asyncio.sleep(delay)
 
-    # Failures of the database
+    # Recovery from database errors
 
     async def _sync(self, contents: CacheContents) -> NoReturn:
         """Run one session after another. Uncommitted repairs carry over to the next session."""

@@ -1,4 +1,4 @@
-"""What readers see of a cache file, and how old they are told it is."""
+"""The committed contents of a cache file, and the freshness reported to its readers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MAX_FILE_AGE_SECONDS: Final = 24 * 3600
 
 
 class CacheContents:
-    """Publishes a store's writes to its reader, keeping the reported freshness truthful.
+    """Publishes a store's writes to its reader, without ever overstating their freshness.
 
     Attributes:
         store: The write side of the file.

@@ -1,4 +1,4 @@
-"""Options of a cache."""
+"""Cache location, size limit and sync intervals."""
 
 from __future__ import annotations
 

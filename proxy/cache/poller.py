@@ -38,6 +38,16 @@ class SplitPoller:
         clock: Clock,
         overlap_seconds: float,
     ) -> None:
+        """Initialize the poller.
+
+        Args:
+            source: The database connection.
+            store: The cache to write to.
+            reconciler: Transfers the splits that have changed.
+            cursor: The position to start from.
+            clock: The time source.
+            overlap_seconds: Minimum time between routine advances of the cursor.
+        """
         self._source = source
         self._store = store
         self._reconciler = reconciler

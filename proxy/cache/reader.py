@@ -25,7 +25,7 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 
 # Every message has a fixed cost, but every open stream holds one in memory.
 MESSAGE_BYTES: Final = 256 * 1024
-# Lists with more messages are bulk transfers, which give way to other reads.
+# Lists with more messages are bulk transfers, which yield to other reads.
 MAX_INLINE_MESSAGES: Final = 8
 
 IndexRequest: TypeAlias = (

@@ -45,7 +45,7 @@ class SplitChange(Struct, frozen=True, gc=False):
     Attributes:
         split: Its current version.
         updated_at: Start time of the transaction that changed it.
-        is_old: Whether the change is older than the threshold that the poller asked about.
+        is_old: Whether the change is older than the `old_after` threshold of the query.
     """
 
     split: SplitVersion

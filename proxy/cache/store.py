@@ -92,7 +92,7 @@ class Store:
         size_bytes: Total size of the files.
         written_rows: Number of rows added, replaced or removed since the file was opened.
         retired_sequence: The highest committed sequence number in `retired_documents`.
-        executor: The writer thread. The default executor can be blocked by hung DNS lookups.
+        executor: The dedicated thread that runs all statements on the write connection.
     """
 
     def __init__(self, file: CacheFile, max_size_bytes: int) -> None:

@@ -102,7 +102,20 @@ async def send_request(
     timeout: float | None,
     as_json: bool,
 ) -> int:
-    """Send a request from `build_request` and print the response."""
+    """Send a request from `build_request` and print the response.
+
+    Args:
+        rpc: The RPC to call.
+        request: The request, without its index UID.
+        index: The ID or UID of the index that the request applies to, if any.
+        nodes: Nodes through which to discover the cluster. If empty, they come from the config.
+        config_file: The `--config` argument.
+        timeout: Time limit in seconds, or None for the RPC's default.
+        as_json: Print JSON even on a terminal.
+
+    Returns:
+        The exit status.
+    """
     config = load_config(config_path(config_file), is_node=False)
     printer = ResponsePrinter(rpc.name, as_json=as_json)
     async with MetastoreClient(

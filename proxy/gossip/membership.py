@@ -38,8 +38,8 @@ class Availability(Enum):
     """Whether a node can serve requests.
 
     Attributes:
-        READY: It can.
-        NOT_READY: It cannot.
+        READY: The node is serving requests.
+        NOT_READY: The node is starting, draining or has no usable data source.
         DATABASE_OUTAGE: It is a primary node that has lost its database. Quickwit still sees it as
             ready while no other primary node is, so that searchers can start.
     """

@@ -1,4 +1,4 @@
-"""What our nodes report about themselves through gossip, for each other's status pages.
+"""Status reports that nodes exchange through gossip for their status pages.
 
 Gossip is unauthenticated, so a report consists only of problem codes and numbers. The receiver
 supplies all wording and ignores values that it does not recognize.

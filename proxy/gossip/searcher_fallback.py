@@ -1,4 +1,4 @@
-"""What a primary node advertises so that Quickwit's searchers keep working.
+"""Gossip advertisements that keep Quickwit's searchers working during an outage.
 
 A Quickwit node keeps one address pool per service, containing the ready members that offer it (see
 `compute_cluster_change_events` in `quickwit-cluster` and `balance_channel_for_service` in

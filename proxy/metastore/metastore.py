@@ -66,6 +66,13 @@ class Metastore:
             rpc: The RPC to serve.
             request: A message of `rpc.request_type`.
             fail_fast: Fail immediately if the database is unavailable, instead of waiting for it.
+
+        Returns:
+            A message of `rpc.response_type`.
+
+        Raises:
+            Forbidden: The RPC is a write, and the database is read-only.
+            MetastoreError: The request is invalid, or the database failed.
         """
         if self.database.read_only and not rpc.is_read:
             raise errors.Forbidden(

@@ -102,7 +102,15 @@ def add_range(
     column: str,
     column_for_end: str | None = None,
 ) -> None:
-    """Compare `column` with both bounds, or only with the start if `column_for_end` is given."""
+    """Add a condition for each finite bound of a range.
+
+    Args:
+        where: The clause to extend.
+        bounds: The range to filter by.
+        comparison: An SQL template with `{column}`, `{operator}` and `{value}` placeholders.
+        column: The column to compare with the bounds.
+        column_for_end: Another column to compare with the upper bound, for overlap tests.
+    """
     if isinstance(bounds.start, FiniteBound):
         operator = ">=" if bounds.start.is_inclusive else ">"
         where.add(comparison, bounds.start.value, column=column, operator=operator)

@@ -1,4 +1,4 @@
-"""The components that each role consists of.
+"""Assembles a node's components according to its role.
 
 | Role         | Database   | Cache      | Client            |
 |--------------|------------|------------|-------------------|

@@ -283,7 +283,7 @@ class ConnectionPool:
 
     async def _ping(self, connection: TrackedConnection) -> None:
         started = time.monotonic()
-        # A slow response is no reason to give up a connection that cannot be replaced.
+        # Wait longer before discarding a connection that cannot be replaced.
         timeout = OUTAGE_WAIT_SECONDS if self._connector.is_login_rejected else PING_TIMEOUT_SECONDS
         try:
             async with asyncio.timeout(timeout):

@@ -255,7 +255,7 @@ class LagEstimator:
         )
         self._last_received_lsn = receiver.received_lsn
         age = 0.0 if is_caught_up else receiver.commit_age
-        # A commit from the future means clock skew. That is no evidence of being up to date,
+        # A commit from the future means clock skew. It does not prove that the data is fresh,
         # unless the standby is still streaming.
         if age is not None and (age >= 0 or receiver.is_streaming):
             as_of = sample.requested_at - max(0.0, age)

@@ -83,7 +83,16 @@ def resolve_requirements(
     min_lsn: int | None = None,
     session: ClientSession | None = None,
 ) -> Requirements:
-    """Combine a call's metadata, options and session. The strictest limit and position apply."""
+    """Combine a call's metadata, options and session. The strictest limit and position apply.
+
+    Args:
+        rpc: The RPC being called.
+        headers: The call's parsed metadata.
+        consistency: The effective consistency level.
+        max_lag: The lag limit from the call's or client's options, in seconds.
+        min_lsn: The WAL position from the call's options.
+        session: The client's session, or None for a forwarded call.
+    """
     if not rpc.is_read:
         return PRIMARY_ONLY
     needs_primary = consistency is Consistency.PRIMARY

@@ -76,6 +76,13 @@ class GrpcServer:
         services: Mapping[str, grpc.GenericRpcHandler],
         tls: TlsFiles | None,
     ) -> None:
+        """Create the server without binding its port.
+
+        Args:
+            config: The node's configuration.
+            services: The handler of each service, by its fully qualified name.
+            tls: The server's certificates, or None to serve plaintext.
+        """
         self.port = 0
         self.health = HealthService()
         self._address = join_address(config.listen_address, config.grpc_listen_port)

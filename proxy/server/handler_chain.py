@@ -164,7 +164,7 @@ def _is_worth_waiting(
     """
     has_time = conditions.now < halfway
     if source is ReadSource.PEERS:
-        # Stale local data is at hand. Wait only if that data has stopped advancing.
+        # Stale local data is available. Wait only if that data has stopped advancing.
         return has_time and conditions.node.is_cache_only and conditions.node.has_fresh_backend
     is_responsive = conditions.database is not None
     if conditions.cache is not None and ReadSource.CACHE in remaining:

@@ -46,7 +46,7 @@ class LargeRequestAdmission:
         self._max_message_size = max_message_size
         self._available_bytes = _BUDGET_BYTES
         self._queued_bytes = 0
-        # A check can take a second. The default executor is shared with database access.
+        # A check can take a second, which would delay other work in the default executor.
         self._executor = ThreadPoolExecutor(max_workers=2, thread_name_prefix="request-limits")
         self._released = asyncio.Event()
 

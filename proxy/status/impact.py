@@ -1,4 +1,4 @@
-"""How the cluster is serving searches and writes, judging by the condition of its nodes."""
+"""Derives the impact on searches and writes from the condition of the cluster's nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
 -- Follow each row with padding rows, whose document is NULL, in proportion to its document's size.
+-- This makes a row limit also limit bytes; see `proxy.metastore.batches`.
 -- With generate_series, the planner would assume 1,000 rows per document and JIT-compile the query.
 SELECT
     {columns},
