@@ -90,7 +90,7 @@ class StateTracker:
             state = self._state
             if state.is_ready:
                 self.has_been_ready = True
-            await health_service.publish(health_statuses(state, self._config.role))
+            health_service.publish(health_statuses(state, self._config.role))
             self._publish_to_gossip(state)
             self._log_readiness(state)
             self._log_staleness(state)

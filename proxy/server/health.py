@@ -17,56 +17,74 @@ from typing import Any, Final
 import grpc
 from grpc_health.v1 import health, health_pb2
 
+from proxy.server.responses import Context, send_message
+
 READ_FRESH: Final = "read.fresh"
 READ_STALE: Final = "read.stale"
 WRITE: Final = "write"
 
 _SERVING: Final = health_pb2.HealthCheckResponse.SERVING
 _NOT_SERVING: Final = health_pb2.HealthCheckResponse.NOT_SERVING
+_SERVICE_UNKNOWN: Final = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
 
 
-class HealthService(health.aio.HealthServicer):
-    """grpcio's health service, extended to close `Watch` streams on shutdown.
+class HealthService:
+    """Serves health checks from the most recently published statuses.
 
-    grpcio never closes them itself, so a graceful stop would always use up its grace period.
+    grpcio's implementation is unsuitable. It writes to watchers while holding a lock, so one that
+    stops reading blocks all status changes. It also never closes `Watch` streams, so a graceful
+    stop would always use up its grace period.
     """
 
     def __init__(self) -> None:
-        super().__init__()
-        self._drained = asyncio.Event()
-        self._published: Mapping[str, bool] = {}
+        self._statuses = {"": _NOT_SERVING}
+        self._is_closed = False
+        self._changed = asyncio.Event()
 
     def generic_handler(self) -> grpc.GenericRpcHandler:
         """Return the service's method handlers."""
         decode = health_pb2.HealthCheckRequest.FromString
         encode = health_pb2.HealthCheckResponse.SerializeToString
         methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
-            "Check": grpc.unary_unary_rpc_method_handler(self.Check, decode, encode),
-            "Watch": grpc.unary_stream_rpc_method_handler(self.Watch, decode, encode),
+            "Check": grpc.unary_unary_rpc_method_handler(self._check, decode, encode),
+            "Watch": grpc.unary_stream_rpc_method_handler(self._watch, decode, encode),
         }
         return grpc.method_handlers_generic_handler(health.SERVICE_NAME, methods)
 
-    async def publish(self, services: Mapping[str, bool]) -> None:
+    def publish(self, services: Mapping[str, bool]) -> None:
         """Set whether each service is serving, and notify watchers of changes."""
-        for service, is_serving in services.items() - self._published.items():
-            await self.set(service, _SERVING if is_serving else _NOT_SERVING)
-        self._published = services
+        statuses = {
+            service: _SERVING if is_serving else _NOT_SERVING
+            for service, is_serving in services.items()
+        }
+        if statuses != self._statuses:
+            self._statuses = statuses
+            self._notify_watchers()
 
     def close_watches(self) -> None:
         """Close current and future `Watch` streams with UNAVAILABLE."""
-        self._drained.set()
+        self._is_closed = True
+        self._notify_watchers()
 
-    async def Watch(
-        self, request: health_pb2.HealthCheckRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> None:
-        """Stream a service's status changes until the node shuts down."""
-        watch = asyncio.ensure_future(super().Watch(request, context))
-        drained = asyncio.ensure_future(self._drained.wait())
-        try:
-            await asyncio.wait({watch, drained}, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            watch.cancel()
-            drained.cancel()
-            await asyncio.wait({watch, drained})
-        if self._drained.is_set():
-            await context.abort(grpc.StatusCode.UNAVAILABLE, "the node is shutting down")
+    def _notify_watchers(self) -> None:
+        self._changed.set()
+        self._changed.clear()
+
+    async def _check(
+        self, request: health_pb2.HealthCheckRequest, context: Context
+    ) -> health_pb2.HealthCheckResponse:
+        if request.service not in self._statuses:
+            await context.abort(grpc.StatusCode.NOT_FOUND, "unknown service")
+        return health_pb2.HealthCheckResponse(status=self._statuses[request.service])
+
+    async def _watch(self, request: health_pb2.HealthCheckRequest, context: Context) -> None:
+        last_sent = None
+        while True:
+            status = self._statuses.get(request.service, _SERVICE_UNKNOWN)
+            if status != last_sent:
+                await send_message(context, health_pb2.HealthCheckResponse(status=status))
+                last_sent = status
+            elif self._is_closed:
+                await context.abort(grpc.StatusCode.UNAVAILABLE, "the node is shutting down")
+            else:
+                await self._changed.wait()

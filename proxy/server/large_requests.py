@@ -26,7 +26,7 @@ from proxy.server.request_limits import (
     decompress,
     is_compressed,
 )
-from proxy.server.responses import Context, ReleaseOnAbort, abort
+from proxy.server.responses import Context, ReleaseOnAbort, abort, send_message
 
 # A request's weight is its size plus a surcharge for each element, up to a maximum. Serving it
 # takes roughly ten times that much memory. The budget leaves room next to the heaviest request,
@@ -144,7 +144,7 @@ def _with_size_check(method: Any) -> grpc.RpcMethodHandler[Any, Any]:
                 return await result
             async with aclosing(result) as responses:
                 async for response in responses:
-                    await context.write(response)
+                    await send_message(context, response)
         return None
 
     if method.request_streaming:

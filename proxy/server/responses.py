@@ -44,7 +44,7 @@ class ResponseWriter:
             Timeout: The caller has stopped reading.
         """
         started = time.monotonic()
-        self._write = asyncio.create_task(self._send(message))
+        self._write = asyncio.create_task(send_message(self._context, message))
         try:
             while not self._write.done():
                 self._check_stall(time.monotonic() - started)
@@ -59,13 +59,6 @@ class ResponseWriter:
         """Wait for a stalled write, which has to complete before the status can be sent."""
         if self._write is not None:
             await self._write
-
-    async def _send(self, message: bytes) -> None:
-        try:
-            await self._context.write(message)
-        except (grpc.aio.BaseError, asyncio.InvalidStateError):
-            # The caller has disconnected or canceled the call.
-            raise asyncio.CancelledError from None
 
     def _check_stall(self, seconds: float) -> None:
         if self._stall_timeout is None:
@@ -82,6 +75,14 @@ class ResponseWriter:
                 f"the caller did not read the response for {seconds:.0f} s "
                 "while other requests were waiting"
             )
+
+
+async def send_message(context: Context, message: object) -> None:
+    """Write one message. Raises `CancelledError` if the caller has disconnected or canceled."""
+    try:
+        await context.write(message)
+    except (grpc.aio.BaseError, asyncio.InvalidStateError):
+        raise asyncio.CancelledError from None
 
 
 async def abort(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -9,9 +10,12 @@ from dataclasses import dataclass
 import grpc
 import msgspec
 
+from proxy.config import NodeConfig
 from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.roles import Role
 from proxy.routing import consistency
 from proxy.rpcs import RPCS
+from proxy.server.grpc_server import GrpcServer
 from tests.support.cluster import create_index_request
 from tests.support.documents import compact, split_metadata, split_query, uid_text
 from tests.support.plain import PlainClient
@@ -112,3 +116,16 @@ async def unbuffered_channel(address: str) -> AsyncIterator[grpc.aio.Channel]:
     options = [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1024)]
     async with grpc.aio.insecure_channel(address, options=options) as channel:
         yield channel
+
+
+@asynccontextmanager
+async def bare_server() -> AsyncIterator[tuple[GrpcServer, grpc.aio.Channel]]:
+    """Run a server with only health checks and reflection, and open a channel to it."""
+    config = NodeConfig(role=Role.ROUTER, listen_address="127.0.0.1", grpc_listen_port=0)
+    server = GrpcServer(config, {}, None)
+    await server.open()
+    try:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
+            yield server, channel
+    finally:
+        await server.close(1.0, asyncio.Event())
