@@ -1,8 +1,10 @@
-"""Tuning of glibc's memory allocator."""
+"""Tuning of glibc's memory allocator, and measurement of memory use."""
 
 from __future__ import annotations
 
 import ctypes
+import mmap
+from pathlib import Path
 from typing import Final
 
 _LIBC: Final = ctypes.CDLL(None)
@@ -44,3 +46,12 @@ def release_receive_buffers(request_bytes: int) -> None:
     """
     if _IS_GLIBC and request_bytes >= _MIN_REQUEST_BYTES_TO_TRIM:
         _LIBC.malloc_trim(ctypes.c_size_t(0))
+
+
+def resident_bytes() -> int:
+    """Return the resident size of this process without mapped files, or 0 if it is unavailable."""
+    try:
+        _, resident_pages, shared_pages, *_ = Path("/proc/self/statm").read_bytes().split()
+    except OSError:
+        return 0
+    return (int(resident_pages) - int(shared_pages)) * mmap.PAGESIZE

@@ -18,6 +18,7 @@ from proxy.config import GrpcSettings, NodeConfig
 from proxy.rpcs import MAX_GRPC_OPTION, SERVICE
 from proxy.server.health import HealthService
 from proxy.server.large_requests import SmallRequestsOnly
+from proxy.server.uploads import UploadLimiter
 from proxy.tls import TlsFiles
 
 REFLECTION_V1: Final = "grpc.reflection.v1.ServerReflection"
@@ -26,6 +27,8 @@ REFLECTION_V1: Final = "grpc.reflection.v1.ServerReflection"
 _MAX_METADATA_BYTES: Final = 16 * 1024
 # Headroom for a response that is exactly at the size limit.
 _FRAMING_BYTES: Final = 1024
+# More than admission control lets a node serve and queue. grpcio has no limit by default.
+_MAX_STREAMS_PER_CONNECTION: Final = 4096
 
 
 def server_options(settings: GrpcSettings) -> list[tuple[str, int]]:
@@ -41,6 +44,7 @@ def server_options(settings: GrpcSettings) -> list[tuple[str, int]]:
         ),
         "grpc.max_metadata_size": _MAX_METADATA_BYTES,
         "grpc.absolute_max_metadata_size": 2 * _MAX_METADATA_BYTES,
+        "grpc.max_concurrent_streams": _MAX_STREAMS_PER_CONNECTION,
         # `large_requests` decompresses requests, within a memory budget.
         "grpc.per_message_decompression": 0,
         "grpc.so_reuseport": 0,
@@ -100,12 +104,17 @@ class GrpcServer:
         if self._server is not None:
             return
         server = grpc.aio.server(options=server_options(self._settings))
-        services = {**self._services, health.SERVICE_NAME: self.health.generic_handler()}
-        for name, service in services.items():
-            # The metastore service accepts large requests, and enforces its own limits on them.
-            limited = service if name == SERVICE else SmallRequestsOnly(service)
-            server.add_generic_rpc_handlers((limited,))
-        _add_reflection(server, tuple(self._services))
+        services = {
+            **self._services,
+            health.SERVICE_NAME: self.health.generic_handler(),
+            **_reflection_services(tuple(self._services)),
+        }
+        # The metastore service accepts large requests, and enforces its own limits on them.
+        handlers = [
+            service if name == SERVICE else SmallRequestsOnly(service)
+            for name, service in services.items()
+        ]
+        server.add_generic_rpc_handlers((UploadLimiter(handlers),))
         try:
             if self._tls is None:
                 self.port = server.add_insecure_port(self._address)
@@ -159,7 +168,7 @@ class _SymbolPool:
             return self._pool.FindFileContainingSymbol(service)
 
 
-def _add_reflection(server: grpc.aio.Server, services: tuple[str, ...]) -> None:
+def _reflection_services(services: tuple[str, ...]) -> dict[str, grpc.GenericRpcHandler]:
     names = [*services, health.SERVICE_NAME, REFLECTION_V1, reflection.SERVICE_NAME]
     servicer = reflection.aio.ReflectionServicer(names, pool=_SymbolPool())
     handler = grpc.stream_stream_rpc_method_handler(
@@ -168,6 +177,7 @@ def _add_reflection(server: grpc.aio.Server, services: tuple[str, ...]) -> None:
         response_serializer=reflection_pb2.ServerReflectionResponse.SerializeToString,
     )
     # grpcio registers only v1alpha. v1 is the same protocol under another name.
-    for name in (REFLECTION_V1, reflection.SERVICE_NAME):
-        service = grpc.method_handlers_generic_handler(name, {"ServerReflectionInfo": handler})
-        server.add_generic_rpc_handlers((SmallRequestsOnly(service),))
+    return {
+        name: grpc.method_handlers_generic_handler(name, {"ServerReflectionInfo": handler})
+        for name in (REFLECTION_V1, reflection.SERVICE_NAME)
+    }
