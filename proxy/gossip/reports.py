@@ -23,7 +23,7 @@ _CODES: Final = {code.value: code for code in ProblemCode}
 _MAX_PROBLEMS_LENGTH: Final = 2048
 _MAX_NAME_LENGTH: Final = 128
 _NUMBER: Final = re.compile(r"[0-9]{1,10}(\.[0-9])?")
-_UNSAFE_CHARACTER: Final = re.compile(r"[^A-Za-z0-9_.:+\[\]-]")
+_UNSAFE_CHARACTER: Final = re.compile(r"[^A-Za-z0-9_.:+*\[\]-]")
 
 
 @dataclass(frozen=True, slots=True)

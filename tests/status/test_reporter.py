@@ -120,7 +120,7 @@ def test_hit_ratio_and_busiest_keys_cover_the_last_minute() -> None:
     node.update(cache=available_cache(ALWAYS_FRESH))
     for number in range(30):
         node.metrics.cache_hit()
-        node.metrics.indexes.add("web-logs")
+        node.metrics.indexes.add("web-*")
         node.metrics.indexes.add(f"rare-{number}")
         node.metrics.callers.add(f"ipv4:10.0.0.7:{40_000 + number}")
     for _ in range(10):
@@ -128,7 +128,7 @@ def test_hit_ratio_and_busiest_keys_cover_the_last_minute() -> None:
 
     status = node.status_after(10)
     assert "hit ratio      75.0%\n  misses         10 unsupported" in render_from_json(status)
-    assert status.busiest_indexes[0] == BusyKey("web-logs", 3.0)
+    assert status.busiest_indexes[0] == BusyKey("web-*", 3.0)
     assert len(status.busiest_indexes) == MAX_BUSIEST_KEYS
     assert status.busiest_callers == [BusyKey("10.0.0.7", 3.0)]
 
