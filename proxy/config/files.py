@@ -77,7 +77,8 @@ def _parse_yaml(text: str) -> object:
             # Other error types quote the input, which may contain a secret.
             problem = re.split("""['"]""", problem, maxsplit=1)[0].strip()
         raise ValueError(f"line {mark.line + 1 if mark else '?'}: {problem}") from None
-    except (YAMLError, ValueError, TypeError, KeyError):
+    except (YAMLError, ValueError, TypeError, LookupError, OverflowError, AssertionError):
+        # ruamel.yaml raises built-in exceptions for malformed escapes and tagged values.
         raise ValueError("invalid number, key or character in YAML") from None
 
 

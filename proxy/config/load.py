@@ -67,7 +67,13 @@ _MAX_KEY_DEPTH: Final = 5
 def config_path(argument: str | None, environ: Mapping[str, str] = os.environ) -> Path | None:
     """Return the config file given by the `--config` argument or by `QW_CONFIG`, if any."""
     location = argument or environ.get("QW_CONFIG")
-    return Path(location.removeprefix("file://")) if location else None
+    if not location:
+        return None
+    location = location.removeprefix("file://")
+    # `Path` collapses the slashes of a URI, after which its password would not be redacted.
+    if "://" in location:
+        raise ConfigError("`--config` and `QW_CONFIG` must name a local file, not a URI")
+    return Path(location)
 
 
 def load_config(

@@ -175,7 +175,7 @@ def parse_postgres_uri(text: str) -> PostgresUri:
         parameters = _parse_base(match) | overrides
     except UnicodeError:
         raise ConfigError(f"the URI is not valid UTF-8: {_ENCODING_HINT}") from None
-    _reject_misplaced_password(parameters)
+    _reject_misplaced_secrets(parameters)
     _validate(parameters)
     hosts, ports = _parse_hosts(parameters.pop("host"), parameters.pop("port"))
     return PostgresUri(
@@ -231,14 +231,16 @@ def _parse_query(query: str) -> tuple[dict[str, str], list[str]]:
     return {name: value for name, value in parameters.items() if value}, warnings
 
 
-def _reject_misplaced_password(parameters: dict[str, str]) -> None:
-    """Reject typos that put the password into a value that we or the server would display."""
+def _reject_misplaced_secrets(parameters: dict[str, str]) -> None:
+    """Reject mistakes that put a secret into a value that we or the server would display."""
     for name in _PUBLIC_PARAMETERS & parameters.keys():
         if re.search(r"(password|options)\S*\s*=", parameters[name], re.IGNORECASE):
             raise ConfigError(
                 f"`{name}` contains another parameter: start the parameters with `?`, and "
                 "separate them with `&`"
             )
+        if "-----BEGIN" in parameters[name]:
+            raise ConfigError(f"`{name}` contains PEM data: pass the path of a file instead")
     if ":" in parameters["user"]:
         raise ConfigError(
             "the user contains `:`. Do not percent-encode the `:` before the password, or set "

@@ -96,3 +96,11 @@ def test_unreadable_file_is_reported_with_its_path(
 )
 def test_errors_do_not_quote_secrets(problems: Problems, name: str, text: str) -> None:
     assert "hunter2" not in str(problems(text, bare=True, name=name))
+
+
+@pytest.mark.parametrize("value", ['!!int ""', r'"\UFFFFFFFF"', "!!omap [{a: 1}, {a: 2}]"])
+def test_malformed_yaml_value_is_a_config_error(tmp_path: Path, value: str) -> None:
+    path = tmp_path / "node.yaml"
+    path.write_text(f"node_id: {value}")
+    with pytest.raises(ConfigError):
+        read_document(path, {})

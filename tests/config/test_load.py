@@ -254,3 +254,9 @@ def test_config_path() -> None:
     assert config_path(None, {"QW_CONFIG": ""}) is None
     assert str(config_path(None, {"QW_CONFIG": "/a/b.yaml"})) == "/a/b.yaml"
     assert str(config_path("file:///c.yaml", {"QW_CONFIG": "/a/b.yaml"})) == "/c.yaml"
+
+
+def test_uri_as_config_path_is_rejected_without_quoting_it() -> None:
+    with pytest.raises(ConfigError, match="must name a local file") as caught:
+        config_path("postgres://user:hunter2@host/database", {})
+    assert "hunter2" not in str(caught.value)

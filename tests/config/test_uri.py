@@ -30,6 +30,7 @@ def test_options_become_server_settings_and_unknown_parameters_are_ignored() -> 
             "must be a PostgreSQL URI, such as `postgresql://user@host:5432/database`",
         ),
         ("postgresql://h?sslrootcert=system&sslmode=require", "requires `sslmode=verify-full`"),
+        ("postgresql://h?sslkey=-----BEGIN PRIVATE KEY-----12", "`sslkey` contains PEM data"),
         ("mysql://h/d", "must be a PostgreSQL URI"),
         ("postgresql://u:12/ss@h/d", "percent-encode special characters in the user and password"),
         ("postgresql://u:12ss@h:x/d", "the port is not a number up to 65535: percent-encode"),
