@@ -100,7 +100,6 @@ router:
 
 # The node config for all roles; see docs/configuration.md. The chart sets the cluster ID, addresses,
 # ports, database URIs and cache size limit, so those keys are not accepted here.
-# here: the chart sets them.
 config:
   # Mount path of the cache volume.
   data_dir: /quickwit/qwdata
