@@ -37,7 +37,7 @@ class HealthService:
     """
 
     def __init__(self) -> None:
-        self._statuses = {"": _NOT_SERVING}
+        self._statuses: Mapping[str, int] = {"": _NOT_SERVING}
         self._is_closed = False
         self._changed = asyncio.Event()
 
