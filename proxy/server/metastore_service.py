@@ -24,7 +24,14 @@ from proxy.server.cluster_info import ClusterInfo
 from proxy.server.large_requests import LargeRequestAdmission
 from proxy.server.request_limits import is_small
 from proxy.server.request_summary import summarize_request, target_index
-from proxy.server.responses import Context, ReleaseOnAbort, ResponseWriter, abort, abort_if_relayed
+from proxy.server.responses import (
+    Context,
+    ReleaseOnAbort,
+    ResponseWriter,
+    StallTimer,
+    abort,
+    abort_if_relayed,
+)
 from proxy.telemetry import traces
 from proxy.telemetry.calls import REQUEST_ID, current_call
 from proxy.telemetry.metrics import Metrics
@@ -55,7 +62,7 @@ class MetastoreService:
         self._max_message_size = config.grpc.max_message_size
         self._large_requests = LargeRequestAdmission(config.grpc.max_message_size)
         self._slow_threshold = config.proxy.slow_query_threshold or math.inf
-        self._stall_timeout = config.proxy.stalled_stream_timeout
+        self._stall_timer = StallTimer(config.proxy.stalled_stream_timeout)
 
     def generic_handler(self) -> grpc.GenericRpcHandler:
         """Return the service's method handlers, which receive and send raw bytes."""
@@ -77,7 +84,7 @@ class MetastoreService:
             peer=context.peer(),
             deadline=math.inf if timeout is None else time.monotonic() + timeout,
         )
-        writer = ResponseWriter(context, call, self._stall_timeout)
+        writer = ResponseWriter(context, call, self._stall_timer)
         try:
             return await self._respond_and_record(call, context, writer)
         except errors.MetastoreError as error:
