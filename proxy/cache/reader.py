@@ -126,7 +126,7 @@ class CacheReader:
         try:
             batches = await self._pool.run(partial(search.find_batches, batch_bytes))
             run = self._pool.run if len(batches) <= MAX_INLINE_MESSAGES else self._pool.run_bulk
-            for document_ids in batches:
-                yield await run(partial(build_message, document_ids))
+            for batch in batches:
+                yield await run(partial(build_message, batch))
         finally:
             self._pinned_sequences.remove(sequence)

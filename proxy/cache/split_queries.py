@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import math
 import sqlite3
-from array import array
 from bisect import bisect_right
-from collections.abc import Sequence
 from itertools import accumulate
 from typing import Final
 
@@ -41,6 +39,19 @@ _I64_RANGE: Final = range(-(2**63), 2**63)
 _decode_integers: Final = msgspec.json.Decoder(list[int]).decode
 
 
+class DocumentBatch(msgspec.Struct, frozen=True):
+    """The documents of one response message.
+
+    Attributes:
+        ids_json: Their IDs as a JSON array. Batches are kept for as long as the caller reads, and
+            this form is a fifth the size of a list.
+        count: The number of IDs.
+    """
+
+    ids_json: str
+    count: int
+
+
 class SplitSearch:
     """A split query translated to SQLite.
 
@@ -59,20 +70,19 @@ class SplitSearch:
         if query.tags is not None:
             self._add_tag_filter(normalize(query.tags))
 
-    def find_batches(self, max_bytes: int, connection: sqlite3.Connection) -> list[Sequence[int]]:
+    def find_batches(self, max_bytes: int, connection: sqlite3.Connection) -> list[DocumentBatch]:
         """Return the document IDs of the matching splits, in batches of at most `max_bytes`.
 
         A document that exceeds the limit gets a batch of its own.
         """
         ids_json, sizes_json = self._execute(connection)
-        # The IDs are kept for as long as the caller reads. An array is a fifth the size of a list.
-        document_ids = array("q", _decode_integers(ids_json))
-        offsets = array("q", accumulate(_decode_integers(sizes_json), initial=0))
-        batches: list[Sequence[int]] = []
+        offsets = list(accumulate(_decode_integers(sizes_json), initial=0))
+        document_ids = _decode_integers(ids_json)
+        batches = []
         start = 0
         while start < len(document_ids):
             end = max(start + 1, bisect_right(offsets, offsets[start] + max_bytes) - 1)
-            batches.append(document_ids[start:end])
+            batches.append(DocumentBatch(documents.encode(document_ids[start:end]), end - start))
             start = end
         return batches
 
@@ -112,16 +122,16 @@ class SplitSearch:
         return f"instr({_TAGS}, :{name})"
 
 
-def build_message(document_ids: Sequence[int], connection: sqlite3.Connection) -> bytes:
+def build_message(batch: DocumentBatch, connection: sqlite3.Connection) -> bytes:
     """Return a serialized `ListSplitsResponse` that contains the given documents.
 
     Raises:
         Internal: One of the splits is malformed in PostgreSQL.
         Unavailable: One of the documents is no longer in the cache.
     """
-    parameters = (documents.encode(list(document_ids)),)
+    parameters = (batch.ids_json,)
     count, joined_documents = connection.execute(_JOIN_DOCUMENTS, parameters).fetchone()
-    if count == len(document_ids):
+    if count == batch.count:
         return encode_response(joined_documents)
     (error,) = connection.execute(_FIND_ERROR, parameters).fetchone()
     if error is not None:
