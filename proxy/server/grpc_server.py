@@ -48,6 +48,8 @@ def server_options(settings: GrpcSettings) -> list[tuple[str, int]]:
         # `large_requests` decompresses requests, within a memory budget.
         "grpc.per_message_decompression": 0,
         "grpc.so_reuseport": 0,
+        # The channelz service is not exposed, so nothing would read its per-call statistics.
+        "grpc.enable_channelz": 0,
         "grpc.keepalive_permit_without_calls": 1,
         "grpc.http2.min_recv_ping_interval_without_data_ms": 100,
         "grpc.http2.max_ping_strikes": 0,
