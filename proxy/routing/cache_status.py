@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum, auto
+
+import msgspec
 
 from proxy.problems import Problem
 from proxy.routing.freshness import Freshness, lag_seconds
@@ -23,8 +24,7 @@ class CacheState(StrEnum):
     UNAVAILABLE = auto()
 
 
-@dataclass(frozen=True, slots=True)
-class CacheStatus:
+class CacheStatus(msgspec.Struct, frozen=True):
     """The state of a cache at one point in time.
 
     Attributes:

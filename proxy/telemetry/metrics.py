@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from importlib import resources
 from typing import Final, TypeAlias
 
@@ -159,10 +159,10 @@ class Metrics:
         registry = CollectorRegistry()
         self._registry = registry
         in_flight = _gauge("quickwit_grpc_requests_in_flight", registry)
-        self._in_flight = {
-            rpc.name: in_flight.labels(*self._request_labels, rpc.metric_name)
-            for rpc in RPCS.values()
-        }
+        self._in_flight = dict.fromkeys(RPCS, 0)
+        for rpc in RPCS.values():
+            gauge = in_flight.labels(*self._request_labels, rpc.metric_name)
+            gauge.set_function(partial(self._in_flight.__getitem__, rpc.name))
         self._requests = _counter("quickwit_grpc_requests_total", registry)
         self._durations = _histogram("quickwit_grpc_request_duration_seconds", registry)
         self._denied = _counter("metastore_proxy_denied_requests_total", registry)
@@ -196,11 +196,11 @@ class Metrics:
 
     def request_started(self, rpc: Rpc) -> None:
         """Count a request as in flight until `request_finished` is called."""
-        self._in_flight[rpc.name].inc()
+        self._in_flight[rpc.name] += 1
 
     def request_finished(self, rpc: Rpc, code: Code, seconds: float) -> None:
         """Record a request's outcome and duration."""
-        self._in_flight[rpc.name].dec()
+        self._in_flight[rpc.name] -= 1
         requests, durations = self._request_series(rpc.metric_name, code)
         requests.inc()
         durations.observe(seconds)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -138,7 +138,7 @@ async def test_gossip_events_are_exported(monkeypatch: pytest.MonkeyPatch) -> No
 
 async def test_lag_is_not_nan_during_an_outage() -> None:
     node = create_node(Role.READ_REPLICA)
-    node.update(database=UNREACHABLE, cache=replace(CACHE, freshness=aged(84)))
+    node.update(database=UNREACHABLE, cache=msgspec.structs.replace(CACHE, freshness=aged(84)))
     assert await scrape(node.metrics, "metastore_proxy_replica_lag_seconds") == 84
     node.update(cache=None)
     assert await scrape(node.metrics, "metastore_proxy_replica_lag_seconds") == math.inf
