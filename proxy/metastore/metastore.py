@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from functools import cache
 from typing import Final, cast
 
 import asyncpg
@@ -54,6 +55,7 @@ class Metastore:
             redact_secrets: Whether reads hide the credentials in source parameters.
         """
         self.database = database
+        self._database_view = cache(database.with_options)
         self._max_message_size = max_message_size
         self._handlers = build_handlers(
             max_message_size=max_message_size, redact_secrets=redact_secrets
@@ -79,7 +81,7 @@ class Metastore:
                 f"{rpc.name} is a write, but this node is a read-only replica: "
                 "send writes to a `metastore` node"
             )
-        database = self.database.with_options(writes=not rpc.is_read, fail_fast=fail_fast)
+        database = self._database_view(writes=not rpc.is_read, fail_fast=fail_fast)
         can_retry = True
         while True:
             try:
@@ -97,7 +99,7 @@ class Metastore:
 
         Close the generator to release its database connection early.
         """
-        database = self.database.with_options(writes=False, fail_fast=fail_fast)
+        database = self._database_view(writes=False, fail_fast=fail_fast)
         list_request = cast("pb.ListSplitsRequest", request)
         can_retry = True
         while True:

@@ -175,7 +175,8 @@ class Metrics:
         database_registry = registry if role.has_database else None
         self._shed = _counter("metastore_proxy_shed_requests_total", database_registry)
         self._pool_wait = _histogram("metastore_proxy_pool_wait_seconds", database_registry)
-        self._database_time = _counter("metastore_proxy_database_seconds_total", database_registry)
+        database_time = _counter("metastore_proxy_database_seconds_total", database_registry)
+        self._database_time_series = cache(database_time.labels)
         self._migrations = _gauge("metastore_proxy_migrations", database_registry)
 
         primary_registry = registry if role is Role.METASTORE else None
@@ -233,7 +234,7 @@ class Metrics:
 
     def record_database_time(self, rpc: Rpc, seconds: float) -> None:
         """Record how long a request held a database connection."""
-        self._database_time.labels(rpc.metric_name).inc(seconds)
+        self._database_time_series(rpc.metric_name).inc(seconds)
 
     def set_migrations(self, counts: Mapping[str, int]) -> None:
         """Set the number of migrations in each of `MIGRATION_STATES`."""
