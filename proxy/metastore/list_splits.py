@@ -35,6 +35,10 @@ _SPLITS_PER_MESSAGE: Final = 200
 # this are evaluated by the node instead.
 _MAX_SQL_TAG_GROUPS: Final = 64
 
+# The limits of `_list_small_indexes`. Their product is the size of one batch.
+SMALL_INDEX_SPLITS: Final = 200
+SMALL_DOCUMENT_BYTES: Final = 20_000
+
 # The protobuf tag of `splits_serialized_json`: field 1, length-delimited.
 _SPLITS_FIELD_TAG: Final = b"\x0a"
 
@@ -115,13 +119,18 @@ async def _filter_in_database(
     database: Database, query: ListSplitsQuery, tags: TagGroup | None
 ) -> _SplitBatches:
     """Evaluate the whole query in PostgreSQL."""
-    where = split_sql.column_filters(query)
-    if tags is not None:
-        where.conditions.append(split_sql.tag_condition(tags, where))
     order_by = split_sql.order_by(query)
+    has_time_range = query.time_range != UNBOUNDED
+    has_id_filter = bool(query.included_split_ids or query.excluded_split_ids)
+    if has_time_range and not has_id_filter and not order_by and query.limit is None:
+        splits = await _list_small_indexes(database, query, tags)
+        if splits is not None:
+            yield splits
+            return
+
+    where = split_sql.all_filters(query, tags)
     pagination = split_sql.pagination(query, where)
     has_small_limit = query.limit is not None and query.limit <= BATCH_ROWS
-    has_id_filter = bool(query.included_split_ids or query.excluded_split_ids)
     select = DocumentQuery(
         sql=statement(
             "splits/list", conditions=where.to_sql(), order_by=order_by, pagination=pagination
@@ -131,13 +140,41 @@ async def _filter_in_database(
         document="split_metadata_json",
         # A generic plan reads all of an index's splits even for a narrow time range, and searches
         # ID lists linearly instead of hashing them.
-        custom_plan=query.time_range != UNBOUNDED or has_id_filter,
+        custom_plan=has_time_range or has_id_filter,
         # Avoid sorting a long list twice.
         expect_single_batch=has_small_limit or not order_by,
     )
     async with aclosing(fetch_batches(database, select)) as batches:
         async for rows in batches:
             yield list(starmap(SplitRow, rows))
+
+
+async def _list_small_indexes(
+    database: Database, query: ListSplitsQuery, tags: TagGroup | None
+) -> list[SplitRow] | None:
+    """Evaluate an unordered query by reading every split of its indexes.
+
+    For small indexes, this costs PostgreSQL much less than planning a query for the time range.
+
+    Returns:
+        The matching splits, or None if the indexes are too large.
+    """
+    if query.index_uids is None:
+        return None
+    where = split_sql.all_filters(query, tags)
+    sql = statement(
+        "splits/list_small",
+        columns=SPLIT_SCALAR_COLUMNS,
+        conditions=where.to_sql(),
+        index_condition=where.any_of("index_uid", query.index_uids),
+        max_document_bytes=str(SMALL_DOCUMENT_BYTES),
+        limit=where.bind(SMALL_INDEX_SPLITS + 1),
+    )
+    rows = await database.fetch(sql, *where.parameters)
+    if len(rows) > SMALL_INDEX_SPLITS or any(row["is_oversized"] for row in rows):
+        return None
+    matches = [row for row in rows if row["split_metadata_json"] is not None]
+    return [SplitRow(*columns) for *columns, _is_oversized in matches]
 
 
 async def _filter_on_node(

@@ -48,6 +48,14 @@ def column_filters(query: ListSplitsQuery) -> WhereClause:
     return where
 
 
+def all_filters(query: ListSplitsQuery, tags: TagGroup | None) -> WhereClause:
+    """Build the conditions for a query's column filters and its normalized tag filter."""
+    where = column_filters(query)
+    if tags is not None:
+        where.conditions.append(tag_condition(tags, where))
+    return where
+
+
 def order_by(query: ListSplitsQuery) -> str:
     """Return a query's ORDER BY clause, which is empty for an unordered query."""
     columns = list(_SORT_COLUMNS[query.sort_by])

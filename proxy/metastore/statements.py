@@ -56,11 +56,15 @@ class WhereClause:
 
     def add_any_of(self, column: str, values: Sequence[str] | None) -> None:
         """Require a text column to equal one of `values`, unless `values` is None."""
-        if values is not None and len(values) == 1:
+        if values is not None:
+            self.conditions.append(self.any_of(column, values))
+
+    def any_of(self, column: str, values: Sequence[str]) -> str:
+        """Bind `values`, and return the condition that a text column equals one of them."""
+        if len(values) == 1:
             # PostgreSQL picks better plans for a scalar than for a single-element array.
-            self.add("{column} = {value}::text", values[0], column=column)
-        else:
-            self.add("{column} = ANY({value}::text[])", values, column=column)
+            return f"{column} = {self.bind(values[0])}::text"
+        return f"{column} = ANY({self.bind(values)}::text[])"
 
     def to_sql(self) -> str:
         """Return the combined condition, without the `WHERE` keyword."""

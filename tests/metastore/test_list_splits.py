@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from proxy.metastore.list_splits import list_splits
+from proxy.metastore.list_splits import SMALL_DOCUMENT_BYTES, SMALL_INDEX_SPLITS, list_splits
 from proxy.postgres import Database
 from tests.metastore.support import (
     UID,
@@ -180,3 +180,21 @@ class TestStream:
             tracemalloc.stop()
         assert listed_ids == split_ids
         assert peak < 32 * MIB
+
+
+@pytest.mark.parametrize(
+    ("count", "tag_bytes"),
+    [(SMALL_INDEX_SPLITS, 1), (SMALL_INDEX_SPLITS + 2, 1), (10, SMALL_DOCUMENT_BYTES)],
+    ids=["small index", "too many splits", "large documents"],
+)
+async def test_time_range_is_complete_at_the_small_index_limits(
+    database: Database, count: int, tag_bytes: int
+) -> None:
+    split_ids = numbered_ids(count)
+    await insert_splits(database, split_ids, tags=["x" * tag_bytes])
+    await database.execute(
+        "UPDATE splits SET time_range_start = split_id::int, time_range_end = split_id::int"
+    )
+    time_range = {"start": {"Included": 5}, "end": "Unbounded"}
+    splits = await collect_splits(database, index_uids=[UID], time_range=time_range)
+    assert sorted(split["split_id"] for split in splits) == split_ids[5:]
