@@ -35,8 +35,8 @@ class CpuBudget:
     def charge(self, seconds: float) -> None:
         """Account for database time that has been used."""
         self._refill()
-        # A single outlier is a stall of the network or of either process, not CPU time. Charging it
-        # in full could suspend sync for many minutes.
+        # A single outlier is a stall of the server, not CPU time. Charging it in full could suspend
+        # sync for many minutes.
         plausible_seconds = max(self._burst_seconds, MAX_COST_GROWTH * self._previous_cost_seconds)
         self._balance_seconds -= min(seconds, plausible_seconds)
         self._previous_cost_seconds = seconds

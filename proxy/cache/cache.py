@@ -229,9 +229,7 @@ class Cache:
         )
         try:
             server = await read_position(connection)
-            yield SyncSource(
-                connection, server, self._clock, redact_secrets=self._options.redact_secrets
-            )
+            yield SyncSource(connection, server, redact_secrets=self._options.redact_secrets)
         finally:
             connection.terminate()
 

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import math
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
@@ -15,7 +14,6 @@ import msgspec
 from asyncpg.transaction import Transaction
 
 from proxy import errors
-from proxy.cache.clock import Clock
 from proxy.cache.columns import search_columns
 from proxy.cache.cursor import PollCursor, StagedCounts
 from proxy.cache.records import (
@@ -110,21 +108,19 @@ class SyncSource:
         system_id: The cluster's system identifier, or None if the server does not expose it.
         incarnation: Identifies the run of the server that all snapshots come from.
         is_blocked: Whether another session's table lock is holding up the next snapshot.
-        busy_seconds: Estimated database time spent finding changes, excluding row transfers.
+        busy_seconds: Database time spent finding changes, excluding row transfers.
     """
 
     def __init__(
-        self, connection: Connection, server: ServerPosition, clock: Clock, *, redact_secrets: bool
+        self, connection: Connection, server: ServerPosition, *, redact_secrets: bool
     ) -> None:
         self.system_id = server.system_id
         self.incarnation = server.incarnation
         self.is_blocked = False
         self.busy_seconds = 0.0
         self._connection = connection
-        self._clock = clock
         self._redact_secrets = redact_secrets
         self._latest_snapshot: DatabaseSnapshot | None = None
-        self._round_trip_seconds = math.inf
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[DatabaseSnapshot]:
@@ -151,11 +147,8 @@ class SyncSource:
     async def _begin(self) -> Transaction:
         while True:
             transaction = self._connection.transaction(isolation="repeatable_read", readonly=True)
-            started_at = self._clock.monotonic()
             async with asyncio.timeout(BEGIN_TIMEOUT_SECONDS):
                 await transaction.start()
-            elapsed = self._clock.monotonic() - started_at
-            self._round_trip_seconds = min(self._round_trip_seconds, elapsed)
             try:
                 await self._connection.execute(_sql("prepare_snapshot"))
             except asyncpg.LockNotAvailableError:
@@ -183,17 +176,15 @@ class SyncSource:
         self, since: datetime, *, old_after: timedelta
     ) -> AsyncGenerator[list[SplitChange], None]:
         """Yield the splits changed after `since`, in any state. Requires an open snapshot."""
-        cursor = await self._connection.cursor(_sql("changed_splits"), since, old_after)
-        while True:
-            with self._metered():
-                rows = await cursor.fetch(CHANGE_PAGE_ROWS)
-            if rows:
-                yield [
-                    SplitChange(_split_version(row), row["updated_at"], row["is_old"])
-                    for row in rows
-                ]
+        cursor = await self._connection.cursor(_timed(_sql("changed_splits")), since, old_after)
+        rows = self._record_duration(await cursor.fetch(CHANGE_PAGE_ROWS))
+        while rows:
+            yield [
+                SplitChange(_split_version(row), row["updated_at"], row["is_old"]) for row in rows
+            ]
             if len(rows) < CHANGE_PAGE_ROWS:
                 return
+            rows = await cursor.fetch(CHANGE_PAGE_ROWS)
 
     # Digests and versions of published splits
 
@@ -251,7 +242,7 @@ class SyncSource:
         if not index_uids:
             return []
         rows = await self._fetch(_sql("index_versions"), index_uids)
-        return [IndexVersion(**row) for row in rows]
+        return [IndexVersion(row["index_uid"], row["version"], row["size_bytes"]) for row in rows]
 
     async def fetch_indexes(self, versions: Sequence[IndexVersion]) -> list[CachedIndex]:
         """Fetch and render those of the listed indexes that still exist."""
@@ -269,8 +260,7 @@ class SyncSource:
 
     async def _fetch(self, sql: str, *arguments: object) -> list[asyncpg.Record]:
         async with self.snapshot():
-            with self._metered():
-                return await self._connection.fetch(sql, *arguments)
+            return self._record_duration(await self._connection.fetch(_timed(sql), *arguments))
 
     async def _fetch_by_key(self, columns: str, keys: Collection[SplitKey]) -> list[asyncpg.Record]:
         if not keys:
@@ -286,20 +276,22 @@ class SyncSource:
         timeout = TABLE_SCAN_TIMEOUT_SECONDS
         async with self.snapshot():
             await self._connection.execute(f"SET LOCAL statement_timeout = '{timeout}s'")
-            with self._metered():
-                return await self._connection.fetch(sql, timeout=timeout)
+            return self._record_duration(await self._connection.fetch(_timed(sql), timeout=timeout))
 
-    @contextmanager
-    def _metered(self) -> Iterator[None]:
-        """Add the duration of one statement, less the network latency, to `busy_seconds`."""
-        started_at = self._clock.monotonic()
-        yield
-        elapsed = self._clock.monotonic() - started_at
-        self.busy_seconds += max(0.0, elapsed - self._round_trip_seconds)
+    def _record_duration(self, rows: list[asyncpg.Record]) -> list[asyncpg.Record]:
+        """Add the duration of a `_timed` query to `busy_seconds`, and return the query's rows."""
+        self.busy_seconds += rows[0]["duration"].total_seconds()
+        return [] if rows[0]["is_placeholder"] else rows
 
 
 def _sql(name: str, **fragments: str) -> str:
     return read_query(__package__, f"source/{name}").format(**_HASHES, **fragments)
+
+
+def _timed(sql: str) -> str:
+    # The server does the timing. The node's clock would include network and event loop delays, and
+    # so throttle sync exactly when the node is busy.
+    return _sql("timed", query=sql)
 
 
 def _range_sql(name: str, split_range: SplitRange) -> str:

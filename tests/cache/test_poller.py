@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from contextlib import aclosing
 from datetime import timedelta
 
 import pytest
 
 from proxy.cache import poller
+from proxy.cache.budget import CpuBudget
 from proxy.cache.records import SplitVersion
 from proxy.cache.store import Store
 from proxy.problems import Problem, ProblemCode
@@ -225,6 +227,23 @@ async def test_polls_without_the_sync_indexes_stay_within_the_cpu_budget(
         clock.monotonic_shift += 600
         await harness.sync(cache)
         assert await listed(cache, uid) == {"b"}
+
+
+async def test_busy_event_loop_does_not_count_as_database_time(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stall_seconds = 0.02
+    charges: list[float] = []
+    monkeypatch.setattr(CpuBudget, "charge", lambda _, seconds: charges.append(seconds))
+    # An open transaction, followed by a commit, keeps sync from skipping polls.
+    async with harness.synced_cache(), harness.uncommitted("SELECT pg_current_xact_id()"):
+        await harness.create_index()
+        charges.clear()
+        async with asyncio.timeout(30):
+            while len(charges) < 2:
+                time.sleep(stall_seconds)  # noqa: ASYNC251 - simulates a saturated node
+                await asyncio.sleep(0)
+    assert 0 < charges[-1] < 2 * stall_seconds
 
 
 async def test_slow_list_sees_one_snapshot(harness: CacheHarness) -> None:
