@@ -57,12 +57,11 @@ class SplitPoller:
         self._advanced_at = clock.monotonic()
         self._seen_timestamps: set[datetime] = set()
 
-    async def poll(self, *, recount_up_to: float = 0) -> set[str]:
+    async def poll(self, *, recount_all: bool = False) -> set[str]:
         """Write the changes up to the source's open snapshot, without committing them.
 
         Args:
-            recount_up_to: Also return the recently written indexes with fewer splits than this,
-                even if this poll did not change them.
+            recount_all: Return every recently written index, even if this poll did not change it.
 
         Returns:
             The indexes that must be checked for deleted splits before committing.
@@ -90,7 +89,7 @@ class SplitPoller:
                 split_count = self._store.digest(index_uid).row_count
                 is_new = change.split.key in outdated_keys or self._is_unseen(change)
                 is_worth_counting = change.is_old or split_count < MAX_CHEAP_RECOUNT_SPLITS
-                if (is_new and is_worth_counting) or split_count < recount_up_to:
+                if recount_all or (is_new and is_worth_counting):
                     to_recount.add(index_uid)
                 timestamps.add(change.updated_at)
 

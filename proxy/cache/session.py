@@ -37,8 +37,6 @@ INDEX_POLL_SECONDS_PER_INDEX: Final = 0.0001
 MAX_INDEX_POLL_INTERVAL_SECONDS: Final = 0.9
 # The cache is in sync with its database for this long after a successful poll.
 IN_SYNC_SECONDS: Final = 5.0
-# Verification applies concurrent deletes to indexes below this size instead of reporting them.
-MAX_VERIFY_RECOUNT_SPLITS: Final = 100_000
 
 log = logging.getLogger(__name__)
 
@@ -177,7 +175,7 @@ class SyncSession:
 
     async def _verification_step(self, verifier: Verifier) -> None:
         async with self._poll_snapshot() as snapshot:
-            await self._poll_splits(recount_up_to=MAX_VERIFY_RECOUNT_SPLITS)
+            await self._poll_splits()
             await self._poll_indexes(snapshot)
             with self._counting_repairs():
                 has_compared = await verifier.step()
@@ -196,7 +194,7 @@ class SyncSession:
             await self._reconciler.repair(split_counts)
         async with self._poll_snapshot() as snapshot:
             # The repair may have stored a merged split whose inputs have since been deleted.
-            await self._poll_splits(recount_up_to=math.inf)
+            await self._poll_splits(recount_all=True)
             await self._poll_indexes(snapshot)
         await self._publish()
 
@@ -233,8 +231,8 @@ class SyncSession:
             await self._poll_indexes(snapshot)
         return True
 
-    async def _poll_splits(self, *, recount_up_to: float = 0) -> None:
-        to_recount = await self._split_poller.poll(recount_up_to=recount_up_to)
+    async def _poll_splits(self, *, recount_all: bool = False) -> None:
+        to_recount = await self._split_poller.poll(recount_all=recount_all)
         with self._counting_repairs():
             await self._reconciler.repair(await self._reconciler.compare_counts(to_recount))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncGenerator, Sequence
 
 from proxy import errors
@@ -87,6 +88,7 @@ class Verifier:
         self._checked_rows += len(versions)
 
     async def _compare_splits(self, split_range: SplitRange) -> None:
+        differences: list[RowDifference] = []
         async for versions in self._reconciler.list_versions(split_range):
             for batch in batch_by_size(versions):
                 keys = [split.key for split in batch]
@@ -94,10 +96,35 @@ class Verifier:
                 expected = {split.key: split for split in await self._source.fetch_splits(batch)}
                 for key in keys:
                     if kind := _classify(cached.get(key), expected.get(key)):
-                        self._queue.put_nowait(RowDifference(kind, key.index_uid, key.split_id))
+                        differences.append(RowDifference(kind, key.index_uid, key.split_id))
                         self.damaged_index_uids.add(key.index_uid)
                         await self._store.invalidate_split(key)
             self._checked_rows += len(versions)
+        await self._report_split_differences(differences)
+
+    async def _report_split_differences(self, differences: Sequence[RowDifference]) -> None:
+        """Report the differences, except for those that concurrent deletes account for.
+
+        The poller cannot see a split that is marked and deleted between two polls. Unlike a row
+        that was added to the file externally, such a split is included in its index's digest.
+        """
+        database_counts = await self._reconciler.compare_counts(
+            {difference.index_uid for difference in differences}
+        )
+        extra_counts = Counter(
+            difference.index_uid
+            for difference in differences
+            if difference.kind is DifferenceKind.EXTRA
+        )
+        explained_uids = {
+            index_uid
+            for index_uid, count in database_counts.items()
+            if count + extra_counts[index_uid] <= self._store.digest(index_uid).row_count
+        }
+        for difference in differences:
+            is_extra = difference.kind is DifferenceKind.EXTRA
+            if not (is_extra and difference.index_uid in explained_uids):
+                self._queue.put_nowait(difference)
 
 
 def _classify(

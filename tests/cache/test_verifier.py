@@ -93,6 +93,18 @@ async def test_reports_nothing_under_concurrent_writes(harness: CacheHarness) ->
         writer.cancel()
 
 
+async def test_split_deleted_between_polls_is_removed_but_not_reported(
+    harness: CacheHarness,
+) -> None:
+    uid = await harness.create_index()
+    await harness.publish(uid, "a", "b")
+    async with harness.synced_cache() as cache:
+        await harness.execute("DELETE FROM splits WHERE split_id = 'a'")
+        await harness.sync(cache)
+        assert await differences(cache) == set()
+        await harness.assert_matches_database(cache, uid)
+
+
 async def test_runs_one_at_a_time_and_fails_with_sync(harness: CacheHarness) -> None:
     uid = await harness.create_index()
     await harness.publish(uid, *numbered(5))
