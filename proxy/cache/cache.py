@@ -146,7 +146,9 @@ class Cache:
                 with claim_file(data_dir, self._fingerprint) as file:
                     await self._use_file(file)
             except (OSError, sqlite3.Error) as error:
-                detail = f"`data_dir` ({data_dir}) must be a writable directory: {error}"
+                detail = (
+                    f"`data_dir` ({data_dir}) must be a writable directory with free space: {error}"
+                )
                 self._report(Problem(ProblemCode.CACHE_DIRECTORY_UNUSABLE, detail))
             await self._back_off()
 
@@ -205,7 +207,7 @@ class Cache:
             try:
                 async with self._connect() as source:
                     await self._run_session(source, contents)
-            except UnusableFileError:
+            except (UnusableFileError, sqlite3.Error):
                 raise
             except ReconciliationNeededError as reason:
                 log.info("reconciling the cache", extra={"reason": str(reason)})
@@ -237,11 +239,13 @@ class Cache:
         """Sync until an error occurs or the node's other connections move to another server."""
         self._source = source
         try:
+            # This fails if the tables are missing, so a server awaiting a restore keeps the cache.
+            cursor = await source.current_cursor()
             contents.bind_to(source.system_id)
             self._session = SyncSession(
                 source,
                 contents,
-                await source.current_cursor(),
+                cursor,
                 options=self._options,
                 clock=self._clock,
                 monitor=self._monitor,

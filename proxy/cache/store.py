@@ -46,6 +46,13 @@ PRAGMAS: Final = f"""
 _IN_RANGE: Final = "index_uid = ? AND split_id >= ? AND split_id < coalesce(?, x'')"
 _RANGE_DIGEST: Final = f"SELECT count(*), coalesce(sum(version), 0) FROM splits WHERE {_IN_RANGE}"  # noqa: S608
 _RANGE_IDS: Final = f"SELECT json_group_array(split_id) FROM splits WHERE {_IN_RANGE}"  # noqa: S608
+# A full volume or a lack of file descriptors can prevent SQLite from opening its companion files.
+# The cache itself is intact, and cannot be rebuilt during a database outage.
+_ENVIRONMENT_ERROR_CODES: Final = (
+    sqlite3.SQLITE_CANTOPEN,
+    sqlite3.SQLITE_IOERR_SHMOPEN,
+    sqlite3.SQLITE_IOERR_SHMSIZE,
+)
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -69,7 +76,10 @@ def _in_writer_thread(
         try:
             return await asyncio.wrap_future(store.executor.submit(method, store, *args, **kwargs))
         except (sqlite3.Error, OSError, msgspec.DecodeError) as error:
-            if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
+            code = getattr(error, "sqlite_errorcode", None)
+            if code in _ENVIRONMENT_ERROR_CODES:
+                raise
+            if code == sqlite3.SQLITE_FULL:
                 raise CacheFullError("the volume that holds `data_dir` is full") from error
             raise UnusableFileError(str(error)) from error
 
@@ -82,7 +92,8 @@ class Store:
     Writes accumulate in one transaction, which readers see only after `commit`. The initial load
     has no readers, so it commits batch by batch to keep the WAL small.
 
-    Every asynchronous method may raise `UnusableFileError`.
+    Every asynchronous method may raise `UnusableFileError`, or `sqlite3.Error` if the file is
+    intact but cannot be accessed.
 
     Attributes:
         header: The last committed header, or None until the initial load has finished.

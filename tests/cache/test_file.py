@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import resource
 import shutil
 import sqlite3
 import time
@@ -178,6 +179,35 @@ async def test_unusable_data_dir_is_reported_and_retried(harness: CacheHarness) 
         assert "`data_dir`" in cache.status.problem.detail
         harness.options.data_dir.unlink()
         await harness.sync(cache)
+
+
+async def test_full_volume_at_startup_does_not_discard_the_file(
+    harness: CacheHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with harness.synced_cache():
+        pass
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    async with harness.running_cache() as cache:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (1024, limits[1]))
+        try:
+            await until(lambda: cache.status.problem.code is not ProblemCode.CACHE_LOADING)
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+        assert cache.status.problem.code is ProblemCode.CACHE_DIRECTORY_UNUSABLE
+        await harness.sync(cache)
+    assert DISCARDED not in caplog.text
+
+
+async def test_file_is_kept_while_another_cluster_has_no_tables(harness: CacheHarness) -> None:
+    async with harness.synced_cache():
+        pass
+    change_cluster = "UPDATE header SET json = json_set(CAST(json AS TEXT), '$.system_id', '1')"
+    run_sql(change_cluster)(harness.file)
+    await harness.execute("DROP TABLE splits")
+    await harness.pair.wait_caught_up()
+    async with harness.running_cache() as cache:
+        await until(lambda: "does not exist" in repr(cache.status.problem))
+        assert cache.status.is_available
 
 
 async def test_file_is_not_shared_between_redaction_modes(harness: CacheHarness) -> None:
