@@ -114,6 +114,7 @@ class StateTracker:
             fallbacks=0 if client is None else client.fallbacks,
             fallback_limit=None if client is None else client.fallback_limit,
             warnings=warnings,
+            is_standalone=settings.forward and not self._config.has_backends,
             is_discovering=is_starting and not settings.search_only,
             is_draining=self._is_draining,
             max_lag=settings.max_lag if self._config.role is Role.READ_REPLICA else None,

@@ -28,6 +28,7 @@ class NodeReport:
         fallbacks: In-flight reads that fell back to a primary node.
         fallback_limit: The limit on `fallbacks`, if any.
         warnings: Problems from other components, which never affect readiness.
+        is_standalone: Whether forwarding is allowed, but there is no gossip or backend list.
         is_discovering: Whether the node has just started and may not know all backends yet.
         is_draining: Whether the node is shutting down.
         max_lag: The lag in seconds beyond which data is stale, or None for no limit.
@@ -40,6 +41,7 @@ class NodeReport:
     fallbacks: int = 0
     fallback_limit: int | None = None
     warnings: Sequence[Problem] = ()
+    is_standalone: bool = False
     is_discovering: bool = False
     is_draining: bool = False
     max_lag: float | None = None
@@ -146,16 +148,19 @@ def served_freshness(
 def _evaluate_local_data(
     report: NodeReport, database: DatabaseReport, now: float, *, is_discovering: bool
 ) -> _LocalData:
-    # A node that cannot forward leaves service when it is stale, so callers move to fresher nodes.
-    allows_stale = report.serve_stale and report.backends is not None
+    # A node that cannot forward to its peers leaves service when it is stale, so that callers move
+    # to fresher nodes. A standalone node may be the only one.
+    allows_stale = report.serve_stale and (report.backends is not None or report.is_standalone)
+    cache = report.cache
 
     if database.problem is None:
         staleness = _staleness(database.freshness, report.max_lag, now)
-        if staleness is not None and (is_discovering or not allows_stale):
-            return _LocalData(failure=staleness)
-        return _LocalData(has_database=True, is_stale=staleness is not None)
+        if staleness is None or (allows_stale and not is_discovering):
+            return _LocalData(has_database=True, is_stale=staleness is not None)
+        # One failed probe makes the database's lag unknown, but the cache is still fresh.
+        has_fresh_cache = cache is not None and not is_stale(cache.freshness, report.max_lag, now)
+        return _LocalData(is_cache_only=has_fresh_cache and not is_discovering, failure=staleness)
 
-    cache = report.cache
     # A reopened cache is needed only if the first connection attempt fails or hangs.
     is_connecting = database.problem.code is ProblemCode.STARTING and is_discovering
     if cache is None or not cache.is_available or is_connecting:

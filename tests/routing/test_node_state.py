@@ -99,6 +99,16 @@ CASES = {
         "",
         "database_unreachable",
     ),
+    "stale cache on a standalone node": (
+        replace(STALE_CACHE, backends=None, is_standalone=True),
+        "ready cache stale",
+        "database_unreachable data_stale",
+    ),
+    "fresh cache after one failed probe": (
+        NodeReport(database=DatabaseReport(), cache=available_cache(aged(1)), max_lag=10.0),
+        "ready cache",
+        "lag_unknown",
+    ),
     "restart during an outage": (
         replace(STALE_CACHE, is_discovering=True),
         "ready cache stale",
