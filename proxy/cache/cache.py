@@ -98,6 +98,7 @@ class Cache:
             return CacheStatus(
                 state=CacheState.UNAVAILABLE if has_storage_problem else CacheState.LOADING,
                 problem=problem or _LOADING,
+                is_blocked=problem is _BLOCKED,
                 split_count=contents.store.split_count if contents else 0,
                 size_bytes=contents.store.size_bytes if contents else 0,
                 max_size_bytes=self._options.max_size_bytes,

@@ -182,6 +182,7 @@ class BackendStatus:
         in_flight: This client's calls in progress.
         problem: Why the backend is unreachable or unresponsive, for display.
         has_database: Whether it could reach its database when last polled.
+        tables_locked: Whether a table lock blocks its database, so that only its cache can serve.
     """
 
     address: str
@@ -195,6 +196,7 @@ class BackendStatus:
     in_flight: int = 0
     problem: str | None = None
     has_database: bool = True
+    tables_locked: bool = False
 
     @property
     def is_serving(self) -> bool:

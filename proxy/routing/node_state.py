@@ -111,6 +111,10 @@ def evaluate(report: NodeReport, now: float) -> NodeState:
         # last node that has a cache with one that has none.
         reaches_database = can_forward and any(backend.has_database for backend in serving)
         can_serve = local.has_database or local.is_cache_only or reaches_database
+        cache = report.cache
+        if cache is not None and cache.is_blocked and local.has_database and not local.is_stale:
+            # A table lock on the primary blocks every database, so it amounts to an outage.
+            can_serve = cache.is_available
 
     has_fresh_replica = any(_is_fresh(backend, report.max_lag) for backend in serving)
     freshness = served_freshness(report.database, report.cache)

@@ -5,11 +5,13 @@ serve goes to the first of these that exists:
 
 1. An eligible replica, preferably in the client's availability zone. After two backends have
    failed, the last attempt is reserved for the primary.
-2. A serving primary that is below its limit for such *fallback* reads. This step is skipped if a
-   replica from step 3 reports a table lock, which would block the read on the primary too.
+2. A serving primary that is below its limit for such *fallback* reads.
 3. The newest of the replicas that exceed the lag limit, if stale responses are allowed.
 4. An ejected replica, if no primary is serving.
 5. A primary that is connected but not serving. It may recover in time, or return a useful error.
+
+A table lock blocks the read on every database, so the replicas from steps 1 and 3 that are serving
+from their cache during a lock take precedence.
 
 All other calls go to a serving primary or, failing that, follow step 5. Backends of another cluster
 are never selected, nor is a primary node without a database while a healthy one exists. Load is
@@ -152,15 +154,18 @@ def _read_candidates(
     """Return the best backends for a read, in the order of preference in the module docstring."""
     serving_primaries = _serving(primaries)
     eligible = replicas[Eligibility.ELIGIBLE]
-    if eligible and not (is_last_attempt and serving_primaries and may_fall_back):
-        same_zone = [replica for replica in eligible if policy.zone and replica.zone == policy.zone]
-        return same_zone or eligible, Route.REPLICA
-
     stale = []
     if policy.serve_stale and not requirements.depends_on_lsn:
         stale = replicas[Eligibility.TOO_OLD] + replicas[Eligibility.UNKNOWN_LAG]
+
+    if locked := [replica for replica in eligible if replica.tables_locked]:
+        return locked, Route.REPLICA
     if locked := [replica for replica in stale if replica.tables_locked]:
         return _newest(locked, now), Route.STALE
+
+    if eligible and not (is_last_attempt and serving_primaries and may_fall_back):
+        same_zone = [replica for replica in eligible if policy.zone and replica.zone == policy.zone]
+        return same_zone or eligible, Route.REPLICA
 
     if not serving_primaries and requirements == ANY_REPLICA:
         # A primary node whose database was demoted is as good as a replica.
@@ -292,4 +297,5 @@ def backend_status(
         in_flight=traffic.in_flight,
         problem=backend.problem,
         has_database=backend.has_database,
+        tables_locked=backend.tables_locked,
     )

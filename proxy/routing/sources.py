@@ -41,7 +41,7 @@ class SourceConditions:
         node: The node's state, including its lag limit.
         cache: The state of the cache, or None if it cannot serve the request.
         database: The freshness of the database, or None if unknown.
-        get_peers: Returns the peers' current state. It is called only when local data is stale.
+        get_peers: Returns the peers' current state. Called only if local data is stale or slow.
         now: Monotonic time in seconds.
     """
 

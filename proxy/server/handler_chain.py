@@ -169,6 +169,8 @@ def _is_worth_waiting(
     is_responsive = conditions.database is not None
     if conditions.cache is not None and ReadSource.CACHE in remaining:
         return has_time and is_responsive and not conditions.cache.is_blocked
+    if any(peer.is_serving and peer.tables_locked for peer in conditions.get_peers()):
+        return False
     # A database that responds to probes is merely slow, and the peers may be just as slow.
     return has_time or is_responsive
 

@@ -13,7 +13,7 @@ from proxy.routing.consistency import CACHE, LAG, ROUTE, SERVED_BY
 from proxy.server.handler_chain import MIN_ATTEMPT_SECONDS
 from tests.e2e.conftest import table_lock
 from tests.e2e.searcher import INDEX_REQUEST, Searcher
-from tests.support.cluster import SCALE, create_index_request, dedicated_cluster, scaled
+from tests.support.cluster import SCALE, Cluster, create_index_request, dedicated_cluster, scaled
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
@@ -116,3 +116,10 @@ async def test_slow_primary_is_preferred_to_a_stale_cache() -> None:
             read = asyncio.create_task(read_trailers(replica))
             await asyncio.sleep(2 * MIN_ATTEMPT_SECONDS)
         assert (await read).get(SERVED_BY) == primary.node_id
+
+
+async def test_node_without_a_cache_uses_a_peer_during_a_table_lock(cluster: Cluster) -> None:
+    cached, uncached = cluster.nodes_with_role(Role.READ_REPLICA)
+    await wait_for_trailers(cached, {CACHE: "true"})
+    async with table_lock(cluster):
+        await wait_for_trailers(uncached, {CACHE: "true", SERVED_BY: cached.node_id})

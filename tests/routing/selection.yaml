@@ -163,6 +163,16 @@
   lag: {r1: 30}
   locked: [r1]
   expect: [r1 stale]
+- name: fresh cache is preferred to a replica without one during a table lock
+  backends: p1+ r1+ r2+
+  locked: [r1]
+  expect: [r1 replica]
+- name: stale cache is preferred to a replica without one during a table lock
+  backends: p1+ r1+ r2+
+  require: {max_lag: 1}
+  lag: {r1: 30, r2: 0}
+  locked: [r1]
+  expect: [r1 stale]
 - name: table lock does not enable stale reads
   backends: p1+ r1+
   require: {max_lag: 1}

@@ -109,6 +109,11 @@ CASES = {
         "ready cache",
         "lag_unknown",
     ),
+    "table lock before the first load": (
+        NodeReport(database=FRESH, cache=CacheStatus(is_blocked=True), backends=[PRIMARY]),
+        "database forwards primary",
+        "lock_wait",
+    ),
     "restart during an outage": (
         replace(STALE_CACHE, is_discovering=True),
         "ready cache stale",
