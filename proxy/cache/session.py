@@ -199,7 +199,12 @@ class SyncSession:
         await self._publish()
 
     async def _publish(self) -> None:
-        await self._contents.publish(self._applied_freshness, self._last_reconciliation)
+        freshness = self._applied_freshness
+        is_unchanged = not self._store.has_uncommitted_writes
+        if freshness is None and is_unchanged and not self._monitor.report.is_diverged:
+            # The server's lag is not known yet, but the age of these contents is.
+            freshness = self._contents.freshness
+        await self._contents.publish(freshness, self._last_reconciliation)
 
     # Work within a snapshot
 

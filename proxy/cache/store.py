@@ -176,6 +176,11 @@ class Store:
         """The number of cached indexes and splits."""
         return len(self.index_versions) + self.split_count
 
+    @property
+    def has_uncommitted_writes(self) -> bool:
+        """Whether the next commit may change what readers see."""
+        return self._sqlite.in_transaction
+
     def digest(self, index_uid: str) -> RowDigest:
         """Return the digest of all cached splits of an index."""
         return self.digests.get(index_uid, RowDigest())

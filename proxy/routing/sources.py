@@ -138,8 +138,10 @@ def _rank_of_peers(local_sources: list[ReadSource], conditions: SourceConditions
             continue
         if conditions.node.has_fresh_backend:
             return rank
-        if any(_is_peer_newer(peer, source, conditions) for peer in conditions.get_peers()):
-            return rank
+        # A database of unknown lag can precede a cache that is newer than any peer.
+        for peer in conditions.get_peers():
+            if all(_is_peer_newer(peer, local, conditions) for local in local_sources[rank:]):
+                return rank
     return len(local_sources)
 
 

@@ -126,7 +126,7 @@ class HandlerChain:
 
         Raises:
             Timeout: The source is too slow, and the next one should be tried.
-            Unavailable: A peer responded with older data than the next source has.
+            Unavailable: A peer responded with older data than a local source has.
         """
         if source is ReadSource.CACHE or not remaining:
             return await anext(messages, None)
@@ -137,8 +137,8 @@ class HandlerChain:
         )
         if source is ReadSource.PEERS and call.route == Route.STALE:
             # If the best peer fails, the client moves on to peers that may be older than this node.
-            local_lag = self._conditions(call).lag(remaining[0])
-            if is_newer(local_lag, call.peer_lag):
+            conditions = self._conditions(call)
+            if any(is_newer(conditions.lag(local), call.peer_lag) for local in remaining):
                 raise errors.Unavailable(f"node {call.served_by} has older data")
         return message
 

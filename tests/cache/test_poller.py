@@ -297,3 +297,16 @@ async def test_lag_is_unknown_unless_measured_on_the_same_live_server(
         await harness.sync(cache)
         harness.monitor.report = DatabaseReport(warnings=(Problem(ProblemCode.DATABASE_DIVERGED),))
         await until(lambda: cache.status.freshness is None)
+
+
+async def test_age_survives_a_reconnect_until_the_contents_change(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    async with harness.synced_cache():
+        pass
+    harness.monitor.is_on_same_server = False
+    started_at = time.time()
+    async with harness.running_cache() as cache:
+        await until(lambda: (cache.status.last_reconciliation or 0) >= started_at)
+        assert cache.freshness is not None
+        await harness.publish(uid, "a")
+        await until(lambda: cache.freshness is None)

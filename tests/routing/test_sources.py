@@ -73,6 +73,7 @@ CASES = [
     (replace(NO_PRIMARY, peer_lag=60, cache_lag=90, is_in_sync=False), "database peers cache"),
     (replace(NO_PRIMARY, database_lag=90, is_in_sync=False), "cache database"),
     (replace(NO_PRIMARY, peer_lag=60, database_lag=None, cache_lag=None), "peers cache database"),
+    (replace(NO_PRIMARY, peer_lag=60, database_lag=None, is_in_sync=False), "database cache peers"),
     # The database is down.
     (OUTAGE, "peers cache"),
     (replace(OUTAGE, cache_lag=1), "cache peers"),
