@@ -66,6 +66,17 @@ class SourceConditions:
         return is_stale(self.freshness(source), self.node.report.max_lag, self.now)
 
     @property
+    def has_confirmed_fresh_peer(self) -> bool:
+        """Whether polling shows that a peer has fresh data and a working database.
+
+        Quickwit's own nodes cannot be polled, and stay ready for a while without a database.
+        """
+        return any(
+            peer.eligibility is Eligibility.ELIGIBLE and peer.has_database and peer.lsn is not None
+            for peer in self.get_peers()
+        )
+
+    @property
     def is_primary_locked(self) -> bool:
         """Whether a table lock is blocking reads on the primary and, in turn, on every standby.
 

@@ -165,7 +165,7 @@ def _is_worth_waiting(
     has_time = conditions.now < halfway
     if source is ReadSource.PEERS:
         # Stale local data is available. Wait only if that data has stopped advancing.
-        return has_time and conditions.node.is_cache_only and conditions.node.has_fresh_backend
+        return has_time and conditions.node.is_cache_only and conditions.has_confirmed_fresh_peer
     is_responsive = conditions.database is not None
     if conditions.cache is not None and ReadSource.CACHE in remaining:
         return has_time and is_responsive and not conditions.cache.is_blocked

@@ -137,3 +137,14 @@ def test_source_order(scenario: Scenario, expected: str) -> None:
     conditions = _conditions(scenario)
     sources = order_sources(rpc, scenario.headers, conditions, is_forwarded=scenario.is_forwarded)
     assert sources == expected.split()
+
+
+def test_only_a_polled_peer_with_a_database_is_confirmed_fresh() -> None:
+    def is_confirmed(peer: BackendStatus) -> bool:
+        return replace(_conditions(OUTAGE), get_peers=lambda: [peer]).has_confirmed_fresh_peer
+
+    primary = _backend(BackendRole.PRIMARY)
+    assert is_confirmed(primary)
+    assert not is_confirmed(replace(primary, lsn=None))
+    assert not is_confirmed(replace(primary, has_database=False))
+    assert not is_confirmed(replace(primary, eligibility=Eligibility.TOO_OLD))
