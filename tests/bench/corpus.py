@@ -50,7 +50,10 @@ INSERT INTO splits (
 )
 SELECT
     index_uid, split_id, 'Published', start, start + 59, $6::text[],
-    format($5, split_id, index_uid, start, start + 59), 'indexer-1', published, published
+    format($5, split_id, index_uid, start, start + 59),
+    -- Quickwit's hash index on this column takes quadratic time to fill with equal values.
+    'indexer-' || number % 1000,
+    published, published
 FROM unnest($1::text[]) AS index_uid, generate_series($2::int, $3::int) AS number, LATERAL (
     SELECT
         lpad(number::text, 26, '0') AS split_id,
