@@ -176,6 +176,7 @@ def parse_postgres_uri(text: str) -> PostgresUri:
     except UnicodeError:
         raise ConfigError(f"the URI is not valid UTF-8: {_ENCODING_HINT}") from None
     _reject_misplaced_secrets(parameters)
+    _reject_ambiguous_syntax(match, query)
     _validate(parameters)
     hosts, ports = _parse_hosts(parameters.pop("host"), parameters.pop("port"))
     return PostgresUri(
@@ -248,6 +249,15 @@ def _reject_misplaced_secrets(parameters: dict[str, str]) -> None:
         )
     if "@" in parameters["host"] and not parameters["host"].startswith("/"):
         raise ConfigError("the `@` before the host must not be percent-encoded")
+
+
+def _reject_ambiguous_syntax(base: re.Match[str], query: str) -> None:
+    """Reject URIs in which text that we would display may belong to a secret."""
+    displayed = (base["hosts"], base["dbname"] or "", redact_query(query))
+    if any("#" in part for part in displayed):
+        raise ConfigError("the URI has a fragment: remove it, or write `#` as %23")
+    if base["password"] is not None and base["dbname"] is None and "@" in query:
+        raise ConfigError(f"the URI contains `@` after `?`: {_ENCODING_HINT}")
 
 
 def _validate(parameters: dict[str, str]) -> None:

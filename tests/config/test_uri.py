@@ -96,3 +96,18 @@ def test_unescaped_secret_never_appears_in_output(template: str) -> None:
             # The server and the driver quote the user, host and database in their errors.
             output = f"{uri} {uri!r} {uri.warnings} {uri.user} {uri.hosts} {uri.database}"
         assert "s3cret" not in output, text
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "postgresql://user@host/quickwit#hunter2",
+        "postgresql://user@host#hunter2",
+        "postgresql://user@host/quickwit?sslcert=client.pem#hunter2",
+        "postgresql://user:start@hunter2?password=end@host/quickwit",
+    ],
+)
+def test_ambiguous_uri_is_rejected_without_being_quoted(text: str) -> None:
+    with pytest.raises(ConfigError) as raised:
+        parse_postgres_uri(text)
+    assert "hunter2" not in str(raised.value)
