@@ -54,6 +54,7 @@ class Phase:
     """The searches that started during one step of a scenario."""
 
     searches: int = 0
+    slowest_seconds: float = 0.0
     failures: list[str] = field(default_factory=list)
 
 
@@ -98,7 +99,10 @@ class Workload:
         self._phase = phase
         yield
         await self.wait_for_searches(5)
-        self._report(f"{name}: {len(phase.failures)} of {phase.searches} searches failed")
+        self._report(
+            f"{name}: {len(phase.failures)} of {phase.searches} searches failed, "
+            f"slowest {phase.slowest_seconds:.1f} s"
+        )
         assert may_fail or not phase.failures, phase.failures
 
     async def wait_for_searches(self, count: int) -> None:
@@ -156,6 +160,7 @@ class Workload:
     async def _search_loop(self) -> None:
         while True:
             phase = self._phase
+            started = time.monotonic()
             try:
                 self._last_result = await search_numbers(self._searcher)
             except QuickwitError as error:
@@ -163,4 +168,5 @@ class Workload:
             else:
                 self.check_result(self._last_result)
             phase.searches += 1
+            phase.slowest_seconds = max(phase.slowest_seconds, time.monotonic() - started)
             await asyncio.sleep(REQUEST_INTERVAL_SECONDS)

@@ -1,0 +1,43 @@
+"""The `pg_stat_statements` query in the documentation recognizes Quickwit's search traffic."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import pytest
+
+from tests.docs.pages import ROOT, blocks
+from tests.quickwit.conftest import QuickwitLauncher
+from tests.quickwit.workload import INDEX_CONFIG, search_numbers
+from tests.support.cluster import DATABASE, Cluster
+
+pytestmark = pytest.mark.quickwit
+
+SEARCHES: Final = 20
+# A search lists the matching indexes, and then their splits.
+STATEMENTS_PER_SEARCH: Final = 2
+
+
+async def test_savings_query_counts_the_statements_of_searches(
+    cluster: Cluster, quickwit: QuickwitLauncher
+) -> None:
+    [query] = [block for block in blocks(ROOT / "docs/performance.md") if block.language == "sql"]
+    postgres = cluster.pair.primary
+    cluster.pair.settings["shared_preload_libraries"] = "pg_stat_statements"
+    await postgres.stop()
+    await postgres.start()
+    node = await quickwit.start(
+        cluster, "metastore", "control_plane", "searcher", metastore_uri=postgres.uri(DATABASE)
+    )
+
+    async with postgres.connection(DATABASE) as connection:
+        await connection.execute("CREATE EXTENSION pg_stat_statements")
+        await connection.execute("SELECT pg_stat_statements_reset()")
+        await node.request("POST", "/api/v1/indexes", json=INDEX_CONFIG)
+        for _ in range(SEARCHES):
+            await search_numbers(node)
+        calls = {row["traffic"]: row["calls"] for row in await connection.fetch(query.text)}
+
+    # The control plane may still have been loading the list of indexes.
+    assert calls["search"] - SEARCHES * STATEMENTS_PER_SEARCH in (0, 1)
+    assert calls["other"] > 0
