@@ -160,7 +160,7 @@ async def apply_deferred(
                 await _disable_timeouts(connection, is_local=False)
             return await _run_deferred(database, connection, on_progress)
     except errors.MetastoreError as error:
-        log.warning("deferred migrations failed", extra={"error": str(error)})
+        log.warning("deferred migrations failed", extra={"reason": str(error)})
         return DeferredOutcome.FAILED
 
 

@@ -38,7 +38,12 @@ class Freshness:
 
     def lag(self, now: float) -> float:
         """Return an upper bound on the lag at `now`, in seconds."""
-        return max(0.0, now - self.as_of)
+        return lag_since(self.as_of, now)
+
+
+def lag_since(as_of: float, now: float) -> float:
+    """Return the lag of data that is complete up to `as_of`. Both times must share an epoch."""
+    return max(0.0, now - as_of)
 
 
 def lag_seconds(freshness: Freshness | None, now: float) -> float | None:

@@ -16,6 +16,7 @@ from proxy.gossip.reports import MemberReport, sanitize_name
 from proxy.problems import Problem, ProblemCode
 from proxy.roles import Role
 from proxy.routing.backends import BackendRole, BackendStatus, Eligibility
+from proxy.routing.freshness import lag_since
 from proxy.status.causes import CAUSES, DATABASE_FAILURES, STALENESS
 from proxy.status.model import NodeCondition, NodeKind, NodeProblem, NodeStatus
 from proxy.status.text import format_duration, format_lag
@@ -87,7 +88,7 @@ def describe_member(member: MemberView, now: float) -> NodeStatus:
     )
     lag = member.lag if member.is_ready else None
     if report.cache_timestamp is not None:
-        lag = max(0.0, now - report.cache_timestamp)
+        lag = lag_since(report.cache_timestamp, now)
     return NodeStatus(
         name=sanitize_name(member.node_id),
         kind=_member_kind(member),

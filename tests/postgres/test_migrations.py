@@ -273,7 +273,7 @@ class TestDeferred:
         database = database_at(fresh_database.primary_uri)
         assert await migrations.apply_deferred(database) is DeferredOutcome.FAILED
         (record,) = [record for record in caplog.records if "deferred" in record.message]
-        assert 'relation "splits" does not exist' in vars(record)["error"]
+        assert 'relation "splits" does not exist' in vars(record)["reason"]
 
 
 @asynccontextmanager
