@@ -139,8 +139,8 @@ class TlsFiles:
     def channel_options(self) -> list[tuple[str, str]]:
         """Return the gRPC channel options that apply `expected_name`."""
         name = self.settings.expected_name
-        names = ("grpc.ssl_target_name_override", "grpc.default_authority")
-        return [(option, name) for option in names] if name else []
+        options = ("grpc.ssl_target_name_override", "grpc.default_authority")
+        return [(option, name) for option in options] if name else []
 
     def ssl_context(self) -> ssl.SSLContext:
         """Return an HTTP server context that uses the latest certificate for new connections."""

@@ -78,7 +78,9 @@ async def test_invalid_file_is_reported_and_previous_files_stay_active(
         files.load()
     assert str(caught.value).startswith(expected)
     assert not await files.reload()
-    assert (files.material, files.generation, files.failed_reloads) == (material, 1, 1)
+    assert files.material == material
+    assert files.generation == 1
+    assert files.failed_reloads == 1
     assert vars(caplog.records[-1])["reason"].startswith(expected)
 
 
@@ -107,7 +109,9 @@ async def test_reload_detects_only_content_changes(
     assert not await files.reload()
     authority.issue("node")
     assert await files.reload()
-    assert (files.generation, files.reloads, files.failed_reloads) == (2, 1, 0)
+    assert files.generation == 2
+    assert files.reloads == 1
+    assert files.failed_reloads == 0
     assert "PRIVATE" not in repr(files.material)
 
 

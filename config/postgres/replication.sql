@@ -7,6 +7,7 @@
 -- invalidated slot.
 
 \set ON_ERROR_STOP on
+-- Start with empty values, which are kept for environment variables that are not set.
 \set slot
 \set password
 \getenv slot REPLICATION_SLOT

@@ -6,6 +6,7 @@
 -- Run as a superuser or the database owner. METASTORE_DATABASE defaults to `quickwit`.
 
 \set ON_ERROR_STOP on
+-- Start with empty values, which are kept for environment variables that are not set.
 \set database
 \getenv database METASTORE_DATABASE
 SELECT coalesce(nullif(:'database', ''), 'quickwit') AS database

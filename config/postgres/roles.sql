@@ -17,6 +17,7 @@
 -- METASTORE_OWNER to the role that owns them. That role's password is left unchanged.
 
 \set ON_ERROR_STOP on
+-- Start with empty values, which are kept for environment variables that are not set.
 \set database
 \set owner
 \set owner_password

@@ -21,7 +21,7 @@ from proxy.server.allocator import release_receive_buffers, resident_bytes
 from proxy.server.responses import Context, abort
 
 UPLOAD_TIMEOUT_SECONDS: Final = 30.0
-# grpcio does not report how much it has buffered, so the growth of the process is used instead.
+# grpcio does not report how much it has buffered, so the process's memory growth is limited.
 MAX_MEMORY_GROWTH_BYTES: Final = 128 * 1024 * 1024
 # The oldest uploads are exempt from the memory limit, so that a burst still makes progress.
 EXEMPT_UPLOADS: Final = 3

@@ -39,7 +39,7 @@ from tests.support.documents import compact, source_config
 from tests.support.waiting import until
 
 DISCARDED = "discarding the cache file"
-HOUR = 3600
+HOUR_SECONDS = 3600
 
 
 def run_sql(sql: str) -> Callable[[Path], None]:
@@ -106,12 +106,12 @@ async def test_reopened_file_is_served_with_its_age_for_24_hours(harness: CacheH
     await harness.execute("ALTER TABLE splits RENAME TO unreadable")
     await harness.pair.wait_caught_up()
 
-    async with harness.running_cache(ShiftedClock(23 * HOUR)) as cache:
+    async with harness.running_cache(ShiftedClock(23 * HOUR_SECONDS)) as cache:
         await until_listed(cache, uid, {"a", "b"})
-        assert 23 * HOUR < cache.status.lag(time.monotonic()) < 23 * HOUR + 30
+        assert 23 * HOUR_SECONDS < cache.status.lag(time.monotonic()) < 23 * HOUR_SECONDS + 30
         assert not cache.status.is_in_sync
 
-    async with harness.running_cache(ShiftedClock(25 * HOUR)) as cache:
+    async with harness.running_cache(ShiftedClock(25 * HOUR_SECONDS)) as cache:
         await until(lambda: '"splits" does not exist' in cache.status.problem.detail)
         assert cache.reader is None
         await harness.execute("ALTER TABLE unreadable RENAME TO splits")

@@ -26,7 +26,7 @@ from tests.support.documents import (
 )
 
 SEED = int(os.environ.get("METASTORE_PROXY_TEST_SEED", "1"))
-SECONDS = scaled(60)
+DURATION_SECONDS = scaled(60)
 REQUESTS_PER_ROUND = 25
 
 READ_RPCS = ["IndexMetadata", "IndexesMetadata", "ListIndexesMetadata", *["ListSplits"] * 5]
@@ -171,6 +171,7 @@ async def commit_late(
                 rng.sample(SPLIT_IDS, 9),
             )
             await asyncio.sleep(rng.random())
+            # Hold the lock across the commit, which happens when this block exits.
             await comparing.acquire()
         comparing.release()
 
@@ -244,15 +245,15 @@ async def test_cached_responses_equal_sql_responses(harness: CacheHarness) -> No
     for uid in late_uids:
         await harness.publish(uid, *SPLIT_IDS)
     # The overlap must outlast the late commits, which also unpublish splits.
-    async with asyncio.timeout(SECONDS + 120), harness.synced_cache(overlap=10) as cache:
+    async with asyncio.timeout(DURATION_SECONDS + 120), harness.synced_cache(overlap=10) as cache:
         comparer = ResponseComparer(harness, cache, rng)
         async with asyncio.TaskGroup() as tasks:
             late_writers = [
                 tasks.create_task(commit_late(harness, random.Random(rng.random()), uid, comparing))
                 for uid in late_uids
             ]
-            deadline = time.monotonic() + SECONDS
-            while time.monotonic() < deadline or comparer.nonempty_lists <= 5 * SECONDS:
+            deadline = time.monotonic() + DURATION_SECONDS
+            while time.monotonic() < deadline or comparer.nonempty_lists <= 5 * DURATION_SECONDS:
                 await writer.change(rng.randrange(1, 30))
                 async with comparing:
                     await harness.sync(cache)

@@ -85,7 +85,7 @@ async def demo(*arguments: str, **variables: str) -> AsyncIterator[Demo]:
             await process.wait()
 
 
-def counts(output: str, event: str) -> list[int]:
+def read_counts(output: str, event: str) -> list[int]:
     """Return the reads served by replica-1, replica-2 and metastore-1, and the failed reads."""
     row = re.search(rf"{event}((?: +\d+){{4}})\n", output)
     assert row, output
@@ -101,12 +101,12 @@ async def test_demo_fails_over_and_cleans_up() -> None:
         # The cleanup shell has closed its output but may not have exited yet.
         await until(lambda: not tour.leftovers(), tour.leftovers, timeout=5)
     assert "both replica nodes list 1,000 splits\n" in tour.output
-    first, second, primary, _ = counts(tour.output, "kill replica-1")
+    first, second, primary, _ = read_counts(tour.output, "kill replica-1")
     assert second > first + primary
-    first, second, primary, _ = counts(tour.output, "kill replica-2")
+    first, second, primary, _ = read_counts(tour.output, "kill replica-2")
     assert primary > first + second
     for event in ("stop both databases", "restart replica-1", "restart replica-2"):
-        first, second, primary, failed = counts(tour.output, event)
+        first, second, primary, failed = read_counts(tour.output, event)
         assert first + second > 0
         assert (primary, failed) == (0, 0)
     assert re.search(r"\ndemo ok: \d{2,} reads, 0 failed\n$", tour.output)

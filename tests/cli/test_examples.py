@@ -97,11 +97,15 @@ async def test_call_examples(
         for line in examples("call"):
             status, out, err = await execute(line.replace("replica-1:7281", address(replica)))
             is_missing = "--index hdfs-logs" in line and not is_populated
-            assert status == int(is_missing and "|" not in line), (line, err)
+            # A pipeline exits with the status of its last command.
+            should_fail = is_missing and "|" not in line
+            assert status == (1 if should_fail else 0), (line, err)
             assert is_missing is err.startswith("metastore-proxy: index `hdfs-logs` not found;")
             assert _ORIGIN.search(err), err
             assert err.count("\n") == 1
-            assert bool(out) is (is_populated and "--since" not in line) or "Delete" in line
+            if "Delete" not in line:
+                has_results = is_populated and "--since" not in line
+                assert bool(out) is has_results
 
     assert await run_on_terminal(
         "metastore-proxy call ListSplits --index hdfs-logs --state Staged"
@@ -165,7 +169,8 @@ async def test_check_config_migrate_and_run_examples(
     for has_schema in (False, True):
         for line in examples("migrate"):
             status, _, err = await execute(with_test_uri(line))
-            assert status == int("--check" in line and not has_schema), err
+            should_fail = "--check" in line and not has_schema
+            assert status == (1 if should_fail else 0), err
 
     async def is_ready() -> bool:
         return (await execute("metastore-proxy-health")).status == 0

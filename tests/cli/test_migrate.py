@@ -31,7 +31,8 @@ async def test_migrate_creates_the_schema_and_is_idempotent(
     _, out, _ = await run("migrate")
     assert out == "required migrations: 0 applied\ndeferred migrations: up_to_date\n"
     status, out, _ = await run("migrate", "--check")
-    assert (status, "missing" in out) == (0, False)
+    assert status == 0
+    assert "missing" not in out
 
     await fresh_database.value("DROP INDEX metastore_proxy_splits_update_timestamp_idx")
     status, out, _ = await run("migrate", "--check")

@@ -106,7 +106,9 @@ async def test_http_address_never_leads_to_another_node(metastore: Node, run: Ru
 @pytest.mark.parametrize("command", ["call ListSplits", "status", "cache verify"])
 async def test_unreachable_node_is_a_one_line_error(run: Run, command: str) -> None:
     status, out, err = await run(*command.split(), "--node", "127.0.0.1:1")
-    assert (status, out, err.count("\n")) == (1, "", 1)
+    assert status == 1
+    assert out == ""
+    assert err.count("\n") == 1
     assert "connection refused" in err
 
 
@@ -134,7 +136,8 @@ async def test_tls_settings_come_from_the_config_file(tmp_path: Path, run: Run) 
             (tmp_path / "node.json").write_text(json.dumps(document))
             for command in (["status"], ["call", "ListIndexTemplates"]):
                 status, out, err = await run(*command, "--config", f"{tmp_path}/node.json")
-                assert (status, expected_error in err) == (1, True), err
+                assert status == 1, err
+                assert expected_error in err, err
                 shows_page = out.startswith("router-1 (metastore_router ") and "127.0.0.1:1" in out
                 assert shows_page is (command == ["status"] and not expected_error)
 

@@ -76,7 +76,7 @@ def test_invalid_usage_is_a_one_line_error(
         (errors.Connection("cannot connect"), 1, "check that the database is running"),
         (errors.Timeout("no response"), 1, "a longer --timeout"),
         (errors.InvalidArgument("bad"), 1, "`metastore-proxy call --help`"),
-        (errors.Internal("a", "b"), 1, "a"),
+        (errors.Internal("migration failed", "disk full"), 1, "migration failed"),
         (OSError("address in use"), 1, "address in use"),
     ],
 )
@@ -120,7 +120,9 @@ def test_unsupported_python_is_rejected_before_installing(tmp_path: Path) -> Non
     for command in commands:
         run = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
         assert "needs Python 3.11 or newer" in run.stderr
-        assert (run.returncode > 0, run.stdout, run.stderr.count("\n")) == (True, "", 1)
+        assert run.returncode > 0
+        assert run.stdout == ""
+        assert run.stderr.count("\n") == 1
     assert not (tmp_path / "venv").exists()
 
 

@@ -56,7 +56,9 @@ async def test_quickwit_node_works_as_primary() -> None:
         read = await client.rpc.index_metadata(REQUEST)
         write = await client.rpc.create_index(WRITE)
     assert read.served_by == write.served_by == node.address
-    assert (read.role, read.route, read.lag) == ("primary", "fallback", None)
+    assert read.role == "primary"
+    assert read.route == "fallback"
+    assert read.lag is None
     assert node.polls == 1
 
 
@@ -92,6 +94,7 @@ async def test_max_connection_age_does_not_mark_backend_down(
         ) as client:
             changes.clear()
             async with asyncio.timeout(20):
+                # At 200 ms per connection, this outlasts the grace period.
                 while len(connections) < 13:
                     await client.rpc.index_metadata(REQUEST)
             assert changes == []

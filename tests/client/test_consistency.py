@@ -104,9 +104,11 @@ async def test_self_reported_lag_is_used_with_a_quickwit_primary(nodes: Nodes) -
     nodes.lagging.replication = reporting("0/500", lag=60.0, lag_source="standby")
     async with nodes.client(max_lag=5.0) as client:
         assert await served_by(client) == {"fresh"}
-        reasons = {backend.address: backend.eligibility for backend in client.backends()}
-    assert reasons[nodes.fresh.address] == "eligible"
-    assert reasons[nodes.lagging.address] == "too_old"
+        eligibility_by_address = {
+            backend.address: backend.eligibility for backend in client.backends()
+        }
+    assert eligibility_by_address[nodes.fresh.address] == "eligible"
+    assert eligibility_by_address[nodes.lagging.address] == "too_old"
 
 
 async def test_foreign_replicas_receive_no_calls(

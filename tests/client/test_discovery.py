@@ -105,7 +105,7 @@ async def test_hung_dns_does_not_block_the_default_executor(
     try:
         async with MetastoreClient(replicas=targets, options=ClientOptions(settle_timeout=0.0)):
             await lookup_started.wait()
-            await asyncio.wait_for(asyncio.to_thread(int), 5)
+            await asyncio.wait_for(asyncio.to_thread(lambda: None), timeout=5)
     finally:
         dns_recovered.set()
 
@@ -131,12 +131,10 @@ async def test_backends_follow_membership_changes(nodes: Nodes) -> None:
         assert client.fallback_limit is None
         replica = DiscoveredBackend(BackendRole.REPLICA, node_id="fresh", zone="a")
         source.publish({nodes.fresh.address: replica})
-        assert [(backend.node_id, backend.zone) for backend in client.backends()] == [
-            ("fresh", "a")
-        ]
+        (backend,) = client.backends()
+        assert (backend.node_id, backend.zone) == ("fresh", "a")
         assert (await client.rpc.index_metadata(REQUEST)).served_by == "fresh"
-        limit: object = client.fallback_limit
-        assert limit == 32
+        assert client.fallback_limit == 32
     assert not source.is_open
     source.members = {}
     async with client:
@@ -148,14 +146,14 @@ async def test_removed_backend_drains_until_the_client_closes(nodes: Nodes) -> N
     nodes.fresh.unary = gate
     source = FakeSource({nodes.fresh.address: DiscoveredBackend(BackendRole.REPLICA)})
     async with MetastoreClient(backend_source=source) as client:
-        calls = [asyncio.create_task(client.rpc.index_metadata(REQUEST, timeout=60))]
+        draining_call = asyncio.create_task(client.rpc.index_metadata(REQUEST, timeout=60))
         await until(lambda: gate.waiting == 1)
         source.publish({nodes.lagging.address: DiscoveredBackend(BackendRole.REPLICA)})
         assert (await client.rpc.index_metadata(REQUEST)).served_by == "lagging"
         gate.is_open.set()
-        assert (await calls[0]).served_by == "fresh"
+        assert (await draining_call).served_by == "fresh"
         nodes.lagging.unary = hang
-        calls.append(asyncio.create_task(client.rpc.index_metadata(REQUEST, timeout=60)))
+        hung_call = asyncio.create_task(client.rpc.index_metadata(REQUEST, timeout=60))
         await until(lambda: nodes.lagging.calls.total() == 2)
         source.publish({})
         # Let the channel start draining.
@@ -163,4 +161,4 @@ async def test_removed_backend_drains_until_the_client_closes(nodes: Nodes) -> N
         async with asyncio.timeout(5):
             await client.close(0.0)
             with pytest.raises(errors.MetastoreError):
-                await calls[1]
+                await hung_call

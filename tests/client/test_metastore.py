@@ -14,13 +14,7 @@ import grpc
 import pytest
 from mypy import api as mypy
 
-from proxy.client import (
-    ClientOptions,
-    InvalidArgument,
-    MetastoreClient,
-    NotFound,
-    Unavailable,
-)
+from proxy.client import ClientOptions, InvalidArgument, MetastoreClient, NotFound, Unavailable
 from proxy.node.lifecycle import Node
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
@@ -87,7 +81,9 @@ async def test_documents_expose_typed_fields_and_full_json(
     assert index.json["index_config"]["index_id"] == "hdfs-logs"
     assert await metastore.get_index(index.uid) == await metastore.get_index("hdfs-logs") == index
     (source,) = await metastore.list_sources("hdfs-logs")
-    assert (source.source_id, source.source_type, source.enabled) == ("kafka-a", "kafka", True)
+    assert source.source_id == "kafka-a"
+    assert source.source_type == "kafka"
+    assert source.enabled is True
     assert source.json["params"]["topic"] == "orders"
     (task,) = await metastore.list_delete_tasks("hdfs-logs")
     assert (task.index_uid, task.query_ast) == (index.uid, {"type": "match_all"})

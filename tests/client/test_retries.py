@@ -67,6 +67,16 @@ def crashing(node: FakeNode) -> UnaryHandler:
         (failing(BUSY), failing(BUSY, times=3), "primary", [4, 4, 4]),
         (failing(BUSY), failing(BUSY), "TooManyRequests", None),
     ],
+    ids=[
+        "database error",
+        "unavailable",
+        "unimplemented",
+        "all nodes fail",
+        "not found",
+        "resource exhausted",
+        "briefly overloaded",
+        "always overloaded",
+    ],
 )
 async def test_read_retries(
     nodes: Nodes,
@@ -85,10 +95,15 @@ async def test_read_retries(
             result = f"{error.variant}: {error}, by {type(error.__cause__).__name__}"
     assert all(word in result for word in outcome.split(": "))
     assert result == "primary" or "AioRpcError" in result
-    assert calls in (None, sorted(node.calls.total() for node in nodes.all))
+    if calls is not None:
+        assert sorted(node.calls.total() for node in nodes.all) == calls
 
 
-@pytest.mark.parametrize("handler", [failing(errors.Db("x")), failing(BUSY, times=1), None])
+@pytest.mark.parametrize(
+    "handler",
+    [failing(errors.Db("x")), failing(BUSY, times=1), None],
+    ids=["database error", "overloaded", "crash"],
+)
 async def test_failed_write_is_never_retried(handler: UnaryHandler | None) -> None:
     async with FakeNode("primary") as first, FakeNode("second") as second:
         first.unary = handler or crashing(first)

@@ -12,8 +12,8 @@ from tests.support.local import address, create_sample_index, running
 from tests.support.postgres import ScratchDatabase
 
 LARGEST_VALUES = {render_duration: "36500d", render_size: "1EiB"}
-# The node would obey these, and the test would never finish.
-WAITED_FOR = ("proxy.shutdown_delay", "proxy.probe_interval")
+# The test would hang if the node waited this long.
+EXCLUDED_KEYS = ("proxy.shutdown_delay", "proxy.probe_interval")
 
 
 async def test_every_role_serves_with_the_largest_durations_and_sizes(
@@ -27,7 +27,7 @@ async def test_every_role_serves_with_the_largest_durations_and_sizes(
         "QW_PROXY_GOSSIP": "false",
     }
     for key in leaf_keys():
-        is_excluded = key.path in WAITED_FOR or ".tls." in key.path
+        is_excluded = key.path in EXCLUDED_KEYS or ".tls." in key.path
         if key.syntax.render in LARGEST_VALUES and not is_excluded:
             environ[key.variable] = LARGEST_VALUES[key.syntax.render]
     assert "QW_GRPC_MAX_CONNECTION_AGE" in environ

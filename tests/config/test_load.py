@@ -164,16 +164,16 @@ def test_one_file_serves_all_roles(load: Load) -> None:
     text = "enabled_services: [indexer]\nproxy: {primary: ['a:1'], forward: true}"
     replica = load(text, services=(), environ={"QW_ENABLED_SERVICES": "metastore-read-replica"})
     assert (replica.role, replica.database_uri.hosts) == (Role.READ_REPLICA, ("db2",))
-    assert (replica.is_database_read_only, replica.forwards_requests) == (True, True)
+    assert replica.is_database_read_only is True
+    assert replica.forwards_requests is True
     primary = load(text, environ={"QW_ENABLED_SERVICES": "metastore_read_replica"})
     assert (primary.role, primary.database_uri.hosts) == (Role.METASTORE, ("db1",))
-    assert (primary.is_database_read_only, primary.forwards_requests, primary.warnings) == (
-        False,
-        False,
-        (),
-    )
+    assert primary.is_database_read_only is False
+    assert primary.forwards_requests is False
+    assert primary.warnings == ()
     router = load(text, services=ROUTER)
-    assert (router.role, router.forwards_requests) == (Role.ROUTER, True)
+    assert router.role == Role.ROUTER
+    assert router.forwards_requests is True
     # Without a maximum age, clients would stay connected to a draining router.
     assert (router.grpc.max_connection_age, primary.grpc.max_connection_age) == (10.0, None)
     with pytest.raises(ConfigError, match="has no database"):
@@ -233,11 +233,9 @@ def test_example_files_load_and_match_defaults(name: str) -> None:
     config = load_config(EXAMPLES_DIR / f"{name}.yaml", environ=environ)
     assert (config.role.value, config.warnings) == (name, ())
     defaults = load_config(None, environ=environ, services=[name])
-    assert (config.proxy, config.pool, config.grpc) == (
-        defaults.proxy,
-        defaults.pool,
-        defaults.grpc,
-    )
+    assert config.proxy == defaults.proxy
+    assert config.pool == defaults.pool
+    assert config.grpc == defaults.grpc
 
 
 def test_commented_out_examples_are_valid(tmp_path: Path) -> None:

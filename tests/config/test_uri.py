@@ -59,7 +59,9 @@ def test_any_password_is_parsed_and_redacted(user: str, password: str, is_encode
         password = re.sub("[/?%]", "", password) or "x"
     in_uri = quote(password, safe="") if is_encoded else password
     uri = parse_postgres_uri(f"postgresql://{user}:{in_uri}@host/db")
-    assert (uri.user, uri.password, uri.hosts) == (user, password, ("host",))
+    assert uri.user == user
+    assert uri.password == password
+    assert uri.hosts == ("host",)
     assert f"{uri}".endswith(f":{REDACTED}@host/db")
     assert repr(uri) == f"PostgresUri({uri.redacted!r})"
     uri = parse_postgres_uri(f"postgresql://host/db?password={quote(password)}&user=u")

@@ -1,4 +1,4 @@
-"""Tests for config errors and warnings, which must list the key and the fix."""
+"""Tests for config errors and warnings, which must name the key and the fix."""
 
 from __future__ import annotations
 

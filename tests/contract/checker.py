@@ -6,6 +6,7 @@ import asyncio
 import copy
 import itertools
 import json
+from collections.abc import Iterable
 from typing import Any
 
 from google.protobuf.message import Message
@@ -23,11 +24,18 @@ from tests.support.documents import (
     uid_message,
     uid_text,
 )
-from tests.support.metastore import METHODS, CallError, MetastoreDriver, unpack
+from tests.support.metastore import METHODS, CallError, MetastoreDriver, decompress_index_metadata
 from tests.support.model import ExpectedError, Model, matches_query, sort_key
 
 # Response fields whose order is unspecified.
-UNORDERED = {"failures", "index_stats", "matches", "subresponses", "acquired_shards", "sources"}
+UNORDERED_FIELDS = {
+    "failures",
+    "index_stats",
+    "matches",
+    "subresponses",
+    "acquired_shards",
+    "sources",
+}
 Request = tuple[str, Message]
 
 
@@ -36,7 +44,7 @@ def comparable(value: Any, name: str = "") -> Any:
     if isinstance(value, Message):
         value = {field.name: content for field, content in value.ListFields()}
     if name == "indexes_metadata_json_zstd":
-        value = json.loads(value) if value[:1] == b"[" else unpack(value)
+        value = json.loads(value) if value[:1] == b"[" else decompress_index_metadata(value)
         value.sort(key=lambda document: document["index_uid"])
     elif isinstance(value, str) and name.endswith(("metadata_json", "serialized_json")):
         value = json.loads(value)
@@ -47,7 +55,7 @@ def comparable(value: Any, name: str = "") -> Any:
         }
     if isinstance(value, list | tuple) or type(value).__name__.startswith("Repeated"):
         elements = [comparable(child, name if isinstance(child, str) else "") for child in value]
-        return sorted(elements, key=str) if name in UNORDERED else elements
+        return sorted(elements, key=str) if name in UNORDERED_FIELDS else elements
     return value
 
 
@@ -108,8 +116,7 @@ class ModelChecker:
             self.outcomes.add((rpc, response.variant if isinstance(response, CallError) else ""))
         mismatches = []
         before = self.model
-        orders = itertools.permutations(calls)
-        for sequence in orders:
+        for sequence in itertools.permutations(calls):
             self.model = copy.deepcopy(before) if len(calls) > 1 else before
             try:
                 for (rpc, request), response in sequence:
@@ -119,7 +126,9 @@ class ModelChecker:
             except AssertionError as error:
                 mismatches.append(error)
             else:
-                if requests[0][0].startswith("List"):
+                # Lists change nothing, so leave them out of failure reports.
+                first_rpc, _ = requests[0]
+                if first_rpc.startswith("List"):
                     self.log.pop()
                 return responses
         lines = [
@@ -216,19 +225,16 @@ class ModelChecker:
         tables = {"splits": self.model.splits, "metrics_splits": self.model.parquet["Metrics"]}
         for table, model_splits in tables.items():
             columns = "create_timestamp, update_timestamp, publish_timestamp"
-            for index_uid, split_id, *timestamps in await sql.fetch(
-                f"SELECT index_uid, split_id, {columns} FROM {table}"
-            ):
+            rows = await sql.fetch(f"SELECT index_uid, split_id, {columns} FROM {table}")
+            for index_uid, split_id, *timestamps in rows:
                 split = model_splits[(index_uid, split_id) if table == "splits" else split_id]
+                # The model records step numbers in place of timestamps.
                 steps = (split.created, split.updated, split.published)
-                before = self._previous_timestamps.get(
-                    (table, index_uid, split_id), (steps, timestamps)
-                )
-                for step, time, old_step, old_time in zip(steps, timestamps, *before, strict=True):
-                    assert (step == old_step) is (time == old_time), (
-                        table,
-                        split_id,
-                        steps,
-                        before,
-                    )
-                self._previous_timestamps[table, index_uid, split_id] = steps, timestamps
+                key = (table, index_uid, split_id)
+                old_steps, old_timestamps = self._previous_timestamps.get(key, (steps, timestamps))
+                assert _changed(old_timestamps, timestamps) == _changed(old_steps, steps), key
+                self._previous_timestamps[key] = (steps, timestamps)
+
+
+def _changed(before: Iterable[object], after: Iterable[object]) -> list[bool]:
+    return [old != new for old, new in zip(before, after, strict=True)]

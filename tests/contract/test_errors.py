@@ -86,7 +86,8 @@ async def test_conflicting_delta_names_its_partition(metastore: MetastoreDriver)
         await metastore.publish(uid, checkpoint=checkpoint)
         message = (
             f"incompatible checkpoint delta at partition `{stored}`: end position is "
-            f"`Position::{text}` (inclusive), whereas delta starts at `Position::Beginning` (exclu"
+            f"`Position::{text}` (inclusive), whereas delta starts at `Position::Beginning` "
+            "(exclusive)"
         )
         async with metastore.assert_rejected("FailedPrecondition", message=message):
             await metastore.publish(uid, checkpoint=delta("source", {stored: ("", "1")}))

@@ -19,7 +19,7 @@ from tests.support.documents import (
     split_metadata,
     uid_text,
 )
-from tests.support.metastore import MetastoreDriver, unpack
+from tests.support.metastore import MetastoreDriver, decompress_index_metadata
 
 VERSIONS = pytest.mark.parametrize("version", ["0.7", "0.8"])
 
@@ -128,7 +128,7 @@ async def test_corrupt_metadata_fails_every_rpc_that_reads_it(
         async with metastore.assert_rejected("JsonDeserializeError", message="IndexMetadata"):
             await metastore.call(rpc, **fields)
     response = await metastore.call("ListIndexesMetadata", index_id_patterns=["web-*"])
-    assert len(unpack(response.indexes_metadata_json_zstd)) == 1
+    assert len(decompress_index_metadata(response.indexes_metadata_json_zstd)) == 1
 
 
 @VERSIONS
@@ -146,10 +146,8 @@ async def test_legacy_splits(metastore: MetastoreDriver, version: str) -> None:
             await metastore.sql.execute("UPDATE splits SET split_metadata_json = $1", text)
         (split,) = await metastore.list_splits()
         deserialized = deserialize_like_quickwit(split)
-        assert (
-            deserialized.items()
-            >= (new | {"version": "0.9", "create_timestamp": split["create_timestamp"]}).items()
-        )
+        expected = new | {"version": "0.9", "create_timestamp": split["create_timestamp"]}
+        assert deserialized.items() >= expected.items()
     for column, state in (("New", "Staged"), ("ScheduledForDeletion", "MarkedForDeletion")):
         await metastore.sql.execute("UPDATE splits SET split_state = $1", column)
         assert (await metastore.list_splits())[0]["split_state"] == state

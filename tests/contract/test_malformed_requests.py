@@ -21,13 +21,10 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from proxy.proto.quickwit import common_pb2
-from tests.support.documents import (
-    compact,
-    parquet_query,
-)
+from tests.support.documents import compact, parquet_query
 from tests.support.metastore import METHODS, UNCERTAIN, CallError, MetastoreDriver
 from tests.support.model import FAMILIES
-from tests.support.requests import fill
+from tests.support.requests import populate_metastore
 
 pytestmark = pytest.mark.background
 
@@ -97,7 +94,7 @@ def replace_field(message: Message, path: FieldPath, raw: bytes) -> bytes:
     return rest.SerializeToString() + raw
 
 
-def cases(rpc: str, request: Message) -> Iterator[MalformedRequest]:
+def malformed_requests(rpc: str, request: Message) -> Iterator[MalformedRequest]:
     """Yield the malformed variants of a request, field by field."""
     for path in field_paths(request.DESCRIPTOR):
         field = path[-1]
@@ -106,7 +103,7 @@ def cases(rpc: str, request: Message) -> Iterator[MalformedRequest]:
         is_required = field.name in ("index_uid", "shard_id") and field.message_type is not None
         is_required = is_required and rpc not in ("IndexMetadata", "IndexesMetadata")
         yield MalformedRequest(name, "missing", replace_field(request, path, b""), is_required)
-        for description, value, *expected in variants(
+        for description, value, *expected in field_variants(
             field, value_at(request, path), "Split" in rpc
         ):
             yield MalformedRequest(
@@ -117,7 +114,9 @@ def cases(rpc: str, request: Message) -> Iterator[MalformedRequest]:
             )
 
 
-def variants(field: FieldDescriptor, value: Any, mutate_nested: bool) -> Iterator[tuple[Any, ...]]:
+def field_variants(
+    field: FieldDescriptor, value: Any, mutate_nested: bool
+) -> Iterator[tuple[Any, ...]]:
     """Yield `(description, value, must_fail[, variant])` for each malformed value of a field.
 
     `mutate_nested` also covers nested JSON keys, for documents that the metastore fully validates.
@@ -142,10 +141,26 @@ def variants(field: FieldDescriptor, value: Any, mutate_nested: bool) -> Iterato
 
 # Keys that Quickwit requires in order to deserialize a split or a metrics split.
 REQUIRED_SPLIT_KEYS = {
-    *("version", "split_id", "index_uid", "num_docs", "uncompressed_docs_size_in_bytes"),
-    *("footer_offsets", "start", "end", "type", "maturation_period_millis"),
-    *("start_secs", "end_secs", "num_rows", "size_bytes", "metric_names", "low_cardinality_tags"),
-    *("high_cardinality_tag_keys", "created_at", "secs_since_epoch", "nanos_since_epoch"),
+    "version",
+    "split_id",
+    "index_uid",
+    "num_docs",
+    "uncompressed_docs_size_in_bytes",
+    "footer_offsets",
+    "start",
+    "end",
+    "type",
+    "maturation_period_millis",
+    "start_secs",
+    "end_secs",
+    "num_rows",
+    "size_bytes",
+    "metric_names",
+    "low_cardinality_tags",
+    "high_cardinality_tag_keys",
+    "created_at",
+    "secs_since_epoch",
+    "nanos_since_epoch",
 }
 
 
@@ -182,7 +197,8 @@ def json_variants(text: str, mutate_nested: bool) -> Iterator[tuple[Any, ...]]:
             is_required = is_split and path[-1] in REQUIRED_SPLIT_KEYS
             yield f"{name}: missing", replace_member(value, path, ...).encode(), is_required
             yield f"{name}: an object", replace_member(value, path, {"zz": 1}).encode(), is_split
-            for wrong in (None, "\u00e9 is invalid", -1)[: 3 if mutate_nested else 1]:
+            wrong_values = (None, "\u00e9 is invalid", -1) if mutate_nested else (None,)
+            for wrong in wrong_values:
                 yield f"{name}: {wrong}", replace_member(value, path, wrong).encode(), False
         if type(current) is int:
             for number in (2**31, 2**40, 2**63, 2**64, -(2**63) - 1):
@@ -284,11 +300,12 @@ RPC_NAMES = [name for name in METHODS if METHODS[name].input_type.fields and "Sk
 
 @pytest.mark.parametrize("rpc", RPC_NAMES)
 async def test_malformed_requests(metastore: MetastoreDriver, rpc: str) -> None:
-    request = GetMessageClass(METHODS[rpc].input_type)(**(await fill(metastore.call))[rpc])
+    examples = await populate_metastore(metastore.call)
+    request = GetMessageClass(METHODS[rpc].input_type)(**examples[rpc])
     tables = await TableBackup.copy(metastore)
     before = await metastore.snapshot()
     problems = []
-    for case in cases(rpc, request):
+    for case in malformed_requests(rpc, request):
         error = await send(metastore, rpc, case.raw)
         problem = check_outcome(rpc, case, error)
         if await metastore.snapshot() != before:
@@ -306,9 +323,8 @@ async def test_malformed_requests(metastore: MetastoreDriver, rpc: str) -> None:
 
 
 async def test_oversized_request_is_rejected(metastore: MetastoreDriver) -> None:
-    error = await send(
-        metastore, "GetIndexTemplate", b"\x0a" + varint(21 << 20) + b"a" * (21 << 20)
-    )
+    size = 21 * 1024 * 1024
+    error = await send(metastore, "GetIndexTemplate", b"\x0a" + varint(size) + b"a" * size)
     assert error is not None
     assert error.code in (
         grpc.StatusCode.OUT_OF_RANGE,

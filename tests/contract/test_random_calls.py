@@ -322,7 +322,7 @@ WEIGHTED_RPCS = [
 ]
 
 
-async def start(metastores: list[MetastoreDriver]) -> ModelChecker:
+async def reset_metastore(metastores: list[MetastoreDriver]) -> ModelChecker:
     """Reset the metastore and the model to one index with sources, shards and splits."""
     await empty_tables(metastores[0].sql)
     checker = ModelChecker(metastores)
@@ -350,11 +350,11 @@ async def start(metastores: list[MetastoreDriver]) -> ModelChecker:
     return checker
 
 
-async def run(
+async def run_sequence(
     metastores: list[MetastoreDriver], seed: int, steps: list[int], concurrency: int
 ) -> ModelChecker:
     """Run the selected steps of the sequence for `seed`."""
-    checker = await start(metastores)
+    checker = await reset_metastore(metastores)
     generator = RequestGenerator(checker)
     for step in steps:
         generator.rng = Random(f"{seed} {step}")
@@ -374,7 +374,7 @@ async def test_metastore_matches_model(
     for seed in range(int(os.environ.get(SEQUENCES_VARIABLE, count))):
         steps = list(range(STEPS))
         try:
-            outcomes |= (await run(metastores, seed, steps, concurrency)).outcomes
+            outcomes |= (await run_sequence(metastores, seed, steps, concurrency)).outcomes
         except AssertionError as failure:
             error = failure
         else:
@@ -383,7 +383,7 @@ async def test_metastore_matches_model(
         for step in reversed(steps):
             remaining_steps = [other for other in steps if other != step]
             try:
-                await run(metastores, seed, remaining_steps, concurrency)
+                await run_sequence(metastores, seed, remaining_steps, concurrency)
             except AssertionError as shrunk_failure:
                 steps = remaining_steps
                 error = shrunk_failure

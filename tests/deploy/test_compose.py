@@ -67,6 +67,7 @@ def test_ports_are_published_only_on_localhost() -> None:
     assert {port["host_ip"] for port in ports} == {"127.0.0.1"}
     # Every address that the `ready` service prints must be published.
     printed_ports = re.findall(r"localhost:(\d+)", services()["ready"]["command"][0])
+    assert printed_ports
     assert set(printed_ports) < {port["published"] for port in ports}
 
 

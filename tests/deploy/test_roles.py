@@ -113,7 +113,7 @@ async def test_script_works_without_superuser(
 ) -> None:
     """Simulates a managed service.
 
-    A non-superuser can alter only the roles it created, so existing roles are renamed meanwhile.
+    A non-superuser can alter only the roles it created, so existing roles are temporarily renamed.
     """
     names = {"quickwit_rw": "quickwit_rw_saved", "quickwit_ro": "quickwit_ro_saved"}
     database = f"managed_{secrets.token_hex(4)}"

@@ -43,7 +43,7 @@ def test_sigterm_stops_container_at_any_point_during_startup(
                 assert time.monotonic() < deadline
             time.sleep(delay_seconds)
             os.kill(pids[0], signal.SIGTERM)
-            assert process.wait(5) in {0, 143}
+            assert process.wait(5) in {0, 128 + signal.SIGTERM}
         finally:
             process.kill()
             process.wait()

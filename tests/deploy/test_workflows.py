@@ -29,7 +29,9 @@ def test_actionlint() -> None:
 
 def test_actions_are_pinned() -> None:
     text = "".join(path.read_text() for path in WORKFLOWS.iterdir())
-    for action in re.findall(r"uses: (?!\./)(.*)", text):
+    actions = re.findall(r"uses: (?!\./)(.*)", text)
+    assert actions
+    for action in actions:
         assert re.fullmatch(r"[\w/-]+@[0-9a-f]{40} # v[\d.]+", action)
 
 

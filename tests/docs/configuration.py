@@ -71,7 +71,7 @@ def _format_row(key: ConfigKey, description: str) -> str:
     return f"| `{key.path}` | {_format_default(key)} | {description} |\n"
 
 
-def updated() -> str:
+def generate_page() -> str:
     """Return the text of the page with regenerated tables."""
     tables = {
         prefix: f"\n## {title}\n\n| Key | Default | Description |\n|---|---|---|\n"
@@ -85,4 +85,4 @@ def updated() -> str:
 
 
 if __name__ == "__main__":
-    PAGE.write_text(updated(), "utf-8")
+    PAGE.write_text(generate_page(), "utf-8")

@@ -102,4 +102,4 @@ def test_documented_layers_match_import_contract() -> None:
 
 def test_configuration_tables_are_up_to_date() -> None:
     text = configuration.PAGE.read_text("utf-8")
-    assert text == configuration.updated(), "run python -m tests.docs.configuration"
+    assert text == configuration.generate_page(), "run python -m tests.docs.configuration"

@@ -109,10 +109,8 @@ async def test_router_propagates_metadata_errors_and_deadlines(cluster: Cluster)
             x_metastore_consistency="primary",
             x_metastore_want_lsn="true",
         )
-        assert (trailers["x-metastore-role"], trailers["x-metastore-route"]) == (
-            "metastore",
-            "primary",
-        )
+        assert trailers["x-metastore-role"] == "metastore"
+        assert trailers["x-metastore-route"] == "primary"
         assert "/" in str(trailers["x-metastore-lsn"])
 
         failures = []

@@ -19,6 +19,8 @@ pytestmark = pytest.mark.background
 
 log = logging.getLogger(__name__)
 
+# Startup may use this multiple of the baseline CPU time.
+MAX_CPU_RATIO: Final = 6
 # Quickwit's gossip interval, and our own defaults.
 GOSSIP_INTERVAL_MS: Final = 1000
 PROXY_SETTINGS: Final = {"heartbeat_interval": "1s", "probe_interval": "1s", "max_lag": "10s"}
@@ -52,5 +54,5 @@ async def test_node_startup_cpu_time() -> None:
             used = cpu_seconds(node)
             elapsed = time.monotonic() - started
             log.info("%s: ready after %.2f s, %.2f s of CPU", node.name, elapsed, used)
-            assert used < 6 * baseline, baseline
+            assert used < MAX_CPU_RATIO * baseline, baseline
     log.info("baseline: %.2f s of CPU", baseline)

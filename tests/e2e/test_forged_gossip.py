@@ -63,7 +63,7 @@ async def send_writes(router: Node, tls: TlsSettings | None = None) -> None:
             await client.rpc.create_index(pb.CreateIndexRequest())
 
 
-def load(settings: TlsSettings) -> TlsFiles:
+def load_tls(settings: TlsSettings) -> TlsFiles:
     files = TlsFiles(settings, "grpc.tls")
     files.load()
     return files
@@ -91,10 +91,10 @@ async def test_forged_primary_receives_nothing_with_mtls(tmp_path: Path) -> None
     config = local_config("router", Role.ROUTER)
     config = replace(config, grpc=replace(config.grpc, tls=tls))
     async with (
-        FakeNode("real", tls=load(tls)) as real,
+        FakeNode("real", tls=load_tls(tls)) as real,
         FakeNode("plaintext") as plaintext,
-        FakeNode("untrusted", tls=load(untrusted_tls)) as untrusted,
-        FakeNode("misnamed", tls=load(misnamed_tls)) as misnamed,
+        FakeNode("untrusted", tls=load_tls(untrusted_tls)) as untrusted,
+        FakeNode("misnamed", tls=load_tls(misnamed_tls)) as misnamed,
         running(config, is_ready=False) as router,
         announce(router, "real", real.address),
         announce(router, "plaintext", plaintext.address),

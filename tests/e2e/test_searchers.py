@@ -89,16 +89,14 @@ async def test_calls_are_queued_during_database_restart(
         for error in rejections:
             assert isinstance(error, grpc.aio.AioRpcError)
             assert error.code() is grpc.StatusCode.UNAVAILABLE
-            assert f"{MAX_WAITING_CALLS} requests are already waiting for the database" in str(
-                error.details()
-            )
+            details = str(error.details())
+            assert f"{MAX_WAITING_CALLS} requests are already waiting for the database" in details
     for searcher in searchers:
         log.info("%s", searcher.summary(stopped_at))
         assert not [search for search in searcher.searches if search.error]
         # Every search succeeded on the first of its three attempts.
-        assert (
-            RESTART_SECONDS - 1 < max(search.seconds for search in searcher.since(stopped_at)) < 9
-        )
+        slowest = max(search.seconds for search in searcher.since(stopped_at))
+        assert RESTART_SECONDS - 1 < slowest < 9
 
 
 async def test_standby_outage_does_not_affect_searches(cluster: Cluster) -> None:

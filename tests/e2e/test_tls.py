@@ -81,7 +81,7 @@ async def test_ca_rotation_under_load_fails_no_calls(cluster: Cluster, tmp_path:
                 await wait_all_reloaded(3)
                 await load.wait_for_more_calls()
         assert load.failures == []
-        # A client that trusts only the new CA succeeds, and one without a certificate fails.
+        # A client that trusts only the new CA succeeds, and a plaintext client fails.
         rotated_tls = TlsFiles(TlsSettings(**settings), "tls")
         async with MetastoreClient(primaries=[router.address], tls=rotated_tls) as client:
             assert (await client.rpc.index_metadata(INDEX_REQUEST)).role == "metastore_read_replica"

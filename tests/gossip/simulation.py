@@ -139,9 +139,8 @@ class Simulation:
         for to, data in datagrams:
             copies = 2 if rng.random() < 0.1 else 1
             for _ in range(copies):
-                if rng.random() >= self.loss and self.partition_of[source] == self.partition_of.get(
-                    to
-                ):
+                is_lost = rng.random() < self.loss
+                if not is_lost and self.partition_of[source] == self.partition_of.get(to):
                     self.schedule(rng.random() * 0.4, partial(self.deliver, source, to, data))
 
     def deliver(self, source: Endpoint, to: Endpoint, data: bytes) -> None:

@@ -29,9 +29,8 @@ from proxy.gossip.view import ClusterView, MemberStatus, MemberView
 from proxy.gossip.wire import BlockCodec, Digest, Endpoint, MemberId, write_string
 from proxy.roles import Role
 
-VECTORS: list[dict[str, Any]] = json.loads(Path(__file__).with_name("vectors.json").read_text())[
-    "vectors"
-]
+_VECTORS_FILE = Path(__file__).with_name("vectors.json")
+VECTORS: list[dict[str, Any]] = json.loads(_VECTORS_FILE.read_text())["vectors"]
 CODEC = BlockCodec()
 CLUSTER = GossipSettings().cluster_id
 SOURCE: Endpoint = ("192.0.2.7", 7280)

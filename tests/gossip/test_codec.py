@@ -10,13 +10,7 @@ import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.gossip.messages import (
-    GossipMessage,
-    KeyRecord,
-    MessageKind,
-    NodeDelta,
-    decode,
-)
+from proxy.gossip.messages import GossipMessage, KeyRecord, MessageKind, NodeDelta, decode
 from proxy.gossip.wire import (
     MAX_BLOCK_BYTES,
     BlockWriter,

@@ -84,7 +84,9 @@ def mutations(count: int, seed: int) -> Iterator[bytes]:
         elif kind < 10:
             yield data[:offset] + rng.choice(valid)[offset:]
         elif kind < 12:
-            yield data[:offset] + rng.randbytes(6) + data[offset + (kind & 1) * 6 :]
+            # Either insert or overwrite six bytes.
+            end = offset if kind == 10 else offset + 6
+            yield data[:offset] + rng.randbytes(6) + data[end:]
         elif kind == 12:
             yield data[:4] + rng.randbytes(rng.randrange(64))
         elif kind == 13:

@@ -38,7 +38,7 @@ def node_config(role: Role, node_id: str, *seeds: Membership, **changes: Any) ->
 
 @asynccontextmanager
 async def members(*roles: Role, **changes: Any) -> AsyncIterator[list[Membership]]:
-    """Open a membership for node role, named `node-0` and so on; the first one is the seed."""
+    """Open a membership for each role, named `node-0` and so on; the first one is the seed."""
     async with AsyncExitStack() as stack:
         nodes: list[Membership] = []
         for number, role in enumerate(roles):
@@ -59,11 +59,10 @@ async def test_nodes_of_all_roles_discover_each_other() -> None:
         for view in (node.view for node in nodes):
             assert live(view) == node_ids
             primary, replica, router = (get(view, name) for name in sorted(node_ids))
-            assert (primary.is_primary, replica.is_replica) == (True, True)
-            assert (primary.grpc_address, primary.rest_address) == (
-                "127.0.0.1:10000",
-                "127.0.0.1:20000",
-            )
+            assert primary.is_primary is True
+            assert replica.is_replica is True
+            assert primary.grpc_address == "127.0.0.1:10000"
+            assert primary.rest_address == "127.0.0.1:20000"
             assert (primary.lag, replica.lag) == (None, 1.0)
             # Quickwit treats the router as a replica.
             assert router.services == {"metastore_read_replica"}
@@ -117,7 +116,9 @@ async def test_node_without_gossip_is_the_only_member() -> None:
         for lag, step in ((0.2, 1), (3.0, 5), (3600.0, 3600), (3601.0, None), (None, None)):
             membership.publish(Availability.READY, lag)
             me = membership.view.me
-            assert (me.is_ready, me.lag, me.grpc_address) == (True, step, "127.0.0.1:10000")
+            assert me.is_ready is True
+            assert me.lag == step
+            assert me.grpc_address == "127.0.0.1:10000"
         assert (membership.gossip_address, membership.propagation_time) == ("", 0.0)
         assert await membership.snapshot() == []
 

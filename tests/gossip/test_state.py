@@ -94,10 +94,8 @@ def test_max_version_is_sent_only_without_records() -> None:
     """Chitchat 0.13 fails if it receives both."""
     for known, sent_versions, max_version in ((4, [], 9), (3, [4], 4)):
         (node,) = delta_for_peer({A: state_with(0, 9, ("x", 4))}, {A: (0, known)})
-        assert ([record.version for record in node.records], node.max_version) == (
-            sent_versions,
-            max_version,
-        )
+        assert [record.version for record in node.records] == sent_versions
+        assert node.max_version == max_version
 
 
 def test_delta_prioritizes_small_unknown_members_then_the_most_outdated() -> None:

@@ -97,6 +97,7 @@ async def test_reads_respect_max_lag_while_replay_is_paused(cluster: Cluster) ->
         pauses = 0
         async with LoadGenerator(read).running() as load:
             while pauses < 2 or load.calls < scaled(READS):
+                # Alternate between pausing both standbys and only the second.
                 standbys = cluster.pair.standbys[pauses % 2 :]
                 pauses += 1
                 for standby in standbys:
@@ -133,7 +134,7 @@ async def delay_replay(standby: PostgresServer, delay: str) -> None:
 async def test_lsn_token_guarantees_read_your_writes(
     cluster: Cluster, client: MetastoreClient
 ) -> None:
-    """Compare three ways of passing the token with a read without one, while one standby lags."""
+    """While a standby lags, only reads without a token may miss a preceding write."""
     session_client = cluster.client(consistency=Consistency.SESSION)
     (router,) = cluster.nodes_with_role(Role.ROUTER)
     stale_reads = {"session": 0, "per_call": 0, "via_router": 0, "no_token": 0}

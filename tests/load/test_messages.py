@@ -69,6 +69,7 @@ async def test_large_responses_do_not_starve_small_requests(cluster: Cluster) ->
 
         async def read_large(number: int) -> None:
             client = clients[number % len(clients)]
+            # Each client alternates between a unary call and a stream.
             if number // len(clients) % 2:
                 response, _ = await client.call(
                     "IndexMetadata", pb.IndexMetadataRequest(index_id="large")
@@ -100,6 +101,7 @@ async def test_large_responses_do_not_starve_small_requests(cluster: Cluster) ->
 async def test_messages_are_accepted_up_to_the_size_limit(cluster: Cluster) -> None:
     (router,) = cluster.nodes_with_role(Role.ROUTER)
     async with PlainClient(router.address) as client:
+        # Measure one response, then adjust the padding to reach the limit exactly.
         size = 3 * MIB
         async with large_index(client, size) as created:
             size += MAX_MESSAGE_SIZE - created.ByteSize()

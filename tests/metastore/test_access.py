@@ -20,7 +20,7 @@ from proxy.postgres import Database
 from proxy.rpcs import RPCS
 from tests.support.metastore import METHODS
 from tests.support.postgres import ScratchDatabase
-from tests.support.requests import fill
+from tests.support.requests import populate_metastore
 
 
 async def call(database: Database, name: str, **fields: Any) -> Any:
@@ -53,7 +53,7 @@ def test_rpc_table_matches_the_service_definition() -> None:
 async def test_read_only_session_rejects_exactly_the_writes(
     database: Database, read_only_session: Database, name: str
 ) -> None:
-    request = (await fill(partial(call, database)))[name]
+    request = (await populate_metastore(partial(call, database)))[name]
     if RPCS[name].is_read:
         assert await call(read_only_session, name, **request) is not None
         return

@@ -85,8 +85,6 @@ async def test_patterns_use_an_index_scan(database: Database) -> None:
     where = IndexPatterns.parse(patterns, "list").to_where_clause()
     sql = f"SELECT index_id FROM indexes WHERE {where.to_sql()}"
     index_ids = {row["index_id"] for row in await database.fetch(sql, *where.parameters)}
-    assert index_ids == {"index-1", "index-17"} | {f"index-17{n}" for n in range(1, 10)} | {
-        f"index-17{n}" for n in range(10, 100)
-    }
+    assert index_ids == {"index-1", "index-17", *(f"index-17{n}" for n in range(1, 100))}
     plan = "\n".join(row[0] for row in await database.fetch(f"EXPLAIN {sql}", *where.parameters))
     assert "Seq Scan" not in plan

@@ -14,7 +14,7 @@ from proxy.postgres import Database
 from proxy.redaction import REDACTED
 from proxy.rpcs import RPCS
 from tests.support.documents import compact, index_config, source_config
-from tests.support.metastore import unpack
+from tests.support.metastore import decompress_index_metadata
 
 SECRET = "hunter2"
 SQS_NOTIFICATION = {
@@ -98,5 +98,5 @@ async def test_every_metadata_read_is_redacted(database: Database, redact_secret
     metadata = json.loads(single.index_metadata_serialized_json)
     password = metadata["sources"][0]["params"]["client_params"]["sasl.password"]
     assert password == (REDACTED if redact_secrets else SECRET)
-    assert unpack(batch.indexes_metadata_json_zstd) == [metadata]
-    assert unpack(listing.indexes_metadata_json_zstd) == [metadata]
+    assert decompress_index_metadata(batch.indexes_metadata_json_zstd) == [metadata]
+    assert decompress_index_metadata(listing.indexes_metadata_json_zstd) == [metadata]

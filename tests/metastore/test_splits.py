@@ -83,6 +83,8 @@ async def test_timed_out_bulk_update_keeps_its_progress(
     )
     assert calls > 1
     assert remaining == 0
+    if rpc.startswith("Delete"):
+        assert await database.fetchval(f"SELECT count(*) FROM {table}") == 0
 
 
 async def test_bulk_changes_span_several_statements(

@@ -61,14 +61,14 @@ async def test_stop_interrupts_a_hung_startup(monkeypatch: pytest.MonkeyPatch) -
 async def test_replica_node_becomes_ready_when_discovery_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Only time passes: the database stays down, and the other replica stays up."""
+    """The timeout alone triggers readiness, without any change in the database or the peer."""
     monkeypatch.setattr(state_tracker, "DISCOVERY_TIMEOUT_SECONDS", 0.5)
     async with FakeNode("replica") as replica:
         settings = {"replicas": (replica.address,), "gossip": False}
         config = local_config("replica-1", Role.READ_REPLICA, **settings)
         uri = parse_postgres_uri("postgresql://quickwit@127.0.0.1:1/d")
-        async with running(replace(config, metastore_read_replica_uri=uri)):
-            pass
+        async with running(replace(config, metastore_read_replica_uri=uri)) as node:
+            assert node.state.is_ready
 
 
 async def test_discovery_timeout_ignores_the_wall_clock(

@@ -9,11 +9,7 @@ import pytest
 
 from proxy import errors
 from proxy.postgres import migrations
-from tests.postgres.support import (
-    Network,
-    database_at,
-    opened,
-)
+from tests.postgres.support import Network, database_at, opened
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import PostgresPair
 

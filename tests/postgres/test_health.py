@@ -7,9 +7,7 @@ import pytest
 from proxy.postgres.schema import SYNC_INDEXES
 from proxy.problems import ProblemCode
 from proxy.roles import Role
-from tests.postgres.support import (
-    terminate_sessions,
-)
+from tests.postgres.support import terminate_sessions
 from tests.replication.support import (
     assert_stays_usable,
     monitoring,

@@ -171,9 +171,8 @@ class TestApply:
 
 
 class TestConcurrentNodes:
-    @pytest.mark.parametrize(("name", "key"), [("quickwit-metastore", 4209402429826479886)])
-    def test_lock_key_matches_quickwits(self, name: str, key: int) -> None:
-        assert migrations.lock_key(name) == key
+    def test_lock_key_matches_quickwits(self) -> None:
+        assert migrations.lock_key("quickwit-metastore") == 4209402429826479886
 
     async def test_concurrent_nodes_migrate_once(self, fresh_database: ScratchDatabase) -> None:
         databases = [database_at(fresh_database.primary_uri) for _ in range(4)]

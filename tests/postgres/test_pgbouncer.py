@@ -62,9 +62,8 @@ async def test_concurrent_clients_leave_no_session_state(
         pgbouncer(migrated_database.primary_uri, pool_size=2) as (uri,),
         opened(uri, LARGE_POOL) as database,
     ):
-        assert (
-            await asyncio.gather(*(write_and_stream(database, n) for n in range(60))) == [25] * 60
-        )
+        clients = [write_and_stream(database, number) for number in range(60)]
+        assert await asyncio.gather(*clients) == [25] * 60
         for _ in range(4):
             assert [row[0] for row in await database.fetch(SESSION_STATE)] == [0, 0, 0]
     assert await migrated_database.value("SELECT count(*) FROM kv") == 60

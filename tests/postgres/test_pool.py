@@ -24,11 +24,7 @@ from tests.postgres.support import (
     synchronous_standbys,
     unresponsive_server,
 )
-from tests.replication.support import (
-    monitoring,
-    wait_for_warning,
-    wait_until_cleared,
-)
+from tests.replication.support import monitoring, wait_for_warning, wait_until_cleared
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
@@ -195,7 +191,7 @@ async def test_last_connection_is_kept_while_logins_are_rejected(
     monkeypatch: pytest.MonkeyPatch,
     other_host: str,
 ) -> None:
-    """It is kept despite exceeding its lifetime, the query limit and the ping timeout."""
+    """The connection survives its lifetime, the query limit and the ping timeout."""
     monkeypatch.setitem(asyncpg.create_pool.__kwdefaults__, "max_queries", 1)
     monkeypatch.setattr("proxy.postgres.pool.PING_AFTER_IDLE_SECONDS", 0.0)
     monkeypatch.setattr("proxy.postgres.pool.PING_TIMEOUT_SECONDS", 0.0)

@@ -1,4 +1,4 @@
-"""DatabaseServer selection: the rules, then promotions and failures of real servers."""
+"""Server selection: the rules, then promotions and failures of real servers."""
 
 from __future__ import annotations
 
@@ -12,14 +12,8 @@ from proxy import errors
 from proxy.postgres.selection import DatabaseServer, NoSuitableServerError, select_server
 from proxy.problems import ProblemCode
 from proxy.roles import Role
-from tests.postgres.support import (
-    PRIMARY_POSITION,
-    opened,
-)
-from tests.replication.support import (
-    monitoring,
-    wait_for_problem,
-)
+from tests.postgres.support import PRIMARY_POSITION, opened
+from tests.replication.support import monitoring, wait_for_problem
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 

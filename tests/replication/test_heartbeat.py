@@ -16,10 +16,7 @@ from proxy.replication.heartbeat import (
     parse_heartbeat,
 )
 from proxy.roles import Role
-from tests.postgres.support import (
-    database_at,
-    synchronous_standbys,
-)
+from tests.postgres.support import database_at, synchronous_standbys
 from tests.replication.support import (
     HEARTBEAT_INTERVAL_SECONDS,
     WRITER,

@@ -8,23 +8,12 @@ import pytest
 
 from proxy.postgres.position import ServerPosition
 from proxy.problems import ProblemCode
-from proxy.replication.heartbeat import (
-    Heartbeat,
-)
-from proxy.replication.lag import (
-    LagEstimator,
-    ReceiverStatus,
-    ReplicationSample,
-    SubscriptionState,
-)
+from proxy.replication.heartbeat import Heartbeat
+from proxy.replication.lag import LagEstimator, ReceiverStatus, ReplicationSample, SubscriptionState
 from proxy.routing.freshness import LagSource
 from proxy.routing.replication import PrimaryHistory, ReplicationReport
-from tests.postgres.support import (
-    PRIMARY_POSITION,
-)
-from tests.replication.support import (
-    WRITER,
-)
+from tests.postgres.support import PRIMARY_POSITION
+from tests.replication.support import WRITER
 
 PRIMARY = PRIMARY_POSITION
 STANDBY = replace(PRIMARY, in_recovery=True)

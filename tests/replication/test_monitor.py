@@ -11,12 +11,7 @@ from proxy.config import PoolSettings
 from proxy.postgres import migrations
 from proxy.problems import ProblemCode
 from proxy.roles import Role
-from tests.postgres.support import (
-    Network,
-    database_at,
-    synchronous_standbys,
-    terminate_sessions,
-)
+from tests.postgres.support import Network, database_at, synchronous_standbys, terminate_sessions
 from tests.replication.support import (
     assert_stays_usable,
     monitoring,

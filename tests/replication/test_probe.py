@@ -9,22 +9,10 @@ import pytest
 from proxy.problems import ProblemCode
 from proxy.roles import Role
 from proxy.routing.freshness import LagSource
-from tests.postgres.support import (
-    Network,
-    terminate_sessions,
-)
-from tests.replication.support import (
-    monitoring,
-    wait_for_lag,
-    wait_for_warning,
-    wait_until_cleared,
-)
+from tests.postgres.support import Network, terminate_sessions
+from tests.replication.support import monitoring, wait_for_lag, wait_for_warning, wait_until_cleared
 from tests.support.pairs import TemplatePair
-from tests.support.postgres import (
-    ScratchDatabase,
-    create_schema,
-    select_only_user,
-)
+from tests.support.postgres import ScratchDatabase, create_schema, select_only_user
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 

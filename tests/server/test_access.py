@@ -26,7 +26,7 @@ from tests.support.certificates import CertificateFiles, tls_settings
 from tests.support.documents import compact, index_config, uid_text
 from tests.support.local import address, local_config, running
 from tests.support.postgres import ScratchDatabase
-from tests.support.requests import fill
+from tests.support.requests import populate_metastore
 from tests.support.waiting import until
 
 WRITE_RPCS = [name for name, rpc in RPCS.items() if not rpc.is_read]
@@ -170,7 +170,7 @@ async def test_reader_is_denied_every_write_at_every_node(
 ) -> None:
     assert len(WRITE_RPCS) == 29
     async with cluster.connect(primary, WRITER) as writer:
-        requests = await fill(writer.call)
+        requests = await populate_metastore(writer.call)
     tables_before = await dump_tables(cluster.database)
 
     # The worst case for a replica node: it has no list, and the primary accepts its certificate.
@@ -196,7 +196,7 @@ async def test_changes_are_audited_with_one_request_id_on_router_and_primary(
     cluster: SecureCluster, router: Node, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with cluster.connect(router, WRITER) as writer:
-        requests = await fill(writer.call)
+        requests = await populate_metastore(writer.call)
         caplog.clear()
         # Shards need their source, so remove it last.
         removals = ["ResetSourceCheckpoint", "DeleteSource"]

@@ -91,7 +91,9 @@ async def test_cached_reads_continue_while_dns_hangs(
     # Enough data for the read to need the cache's own threads.
     split_count = 600
     async with running(local_config("primary", Role.METASTORE, database)) as primary:
-        index_uid = await create_splits(address(primary), database, "logs", split_count, 300)
+        index_uid = await create_splits(
+            address(primary), database, "logs", split_count, extra_tags=300
+        )
     uri = parse_postgres_uri(database.standby_uri.replace("127.0.0.1", "localhost"))
     config = local_config("replica", Role.READ_REPLICA, database, search_only=True)
     lookup_started = threading.Event()

@@ -126,7 +126,9 @@ async def test_slow_list_keeps_its_snapshot_without_blocking_checkpoints(
 ) -> None:
     replica = deployment.nodes["cached"]
     database = deployment.database
-    index_uid = await create_splits(deployment.nodes["sql"].address, database, "slow", 300, 300)
+    index_uid = await create_splits(
+        deployment.nodes["sql"].address, database, "slow", count=300, extra_tags=300
+    )
     await wait_until_cached(replica.address, index_uid, 300)
     async with unbuffered_channel(replica.address) as channel:
         stream = start_search(channel, index_uid)
@@ -155,7 +157,9 @@ async def test_terms_query_is_served_from_the_cache(
     deployment: ServingNodes, term_count: int
 ) -> None:
     tenants = range(0, 100 * term_count, 100)
-    terms = [{"Or": [tag("tenant!", False), tag(f"tenant:{tenant}")]} for tenant in tenants]
+    terms = [
+        {"Or": [tag("tenant!", is_present=False), tag(f"tenant:{tenant}")]} for tenant in tenants
+    ]
     address = deployment.nodes["cached"].address
     async with unbuffered_channel(address) as channel:
         # The largest query takes most of the request memory budget, and must not keep it if unread.
@@ -171,7 +175,9 @@ async def test_tags_with_json_punctuation_match_as_in_sql(deployment: ServingNod
     primary = deployment.nodes["sql"].address
     replica = deployment.nodes["cached"].address
     tags = ["a", 'x"a', "a\\", '\\"', ",", "", "[a]", "é"]
-    index_uid = await create_splits(primary, deployment.database, "punctuation", len(tags) + 1, 30)
+    index_uid = await create_splits(
+        primary, deployment.database, "punctuation", len(tags) + 1, extra_tags=30
+    )
     # Each split gets one of the tags in its column, which takes precedence over its document.
     await deployment.database.value(
         """

@@ -35,7 +35,7 @@ from tests.support.documents import compact, terms_filter
 from tests.support.metastore import CHANNEL_OPTIONS, CallError, MetastoreDriver, empty_tables
 from tests.support.postgres import scratch_database
 from tests.support.processes import NodeProcess, PostgresPair
-from tests.support.requests import fill, template
+from tests.support.requests import populate_metastore, template
 
 pytestmark = [
     pytest.mark.background,
@@ -86,6 +86,7 @@ async def metastore(node: NodeProcess, database_uri: str) -> AsyncIterator[Metas
 def take_peak_memory_mib(node: NodeProcess) -> int:
     """Return the node's peak resident memory since the previous call."""
     (peak_kib,) = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{node.pid}/status").read_text())
+    # Writing 5 resets the peak; see proc(5).
     Path(f"/proc/{node.pid}/clear_refs").write_text("5")
     return int(peak_kib) // 1024
 
@@ -209,7 +210,8 @@ async def test_inflated_field_is_served_or_rejected_by_name(
     node: NodeProcess, metastore: MetastoreDriver, rpc: str, field: FieldDescriptor
 ) -> None:
     await empty_tables(metastore.sql)
-    request = RPCS[rpc].request_type(**(await fill(metastore.call))[rpc])
+    examples = await populate_metastore(metastore.call)
+    request = RPCS[rpc].request_type(**examples[rpc])
 
     for label, payload in inflate_field(request, field, within_limits=False):
         with pytest.raises(CallError, match=rf"`{field.name}` exceeds the limit of \d+") as caught:

@@ -22,7 +22,9 @@ async def test_stalled_stream_is_closed_with_a_status(
 ) -> None:
     config = local_config("node", Role.METASTORE, migrated_database, stalled_stream_timeout=0.5)
     async with running(config) as node, unbuffered_channel(address(node)) as channel:
-        index_uid = await create_splits(address(node), migrated_database, "logs", 400, 300)
+        index_uid = await create_splits(
+            address(node), migrated_database, "logs", count=400, extra_tags=300
+        )
         stream = start_search(channel, index_uid)
         abandoned = start_search(channel, index_uid)
         await until(lambda: node.service.in_flight == 2)

@@ -78,6 +78,7 @@ def test_small_requests_cannot_exceed_element_limits() -> None:
 
 def test_scanning_top_level_fields_is_sufficient() -> None:
     fields = [field for rpc in RPCS.values() for field in rpc.request_type.DESCRIPTOR.fields]
+    # The tag of field 15 could be mistaken for the first byte of a zlib header, 0x78.
     assert all(field.number != 15 and not field.is_packed for field in fields)
     while fields:
         message_type = fields.pop().message_type

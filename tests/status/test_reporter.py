@@ -81,7 +81,9 @@ def test_lag_and_forwarded_requests_have_a_bounded_history() -> None:
             )
         status = node.status_after(5)
     [route] = [route for route in status.routes if route.request_rate]
-    assert (route.route, route.request_rate, route.failure_rate) == ("replica", 3.0, 1.0)
+    assert route.route == "replica"
+    assert route.request_rate == 3.0
+    assert route.failure_rate == 1.0
     assert route.history == [3.0, 3.0, 3.0]
     assert find_node(status, "replica-1").forwarded_rate == 3.0
     assert find_node(status, "replica-1").lag_history == [0.301, None, 12.0]
@@ -146,10 +148,13 @@ def test_member_and_backend_are_merged() -> None:
     status = node.status_after()
     assert [peer.name for peer in status.nodes] == ["primary-1", "replica-1", "replica-2", "local"]
     merged = find_node(status, "replica-1")
-    assert (merged.lag, merged.lag_is_coarse, merged.version) == (0.2, False, "0.1.0")
+    assert merged.lag == 0.2
+    assert merged.lag_is_coarse is False
+    assert merged.version == "0.1.0"
     assert (merged.request_rate, merged.forwarded_rate) == (250.0, 0.0)
     gossip_only = find_node(status, "replica-2")
-    assert (gossip_only.lag, gossip_only.lag_is_coarse) == (1.0, True)
+    assert gossip_only.lag == 1.0
+    assert gossip_only.lag_is_coarse is True
 
 
 @pytest.mark.parametrize(

@@ -143,9 +143,8 @@ def deserialize_like_quickwit(listed: Document) -> Document:
     assert len(renamed) == len(listed), "Quickwit rejects a key combined with its alias"
     defaults = {**split_metadata(""), **_DEFAULTS, "version": "", "split_state": ""}
     defaults |= {"update_timestamp": None, "publish_timestamp": None}
-    return {key: renamed.get(key, default) for key, default in defaults.items()} | {
-        "version": "0.9"
-    }
+    split = {key: renamed.get(key, default) for key, default in defaults.items()}
+    return split | {"version": "0.9"}
 
 
 def immature(milliseconds: int) -> Document:

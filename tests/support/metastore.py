@@ -80,9 +80,11 @@ class CallError(Exception):
         self.content: Any = None
         if self.raw:
             value = json.loads(self.raw)
-            ((self.variant, self.content),) = (
-                value.items() if isinstance(value, dict) else [(value, None)]
-            )
+            if isinstance(value, dict):
+                (self.variant,) = value
+                self.content = value[self.variant]
+            else:
+                self.variant = value
         super().__init__(f"{self.code.name} {self.text!r} {self.raw.decode()}")
 
     @property
@@ -194,7 +196,7 @@ class MetastoreDriver:
 
     async def snapshot(self) -> dict[str, str]:
         """Return the content and row versions of every table as text."""
-        return {row[0]: row[1] for row in await self.sql.fetch(_SNAPSHOT_SQL, "cluster_identity")}
+        return dict(await self.sql.fetch(_SNAPSHOT_SQL, "cluster_identity"))
 
     @asynccontextmanager
     async def assert_no_writes(self) -> AsyncIterator[None]:
@@ -224,12 +226,16 @@ class MetastoreDriver:
         with pytest.raises(CallError) as caught:
             yield
         error = caught.value
-        assert error.variant == variant or not (variant or error.variant in UNCERTAIN), error
+        if variant is None:
+            assert error.variant not in UNCERTAIN, error
+        else:
+            assert error.variant == variant, error
         assert error.code == CODES[error.variant], error
         if entity is not None:
             assert error.entity == entity
         assert message in error.text, error
-        assert writes or await self.snapshot() == before
+        if not writes:
+            assert await self.snapshot() == before
 
     async def wait_for_locks(self, count: int = 1) -> None:
         """Wait until exactly `count` statements are blocked on locks."""
@@ -382,14 +388,14 @@ class MetastoreDriver:
         rows = await self.sql.fetch(
             "SELECT shard_id, publish_position_inclusive, shard_state::text FROM shards ORDER BY 1"
         )
-        return {row[0]: (row[1], row[2]) for row in rows}
+        return {shard_id: (position, state) for shard_id, position, state in rows}
 
     # Rows of any table
 
     async def states(self, table: str = "splits") -> dict[str, str]:
         """Return the state of every split in the database."""
         rows = await self.sql.fetch(f"SELECT split_id, split_state FROM {table}")
-        return {row[0]: row[1] for row in rows}
+        return {row["split_id"]: row["split_state"] for row in rows}
 
     async def row(self, table: str, **key: str) -> Document:
         """Return the only row of a table, optionally filtered by one column."""
@@ -398,7 +404,7 @@ class MetastoreDriver:
         return dict(row)
 
 
-def unpack(blob: bytes) -> list[Document]:
+def decompress_index_metadata(blob: bytes) -> list[Document]:
     """Decompress a list of index metadata and sort it by UID."""
     text = zstandard.ZstdDecompressor().decompressobj().decompress(blob)
     documents: list[Document] = json.loads(text)

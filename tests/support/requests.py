@@ -61,7 +61,7 @@ def requests(uid: common_pb2.IndexUid, empty_index_uid: common_pb2.IndexUid) -> 
     query = split_query(
         index_uids=[index_uid], node_id="n", after_split=[index_uid, "a"], **numeric_filters
     )
-    result: dict[str, Document] = {
+    examples: dict[str, Document] = {
         "CreateIndex": {
             "index_config_json": compact(index_config("new")),
             "source_configs_json": [compact(source_config())],
@@ -123,17 +123,17 @@ def requests(uid: common_pb2.IndexUid, empty_index_uid: common_pb2.IndexUid) -> 
     for family in FAMILIES:
         document = parquet_split("new", index_uid, row_keys_proto=[1], window_start=60)
         list_query = parquet_query(index_uid, after_split_id="a", tag_env="x", **numeric_filters)
-        result |= {
+        examples |= {
             f"Stage{family}Splits": {**index_fields, "splits_metadata_json": [compact(document)]},
             f"Publish{family}Splits": publish,
             f"List{family}Splits": {**index_fields, "query_json": compact(list_query)},
             f"Mark{family}SplitsForDeletion": {**index_fields, "split_ids": ["staged"]},
             f"Delete{family}Splits": {**index_fields, "split_ids": ["marked"]},
         }
-    return result
+    return examples
 
 
-async def fill(call: Callable[..., Awaitable[Any]]) -> dict[str, Document]:
+async def populate_metastore(call: Callable[..., Awaitable[Any]]) -> dict[str, Document]:
     """Populate an empty metastore and return the example requests.
 
     Args:
@@ -141,9 +141,8 @@ async def fill(call: Callable[..., Awaitable[Any]]) -> dict[str, Document]:
     """
     sources = [compact(source_config(enabled=False)), compact(INGEST)]
     configs = [compact(index_config(index_id)) for index_id in ("web-logs", "empty")]
-    uid = (
-        await call("CreateIndex", index_config_json=configs[0], source_configs_json=sources)
-    ).index_uid
+    created = await call("CreateIndex", index_config_json=configs[0], source_configs_json=sources)
+    uid = created.index_uid
     index_fields = {"index_uid": uid}
     split_ids = ("staged", "published", "marked")
     splits_json = compact(list(map(split_metadata, split_ids)))
@@ -158,7 +157,7 @@ async def fill(call: Callable[..., Awaitable[Any]]) -> dict[str, Document]:
     await call("CreateIndexTemplate", index_template_json=template("stored"))
     await call("GetClusterIdentity")
     empty_index = await call("CreateIndex", index_config_json=configs[1])
-    result = requests(uid, empty_index.index_uid)
-    (open_subrequest,) = result["OpenShards"]["subrequests"]
+    examples = requests(uid, empty_index.index_uid)
+    (open_subrequest,) = examples["OpenShards"]["subrequests"]
     await call("OpenShards", subrequests=[{**open_subrequest, "shard_id": shard_ids("s1")[0]}])
-    return result
+    return examples

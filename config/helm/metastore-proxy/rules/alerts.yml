@@ -198,6 +198,7 @@ groups:
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxybackendunhealthy
 
       - alert: MetastoreProxyCertificateExpiring
+        # Between 14 and 2 days before expiry. After that, the critical alert takes over.
         expr: min by (namespace, job) (metastore_proxy_tls_certificate_expiry_timestamp_seconds) - time() < 14 * 86400 >= 2 * 86400
         for: 1h
         labels: {severity: warning}

@@ -1,3 +1,4 @@
+{{/* The prefix of all resource names, truncated to leave room for a component suffix. */}}
 {{- define "metastore-proxy.name" -}}
 {{- if .Values.fullnameOverride -}}
 {{- .Values.fullnameOverride | trunc 42 | trimSuffix "-" -}}
@@ -76,6 +77,7 @@ imagePullSecrets: {{ toJson . }}
 {{- end }}
 {{- end -}}
 
+{{/* Container fields shared by nodes and the migration Job. */}}
 {{- define "metastore-proxy.container" -}}
 image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- with .Values.image.digest }}@{{ . }}{{ end }}
