@@ -38,6 +38,8 @@ PING_TIMEOUT_SECONDS: Final = 1.0
 # How long a caller waits for a server that is not accepting connections.
 OUTAGE_WAIT_SECONDS: Final = 9.0
 RETRY_INTERVAL_SECONDS: Final = 0.1
+# Shared by all waiting callers, whose connection attempts could otherwise saturate the event loop.
+MAX_RETRIES_PER_SECOND: Final = 100
 SLOW_ACQUIRE_SECONDS: Final = 2.0
 # Time allowed for canceling a statement and rolling back, after which the connection is closed.
 CLEANUP_TIMEOUT_SECONDS: Final = 2.0
@@ -237,7 +239,8 @@ class ConnectionPool:
                             if fail_fast or not isinstance(error, TEMPORARILY_UNAVAILABLE):
                                 raise
                             timeout.reschedule(min(deadline, started + OUTAGE_WAIT_SECONDS))
-                        await asyncio.sleep(RETRY_INTERVAL_SECONDS)
+                        shared_interval = self._waiting / MAX_RETRIES_PER_SECOND
+                        await asyncio.sleep(max(RETRY_INTERVAL_SECONDS, shared_interval))
         except DRIVER_ERRORS as error:
             if connect_error is None and pool.get_size() == self.settings.max_connections:
                 raise errors.Db(POOL_EXHAUSTED_MESSAGE) from error
