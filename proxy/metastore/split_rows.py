@@ -95,19 +95,19 @@ def _splice_columns(row: SplitRow, create_timestamp: int) -> str | None:
         )
     # Quickwit's layout. Quotes inside strings are escaped, so these patterns only match keys, and
     # any unknown keys come after them.
-    try:
-        uid_start = text.index('"index_uid":"') + len('"index_uid":"')
-        # This fails if the UID contains a quote or is followed by whitespace.
-        uid_end = text.index('","', uid_start, text.index('"', uid_start) + len('","'))
-        created_start = text.index('"create_timestamp":', uid_end) + len('"create_timestamp":')
-        created_end = text.index(",", created_start)
-        opstamp_start = text.index('"delete_opstamp":', created_end) + len('"delete_opstamp":')
-        opstamp_end = text.index(",", opstamp_start)
-    except ValueError:
+    before_uid, _, rest = text.partition('"index_uid":"')
+    stored_uid, _, rest = rest.partition('",')
+    before_timestamp, _, rest = rest.partition('"create_timestamp":')
+    _, _, rest = rest.partition(",")
+    before_opstamp, _, rest = rest.partition('"delete_opstamp":')
+    _, _, rest = rest.partition(",")
+    # Give up if a key is missing, or if the UID has escapes or is followed by whitespace.
+    if not rest or '"' in stored_uid or "\\" in stored_uid:
         return None
     return (
-        f"{text[1:uid_start]}{row.index_uid}{text[uid_end:created_start]}{create_timestamp}"
-        f"{text[created_end:opstamp_start]}{row.delete_opstamp}{text[opstamp_end:]}"
+        f'{before_uid[1:]}"index_uid":"{row.index_uid}",'
+        f'{before_timestamp}"create_timestamp":{create_timestamp},'
+        f'{before_opstamp}"delete_opstamp":{row.delete_opstamp},{rest}'
     )
 
 
