@@ -16,7 +16,7 @@ from proxy.roles import Role
 from tests.bench import corpus
 from tests.bench.caller import Caller
 from tests.bench.environment import LOAD_TIMEOUT_SECONDS, Deployment, Environment, wait_until_fresh
-from tests.bench.measurement import disk_mib, peak_memory_mib
+from tests.bench.measurement import cpu_seconds, disk_mib, peak_memory_mib
 from tests.bench.report import Report, console
 from tests.support.cluster import create_index_request
 from tests.support.endpoints import read_metric
@@ -111,6 +111,8 @@ async def run(environment: Environment, report: Report) -> None:
                 database_cpu = deployment.database_cpu_seconds(replica) - cpu_before
                 report.add(f"First load of {splits:,} splits", load_seconds, "s")
                 report.add("Database CPU for the first load", database_cpu, "s")
+                report.add("Node CPU for the first load", cpu_seconds(replica.pid), "s")
+                report.add("Disk space", disk_mib(replica.data_dir), "MiB")
 
                 with console.status("Observing one reconciliation cycle"):
                     await _measure_steady_state(deployment, replica, writer, report)
