@@ -248,6 +248,12 @@ def test_cache_limit_is_derived_from_volume_size(size: str, size_bytes: float) -
     assert container["resources"]["requests"]["ephemeral-storage"] == size
 
 
+def test_stateful_set_name_leaves_room_for_the_revision_hash() -> None:
+    values = {"readReplica": {"cache": {"persistence": {"enabled": True}}}}
+    (stateful_set,) = workloads(render(values, release="r" * 53))
+    assert len(stateful_set["metadata"]["name"]) <= 52
+
+
 def test_persistent_cache_uses_stateful_set() -> None:
     cache_values = {"size": "20Gi", "persistence": {"enabled": True, "storageClass": "ssd"}}
     manifests = render({"readReplica": {"cache": cache_values}, **AUTOSCALED})

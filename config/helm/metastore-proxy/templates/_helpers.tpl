@@ -1,11 +1,11 @@
-{{/* The prefix of all resource names, truncated to leave room for a component suffix. */}}
+{{/* The prefix of all resource names. With its suffix, a StatefulSet name must fit in 52 characters. */}}
 {{- define "metastore-proxy.name" -}}
 {{- if .Values.fullnameOverride -}}
-{{- .Values.fullnameOverride | trunc 42 | trimSuffix "-" -}}
+{{- .Values.fullnameOverride | trunc 39 | trimSuffix "-" -}}
 {{- else if contains "metastore-proxy" .Release.Name -}}
-{{- .Release.Name | trunc 42 | trimSuffix "-" -}}
+{{- .Release.Name | trunc 39 | trimSuffix "-" -}}
 {{- else -}}
-{{- printf "%s-metastore-proxy" (.Release.Name | trunc 26 | trimSuffix "-") -}}
+{{- printf "%s-metastore-proxy" (.Release.Name | trunc 23 | trimSuffix "-") -}}
 {{- end -}}
 {{- end -}}
 
