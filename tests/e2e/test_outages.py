@@ -15,6 +15,7 @@ from proxy.roles import Role
 from tests.e2e.conftest import table_lock, wait_until_not_ready
 from tests.postgres.support import Network
 from tests.support.cluster import DATABASE, Cluster, create_index_request, dedicated_cluster, scaled
+from tests.support.documents import compact, parquet_query, uid_text, unknown_uid
 from tests.support.load import LoadGenerator
 from tests.support.plain import PlainClient
 from tests.support.processes import PostgresServer
@@ -63,7 +64,7 @@ async def test_standby_outage_logs_only_database_warnings(cluster: Cluster) -> N
 
     await cluster.pair.standby.stop()
     try:
-        await until(lambda: all(warnings()))
+        await until(lambda: all(warnings()), lambda: [node.log_tail() for node in replicas])
         # Cover several rounds of database and peer probes.
         await asyncio.sleep(3)
     finally:
@@ -103,14 +104,20 @@ async def test_read_waits_for_slow_database_but_fails_over_from_frozen_one(
 ) -> None:
     standby = cluster.pair.standby
     uncached_node = cluster.nodes_with_role(Role.READ_REPLICA)[1]
+    # Slow down a table that is not cached. Otherwise the other node's cache would serve the read.
+    index_uid = unknown_uid()
+    slow_request = pb.ListMetricsSplitsRequest(
+        index_uid=index_uid, query_json=compact(parquet_query(uid_text(index_uid)))
+    )
     async with PlainClient(uncached_node.address) as client:
-        async with table_lock(cluster):
+        async with table_lock(cluster, "metrics_splits"):
             await standby.wait_until(
                 "SELECT count(*) > 0 FROM pg_locks WHERE mode = 'AccessExclusiveLock'"
             )
             # A failover would happen halfway to the deadline.
-            read = asyncio.create_task(client.call("IndexMetadata", INDEX_REQUEST, timeout=5.0))
+            read = asyncio.create_task(client.call("ListMetricsSplits", slow_request, timeout=5.0))
             await asyncio.sleep(3.0)
+            assert not read.done()
         _, trailers = await read
         assert trailers["x-metastore-served-by"] == uncached_node.node_id
         standby.pause()
