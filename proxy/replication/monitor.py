@@ -10,7 +10,7 @@ import asyncio
 import logging
 import random
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from typing import Final
@@ -178,8 +178,8 @@ class DatabaseMonitor:
                 return
 
     async def _probe_loop(self) -> None:
-        failures = 0
-        first_failure_at = 0.0
+        # The start times of the most recent probes, for as long as they keep failing.
+        failures: deque[float] = deque(maxlen=FAILURE_THRESHOLD)
         while True:
             started = time.monotonic()
             try:
@@ -187,18 +187,16 @@ class DatabaseMonitor:
                 await self._check_sessions()
                 await self._check_schema()
             except errors.MetastoreError as error:
-                if failures == 0:
-                    first_failure_at = started
-                failures += 1
+                failures.append(started)
                 # If requests still get responses, only the probe is failing.
-                is_responding = self._database.pool.last_response_at >= first_failure_at
-                is_down = failures >= FAILURE_THRESHOLD and not is_responding
+                is_responding = self._database.pool.last_response_at >= failures[0]
+                is_down = len(failures) == FAILURE_THRESHOLD and not is_responding
                 if is_down or self._problem is not None:
                     self._problem = _connection_problem(error)
                 # The database may come back empty.
                 self._schema.invalidate()
             else:
-                failures = 0
+                failures.clear()
                 self._problem = self._schema.problem
             self._publish()
             await _sleep_with_jitter(self._config.proxy.probe_interval)

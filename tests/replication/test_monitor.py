@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 
 import pytest
 
@@ -136,3 +138,14 @@ async def test_missing_synchronous_standby_is_reported_without_traffic(
             await wait_until_cleared(monitor, code)
             await dedicated_pair.standby.stop()
             await wait_for_warning(monitor, code)
+
+
+async def test_response_during_the_first_failed_probe_does_not_hide_an_outage(
+    pg: PostgresPair, migrated_database: ScratchDatabase
+) -> None:
+    async with monitoring(Role.METASTORE, migrated_database.primary_uri) as (database, monitor):
+        database.pool.last_response_at = math.inf
+        await pg.drop_database(migrated_database.name)
+        await until(lambda: monitor.lag is None)
+        database.pool.last_response_at = time.monotonic()
+        await wait_for_problem(monitor, ProblemCode.DATABASE_UNREACHABLE, timeout=10)
