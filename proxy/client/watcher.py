@@ -9,7 +9,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import replace
-from typing import Final
+from typing import Final, NoReturn
 
 import grpc
 
@@ -145,8 +145,19 @@ class BackendWatcher:
             self._has_polled = True
             self._publish_state()
             if not supports_polling:
-                return
+                await self._watch_for_reconnects()
             await asyncio.sleep(with_jitter(self._poll_interval))
+
+    async def _watch_for_reconnects(self) -> NoReturn:
+        """Return a node that cannot be polled to service after a call has marked it as down.
+
+        After a GOAWAY, the health stream stays on the old connection. It reports neither a failed
+        attempt to open a new one nor a later success.
+        """
+        while True:
+            await asyncio.sleep(with_jitter(self._poll_interval))
+            if self.backend.state is BackendState.DOWN and self.channel.is_connected:
+                self._publish_state()
 
     async def _poll(self) -> bool:
         """Call `GetReplication` once. Return False if the node does not implement it."""
@@ -174,6 +185,9 @@ class BackendWatcher:
             role=self._role_or(BackendRole.PRIMARY),
             has_proxy_service=False,
             has_database=True,
+            # One of our own nodes may have used this address before.
+            tables_locked=False,
+            report=None,
         )
 
     def _record_response(self, response: pb.GetReplicationResponse, requested_at: float) -> None:

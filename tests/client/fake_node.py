@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from typing import Any, Self
 
 import grpc
@@ -194,6 +195,19 @@ class FakeNode:
         self._server = None
         if server is not None:
             await server.stop(None)
+
+    @asynccontextmanager
+    async def refusing_connections(self) -> AsyncIterator[None]:
+        """Close the port and send GOAWAY, but keep existing streams open until the block exits."""
+        server = self._server
+        assert server is not None
+        self._server = None
+        stopping = asyncio.create_task(server.stop(grace=60))
+        try:
+            yield
+        finally:
+            await server.stop(None)
+            await stopping
 
     async def __aenter__(self) -> Self:
         return await self.start()
