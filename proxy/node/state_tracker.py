@@ -145,10 +145,10 @@ class StateTracker:
         self._logged_ready = state.is_ready
         if state.is_ready:
             log.info("node is ready")
-        elif state.failure is not None and not state.is_draining:
-            log.warning("node is not ready", extra={"reason": state.failure.detail})
-        else:
+        elif state.is_draining:
             log.info("node is not ready", extra={"reason": "the node is shutting down"})
+        else:
+            log.warning("node is not ready", extra={"reason": not_ready_reason(state)})
 
     def _log_staleness(self, state: NodeState) -> None:
         database = state.report.database
@@ -164,6 +164,13 @@ class StateTracker:
             log.warning("replica data is stale", extra=fields)
         else:
             log.info("replica data is fresh again", extra=fields)
+
+
+def not_ready_reason(state: NodeState) -> str:
+    """Explain why a node is not ready. A table lock can be the cause without being a `failure`."""
+    if state.failure is not None:
+        return state.failure.detail
+    return "; ".join(problem.detail for problem in state.problems)
 
 
 def health_statuses(state: NodeState, role: Role) -> dict[str, bool]:

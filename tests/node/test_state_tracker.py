@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from proxy.gossip.membership import Availability
-from proxy.node.state_tracker import gossip_availability, health_statuses
+from proxy.node.state_tracker import gossip_availability, health_statuses, not_ready_reason
 from proxy.problems import Problem, ProblemCode
 from proxy.roles import Role
+from proxy.routing.cache_status import CacheStatus
 from proxy.routing.database_report import DatabaseReport
 from proxy.routing.node_state import NodeReport, evaluate
 from proxy.server.health import READ_FRESH, READ_STALE, WRITE
@@ -55,3 +56,9 @@ def test_health_statuses(role: Role, report: NodeReport, expected: list[str]) ->
 )
 def test_gossip_availability(role: Role, report: NodeReport, expected: Availability) -> None:
     assert gossip_availability(evaluate(report, NOW), role) is expected
+
+
+def test_table_lock_is_reported_as_the_reason_for_not_being_ready() -> None:
+    state = evaluate(NodeReport(database=HEALTHY, cache=CacheStatus(is_blocked=True)), NOW)
+    assert not state.is_ready
+    assert "table lock" in not_ready_reason(state)
