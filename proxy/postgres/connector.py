@@ -90,6 +90,9 @@ class Connector:
         dial = partial(self._dial, application_name, command_timeout)
         try:
             server, connection = await self.selector.connect(dial, reselect=reselect)
+            # Do this before the next await, during which another server may be selected.
+            self._close_superseded(server)
+            self._connections = self.open_connections | {connection: server}
             if server.position.backend_pid != connection.get_server_pid():
                 await self._verify_settings(connection)
         except DRIVER_ERRORS as error:
@@ -99,8 +102,6 @@ class Connector:
                 self.unavailable_at = self._last_error_at
             raise
         self._last_error = None
-        self._close_superseded(server)
-        self._connections = self.open_connections | {connection: server}
         return connection
 
     async def check_login(self, *, reselect: bool = False) -> None:

@@ -12,7 +12,7 @@ from proxy import errors
 from proxy.postgres.selection import DatabaseServer, NoSuitableServerError, select_server
 from proxy.problems import ProblemCode
 from proxy.roles import Role
-from tests.postgres.support import PRIMARY_POSITION, opened
+from tests.postgres.support import PRIMARY_POSITION, Network, database_at, opened
 from tests.replication.support import monitoring, wait_for_problem
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
@@ -148,3 +148,24 @@ async def test_monitor_names_a_primary_that_stops_responding(dedicated_pair: Pos
             await wait_for_problem(monitor, ProblemCode.DATABASE_UNREACHABLE, expected, timeout=40)
         finally:
             primary.resume()
+
+
+async def test_promotion_closes_a_connection_whose_settings_are_being_verified(
+    dedicated_pair: PostgresPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Network(dedicated_pair.primary_uri(), rewrites_pid=True).run() as network:
+        _, proxy_port = Network.target(network.uri)
+        uri = multi_host_uri(dedicated_pair)
+        uri = uri.replace(f":{dedicated_pair.primary.port}/", f":{proxy_port}/")
+        connector = database_at(uri, needs_primary=True).connector
+
+        async def fail_over(_connection: object) -> None:
+            await dedicated_pair.promote()
+            await connector.connect(reselect=True)
+
+        monkeypatch.setattr(connector, "_verify_settings", fail_over)
+        await connector.connect()
+        connections = connector.open_connections
+        for connection in connections:
+            connection.terminate()
+        assert [connected.position.timeline for connected in connections.values()] == [2]
