@@ -11,7 +11,8 @@ The database's own state gives a first estimate:
 
 An asterisk marks estimates that come with a warning. For example, a primary database whose primary
 nodes have stopped looks exactly like one that they have abandoned. Quickwit's own nodes write no
-heartbeat, so in that case the warning appears when none of them is connected.
+heartbeat, so in that case the warning appears when none of them is connected. Conversely, a
+restored or promoted copy that one of them is connected to is served despite an expired heartbeat.
 
 Reports from primary nodes then confirm, refine or override the estimate. WAL positions always take
 precedence over timestamps.
@@ -157,6 +158,7 @@ class LagEstimator:
         # A sliding-window maximum, with the samples in order of decreasing skew.
         self._clock_skews: deque[_SkewSample] = deque()
         self._writer_seen_at: float | None = None
+        self._identity_first_seen_at: dict[str, float] = {}
         self._received_wal = WalHistory()
         self._last_received_lsn: int | None = None
         self._receiver_estimate: Freshness | None = None
@@ -182,7 +184,14 @@ class LagEstimator:
             identity=position.identity,
             freshness=local.freshness,
         )
+        first_seen_at = self._identity_first_seen_at.setdefault(
+            position.identity, sample.requested_at
+        )
         if primary.is_foreign(report):
+            has_left = bool(primary.wal.samples) and not primary.is_current(sample.requested_at)
+            if has_left and primary.received_at < first_seen_at:
+                # The database may have been restored or upgraded since the last primary node left.
+                return local
             # A logical subscriber has its own identity, but it carries the primary's heartbeat.
             is_subscriber = sample.subscription is not SubscriptionState.NONE
             if is_subscriber and sample.heartbeat and sample.heartbeat.identity == primary.identity:
@@ -208,7 +217,12 @@ class LagEstimator:
         if sample.subscription is SubscriptionState.STOPPED:
             return LagEstimate(None, _STOPPED_SUBSCRIPTION)
         if heartbeat is not None:
-            return self._from_heartbeat(sample) or LagEstimate(None, _ABANDONED_COPY)
+            if (estimate := self._from_heartbeat(sample)) is not None:
+                return estimate
+            if sample.has_writer and sample.subscription is SubscriptionState.NONE:
+                # The copy has become the primary database of nodes that write no heartbeat.
+                return LagEstimate(no_lag, _HEARTBEAT_STOPPED)
+            return LagEstimate(None, _ABANDONED_COPY)
         if sample.subscription is SubscriptionState.RUNNING:
             assumed = Freshness(sample.requested_at, LagSource.STANDBY)
             return LagEstimate(assumed, _UNMEASURED_SUBSCRIPTION)
@@ -225,7 +239,8 @@ class LagEstimator:
             # A disconnected standby needs no warning, because its lag grows.
             is_streaming = sample.receiver is not None and sample.receiver.is_streaming
             problem = _HEARTBEAT_STOPPED if sample.heartbeat and is_streaming else None
-            estimate = LagEstimate(self._from_receiver(sample), problem)
+            estimate = self._from_receiver(sample)
+            estimate = LagEstimate(estimate.freshness, problem or estimate.problem)
         return LagEstimate(self._limit_by_replay(estimate.freshness, sample), estimate.problem)
 
     def _from_heartbeat(self, sample: ReplicationSample) -> LagEstimate | None:
@@ -237,16 +252,16 @@ class LagEstimator:
             return None
         # A primary clock that is ahead hides lag, so add as much skew as there is evidence for.
         # One that is behind only overstates the lag.
-        observed_skew = max(0.0, -age, sample.position.sender_clock_skew or 0.0)
-        skew = self._max_recent_skew(observed_skew, sample.requested_at)
+        skew = self._observe_skew(sample, age)
         freshness = Freshness(sample.requested_at - (age + skew), LagSource.HEARTBEAT)
         return LagEstimate(freshness, _CLOCK_SKEW if skew > CLOCK_SKEW_WARNING_SECONDS else None)
 
-    def _from_receiver(self, sample: ReplicationSample) -> Freshness | None:
+    def _from_receiver(self, sample: ReplicationSample) -> LagEstimate:
         """Treat a standby as current while no WAL arrives, or else as old as its last commit."""
         receiver = sample.receiver
         if receiver is None:
-            return None
+            return LagEstimate(None)
+        skew = self._observe_skew(sample, receiver.commit_age or 0.0)
         is_caught_up = (
             receiver.is_streaming
             and receiver.received_lsn is not None
@@ -258,10 +273,11 @@ class LagEstimator:
         # A commit from the future means clock skew. It does not prove that the data is fresh,
         # unless the standby is still streaming.
         if age is not None and (age >= 0 or receiver.is_streaming):
-            as_of = sample.requested_at - max(0.0, age)
+            as_of = sample.requested_at if is_caught_up else sample.requested_at - (age + skew)
             if self._receiver_estimate is None or as_of > self._receiver_estimate.as_of:
                 self._receiver_estimate = Freshness(as_of, LagSource.STANDBY)
-        return self._receiver_estimate
+        problem = _CLOCK_SKEW if skew > CLOCK_SKEW_WARNING_SECONDS else None
+        return LagEstimate(self._receiver_estimate, problem)
 
     def _limit_by_replay(
         self, freshness: Freshness | None, sample: ReplicationSample
@@ -277,7 +293,10 @@ class LagEstimator:
             return None if reached_at is None else Freshness(reached_at, LagSource.STANDBY)
         return freshness
 
-    def _max_recent_skew(self, skew: float, now: float) -> float:
+    def _observe_skew(self, sample: ReplicationSample, timestamp_age: float) -> float:
+        """Record the skew that a primary's timestamp reveals, and return the recent maximum."""
+        now = sample.requested_at
+        skew = max(0.0, -timestamp_age, sample.position.sender_clock_skew or 0.0)
         skews = self._clock_skews
         while skews and skews[0].observed_at < now - CLOCK_SKEW_WINDOW_SECONDS:
             skews.popleft()

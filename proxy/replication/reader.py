@@ -69,7 +69,7 @@ class ReplicationReader:
                 else:
                     subscription = await _read_subscription(connection)
                     # A pooler renames its server sessions for every client.
-                    if self._heartbeat is None and not self._database.uri.is_pooled:
+                    if not self._database.uri.is_pooled:
                         has_writer = await _has_writer(connection)
         return ReplicationSample(
             requested_at,

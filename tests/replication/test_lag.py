@@ -122,6 +122,14 @@ class TestClockSkew:
         assert initial_lag is None
         assert final_lag == 30
 
+    @pytest.mark.parametrize(("receiver", "lag"), [(STREAMING, 30), (DISCONNECTED, 60)])
+    def test_commit_from_the_future_reveals_skew(self, receiver: ReceiverStatus, lag: int) -> None:
+        """There is no heartbeat, the primary's clock is 60 s ahead, and WAL is late or missing."""
+        current = replace(STREAMING, commit_age=-60)
+        behind = replace(receiver, received_lsn=200, replayed_lsn=200, commit_age=lag - 60)
+        samples = [sample(STANDBY, at=0, receiver=current), sample(STANDBY, at=60, receiver=behind)]
+        assert evaluate(*samples) == (lag, LagSource.STANDBY, UNVERIFIED)
+
 
 class TestPrimaryDatabase:
     @pytest.mark.parametrize("heartbeat_age", [None, 0.5])
@@ -171,3 +179,11 @@ class TestDivergence:
         running = sample(COPY, 2, subscription=SubscriptionState.RUNNING)
         primary = history_of(PRIMARY, {10: 900})
         assert evaluate(running, primary=primary) == (2, LagSource.HEARTBEAT, None)
+
+    def test_database_replaced_after_the_last_primary_node_left_has_not_diverged(self) -> None:
+        samples = [sample(PRIMARY, at=0), sample(COPY, at=300)]
+        assert evaluate(*samples, primary=history_of(PRIMARY, {1: 100})) == (0, LagSource.WAL, None)
+
+    def test_divergence_outlasts_the_primary_node_that_revealed_it(self) -> None:
+        samples = [sample(COPY, at=0), sample(COPY, at=300)]
+        assert evaluate(*samples, primary=history_of(PRIMARY, {1: 100})) == (None, None, DIVERGED)

@@ -4,13 +4,21 @@ from __future__ import annotations
 
 import time
 
+import msgspec
 import pytest
 
 from proxy.problems import ProblemCode
+from proxy.replication.heartbeat import HEARTBEAT_KEY, Heartbeat
 from proxy.roles import Role
 from proxy.routing.freshness import LagSource
 from tests.postgres.support import Network, terminate_sessions
-from tests.replication.support import monitoring, wait_for_lag, wait_for_warning, wait_until_cleared
+from tests.replication.support import (
+    WRITER,
+    monitoring,
+    wait_for_lag,
+    wait_for_warning,
+    wait_until_cleared,
+)
 from tests.support.pairs import TemplatePair
 from tests.support.postgres import ScratchDatabase, create_schema, select_only_user
 from tests.support.processes import PostgresPair
@@ -136,3 +144,17 @@ async def test_database_without_heartbeat_or_writers_is_served_with_a_warning(
         await wait_for_lag(replica, lambda lag: lag < 1)
         async with monitoring(Role.METASTORE, uri, heartbeat_interval=None):
             await wait_until_cleared(replica, ProblemCode.LAG_UNVERIFIED)
+
+
+async def test_restored_database_with_a_leftover_heartbeat_is_served_while_it_has_a_writer(
+    migrated_database: ScratchDatabase,
+) -> None:
+    leftover = Heartbeat(at=0.0, timeline=1, writer=WRITER, identity="1/1")
+    value = msgspec.json.encode(leftover).decode()
+    await migrated_database.execute(f"INSERT INTO kv VALUES ('{HEARTBEAT_KEY}', '{value}')")
+    uri = migrated_database.primary_uri
+    async with monitoring(Role.READ_REPLICA, uri) as (_, replica):
+        await wait_for_warning(replica, ProblemCode.DATABASE_DIVERGED)
+        async with monitoring(Role.METASTORE, uri, heartbeat_interval=None):
+            await wait_for_warning(replica, ProblemCode.LAG_UNVERIFIED)
+            await wait_for_lag(replica, lambda lag: lag < 1)
