@@ -6,7 +6,7 @@
 3. Peers come after local sources, except for stale sources whose data is older than a peer's.
 4. A table lock that blocks the database also blocks the peers, so the cache comes first.
 
-A call that sets its own lag limit never gets a response that exceeds it.
+A call that sets its own lag limit skips the local sources that exceed it.
 """
 
 from __future__ import annotations

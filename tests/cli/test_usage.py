@@ -117,8 +117,12 @@ def test_unsupported_python_is_rejected_before_installing(tmp_path: Path) -> Non
         ["make", "--no-print-directory", name, f"PYTHON={old_python}", f"VENV={tmp_path}/venv"]
         for name in ("demo", "test")
     ]
+    # The flags of an enclosing `make test` would add a jobserver warning.
+    environment = {**os.environ, "MAKEFLAGS": ""}
     for command in commands:
-        run = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+        run = subprocess.run(
+            command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False
+        )
         assert "needs Python 3.11 or newer" in run.stderr
         assert run.returncode > 0
         assert run.stdout == ""

@@ -75,7 +75,7 @@ async def channels(
             ]
             for node in nodes:
                 node.start()
-                stack.callback(node.kill)
+                stack.push_async_callback(node.terminate)
             for node in nodes:
                 await node.wait_ready()
             addresses = [node.address for node in nodes]
