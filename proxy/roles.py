@@ -50,5 +50,5 @@ SERVICE_NAMES: Final = {
     for spelling in (name, name.replace("_", "-"), name.replace("-", "_"))
 }
 
-# Quickwit's default services. The replica and router roles must be enabled explicitly.
-DEFAULT_SERVICES: Final = ("control-plane", "indexer", "janitor", "metastore", "searcher")
+# As in Quickwit, `metastore` is on by default. The other roles must be enabled explicitly.
+DEFAULT_SERVICES: Final = ("metastore",)

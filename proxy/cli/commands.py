@@ -40,7 +40,7 @@ _node_option = click.option(
     "--node",
     type=parameters.parse_node,
     metavar="HOST:PORT",
-    help="gRPC or HTTP address of the node. Defaults to the node on this host.",
+    help="gRPC or HTTP address of the node. Defaults to the one in --config, or localhost:7280.",
 )
 
 

@@ -15,6 +15,9 @@ from proxy.status.model import Status
 from proxy.tls import TlsFiles, TlsSettings
 
 TIMEOUT_SECONDS: Final = 5.0
+WRONG_NODE_HINT: Final = (
+    "the server may be Quickwit, or another version of metastore-proxy; select a node with --node"
+)
 
 
 def fetch_http_status(node: Target, config: NodeConfig, timeout: float = TIMEOUT_SECONDS) -> Status:
@@ -42,8 +45,8 @@ def decode_status(document: bytes | str) -> Status:
     """Decode a status document, raising `ConnectionError` if it is anything else."""
     try:
         return msgspec.json.decode(document, type=Status)
-    except msgspec.MsgspecError as error:
-        raise ConnectionError(f"the response is not a metastore-proxy status ({error})") from None
+    except msgspec.MsgspecError:
+        raise ConnectionError(f"unexpected response: {WRONG_NODE_HINT}") from None
 
 
 def _client_context(tls: TlsSettings) -> ssl.SSLContext:

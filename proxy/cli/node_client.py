@@ -11,7 +11,7 @@ import grpc
 
 from proxy import errors
 from proxy.addresses import Target
-from proxy.cli.http_status import TIMEOUT_SECONDS, decode_status, fetch_http_status
+from proxy.cli.http_status import TIMEOUT_SECONDS, WRONG_NODE_HINT, decode_status, fetch_http_status
 from proxy.client import ClientOptions
 from proxy.client.channel import create_channel
 from proxy.client.failures import describe_connection_error
@@ -70,9 +70,11 @@ class NodeClient:
         except grpc.aio.AioRpcError as error:
             if encoded_error := error.trailing_metadata().get(errors.ERROR_METADATA_KEY):
                 raise errors.decode(encoded_error) from None
-            raise ConnectionError(
-                f"gRPC call to {self._address} failed: {describe_connection_error(error)}"
-            ) from None
+            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                reason = f"unknown method: {WRONG_NODE_HINT}"
+            else:
+                reason = describe_connection_error(error)
+            raise ConnectionError(f"gRPC call to {self._address} failed: {reason}") from None
 
 
 async def find_grpc_address(node: Target, config: NodeConfig) -> Target:

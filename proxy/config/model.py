@@ -348,7 +348,7 @@ class NodeConfig(Struct, frozen=True):
         if uri is None:
             raise ConfigError(
                 f"the `{self.role.value}` service requires `{key}` to be set, such as "
-                "`postgresql://user@host:5432/database`"
+                f"`postgresql://user@host:5432/database`: use the config file or `QW_{key.upper()}`"
             )
         return uri
 

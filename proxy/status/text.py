@@ -144,9 +144,9 @@ def _route_lines(status: Status) -> Iterator[str]:
     ]
     yield from _table([("  route", "requests/s", "failed/s"), *rows])
     if status.fallbacks is not None:
-        limit = "unlimited" if status.fallbacks.limit is None else status.fallbacks.limit
+        limit = "(no limit)" if status.fallbacks.limit is None else f"of {status.fallbacks.limit}"
         max_lag = "none" if status.max_lag is None else format_duration(status.max_lag)
-        yield f"  fallback reads: {status.fallbacks.in_flight} of {limit}; lag limit: {max_lag}"
+        yield f"  fallback reads: {status.fallbacks.in_flight} {limit}; lag limit: {max_lag}"
 
 
 def _busiest_lines(title: str, keys: Iterable[BusyKey]) -> list[str]:
