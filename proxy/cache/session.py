@@ -33,8 +33,8 @@ RECONCILE_CPU_SHARE: Final = 0.015
 INDEXED_POLL_CPU_SHARE: Final = 0.25
 UNINDEXED_POLL_CPU_SHARE: Final = 0.01
 # Polling `indexes` scans the table, so the interval grows with the number of indexes.
-INDEX_POLL_SECONDS_PER_INDEX: Final = 0.0001
-MAX_INDEX_POLL_INTERVAL_SECONDS: Final = 0.9
+INDEX_POLL_SECONDS_PER_INDEX: Final = 0.00012
+MAX_INDEX_POLL_INTERVAL_SECONDS: Final = 1.2
 # The cache is in sync with its database for this long after a successful poll.
 IN_SYNC_SECONDS: Final = 5.0
 
