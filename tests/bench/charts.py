@@ -9,7 +9,6 @@ from typing import Final
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from tests.bench.environment import STANDARD_SPLITS
 from tests.bench.report import SearchCost
 
 CACHED: Final = "metastore-proxy, cached"
@@ -27,14 +26,15 @@ STYLE: Final = {
 def draw(costs: Sequence[SearchCost], directory: Path) -> None:
     """Write `search-cost.png` and `scaling.png`."""
     with mpl.rc_context(STYLE):
-        standard = [cost for cost in costs if cost.splits == STANDARD_SPLITS]
-        _search_cost_chart(standard).savefig(directory / "search-cost.png", dpi=160)
+        most_splits = max(cost.splits for cost in costs)
+        largest = [cost for cost in costs if cost.splits == most_splits]
+        _search_cost_chart(largest).savefig(directory / "search-cost.png", dpi=160)
         _scaling_chart(costs).savefig(directory / "scaling.png", dpi=160)
 
 
 def _search_cost_chart(costs: Sequence[SearchCost]) -> Figure:
     figure = Figure(figsize=(9, 2.3), layout="constrained")
-    figure.suptitle(f"Listing the last hour (600 splits) of {STANDARD_SPLITS:,}", weight="bold")
+    figure.suptitle(f"Listing the last hour (600 splits) of {costs[0].splits:,}", weight="bold")
     names = [cost.node for cost in costs]
     colors = [COLORS[name] for name in names]
     throughput, database = figure.subplots(ncols=2, sharey=True)
