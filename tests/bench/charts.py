@@ -64,12 +64,11 @@ def _scaling_chart(costs: Sequence[SearchCost]) -> Figure:
         if points:
             sizes = [cost.splits for cost in points]
             totals = [cost.node_cpu_ms + cost.database_cpu_ms for cost in points]
-            axes.loglog(sizes, totals, marker="o", color=color, label=name)
+            axes.semilogx(sizes, totals, marker="o", color=color, label=name)
     axes.set_xlabel("Splits in the index")
     axes.set_ylabel("Node and database CPU (ms)")
     axes.xaxis.set_major_formatter("{x:,.0f}")
-    axes.yaxis.set_major_formatter("{x:g}")
-    axes.yaxis.set_minor_formatter("")
-    axes.grid(axis="y", which="both", alpha=0.2)
+    axes.set_ylim(bottom=0)
+    axes.grid(axis="y", alpha=0.2)
     axes.legend(frameon=False)
     return figure
