@@ -18,6 +18,7 @@ from proxy.metastore.requests import reject_unknown_fields
 from proxy.postgres import Database
 from proxy.postgres.database import LagCheck
 from proxy.postgres.errors import CONNECTION_LOST, DRIVER_ERRORS, to_metastore_error
+from proxy.postgres.pool import FailFast, never
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS, Rpc
 
@@ -71,14 +72,14 @@ class Metastore:
         rpc: Rpc,
         request: Message,
         *,
-        fail_fast: bool = False,
+        fail_fast: FailFast = never,
         lag_check: LagCheck | None = None,
     ) -> Message:
         """Serve a unary RPC, retrying once if that is safe.
 
         Args:
             request: A message of `rpc.request_type`.
-            fail_fast: Fail immediately if the database is unavailable, instead of waiting for it.
+            fail_fast: Returns whether to fail instead of waiting for an unavailable database.
             lag_check: Examines the lag of each connection that a read uses.
 
         Returns:
@@ -113,7 +114,7 @@ class Metastore:
         rpc: Rpc,
         request: Message,
         *,
-        fail_fast: bool = False,
+        fail_fast: FailFast = never,
         lag_check: LagCheck | None = None,
     ) -> AsyncGenerator[bytes, None]:
         """Yield the serialized responses of any RPC. The arguments and errors are as for `unary`.
@@ -129,7 +130,7 @@ class Metastore:
         return _read(rpc, partial(list_splits, database, list_request, max_message_size=size))
 
     def read_indexes(
-        self, operation: IndexOperation, *, fail_fast: bool, lag_check: LagCheck | None
+        self, operation: IndexOperation, *, fail_fast: FailFast, lag_check: LagCheck | None
     ) -> IndexBatches:
         """Yield the result of an operation on the index metadata, with the errors of an RPC."""
         database = self.database.with_options(fail_fast=fail_fast, lag_check=lag_check)
@@ -137,7 +138,7 @@ class Metastore:
         return _read(RPCS["ListIndexesMetadata"], partial(operation, reader))
 
     async def _serialize_unary(
-        self, rpc: Rpc, request: Message, fail_fast: bool, lag_check: LagCheck | None
+        self, rpc: Rpc, request: Message, fail_fast: FailFast, lag_check: LagCheck | None
     ) -> AsyncGenerator[bytes, None]:
         response = await self.unary(rpc, request, fail_fast=fail_fast, lag_check=lag_check)
         yield response.SerializeToString()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import cache
+
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
@@ -32,11 +35,14 @@ def reject_unknown_fields(message: Message) -> None:
         raise Unsupported.unknown(
             f"field {unknown_fields[0].field_number} in `{message.DESCRIPTOR.full_name}`"
         )
-    for field in message.DESCRIPTOR.fields:
-        if field.message_type is None:
-            continue
+    for field in _nested_fields(message.DESCRIPTOR):
         if field.is_repeated:
             for element in getattr(message, field.name):
                 reject_unknown_fields(element)
         elif message.HasField(field.name):
             reject_unknown_fields(getattr(message, field.name))
+
+
+@cache
+def _nested_fields(descriptor: Descriptor) -> tuple[FieldDescriptor, ...]:
+    return tuple(field for field in descriptor.fields if field.message_type is not None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import copy
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -19,7 +18,7 @@ from proxy.postgres.cursors import open_cursor
 from proxy.postgres.errors import DRIVER_ERRORS, explain
 from proxy.postgres.lag import LagMeter
 from proxy.postgres.parameters import APPLICATION_NAME
-from proxy.postgres.pool import CLEANUP_TIMEOUT_SECONDS, ConnectionPool, PoolStats
+from proxy.postgres.pool import CLEANUP_TIMEOUT_SECONDS, ConnectionPool, FailFast, PoolStats, never
 from proxy.redaction import redact
 from proxy.routing.freshness import Freshness, is_stale
 from proxy.telemetry.calls import current_call
@@ -28,7 +27,7 @@ from proxy.telemetry.calls import current_call
 RESERVED_CONNECTIONS: Final = 2
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class LagCheck:
     """Lets a read examine the lag of each connection before it runs a statement there.
 
@@ -83,24 +82,30 @@ class Database:
         # PgBouncer does not preserve the setting that makes a whole session read-only.
         self._needs_read_only_transactions = uri.is_pooled and read_only
         self._writes = False
-        self._fail_fast = False
+        self._fail_fast: FailFast = never
         self._lag_check: LagCheck | None = None
 
     def with_options(
-        self, *, writes: bool = False, fail_fast: bool = False, lag_check: LagCheck | None = None
+        self,
+        *,
+        writes: bool = False,
+        fail_fast: FailFast = never,
+        lag_check: LagCheck | None = None,
     ) -> Database:
         """Return a view of this database that shares its pool.
 
         Args:
             writes: Whether the statements modify data. Writes check their connection first, and
                 cannot occupy the whole pool while they wait for locks or a synchronous standby.
-            fail_fast: Do not wait for an unavailable server, because the caller has an alternative.
+            fail_fast: Returns whether the caller has an alternative to an unavailable server.
             lag_check: Receives the freshness of the data. Requires a read-only database.
         """
-        view = copy.copy(self)
-        view._writes = writes  # noqa: SLF001 - same class
-        view._fail_fast = fail_fast  # noqa: SLF001 - same class
-        view._lag_check = lag_check  # noqa: SLF001 - same class
+        # This runs for every request, and `copy.copy` is several times slower.
+        view = object.__new__(type(self))
+        view.__dict__ = self.__dict__.copy()
+        view._writes = writes
+        view._fail_fast = fail_fast
+        view._lag_check = lag_check
         return view
 
     async def open(self) -> None:
@@ -150,7 +155,9 @@ class Database:
         """
         if self._needs_read_only_transactions:
             return self.transaction()
-        return self._acquire() if self._lag_check is None else self._acquire_checked()
+        if self._lag_check is None:
+            return self._acquire()
+        return self.pool.acquire(writes=False, fail_fast=self._fail_fast, check=self._check_lag)
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[TrackedConnection]:
@@ -237,19 +244,14 @@ class Database:
             return self._acquire_for_write()
         return self.pool.acquire(writes=False, fail_fast=self._fail_fast)
 
-    @asynccontextmanager
-    async def _acquire_checked(self) -> AsyncIterator[TrackedConnection]:
-        async with self._acquire() as connection:
-            await self._check_lag(connection)
-            yield connection
-
     async def _check_lag(self, connection: TrackedConnection) -> None:
         check = self._lag_check
         if check is None:
             return
-        if self.uri.is_pooled or is_stale(connection.freshness, check.max_lag, time.monotonic()):
-            await self.meter.read(connection)
-        check.accept(connection.freshness)
+        freshness = connection.freshness
+        if self.uri.is_pooled or is_stale(freshness, check.max_lag, time.monotonic()):
+            freshness = (await self.meter.read(connection)).freshness
+        check.accept(freshness)
 
     @asynccontextmanager
     async def _acquire_for_write(self) -> AsyncIterator[TrackedConnection]:

@@ -11,10 +11,10 @@ import asyncio
 import logging
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import asyncpg
 
@@ -47,6 +47,14 @@ CLEANUP_TIMEOUT_SECONDS: Final = 2.0
 RECOVERY_SECONDS: Final = 3.0
 
 log = logging.getLogger(__name__)
+
+# Returns whether to fail instead of waiting. It is called only if the server is unavailable.
+FailFast: TypeAlias = Callable[[], bool]
+
+
+def never() -> bool:
+    """The `FailFast` of a caller that has no alternative to waiting."""
+    return False
 
 
 @dataclass(frozen=True)
@@ -161,13 +169,20 @@ class ConnectionPool:
             quota.release()
 
     @asynccontextmanager
-    async def acquire(self, *, writes: bool, fail_fast: bool) -> AsyncIterator[TrackedConnection]:
+    async def acquire(
+        self,
+        *,
+        writes: bool,
+        fail_fast: FailFast,
+        check: Callable[[TrackedConnection], Awaitable[None]] | None = None,
+    ) -> AsyncIterator[TrackedConnection]:
         """Acquire a connection for the duration of the context.
 
         Args:
             writes: Whether the caller will write. If so, the connection is always pinged first,
                 because a frozen server would run the write on resuming, after the caller gave up.
-            fail_fast: Do not wait for an unavailable server.
+            fail_fast: Decides whether to wait for an unavailable server.
+            check: Runs on the connection first. If it raises, the connection is released.
 
         Raises:
             Unavailable: The pool is not open.
@@ -185,6 +200,8 @@ class ConnectionPool:
         started = time.perf_counter()
         release_timeout: float | None = CLEANUP_TIMEOUT_SECONDS
         try:
+            if check is not None:
+                await check(connection)
             yield connection
             release_timeout = None
         finally:
@@ -216,7 +233,7 @@ class ConnectionPool:
                 log.warning("slow to acquire a database connection", extra={"seconds": waited})
 
     async def _check_out_with_retries(
-        self, pool: asyncpg.Pool[asyncpg.Record], *, writes: bool, fail_fast: bool
+        self, pool: asyncpg.Pool[asyncpg.Record], *, writes: bool, fail_fast: FailFast
     ) -> Any:
         """Return asyncpg's proxy for a working `TrackedConnection`.
 
@@ -244,7 +261,7 @@ class ConnectionPool:
                         connect_error = error
                         can_share = isinstance(error, LOGIN_REJECTED) and pool.get_size() > 0
                         if not can_share:
-                            if fail_fast or not isinstance(error, TEMPORARILY_UNAVAILABLE):
+                            if not isinstance(error, TEMPORARILY_UNAVAILABLE) or fail_fast():
                                 raise
                             timeout.reschedule(min(deadline, started + OUTAGE_WAIT_SECONDS))
                         shared_interval = self._waiting / MAX_RETRIES_PER_SECOND

@@ -29,6 +29,7 @@ from proxy.server.responses import (
     Context,
     ReleaseOnAbort,
     ResponseWriter,
+    StallTimer,
     abort,
     abort_if_relayed,
 )
@@ -79,7 +80,7 @@ class MetastoreService:
         self._max_message_size = config.grpc.max_message_size
         self._large_requests = LargeRequestAdmission(config.grpc.max_message_size)
         self._slow_threshold = config.proxy.slow_query_threshold or math.inf
-        self._stall_timeout = config.proxy.stalled_stream_timeout
+        self._stall_timer = StallTimer(config.proxy.stalled_stream_timeout)
         self._response_budget = ByteBudget(RESPONSE_BUDGET_BYTES)
 
     def generic_handler(self) -> grpc.GenericRpcHandler:
@@ -102,7 +103,7 @@ class MetastoreService:
             peer=context.peer(),
             deadline=math.inf if timeout is None else time.monotonic() + timeout,
         )
-        writer = ResponseWriter(context, call, self._stall_timeout)
+        writer = ResponseWriter(context, call, self._stall_timer)
         try:
             return await self._respond_and_record(call, context, writer)
         except errors.MetastoreError as error:

@@ -20,7 +20,7 @@ from proxy.server.access import WriteGuard
 from proxy.server.call import ServerCall
 from proxy.server.caller import CallerInfo
 from proxy.server.cluster_info import ClusterInfo
-from proxy.server.responses import Context, ResponseWriter, abort
+from proxy.server.responses import Context, ResponseWriter, StallTimer, abort
 from proxy.state.upstream_state import UpstreamReport
 
 _VERIFY_CACHE: Final = Rpc("VerifyCache", is_streaming=True)
@@ -151,7 +151,9 @@ class ProxyService:
             peer=context.peer(),
         )
         # Without a stall timeout, a caller that stops reading would block all later runs.
-        writer = ResponseWriter(context, call, self._config.proxy.stalled_stream_timeout)
+        writer = ResponseWriter(
+            context, call, StallTimer(self._config.proxy.stalled_stream_timeout)
+        )
         try:
             with self._write_guard.authorize(call, CallerInfo.from_context(context)):
                 for name in self._select_caches(request.database):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import time
 from typing import Any, Final, NoReturn, TypeAlias
 
@@ -24,6 +25,40 @@ _CONNECTION_HEADERS: Final = frozenset({"content-type", "te", "user-agent", "con
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 
+class StallTimer:
+    """Periodically wakes the writers that are waiting for a caller, so they can check for a stall.
+
+    Nearly all writes complete immediately, so a timer for each one would be wasted work.
+
+    Attributes:
+        timeout: Seconds after which a write has stalled, or None for no limit.
+    """
+
+    def __init__(self, timeout: float | None) -> None:
+        self.timeout = timeout
+        self._wakeups: set[asyncio.Future[None]] = set()
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def wait(self, wakeup: asyncio.Future[None]) -> None:
+        """Wait for a future, completing it if it is still pending when the next check is due."""
+        if self._timer is None:
+            # The default context would keep the current call and its request in memory.
+            self._timer = wakeup.get_loop().call_later(
+                _STALL_CHECK_INTERVAL_SECONDS, self._wake_all, context=contextvars.Context()
+            )
+        self._wakeups.add(wakeup)
+        try:
+            await wakeup
+        finally:
+            self._wakeups.remove(wakeup)
+
+    def _wake_all(self) -> None:
+        self._timer = None
+        for wakeup in self._wakeups:
+            if not wakeup.done():
+                wakeup.set_result(None)
+
+
 class ResponseWriter:
     """Writes the messages of a streaming response, and detects a caller that stops reading.
 
@@ -31,12 +66,12 @@ class ResponseWriter:
     metadata, and if it is canceled, grpcio sends that metadata again with the status, which fails.
     """
 
-    def __init__(self, context: Context, call: ServerCall, stall_timeout: float | None) -> None:
+    def __init__(self, context: Context, call: ServerCall, stall_timer: StallTimer) -> None:
         self._context = context
         self._call = call
-        self._stall_timeout = stall_timeout
+        self._stall_timer = stall_timer
         self._write: asyncio.Task[None] | None = None
-        self._wakeup = asyncio.Event()
+        self._wakeup: asyncio.Future[None] | None = None
 
     async def write(self, message: bytes) -> None:
         """Send one message.
@@ -45,11 +80,13 @@ class ResponseWriter:
             Timeout: The caller has stopped reading.
         """
         started = time.monotonic()
-        self._write = asyncio.create_task(self._send(message))
+        loop = asyncio.get_running_loop()
+        self._write = loop.create_task(self._send(message))
         try:
             while not self._write.done():
                 self._check_stall(time.monotonic() - started)
-                await self._wait_for_write()
+                self._wakeup = loop.create_future()
+                await self._stall_timer.wait(self._wakeup)
         finally:
             self._call.send_time += time.monotonic() - started
         self._write.result()
@@ -65,20 +102,11 @@ class ResponseWriter:
         try:
             await send_message(self._context, message)
         finally:
-            self._wakeup.set()
-
-    async def _wait_for_write(self) -> None:
-        """Wait until the next stall check at most. `asyncio.wait` costs an extra loop iteration."""
-        self._wakeup.clear()
-        loop = asyncio.get_running_loop()
-        timer = loop.call_later(_STALL_CHECK_INTERVAL_SECONDS, self._wakeup.set)
-        try:
-            await self._wakeup.wait()
-        finally:
-            timer.cancel()
+            if self._wakeup is not None and not self._wakeup.done():
+                self._wakeup.set_result(None)
 
     def _check_stall(self, seconds: float) -> None:
-        timeout = self._stall_timeout
+        timeout = self._stall_timer.timeout
         if timeout is None:
             return
         if seconds >= timeout:

@@ -12,6 +12,7 @@ from proxy import errors
 from proxy.config import NodeConfig
 from proxy.metastore import Metastore
 from proxy.postgres.database import LagCheck
+from proxy.postgres.pool import FailFast, never
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.routing import consistency
 from proxy.routing.freshness import Freshness
@@ -30,7 +31,7 @@ class DatabaseQuery(Protocol[T_co]):
     """`Metastore.stream` or `Metastore.read_indexes`, with its positional arguments bound."""
 
     def __call__(
-        self, *, fail_fast: bool, lag_check: LagCheck | None
+        self, *, fail_fast: FailFast, lag_check: LagCheck | None
     ) -> AsyncGenerator[T_co, None]:
         """Yield the results."""
 
@@ -80,7 +81,7 @@ class DatabaseHandler:
         requirements: Requirements,
         origin: Origin,
         *,
-        fail_fast: bool = False,
+        fail_fast: FailFast = never,
         is_outranked: Callable[[float | None], bool] = lambda _lag: False,
     ) -> AsyncGenerator[T, None]:
         """Yield the results of a query.
@@ -90,7 +91,7 @@ class DatabaseHandler:
             query: What to read or write.
             requirements: The acceptable lag.
             origin: Receives the lag of the connection that was used.
-            fail_fast: Whether to fail instead of waiting for an unavailable database.
+            fail_fast: Returns whether to fail instead of waiting for an unavailable database.
             is_outranked: Called with the lag of a stale connection. Returns whether to give up.
         """
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
 from typing import Final, Generic, TypeVar
 
@@ -139,14 +138,13 @@ class UpstreamRead(Generic[T_co]):
             self._database_query,
             self.requirements,
             self.origin,
-            fail_fast=has_alternative(),
+            fail_fast=has_alternative,
             is_outranked=partial(self._is_database_outranked, get_alternatives),
         )
         try:
-            async with _abandon_when(
-                lambda: not self._database.report.is_usable and has_alternative()
-            ):
-                return await start_response(messages)
+            return await _start_unless_stalled(
+                messages, lambda: not self._database.report.is_usable and has_alternative()
+            )
         except TimeoutError:
             raise self._database.explain_unusable() from None
 
@@ -160,11 +158,12 @@ class UpstreamRead(Generic[T_co]):
 def select_local(
     candidates: Sequence[Candidate], get_rivals: GetRivals, limits: LagLimits
 ) -> CandidateKind | None:
-    """Return whether the cache or the database serves a read, or None if neither does."""
-    best = best_candidates(candidates, limits)
+    """Return which of `candidates`, given in order of preference, serves a read, if any does."""
     # Rivals come later in the order, so they need not be examined while local data is fresh.
-    if best and not (best[0].is_usable and limits.is_fresh(best[0].lag)):
-        best = best_candidates([*candidates, *get_rivals()], limits)
+    for candidate in candidates:
+        if candidate.is_usable and limits.is_fresh(candidate.lag):
+            return candidate.kind
+    best = best_candidates([*candidates, *get_rivals()], limits) if candidates else []
     return best[0].kind if best and best[0].kind <= CandidateKind.DATABASE else None
 
 
@@ -175,9 +174,10 @@ def _is_candidate_failure(kind: CandidateKind, error: errors.MetastoreError) -> 
     return may_succeed_elsewhere(error)
 
 
-@asynccontextmanager
-async def _abandon_when(has_stalled: Callable[[], bool]) -> AsyncIterator[None]:
-    """Raise `TimeoutError` if a condition, which is checked periodically, becomes true."""
+async def _start_unless_stalled(
+    messages: AsyncGenerator[T_co, None], has_stalled: Callable[[], bool]
+) -> StartedResponse[T_co]:
+    """Start a response, or raise `TimeoutError` once a periodic check finds it stalled."""
     loop = asyncio.get_running_loop()
     timeout = asyncio.timeout(None)
     timer: asyncio.TimerHandle
@@ -192,6 +192,6 @@ async def _abandon_when(has_stalled: Callable[[], bool]) -> AsyncIterator[None]:
     timer = loop.call_later(_STALL_CHECK_INTERVAL_SECONDS, check)
     try:
         async with timeout:
-            yield
+            return await start_response(messages)
     finally:
         timer.cancel()

@@ -148,7 +148,7 @@ async def test_wait_for_a_stopped_database_is_limited(
             monkeypatch.undo()
             async with asyncio.timeout(3):
                 with pytest.raises(errors.Db, match="Connect call failed"):
-                    await database.with_options(fail_fast=True).fetchval("SELECT 1")
+                    await database.with_options(fail_fast=lambda: True).fetchval("SELECT 1")
         finally:
             await server.start()
         assert await database.fetchval("SELECT 1") == 1
