@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import partial
@@ -16,7 +15,7 @@ from proxy.cache.reader import CacheReader, to_cache_query
 from proxy.config import NodeConfig
 from proxy.metastore.index_reads import IndexBatch, IndexOperation
 from proxy.routing.consistency import Consistency
-from proxy.routing.freshness import Freshness, lag_seconds, oldest
+from proxy.routing.freshness import Freshness, oldest
 from proxy.routing.requirements import Requirements
 from proxy.server.call import Origin
 from proxy.telemetry.metrics import CacheMiss, Metrics
@@ -65,9 +64,7 @@ class CacheHandler:
         """Count a query that the ranking gave to another candidate."""
         self._metrics.cache_miss(CacheMiss.STALE)
 
-    async def serve(
-        self, read: CacheRead[T], requirements: Requirements, origin: Origin
-    ) -> AsyncGenerator[T, None]:
+    async def serve(self, read: CacheRead[T], origin: Origin) -> AsyncGenerator[T, None]:
         """Yield the results of a prepared read, and describe their lag in `origin`.
 
         Raises:
@@ -76,7 +73,6 @@ class CacheHandler:
         """
         freshness = self._cache.freshness
         origin.is_cached = True
-        origin.is_stale = not requirements.limits.is_fresh(lag_seconds(freshness, time.monotonic()))
         is_hit = True
         try:
             reader = self._cache.reader

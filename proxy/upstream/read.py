@@ -87,13 +87,15 @@ class UpstreamRead(Generic[T_co]):
     async def start(self, get_rivals: GetRivals) -> StartedResponse[T_co] | None:
         """Start a response, or return None once a rival outranks the remaining candidates."""
         limits = self.requirements.limits
-        while (kind := select_local(self.candidates(), get_rivals, limits)) is not None:
+        while (best := select_local(self.candidates(), get_rivals, limits)) is not None:
             try:
-                if kind is CandidateKind.CACHE:
+                if best.kind is CandidateKind.CACHE:
+                    # A second look at the clock could mark a read that allows no stale response.
+                    self.origin.is_stale = not limits.is_fresh(best.lag)
                     return await self._start_from_cache()
                 return await self._start_from_database(get_rivals)
             except errors.MetastoreError as error:
-                if not _is_candidate_failure(kind, error):
+                if not _is_candidate_failure(best.kind, error):
                     raise
                 self.error = error
         return None
@@ -119,7 +121,7 @@ class UpstreamRead(Generic[T_co]):
         self._cache_read = None
         if self._cache is None or read is None:
             raise errors.Unavailable("the cache cannot serve the request")
-        return await start_response(self._cache.serve(read, self.requirements, self.origin))
+        return await start_response(self._cache.serve(read, self.origin))
 
     async def _start_from_database(self, get_rivals: GetRivals) -> StartedResponse[T_co]:
         self._has_tried_database = True
@@ -157,14 +159,14 @@ class UpstreamRead(Generic[T_co]):
 
 def select_local(
     candidates: Sequence[Candidate], get_rivals: GetRivals, limits: LagLimits
-) -> CandidateKind | None:
+) -> Candidate | None:
     """Return which of `candidates`, given in order of preference, serves a read, if any does."""
     # Rivals come later in the order, so they need not be examined while local data is fresh.
     for candidate in candidates:
         if candidate.is_usable and limits.is_fresh(candidate.lag):
-            return candidate.kind
+            return candidate
     best = best_candidates([*candidates, *get_rivals()], limits) if candidates else []
-    return best[0].kind if best and best[0].kind <= CandidateKind.DATABASE else None
+    return best[0] if best and best[0].kind <= CandidateKind.DATABASE else None
 
 
 def _is_candidate_failure(kind: CandidateKind, error: errors.MetastoreError) -> bool:

@@ -159,7 +159,8 @@ class Upstream:
                     CandidateKind.DATABASE, lag_seconds(report.freshness, now), report.is_usable
                 ),
             ]
-            if select_local(candidates, get_rivals, requirements.limits) is not CandidateKind.CACHE:
+            best = select_local(candidates, get_rivals, requirements.limits)
+            if best is None or best.kind is not CandidateKind.CACHE:
                 return None
         return index_uids, Origin(freshness, is_stale, is_cached=True)
 

@@ -6,7 +6,7 @@ import asyncio
 import socket
 import threading
 import time
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import pytest
 from msgspec.structs import replace
@@ -14,6 +14,8 @@ from msgspec.structs import replace
 from proxy.config import parse_postgres_uri
 from proxy.roles import Role
 from proxy.routing import consistency
+from proxy.routing.ranking import Candidate
+from proxy.upstream.read import select_local
 from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.cluster import DATABASE, dedicated_cluster
 from tests.support.endpoints import has_lag
@@ -59,6 +61,27 @@ async def test_cache_serves_searches_while_splits_is_locked(
             await session.execute("LOCK TABLE splits IN ACCESS EXCLUSIVE MODE")
             locked_at = time.monotonic()
             await until(are_responses_stale)
+
+
+async def test_pause_after_the_ranking_does_not_mark_a_response_stale(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database = migrated_database
+    async with running(local_config("primary", Role.METASTORE, database)) as primary:
+        index_uid = await create_splits(address(primary), database, "logs", SPLITS)
+    options = {"max_lag": MAX_LAG_SECONDS, "serve_stale": False}
+
+    def select_then_pause(*args: Any) -> Candidate | None:
+        best = select_local(*args)
+        time.sleep(MAX_LAG_SECONDS)
+        return best
+
+    async with running(local_config("replica", Role.READ_REPLICA, database, **options)) as replica:
+        await wait_until_cached(address(replica), index_uid, SPLITS)
+        monkeypatch.setattr("proxy.upstream.read.select_local", select_then_pause)
+        listing = await search(address(replica), index_uid)
+    assert not listing.is_stale
+    assert float(listing.metadata[consistency.LAG]) >= MAX_LAG_SECONDS
 
 
 async def test_newest_stale_cache_serves_all_searches() -> None:
