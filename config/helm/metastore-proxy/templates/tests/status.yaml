@@ -2,7 +2,7 @@
 {{- $service := printf "%s-%s" (include "metastore-proxy.name" $) $target }}
 {{- $role := get (dict "metastore" $.Values.metastore "read-replica" $.Values.readReplica "router" $.Values.router) $target }}
 {{- $hook := dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation" }}
-# `helm test` fails if a node's status reports a problem anywhere in the cluster. Add `--logs` to see it.
+# `helm test` fails if a node's status reports an error anywhere in the cluster. Add `--logs` to see it.
 apiVersion: v1
 kind: Pod
 metadata:
