@@ -1,7 +1,8 @@
 -- Creates the metastore database and three unprivileged roles:
 --
 --   quickwit_owner  owns the tables; used by `metastore-proxy migrate`
---   quickwit_rw     reads and writes rows but cannot alter tables; used by primary nodes
+--   quickwit_rw     reads and writes rows but cannot alter tables; used by primary nodes and
+--                   `metastore-proxy heartbeat`
 --   quickwit_ro     reads rows; used by replica nodes
 --
 -- Run with psql 15 or newer on the primary, as a superuser or as a managed service's administrator
