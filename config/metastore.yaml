@@ -57,7 +57,7 @@ rest:
 
 # An additional HTTP port that serves only health checks and never uses TLS.
 # health:
-#   listen_port: 7282
+#   listen_port: 7283
 
 grpc:
   # Must be at least 1MB, and should match on all clients and servers in the cluster.
@@ -106,9 +106,9 @@ proxy:
   shutdown_delay: 200ms
   # Time limit for graceful shutdown. Set terminationGracePeriodSeconds at least 5 s higher.
   drain_timeout: 25s
-  # Cancel a response stream if the client stops reading for this long. "0" disables the timeout.
+  # Cancel a response stream if the client stops reading for this long. `none` disables the timeout.
   stalled_stream_timeout: 30s
-  # Log requests that take longer than this, with their parameters. "0" disables the log.
+  # Log requests that take longer than this, with their parameters. `none` disables the log.
   slow_query_threshold: 1s
   # console or json (QW_LOG_FORMAT).
   log_format: console

@@ -17,7 +17,7 @@ cluster_id: quickwit-default-cluster
 # Joins the cluster through the node from metastore.yaml, running on the same host.
 peer_seeds: ["127.0.0.1:7280"]
 
-# URI of a standby, or of the primary database if there is no standby.
+# URI of a standby, a reader endpoint or the primary database.
 # metastore_read_replica_uri: postgresql://quickwit_ro:${REPLICA_PASSWORD}@replica:5432/quickwit
 
 listen_address: 127.0.0.1
@@ -47,7 +47,8 @@ proxy:
     enabled: true
     max_size: 16 GiB
 
-  # Enable on every replica node of a search-only cluster, which has no primary node.
+  # Enable on every replica node of a search-only cluster, which has no primary node. To search
+  # several databases, see `proxy.databases` in docs/search-only.md.
   search_only: false
 
 # Directory for the cache. Defaults to `qwdata` in the working directory.
