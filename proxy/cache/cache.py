@@ -75,7 +75,7 @@ class Cache:
         Args:
             database: The database to sync from. Its pool need not be open.
             options: The cache's location, size limit and intervals.
-            clock: The time source. Defaults to the system's clocks.
+            clock: Defaults to the system's clocks.
         """
         self._database = database
         self._replacer = ConnectionReplacer(database.meter, self._open_connection)

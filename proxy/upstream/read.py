@@ -55,7 +55,7 @@ class UpstreamRead(Generic[T_co]):
             requirements: The acceptable lag.
             cache: The cache, or None if it is disabled.
             cache_read: How to read from it, or None if it cannot serve this read.
-            database: The database.
+            database: Serves the read by SQL.
             database_query: How to read from it.
             allows_last_resort: Returns whether to wait for an unusable database if nothing else
                 is left.
