@@ -14,13 +14,7 @@ from proxy.cache.clock import Clock
 from proxy.cache.contents import CacheContents
 from proxy.cache.events import VerifyEvent
 from proxy.cache.failures import CacheFullError, FileLockedError, StorageError, UnusableFileError
-from proxy.cache.file import (
-    CacheFile,
-    cache_path,
-    claim_file,
-    compute_fingerprint,
-    remove_numbered_files,
-)
+from proxy.cache.file import CacheFile, cache_path, claim_file, compute_fingerprint
 from proxy.cache.options import CacheOptions
 from proxy.cache.reader import CacheReader
 from proxy.cache.session import RECONCILE_CPU_SHARE, SyncSession
@@ -174,7 +168,6 @@ class Cache:
         while True:
             try:
                 with claim_file(path) as file:
-                    await asyncio.to_thread(remove_numbered_files, path.parent, self._fingerprint)
                     await self._use_file(file)
             except FileLockedError as error:
                 self._report(Problem(ProblemCode.CACHE_FILE_LOCKED, str(error)))

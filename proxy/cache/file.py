@@ -130,7 +130,7 @@ def claim_file(path: Path) -> Iterator[CacheFile]:
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     # The lock is on a separate file, because closing any descriptor of the database would release
     # SQLite's own locks. On NFS, an exclusive lock requires write access.
-    descriptor = os.open(_lock_path(path), os.O_RDWR | os.O_CREAT, 0o600)
+    descriptor = os.open(path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT, 0o600)
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -144,7 +144,7 @@ def claim_file(path: Path) -> Iterator[CacheFile]:
 def find_unused_files(data_dir: Path, uris: Iterable[PostgresUri]) -> list[Path]:
     """Return the cache files that belong to none of these databases and that no process is using.
 
-    The result includes the numbered files of version 0.3, and omits inaccessible files.
+    Inaccessible files are omitted.
     """
     configured = {cache_path(data_dir, uri) for uri in uris}
     unused = []
@@ -152,30 +152,3 @@ def find_unused_files(data_dir: Path, uris: Iterable[PostgresUri]) -> list[Path]
         with suppress(FileLockedError, OSError), claim_file(path):
             unused.append(path)
     return unused
-
-
-def remove_file(path: Path) -> None:
-    """Delete a cache file, its companion files and its lock file.
-
-    Raises:
-        FileLockedError: A process is using the file.
-        OSError: A file cannot be deleted.
-    """
-    with claim_file(path) as file:
-        file.delete()
-        _lock_path(path).unlink()
-
-
-def remove_numbered_files(directory: Path, fingerprint: str) -> None:
-    """Free the space of a database's files from version 0.3, unless they are in use.
-
-    That version numbered its files, and wrote the fingerprint to the lock file.
-    """
-    for path in directory.glob("[0-9]*.sqlite"):
-        with suppress(FileLockedError, OSError):
-            if _lock_path(path).read_bytes() == fingerprint.encode():
-                remove_file(path)
-
-
-def _lock_path(path: Path) -> Path:
-    return path.with_suffix(".lock")

@@ -17,16 +17,7 @@ import pytest
 
 from proxy.cache import store
 from proxy.cache.clock import Instant
-from proxy.cache.failures import FileLockedError
-from proxy.cache.file import (
-    FileHeader,
-    cache_path,
-    claim_file,
-    compute_fingerprint,
-    find_unused_files,
-    remove_file,
-    remove_numbered_files,
-)
+from proxy.cache.file import FileHeader, cache_path, claim_file, find_unused_files
 from proxy.cache.size_limit import SizeLimit
 from proxy.config.uri import parse_postgres_uri
 from proxy.problems import ProblemCode
@@ -101,32 +92,14 @@ def test_file_name_depends_on_the_database_but_not_the_password(tmp_path: Path) 
 def test_unused_files_belong_to_no_database_and_no_process(tmp_path: Path) -> None:
     uris = [parse_postgres_uri(f"postgres://host/{name}") for name in ("ours", "busy", "removed")]
     ours, busy, removed = (cache_path(tmp_path, uri) for uri in uris)
-    numbered_file = ours.with_name("0.sqlite")
     assert find_unused_files(tmp_path, uris) == []
-    for path in (ours, busy, removed, numbered_file):
+    for path in (ours, busy, removed):
         with claim_file(path) as file:
             file.prepare()
     Path(f"{removed}-wal").touch()
 
     with claim_file(busy):
-        assert find_unused_files(tmp_path, uris[:1]) == [numbered_file, removed]
-        remove_file(numbered_file)
-        remove_file(removed)
-        with pytest.raises(FileLockedError):
-            remove_file(busy)
-    assert {path.stem for path in ours.parent.iterdir()} == {ours.stem, busy.stem}
-
-
-def test_upgrade_removes_only_the_numbered_files_of_the_same_database(tmp_path: Path) -> None:
-    ours = compute_fingerprint(parse_postgres_uri("postgres://u@a/db"), redact_secrets=False)
-    # Computed by version 0.3.
-    assert ours.startswith("e9c2d4d1a0f5fb21")
-    for number, fingerprint in enumerate([ours, ours, "other"]):
-        (tmp_path / f"{number}.sqlite").touch()
-        (tmp_path / f"{number}.lock").write_text(fingerprint)
-    with claim_file(tmp_path / "1.sqlite"):
-        remove_numbered_files(tmp_path, ours)
-    assert {path.stem for path in tmp_path.iterdir()} == {"1", "2"}
+        assert find_unused_files(tmp_path, uris[:1]) == [removed]
 
 
 async def test_reopened_file_is_served_with_its_age_for_24_hours(harness: CacheHarness) -> None:
