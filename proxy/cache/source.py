@@ -121,6 +121,7 @@ class SyncSource:
     the caller must terminate the connection after any error.
 
     Attributes:
+        connection: The underlying connection, which is idle between snapshots.
         system_id: The cluster's system identifier, or None if the server does not expose it.
         incarnation: Identifies the run of the server that all snapshots come from.
         cpu_seconds: Estimated database CPU time spent finding changes, excluding row transfers.
@@ -134,18 +135,13 @@ class SyncSource:
         *,
         redact_secrets: bool,
     ) -> None:
+        self.connection = connection
         self.system_id = server.system_id
         self.incarnation = server.incarnation
-        self._meter = meter
         self.cpu_seconds = 0.0
-        self._connection = connection
+        self._meter = meter
         self._redact_secrets = redact_secrets
         self._latest_snapshot: DatabaseSnapshot | None = None
-
-    @property
-    def connection(self) -> TrackedConnection:
-        """The underlying connection, which is idle between snapshots."""
-        return self._connection
 
     async def read_lag(self) -> LagReading:
         """Measure the lag. Every later snapshot is at least that fresh.
@@ -154,7 +150,7 @@ class SyncSource:
             ReconciliationNeededError: A pooler has passed the query to another server.
         """
         async with asyncio.timeout(BEGIN_TIMEOUT_SECONDS):
-            reading = await self._meter.read(self._connection)
+            reading = await self._meter.read(self.connection)
         if reading.incarnation != self.incarnation:
             raise ReconciliationNeededError("the connection now leads to another server")
         return reading
@@ -168,11 +164,11 @@ class SyncSource:
                 pooler, even the server can change without a reconnect.
         """
         previous = self._latest_snapshot
-        if previous is not None and self._connection.is_in_transaction():
+        if previous is not None and self.connection.is_in_transaction():
             yield previous
             return
         transaction = await self._begin()
-        (row,) = await self._connection.fetch(_sql("describe_snapshot"), list(SYNC_INDEXES))
+        (row,) = await self.connection.fetch(_sql("describe_snapshot"), list(SYNC_INDEXES))
         snapshot = DatabaseSnapshot(**row)
         if snapshot.incarnation != self.incarnation or not snapshot.continues(previous):
             raise ReconciliationNeededError("the database was restarted, restored or rewritten")
@@ -183,11 +179,11 @@ class SyncSource:
 
     async def _begin(self) -> Transaction:
         while True:
-            transaction = self._connection.transaction(isolation="repeatable_read", readonly=True)
+            transaction = self.connection.transaction(isolation="repeatable_read", readonly=True)
             async with asyncio.timeout(BEGIN_TIMEOUT_SECONDS):
                 await transaction.start()
             try:
-                await self._connection.execute(_sql("prepare_snapshot"))
+                await self.connection.execute(_sql("prepare_snapshot"))
             except asyncpg.LockNotAvailableError:
                 await transaction.rollback()
             else:
@@ -203,7 +199,7 @@ class SyncSource:
         # Whatever the snapshot lacks commits after the watermark. The lag usually gives a later
         # bound, without which an idle table's last change would stay within the overlap forever.
         complete_until = watermark
-        if (freshness := self._connection.freshness) is not None:
+        if (freshness := self.connection.freshness) is not None:
             lag = timedelta(seconds=freshness.lag(time.monotonic()))
             complete_until = max(watermark, snapshot.started_at - lag)
         since = min(watermark, complete_until - timedelta(seconds=overlap_seconds))
@@ -220,7 +216,7 @@ class SyncSource:
     ) -> AsyncGenerator[list[SplitChange], None]:
         """Yield the splits changed after `since`, in any state. Requires an open snapshot."""
         sql = _timed(_sql("changed_splits"))
-        cursor = await self._connection.cursor(sql, since, old_after, list(skipped_transactions))
+        cursor = await self.connection.cursor(sql, since, old_after, list(skipped_transactions))
         rows = self._record_cost(await cursor.fetch(CHANGE_PAGE_ROWS))
         while rows:
             yield [
@@ -280,7 +276,7 @@ class SyncSource:
             return []
         sql = _sql("splits_by_key", columns=_SPLIT_COLUMNS)
         async with self.snapshot():
-            rows = await self._connection.fetch(sql, *_key_arrays(keys))
+            rows = await self.connection.fetch(sql, *_key_arrays(keys))
         return [_render_split(row) for row in rows]
 
     async def range_splits(
@@ -293,7 +289,7 @@ class SyncSource:
         limit = max_page_rows
         while True:
             async with self.snapshot():
-                rows = await self._connection.fetch(
+                rows = await self.connection.fetch(
                     sql, index_uids, start, split_range.end, limit, BATCH_BYTES
                 )
             if not rows:
@@ -329,7 +325,7 @@ class SyncSource:
         """Fetch and render those of the listed indexes that still exist."""
         index_uids = [index.index_uid for index in versions]
         async with self.snapshot():
-            rows = await self._connection.fetch(_sql("indexes_by_uid"), index_uids)
+            rows = await self.connection.fetch(_sql("indexes_by_uid"), index_uids)
         return [_render_index(row, redact_secrets=self._redact_secrets) for row in rows]
 
     async def data_size_bytes(self) -> int:
@@ -343,13 +339,13 @@ class SyncSource:
         self, sql: str, *arguments: object, table: str = "splits"
     ) -> list[asyncpg.Record]:
         async with self.snapshot():
-            return self._record_cost(await self._connection.fetch(_timed(sql, table), *arguments))
+            return self._record_cost(await self.connection.fetch(_timed(sql, table), *arguments))
 
     async def _scan_table(self, sql: str) -> list[asyncpg.Record]:
         timeout = TABLE_SCAN_TIMEOUT_SECONDS
         async with self.snapshot():
-            await self._connection.execute(f"SET LOCAL statement_timeout = '{timeout}s'")
-            return self._record_cost(await self._connection.fetch(_timed(sql), timeout=timeout))
+            await self.connection.execute(f"SET LOCAL statement_timeout = '{timeout}s'")
+            return self._record_cost(await self.connection.fetch(_timed(sql), timeout=timeout))
 
     def _record_cost(self, rows: list[asyncpg.Record]) -> list[asyncpg.Record]:
         """Add the cost of a `_timed` query to `cpu_seconds`, and return the query's rows."""

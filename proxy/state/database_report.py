@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from proxy.problems import Problem
-from proxy.routing.freshness import Freshness
+from proxy.routing.freshness import Freshness, lag_since
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,4 +50,4 @@ class DatabaseReport:
 
     def heartbeat_age(self, now: float) -> float | None:
         """Return the seconds since the latest heartbeat, or None if there is none."""
-        return None if self.heartbeat_at is None else max(0.0, now - self.heartbeat_at)
+        return None if self.heartbeat_at is None else lag_since(self.heartbeat_at, now)
