@@ -85,7 +85,6 @@ class Problem:
     """A problem observed on this node.
 
     Attributes:
-        code: The cause.
         detail: Supporting text, such as the server's error message. Never parsed or gossiped.
         database: The name in `proxy.databases` that it concerns, if any.
     """

@@ -224,7 +224,7 @@ class Cache:
         limit = self._options.size_limit
         failed_ratio = None
         while True:
-            # The cache that crowded this one out may already have given way too.
+            # The cache that crowded this one out may already have been discarded too.
             reserved = overflow.reserved_bytes if failed_ratio is None else limit.reserved_bytes
             space_bytes = min(limit.max_bytes - reserved, file.free_bytes())
             delay = self._options.reconcile_interval

@@ -27,7 +27,7 @@ class CacheContents:
     Attributes:
         store: The write side of the file.
         freshness: How recent the committed contents are, or None if unknown.
-        index_uids: The committed indexes.
+        index_uids: The UIDs of all indexes as of the last commit.
         defect: Why the file must be replaced, if it must. Until then, it serves what it can.
     """
 

@@ -54,7 +54,7 @@ def result_code(error: sqlite3.Error) -> int:
 
 
 def classify(error: sqlite3.Error) -> StorageError | UnusableFileError:
-    """Translate an SQLite error. Only evidence of damage or a full volume condemns a file."""
+    """Translate an SQLite error. Only damage or a full volume makes a file unusable."""
     code = result_code(error)
     if code == sqlite3.SQLITE_FULL:
         return CacheFullError("the volume that holds `data_dir` is full")

@@ -99,7 +99,7 @@ class SyncSession:
 
     @property
     def is_reconciliation_overdue(self) -> bool:
-        """Whether the next reconciliation should long have finished, given the cache's size."""
+        """Whether the next reconciliation is well past due, allowing for the cache's size."""
         allowed_seconds = OVERDUE_BASE_SECONDS + OVERDUE_SECONDS_PER_ROW * self._store.row_count
         due_at = self._reconciled_at + self._options.reconcile_interval + allowed_seconds
         return self._clock.monotonic() > due_at

@@ -13,7 +13,7 @@ _WAL_FRACTION: Final = 1 / 8
 class SizeLimit:
     """Tracks the size of open cache files against `proxy.cache.max_size`. Thread-safe.
 
-    Space is first come, first served: the cache whose write exceeds the limit gives way.
+    Space is first come, first served: the cache whose write exceeds the limit is discarded.
 
     Attributes:
         max_bytes: The limit on all files together.

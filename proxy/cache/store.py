@@ -443,7 +443,7 @@ class Store:
         limit.reserve(self._file.path, database_bytes + wal_bytes)
         fraction = INITIAL_LOAD_FRACTION if self.header is None else 1
         if limit.reserved_bytes > limit.max_bytes * fraction:
-            # This file is about to be deleted, so other caches need not give way too.
+            # This file is about to be deleted, so it must not push other caches over the limit.
             limit.release(self._file.path)
             raise CacheFullError(
                 f"the cache does not fit in `proxy.cache.max_size` ({limit.max_bytes:,} bytes)",

@@ -15,7 +15,7 @@ CHECK_INTERVAL_SECONDS: Final = 10.0
 
 
 class UnusedFileFinder:
-    """Looks for such files, but never deletes one: a rollback would need it again.
+    """Finds unused cache files, but never deletes one: a rollback would need it again.
 
     Attributes:
         problem: Lists the files that the latest check found, if any.

@@ -66,7 +66,6 @@ class BackendWatcher:
         """Start watching.
 
         Args:
-            discovered: How discovery described the backend.
             poll_interval: Seconds between polls.
             on_update: Called after every poll and state change.
             wait_for_primaries: Awaited before a replica enters service. A replica of another

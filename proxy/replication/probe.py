@@ -62,7 +62,7 @@ class ServerSample:
 
     @property
     def identity(self) -> str:
-        """The primary database that the data comes from. A logical subscriber has another."""
+        """The identity of the data's primary database, not a logical subscriber's own."""
         heartbeat = self.reading.heartbeat
         if heartbeat is None or self.freshness is NO_LAG:
             return self.server.identity

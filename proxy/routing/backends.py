@@ -176,7 +176,7 @@ class BackendTraffic:
 
     Attributes:
         fallbacks: Reads sent to a primary in place of a replica that are awaiting a response.
-        breaker: Tracks recent failures.
+        breaker: Ejects the backend after repeated failures.
     """
 
     in_flight: int = 0

@@ -22,7 +22,7 @@ class Requirements:
         allows_replica: Whether a replica may serve the call.
         allows_cache: Whether a replica without a database may serve it.
         limits: The acceptable lag.
-        consistency: The level that the caller asked for, which the backend must be told.
+        consistency: The requested level, which is passed on to the backend.
         databases: The names in `proxy.databases` that the call needs, or empty if unknown.
     """
 
@@ -45,7 +45,7 @@ _PRIMARY_REQUESTED: Final = replace(PRIMARY_ONLY, consistency=Consistency.PRIMAR
 
 
 def resolve_requirements(rpc: Rpc, headers: RequestHeaders, limits: LagLimits) -> Requirements:
-    """Combine what a call asks for with the limits of the node or client that routes it."""
+    """Combine a call's request headers with the limits of the node or client that routes it."""
     if not rpc.is_read or not (rpc.is_stale_tolerant or headers.allow_replica):
         return PRIMARY_ONLY
     if headers.consistency is Consistency.PRIMARY:

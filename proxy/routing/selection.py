@@ -148,7 +148,7 @@ class BackendSelector:
         else:
             return None
         backend = self._balance(backends)
-        # The lag of an unusable backend says little about its data, until it has rejected the call.
+        # An unusable backend's reported lag is unreliable, until the backend rejects the call.
         is_stale = best[0].is_usable and not limits.is_fresh(best[0].lag)
         if is_stale or failures.get(backend.address) is Failure.STALE:
             route = Route.STALE

@@ -21,6 +21,7 @@ class ByteBudget:
 
     Attributes:
         capacity: The size of the budget in bytes.
+        used: The bytes reserved, which can exceed the capacity.
     """
 
     def __init__(self, capacity: int) -> None:

@@ -57,7 +57,7 @@ class LocalRead(Protocol):
         """Return why no candidate could be tried."""
 
     def record_outcome(self) -> None:
-        """Record the outcome in the metrics."""
+        """Count a cache miss if the ranking passed over the cache."""
 
 
 class LocalData(CallHandler, Protocol):

@@ -28,7 +28,6 @@ class CacheStatus(msgspec.Struct, frozen=True):
     """The state of a cache at one point in time.
 
     Attributes:
-        state: Whether the cache can serve reads.
         problem: Why the cache is not available or cannot sync, or None if it is healthy.
         freshness: How recent the contents are, or None if unknown.
         size_bytes: Total size of the cache's files.

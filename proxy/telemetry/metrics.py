@@ -68,7 +68,7 @@ class CacheMiss(StrEnum):
         UNAVAILABLE: The cache is loading or unusable.
         STALE: The cache was stale, and the database or another node had newer data.
         UNSUPPORTED: The query needs data that is not cached, such as staged splits.
-        CONSISTENCY: The caller asked to read its own writes.
+        CONSISTENCY: The caller requested read-your-writes consistency.
         ERROR: Reading the cache failed.
     """
 

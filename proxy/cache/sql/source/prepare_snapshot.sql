@@ -4,7 +4,7 @@
 SET LOCAL statement_timeout = '25s';
 -- A frozen node must not hold its table locks indefinitely.
 SET LOCAL idle_in_transaction_session_timeout = '60s';
--- Shorter than the default deadlock_timeout, so that sync gives way to a migration.
+-- Shorter than the default deadlock_timeout, so that a deadlock aborts sync, not a migration.
 SET LOCAL lock_timeout = '700ms';
 -- Compiling or planning these statements takes longer than running them.
 SET LOCAL jit = off;
