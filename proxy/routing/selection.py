@@ -4,8 +4,9 @@ If the client has a router, the router receives every call. Otherwise, a read th
 serve goes to the backend that `proxy.routing.ranking` prefers, and all other calls go to a serving
 primary. If there is none, a primary that is connected may recover in time or return a useful error.
 
-Backends of another cluster and primaries on a superseded timeline are never selected. Load is
-balanced among equal backends by the "power of two choices", preferably within the client's zone.
+Backends of another cluster are never selected, nor is a primary while one on a newer timeline is
+connected. Load is balanced among equal backends by the "power of two choices", preferably within
+the client's zone.
 """
 
 from __future__ import annotations
@@ -189,11 +190,11 @@ class BackendSelector:
 
     def _preferred_primaries(self, primaries: list[Backend]) -> list[Backend]:
         """Drop the primaries that a healthier one can replace, even if a call has failed there."""
-        serving = [node for node in primaries if node.state is BackendState.SERVING]
-        latest_timeline = max((node.timeline for node in serving), default=0)
-        current = [node for node in serving if node.timeline in (0, latest_timeline)]
+        latest_timeline = max((node.timeline for node in primaries), default=0)
+        current = [node for node in primaries if node.timeline in (0, latest_timeline)]
+        serving = [node for node in current if node.state is BackendState.SERVING]
         # Polling reveals the loss of a database several seconds before the health check does.
-        return [node for node in current if node.has_database] or current or primaries
+        return [node for node in serving if node.has_database] or serving or current
 
     def _balance(self, backends: list[Backend]) -> Backend:
         """Pick a lightly loaded backend, and an ejected one only if there is no other."""

@@ -316,6 +316,11 @@
   timeline: {p1: 2, p2: 1}
   rpc: CreateIndex
   expect: [p1 primary]
+- name: primary that is not serving does not yield to an older timeline
+  backends: p1! p2+
+  timeline: {p1: 2, p2: 1}
+  rpc: CreateIndex
+  expect: [p1 primary]
 
 # Load balancing and zones
 - name: replica with fewer calls in flight is selected
