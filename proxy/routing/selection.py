@@ -123,6 +123,13 @@ class BackendSelector:
             for backend in self._preferred_primaries(self._of_role(BackendRole.PRIMARY))
             if failures.get(backend.address) in (None, Failure.STALE)
         ]
+        # Quickwit's nodes ignore the lag headers, so they cannot be left to enforce the limit.
+        replicas = [
+            replica
+            for replica in replicas
+            if self.backends[replica.address].has_proxy_service
+            or requirements.limits.admits(replica.lag)
+        ]
         is_last_attempt = count_backend_failures(failures.values()) == MAX_BACKEND_FAILURES - 1
         if is_last_attempt and any(primary.is_usable for primary in primaries):
             return primaries
@@ -149,8 +156,9 @@ class BackendSelector:
         else:
             return None
         backend = self._balance(backends)
-        # An unusable backend's reported lag is unreliable, until the backend rejects the call.
-        is_stale = best[0].is_usable and not limits.is_fresh(best[0].lag)
+        # An unusable node of ours may have recovered, and rejects the call if it is still stale.
+        is_lag_final = best[0].is_usable or not backend.has_proxy_service
+        is_stale = is_lag_final and not limits.is_fresh(best[0].lag)
         if is_stale or failures.get(backend.address) is Failure.STALE:
             route = Route.STALE
         return Selection(backend, route)

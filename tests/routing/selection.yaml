@@ -322,6 +322,28 @@
   rpc: CreateIndex
   expect: [p1 primary]
 
+# Quickwit's replica nodes, which do not enforce lag limits
+- name: unusable Quickwit replica is a stale last resort
+  backends: p1- r1+
+  quickwit: [r1]
+  no_database: [r1]
+  max_lag: 10
+  expect: [r1 stale]
+- name: unusable Quickwit replica is not tried if stale data is forbidden
+  backends: p1- r1+
+  quickwit: [r1]
+  no_database: [r1]
+  max_lag: 10
+  serve_stale: false
+  expect: []
+- name: ejected Quickwit replica never serves read-your-writes
+  backends: p1- r1+
+  quickwit: [r1]
+  ejected: [r1]
+  consistency: read_your_writes
+  max_lag: 10
+  expect: []
+
 # Load balancing and zones
 - name: replica with fewer calls in flight is selected
   backends: p1+ r1+ r2+

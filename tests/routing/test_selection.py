@@ -7,6 +7,7 @@ Only `name`, `backends` and `expect` are required. Times are in seconds.
 - `zones`, `timeline`, `lag`, `in_flight`: Values by backend name. Primaries have no lag by default.
 - `foreign`, `in_recovery`, `ejected`, `no_database`, `cached`, `estimated`: The backends in that
   condition.
+- `quickwit`: The backends that are Quickwit's own nodes.
 - `rpc`, `consistency`, `allow_replica`, `max_lag`, `serve_stale`: The call and its requirements.
 - `failed`, `rejected`: Backends on which the call has already failed, or that it found stale.
 - `zone`, `fallbacks`: The client's zone, and its fallback reads in flight out of a limit of 2.
@@ -60,6 +61,7 @@ def build_backend(word: str, scenario: dict[str, Any]) -> Backend:
         ROLES[word[0]],
         zone=scenario.get("zones", {}).get(name, ""),
         state=STATES[word[-1]],
+        has_proxy_service=name not in scenario.get("quickwit", ()),
         has_database=name not in scenario.get("no_database", ()),
         has_cache=name in scenario.get("cached", ()),
         freshness=freshness,
