@@ -42,7 +42,7 @@ def update_topology(topology: Topology, backends: Collection[Backend]) -> Topolo
         backends: The complete set of backends. Any others are removed.
     """
     primaries = [backend for backend in backends if backend.role is BackendRole.PRIMARY]
-    database = _find_primary_database(primaries, topology.primary_database.identity)
+    database = _find_primary_database(primaries, topology.primary_database)
     has_replicas = any(backend.role is BackendRole.REPLICA for backend in backends)
 
     def is_foreign(backend: Backend) -> bool:
@@ -60,13 +60,16 @@ def update_topology(topology: Topology, backends: Collection[Backend]) -> Topolo
     )
 
 
-def _find_primary_database(primaries: list[Backend], last_identity: str) -> PrimaryDatabase:
+def _find_primary_database(primaries: list[Backend], previous: PrimaryDatabase) -> PrimaryDatabase:
     """Return the database that most primaries use. In a tie, the first one decides."""
     votes = Counter(primary.identity for primary in primaries if primary.identity)
-    identity = max(votes, key=votes.__getitem__, default=last_identity)
+    identity = max(votes, key=votes.__getitem__, default=previous.identity)
     writers = [node for node in primaries if node.is_connected and node.identity in ("", identity)]
+    # A heartbeat outlasts an outage. Forgetting it would make the wrong database look fresh.
+    is_outage = not any(writer.has_database for writer in writers)
+    has_heartbeat = any(writer.has_heartbeat for writer in writers)
     return PrimaryDatabase(
         identity,
         timeline=max((writer.timeline for writer in writers), default=0),
-        has_heartbeat=any(writer.has_heartbeat for writer in writers),
+        has_heartbeat=has_heartbeat or (is_outage and previous.has_heartbeat),
     )

@@ -226,7 +226,6 @@ class DatabaseMonitor:
                 try:
                     await publisher.beat()
                 except errors.MetastoreError as error:
-                    self._writes_heartbeat = False
                     detail = f"heartbeat write failed: {error}"
                     self._set_warning(ProblemCode.HEARTBEAT_FAILED, detail)
                 else:

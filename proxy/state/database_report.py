@@ -26,8 +26,7 @@ class DatabaseReport:
         identity: The primary database that the data comes from, or empty if unknown.
         timeline: The timeline of a primary node's database, or 0.
         heartbeat_at: Monotonic time of the latest heartbeat that the probe has seen.
-        writes_heartbeat: Whether this node's latest attempt to write the heartbeat succeeded, or
-            found that another process is doing so.
+        writes_heartbeat: Whether this node has written the heartbeat, or seen another do so.
     """
 
     problem: Problem | None = None

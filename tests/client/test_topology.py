@@ -39,10 +39,18 @@ def test_majority_of_primaries_identifies_the_database() -> None:
     assert topology.backends["stray"].is_foreign
 
 
-def test_only_the_identity_outlives_the_primaries() -> None:
+def test_identity_and_heartbeat_outlive_the_primaries() -> None:
     topology = update_topology(Topology(), [PRIMARY])
-    for backends in ([replace(PRIMARY, state=BackendState.DOWN)], []):
-        assert update_topology(topology, backends).primary_database == PrimaryDatabase("ours")
+    restarted = replace(PRIMARY, identity="", timeline=0, has_heartbeat=False)
+    for backends in ([replace(PRIMARY, state=BackendState.DOWN)], [restarted], []):
+        database = update_topology(topology, backends).primary_database
+        assert database == PrimaryDatabase("ours", has_heartbeat=True)
+
+
+def test_working_primary_without_a_heartbeat_ends_the_expectation() -> None:
+    topology = update_topology(Topology(), [PRIMARY])
+    successor = replace(PRIMARY, has_database=True, has_heartbeat=False)
+    assert not update_topology(topology, [successor]).primary_database.has_heartbeat
 
 
 def test_replicas_are_still_expected_after_the_last_one_is_removed() -> None:
