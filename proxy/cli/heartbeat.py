@@ -45,8 +45,10 @@ async def _beat_periodically(
         fields = {}
         try:
             if len(database.uri.hosts) > 1:
-                # An old primary may keep accepting writes after a promotion.
-                await database.connector.check_login(reselect=True)
+                # An old primary may keep accepting writes after a promotion. If new logins fail,
+                # the open connection may still work.
+                with suppress(errors.Connection):
+                    await database.connector.check_login(reselect=True)
             other = await publisher.beat()
         except errors.MetastoreError as error:
             level = logging.WARNING

@@ -14,7 +14,7 @@ from typing import Any
 import grpc
 import pytest
 
-from proxy.cli.demo.processes import ChildProcess
+from proxy.cli.demo.processes import HOST, ChildProcess
 from proxy.postgres.heartbeat import HEARTBEAT_KEY
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
@@ -24,7 +24,7 @@ from tests.server.support import create_splits, search
 from tests.support.cluster import DATABASE, Cluster, create_index_request, dedicated_cluster
 from tests.support.endpoints import read_metric, read_text, wait_for_text
 from tests.support.plain import PlainClient
-from tests.support.postgres import ScratchDatabase
+from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
@@ -163,6 +163,29 @@ async def test_heartbeat_command_turns_an_estimate_into_a_measurement(
     await wait_for_text(replica, "/status.txt", statement)
     await database.execute(statement)
     await wait_for_source(replica, "estimate")
+
+
+async def test_heartbeat_command_continues_while_new_logins_fail(
+    migrated_database: ScratchDatabase, readonly_user: Credentials, tmp_path: Path
+) -> None:
+    database = migrated_database
+    await database.execute(f"GRANT INSERT, UPDATE ON kv TO {readonly_user.user}")
+    pair = database.pair
+    uri = pair.primary_uri(database.name, user=readonly_user.user, password=readonly_user.password)
+    host = f"{HOST}:{pair.primary.port}"
+    writer = start_heartbeat("writer", uri.replace(host, f"{host},{host}"), tmp_path)
+    heartbeats = set()
+
+    async def keeps_writing() -> bool:
+        heartbeats.add(await database.value("SELECT value FROM kv WHERE key = $1", HEARTBEAT_KEY))
+        return len(heartbeats) > 3
+
+    try:
+        await until(lambda: "writing the heartbeat" in writer.log_tail(), writer.log_tail)
+        await database.execute(f"ALTER ROLE {readonly_user.user} NOLOGIN")
+        await until(keeps_writing, writer.log_tail)
+    finally:
+        await writer.wait(0)
 
 
 async def test_node_without_peers_rejects_stale_reads_if_configured(cluster: Cluster) -> None:
