@@ -154,6 +154,6 @@ class CacheReader:
 
 
 def _check_structure(connection: sqlite3.Connection) -> None:
-    [(finding,)] = connection.execute("PRAGMA integrity_check(1)").fetchall()
-    if finding != "ok":
-        raise DamagedFileError(" ".join(finding.split()))
+    [(result,)] = connection.execute("PRAGMA integrity_check(1)").fetchall()
+    if result != "ok":
+        raise DamagedFileError(" ".join(result.split()))

@@ -44,8 +44,8 @@ LOGIN_CHECK_INTERVAL_SECONDS: Final = 30.0
 RESELECT_INTERVAL_SECONDS: Final = 1.8
 
 _CERTIFICATE_UNVERIFIED: Final = (
-    "the database's certificate is not verified: set `sslmode=verify-full` and `sslrootcert` in "
-    "the URI"
+    "the database's certificate is not verified: set `sslmode=verify-full` in the URI, and "
+    "`sslrootcert` for a private CA"
 )
 _PROMOTED: Final = (
     "this node's standby was promoted, so reads now go to a primary: point the node at a standby"

@@ -136,7 +136,7 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ),
     ProblemCode.DATABASE_CERTIFICATE_UNVERIFIED: Cause(
         title="The database's TLS certificate is not verified.",
-        advice="Set `sslmode=verify-full` and `sslrootcert` in the database URI.",
+        advice="Set `sslmode=verify-full` in the database URI, and `sslrootcert` for a private CA.",
     ),
     # Cluster membership
     ProblemCode.DUPLICATE_NODE_ID: Cause(
