@@ -122,7 +122,7 @@ class Backend:
         has_proxy_service: Whether it implements `ProxyService`. Quickwit's nodes do not.
         has_database: Whether its latest database probe succeeded.
         has_cache: Whether it is a replica node whose cache is loaded.
-        has_heartbeat: Whether it is a primary node that has written the heartbeat, or seen it written.
+        has_heartbeat: Whether it is a primary node that has written or seen a current heartbeat.
         freshness: The freshness of the data that it serves, if known.
         in_recovery: Whether its database is a standby.
         identity: Identifies the primary database that its data comes from, or empty if unknown.
