@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from proxy.cache.size_limit import SizeLimit
 from proxy.config import NodeConfig
+
+POLL_INTERVAL_SECONDS: Final = 0.33
+# Even a poll that finds nothing costs the node CPU time, so many caches each poll less often.
+POLL_SECONDS_PER_CACHE: Final = 0.1
+MAX_POLL_INTERVAL_SECONDS: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,7 +34,7 @@ class CacheOptions:
     data_dir: Path
     size_limit: SizeLimit
     redact_secrets: bool = False
-    poll_interval: float = 0.33
+    poll_interval: float = POLL_INTERVAL_SECONDS
     overlap: float = 4.0
     reconcile_interval: float = 5.0
     retry_interval: float = 0.5
@@ -37,8 +43,10 @@ class CacheOptions:
     @classmethod
     def from_config(cls, config: NodeConfig, cache_count: int = 1) -> CacheOptions:
         """Return the options that the `cache_count` caches of a replica node share."""
+        shared_interval = min(cache_count * POLL_SECONDS_PER_CACHE, MAX_POLL_INTERVAL_SECONDS)
         return cls(
             data_dir=Path(config.data_dir),
             size_limit=SizeLimit(config.proxy.cache.max_size, cache_count),
             redact_secrets=config.proxy.search_only,
+            poll_interval=max(POLL_INTERVAL_SECONDS, shared_interval),
         )
