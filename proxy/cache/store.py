@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import sqlite3
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
@@ -40,8 +40,7 @@ PAGE_BYTES: Final = 4096
 # An initial load must leave some headroom, or a cache near its limit would be rebuilt repeatedly.
 INITIAL_LOAD_FRACTION: Final = 0.9
 PURGE_BATCH_ROWS: Final = 2000
-# Before version 3.32, SQLite allows only 999 parameters per statement.
-MAX_INSERT_ROWS: Final = 64
+MAX_INSERT_ROWS: Final = 512
 # How long a write waits for another process's lock, and a checkpoint for readers.
 BUSY_TIMEOUT_SECONDS: Final = 1.0
 
@@ -283,8 +282,11 @@ class Store:
         """Remove the splits with these keys, then add `splits`, whose keys must be among them."""
         count_changes: Counter[str] = Counter()
         sum_changes: Counter[str] = Counter()
+        split_ids: defaultdict[str, list[str]] = defaultdict(list)
+        for key in keys:
+            split_ids[key.index_uid].append(key.split_id)
         sql = read_query(__package__, "store/split_versions")
-        removed = self._sqlite.execute(sql, (_to_json(keys),)).fetchall()
+        removed = self._sqlite.execute(sql, (_to_json(split_ids),)).fetchall()
         for row in removed:
             count_changes[row["index_uid"]] -= 1
             sum_changes[row["index_uid"]] -= row["version"]
@@ -379,10 +381,13 @@ class Store:
 
     def _insert_rows(self, table: str, rows: Sequence[tuple[object, ...]]) -> None:
         """Insert rows with few statements, because `sqlite3` waits for the GIL after each one."""
+        # Before version 3.32, SQLite allows only 999 parameters per statement.
+        max_parameters = self._sqlite.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
         start = 0
         while start < len(rows):
+            max_rows = min(MAX_INSERT_ROWS, max_parameters // len(rows[0]), len(rows) - start)
             # Using only powers of two limits the number of distinct statements to compile.
-            row_count = min(MAX_INSERT_ROWS, 1 << (len(rows) - start).bit_length() - 1)
+            row_count = 1 << (max_rows.bit_length() - 1)
             placeholders = f"({','.join('?' * len(rows[0]))})"
             self._sqlite.execute(
                 f"INSERT INTO {table} VALUES {','.join([placeholders] * row_count)}",  # noqa: S608

@@ -1,6 +1,7 @@
--- The cached splits among ?1, a JSON array of SplitKey records.
+-- The cached splits among ?1, a JSON object that maps index UIDs to arrays of split IDs.
 SELECT index_uid, split_id, version
-FROM json_each(?1) AS requested
+FROM json_each(?1) AS requested_index
+CROSS JOIN json_each(requested_index.value) AS requested_split
 CROSS JOIN splits
-    ON splits.index_uid = json_extract(requested.value, '$.index_uid')
-    AND splits.split_id = json_extract(requested.value, '$.split_id')
+    ON splits.index_uid = requested_index.key
+    AND splits.split_id = requested_split.value
