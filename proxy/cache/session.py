@@ -28,7 +28,7 @@ from proxy.postgres.lag import LagReading
 
 # Fractions of one database core. With the sync indexes, the cost of a poll is proportional to the
 # write rate, and the limit is only a safeguard. Without them, every poll reads the whole table.
-RECONCILE_CPU_SHARE: Final = 0.015
+RECONCILE_CPU_SHARE: Final = 0.012
 INDEXED_POLL_CPU_SHARE: Final = 0.25
 UNINDEXED_POLL_CPU_SHARE: Final = 0.01
 INDEX_POLL_CPU_SHARE: Final = 0.05
