@@ -35,7 +35,7 @@ INDEX_POLL_CPU_SHARE: Final = 0.05
 # Polling `indexes` scans the table, so the interval grows with the number of indexes.
 INDEX_POLL_SECONDS_PER_INDEX: Final = 0.00012
 MAX_INDEX_POLL_INTERVAL_SECONDS: Final = 1.2
-# A reconciliation is overdue after this long. Within its budget, it needs about 0.2 ms per row.
+# A reconciliation is overdue after this long. Within its budget, it needs 0.2 to 0.6 ms per row.
 OVERDUE_BASE_SECONDS: Final = 30.0
 OVERDUE_SECONDS_PER_ROW: Final = 0.001
 
