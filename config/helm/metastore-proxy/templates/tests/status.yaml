@@ -17,6 +17,12 @@ spec:
   containers:
     - name: status
       {{- include "metastore-proxy.container" $ | nindent 6 }}
+      {{- /* Just after an installation, the cluster's DNS may still cache the Service as missing. */}}
+      command:
+        - sh
+        - -c
+        - for _ in $(seq 45); do getent hosts {{ $service }} >/dev/null && break; sleep 1; done; exec metastore-proxy "$@"
+        - sh
       args: [status, --node, "{{ $service }}:7281"]
       {{- /* The config file supplies the TLS settings. Its database variables only need to be defined. */}}
       env:
