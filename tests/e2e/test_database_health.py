@@ -81,9 +81,15 @@ async def test_replica_node_forwards_reads_after_the_metastore_has_moved(
 
         # As a last resort, the outdated data is served as stale, with unknown lag.
         new_primary.kill()
-        metadata = await search(replica)
-        assert metadata[ROUTE] == "stale"
-        assert LAG not in metadata
+
+        async def has_unknown_lag() -> bool:
+            metadata = await search(replica)
+            assert metadata[ROUTE] == "stale"
+            # Until its next poll, the restarted cache reports the age that its file has recorded.
+            assert float(metadata.get(LAG, "inf")) >= 300
+            return LAG not in metadata
+
+        await until(has_unknown_lag)
 
 
 async def test_lost_privileges_fail_status_and_only_a_cache_keeps_a_node_ready(
