@@ -138,6 +138,12 @@ class Reconciler:
                 # If the two databases sort differently, some of these may be cached after all.
                 keys = [split.key for split in splits]
                 writing = asyncio.ensure_future(self._store.replace_splits(keys, splits))
+        except asyncio.CancelledError:
+            # An error from the write would replace the cancellation, and sync would retry forever.
+            if writing is not None:
+                writing.cancel()
+                writing = None
+            raise
         finally:
             if writing is not None:
                 await writing

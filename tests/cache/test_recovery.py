@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import errno
 import json
 import os
@@ -111,6 +112,26 @@ async def test_interrupted_load_resumes(
             await harness.assert_matches_database(cache, uid)
     # One split is removed, and 170 are added.
     assert len(written) == 171
+
+
+async def test_failed_write_does_not_hide_a_cancellation(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await harness.publish_copies(await harness.create_index(), 30)
+    await harness.pair.wait_caught_up()
+    cache = Cache(harness.standby.database, dataclasses.replace(harness.options, range_size=10))
+
+    async def cancel_and_fail(*_: object) -> None:
+        monkeypatch.undo()
+        task.cancel()
+        raise ConnectionResetError
+
+    monkeypatch.setattr(store.Store, "replace_splits", cancel_and_fail)
+    task = asyncio.create_task(cache.run())
+    try:
+        await until(task.cancelled)
+    finally:
+        task.cancel()
 
 
 async def test_empty_ranges_are_filled_without_listing_versions(
