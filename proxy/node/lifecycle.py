@@ -8,6 +8,7 @@ import signal
 import time
 from collections.abc import Coroutine
 from contextlib import AsyncExitStack
+from typing import Final
 
 from proxy import errors
 from proxy.config import NodeConfig
@@ -18,6 +19,9 @@ from proxy.node.state_tracker import StateTracker
 from proxy.state.node_state import NodeState
 
 log = logging.getLogger(__name__)
+
+# How long a background task may take to clean up before it is canceled again.
+CANCEL_INTERVAL_SECONDS: Final = 3.0
 
 
 async def run_node(config: NodeConfig) -> int:
@@ -194,7 +198,11 @@ class Node:
         await asyncio.gather(*(upstream.close() for upstream in self.components.upstreams))
 
     async def _cancel_tasks(self) -> None:
-        for task in self._tasks:
-            task.cancel()
+        # An error during cleanup replaces a cancellation, and most tasks retry after errors.
+        running = self._tasks
+        while running:
+            for task in running:
+                task.cancel()
+            _, running = await asyncio.wait(running, timeout=CANCEL_INTERVAL_SECONDS)
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._tasks.clear()
