@@ -224,8 +224,8 @@ class BackendWatcher:
             databases=[_parse_database(database, requested_at) for database in response.databases],
         )
         if response.role == Role.ROUTER.value:
-            # A router applies the call's requirements to its own backends.
-            self.backend = replace(self.backend, has_database=True, freshness=NO_LAG)
+            # A router applies the call's requirements to its own backends, which may have a cache.
+            self.backend = replace(self.backend, has_cache=True, freshness=NO_LAG)
 
     def _role_or(self, default: BackendRole) -> BackendRole:
         return default if self.discovered.role is BackendRole.UNKNOWN else self.discovered.role

@@ -53,6 +53,7 @@ def create_servers(config: NodeConfig, components: Components, tracker: StateTra
         cluster_info,
         tracker.get_upstream_reports,
         {upstream.name: upstream.cache for upstream in components.upstreams if upstream.cache},
+        get_backends=lambda: tracker.get_state().report.backends or (),
         write_guard=WriteGuard(config.proxy.allowed_writers, components.metrics),
         get_status_json=lambda: msgspec.json.encode(status.read()).decode(),
     )

@@ -14,6 +14,7 @@ from proxy.cache import Cache
 from proxy.cache.events import DifferenceKind, VerifyEvent, VerifyProgress
 from proxy.config import NodeConfig
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
+from proxy.routing.backends import BackendStatus
 from proxy.routing.freshness import oldest
 from proxy.rpcs import PROXY_SERVICE, Rpc
 from proxy.server.access import WriteGuard
@@ -41,6 +42,7 @@ class ProxyService:
         get_upstreams: Callable[[], Sequence[UpstreamReport]],
         caches: Mapping[str, Cache],
         *,
+        get_backends: Callable[[], Sequence[BackendStatus]],
         write_guard: WriteGuard,
         get_status_json: Callable[[], str],
     ) -> None:
@@ -49,11 +51,13 @@ class ProxyService:
         Args:
             get_upstreams: Returns the current state of the node's databases and caches.
             caches: The node's caches, if any, by the name of their database.
+            get_backends: Returns the nodes that this one forwards requests to.
             write_guard: Authorizes and audits cache verification.
         """
         self._config = config
         self._cluster_info = cluster_info
         self._get_upstreams = get_upstreams
+        self._get_backends = get_backends
         self._caches = caches
         self._database_set = config.database_set
         self._write_guard = write_guard
@@ -97,6 +101,9 @@ class ProxyService:
         )
         upstreams = self._get_upstreams()
         if not upstreams:
+            response.has_database = any(
+                backend.is_serving and backend.has_database for backend in self._get_backends()
+            )
             return response
         self._describe_data(response, upstreams)
         if self._database_set:

@@ -6,6 +6,7 @@ import asyncio
 import socket
 import threading
 import time
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,13 +15,14 @@ import pytest
 from msgspec.structs import replace
 
 from proxy.config import parse_postgres_uri
-from proxy.node import state_tracker
+from proxy.node import lifecycle, state_tracker
 from proxy.node.lifecycle import Node
 from proxy.problems import ProblemCode
 from proxy.roles import Role
-from tests.client.fake_node import FakeNode
+from proxy.status.reporter import StatusReporter
+from tests.client.fake_node import FakeNode, reporting
 from tests.support.certificates import CertificateAuthority, tls_settings
-from tests.support.local import local_config, running
+from tests.support.local import address, local_config, running
 from tests.support.waiting import until
 
 
@@ -58,6 +60,39 @@ async def test_stop_interrupts_a_hung_startup(monkeypatch: pytest.MonkeyPatch) -
     finally:
         dns_responds.set()
         await node.close()
+
+
+async def test_shutdown_stops_a_task_that_misses_its_cancellation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def retry_once(_: StatusReporter) -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(StatusReporter, "run", retry_once)
+    monkeypatch.setattr(lifecycle, "CANCEL_INTERVAL_SECONDS", 0.05)
+    config = local_config("router-1", Role.ROUTER, primary=("127.0.0.1:1",), gossip=False)
+    async with asyncio.timeout(20), running(config, is_ready=False):
+        # Let the background tasks start.
+        await asyncio.sleep(0)
+
+
+async def test_cache_behind_a_router_does_not_make_a_node_ready() -> None:
+    async with FakeNode("replica") as peer:
+        peer.replication = reporting(has_database=False, has_cache=True)
+        config = local_config("router-1", Role.ROUTER, replicas=(peer.address,), gossip=False)
+        async with running(config) as router:
+            config = local_config(
+                "replica-1", Role.READ_REPLICA, primary=(address(router),), gossip=False
+            )
+            uri = parse_postgres_uri("postgresql://quickwit@127.0.0.1:1/d")
+            config = replace(config, metastore_read_replica_uri=uri)
+            async with running(config, is_ready=False) as node:
+                await until(lambda: node.state.has_primary)
+                assert not node.state.is_ready
+                peer.replication = reporting(has_database=True)
+                await until(lambda: node.state.is_ready)
 
 
 async def test_replica_node_becomes_ready_when_discovery_times_out(

@@ -65,7 +65,9 @@ class GetReplicationResponse(_message.Message):
     availability_zone: _builtins.str
     """The node's `availability_zone`; empty when none is set."""
     has_database: _builtins.bool
-    """Whether the node's latest attempt to read `indexes` and `splits` succeeded."""
+    """Whether the node's latest attempt to read `indexes` and `splits` succeeded. A router
+    reports whether that is true of any of its backends.
+    """
     lag_source: _builtins.str
     """How `lag` was determined: `heartbeat`, `primary`, or `estimate` if there is no heartbeat. Only
     an estimate can be too low.
