@@ -1,7 +1,8 @@
 """Workarounds for using grpc.aio from several threads and processes.
 
 grpc.aio has one poller thread per process. It serves all event loops, runs until the last channel
-has been garbage collected, and does not survive a fork.
+has been garbage collected. gRPC's other threads then exit in the background. None of them survives
+a fork.
 """
 
 from __future__ import annotations
@@ -10,6 +11,9 @@ import gc
 import logging
 import os
 import threading
+import time
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 from weakref import WeakSet
 
@@ -18,14 +22,18 @@ import grpc
 from proxy import errors
 
 _POLLER_CALLBACK: Final = "PollerCompletionQueue._handle_events"
+_THREAD_NAME_PREFIXES: Final = ("event_engine", "grpc_", "lifeguard")
+_SHUTDOWN_TIMEOUT_SECONDS: Final = 2.0
 
 _channels: Final[WeakSet[grpc.aio.Channel]] = WeakSet()
+_may_have_threads: Final = threading.Event()
 _was_forked_while_open: Final = threading.Event()
 
 
 def track_channel(channel: grpc.aio.Channel) -> grpc.aio.Channel:
     """Record that this process uses gRPC for as long as `channel` exists, and return it."""
     _channels.add(channel)
+    _may_have_threads.set()
     return channel
 
 
@@ -42,6 +50,21 @@ def _before_fork() -> None:
     if _channels:
         # Closed channels are part of reference cycles, and would keep the poller running.
         gc.collect()
+    if not _channels and _may_have_threads.is_set():
+        # A child that inherits an unfinished shutdown can never connect.
+        _may_have_threads.clear()
+        deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_SECONDS
+        while _has_grpc_threads() and time.monotonic() < deadline:
+            time.sleep(0.001)
+
+
+def _has_grpc_threads() -> bool:
+    """Return whether gRPC's native threads are running. Only Linux reveals this."""
+    for thread in Path("/proc/self/task").glob("*"):
+        with suppress(OSError):
+            if (thread / "comm").read_text().startswith(_THREAD_NAME_PREFIXES):
+                return True
+    return False
 
 
 def _after_fork_in_child() -> None:

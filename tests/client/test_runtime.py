@@ -37,8 +37,10 @@ def run_forked(*args):
 
 client = new_client()
 run("first", lambda: read(client))
-run("reopened", lambda: read(client))
-run_forked("forked while closed", lambda: read(new_client()))
+# Each fork races with gRPC's shutdown.
+for _ in range(10):
+    run("reopened", lambda: read(client))
+    run_forked("forked while closed", lambda: read(new_client()))
 
 with asyncio.Runner() as runner, ThreadPoolExecutor(4) as pool:
     runner.run(client.open())
@@ -62,8 +64,10 @@ async def test_threads_and_forks_work_or_fail_clearly(nodes: Nodes) -> None:
     )
     out, err = await asyncio.wait_for(process.communicate(), 60)
     assert (process.returncode, err.decode()) == (0, "")
-    first, reopened, closed, opened, shared, *threads = out.decode().splitlines()
-    assert (first, reopened, closed) == ("first: ok", "reopened: ok", "forked while closed: ok")
+    lines = out.decode().splitlines()
+    expected = ["first: ok", *["reopened: ok", "forked while closed: ok"] * 10]
+    assert lines[: len(expected)] == expected
+    opened, shared, *threads = lines[len(expected) :]
     assert "use the `spawn` or `forkserver` start method" in opened
     assert "create one client for each thread or process" in shared
     assert threads == ["thread: ok"] * 8
