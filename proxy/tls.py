@@ -326,16 +326,12 @@ def certificate_identities(pem: bytes) -> tuple[str, ...]:
     """
     from cryptography import x509  # noqa: PLC0415
 
+    from proxy.certificates import PARSE_ERRORS  # noqa: PLC0415
+
     try:
         extensions = x509.load_pem_x509_certificate(pem).extensions
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (
-        ValueError,
-        x509.InvalidVersion,
-        x509.ExtensionNotFound,
-        x509.DuplicateExtension,
-        x509.UnsupportedGeneralNameType,
-    ):
+    except (*PARSE_ERRORS, x509.ExtensionNotFound):
         return ()
     # Only URIs contain a colon. Dropping malformed names keeps one type from posing as the other.
     uris = [uri for uri in names.get_values_for_type(x509.UniformResourceIdentifier) if ":" in uri]
