@@ -222,6 +222,7 @@ class MetastoreService:
         if call.reservation is None:
             reservation = Reservation(call.peer)
             call.reservation = reservation
+            # grpc-stubs declares the callback as a class rather than a protocol.
             context.add_done_callback(lambda _: self._response_budget.release(reservation))  # type: ignore[arg-type]
             call.contention_checks.append(self._is_budget_contended)
         return call.reservation
