@@ -245,7 +245,7 @@ async def test_search_that_finds_damage_is_served_by_the_database(
         method = client.channel.unary_stream(
             rpc.path, response_deserializer=rpc.response_type.FromString
         )
-        call = method(list_request(uid).SerializeToString())
+        call = method(list_request(uid).SerializeToString(), timeout=60)
         assert (
             sum([len(json.loads(message.splits_serialized_json)) async for message in call]) == 3000
         )
@@ -388,7 +388,7 @@ async def test_caches_share_a_size_limit(harness: CacheHarness, tmp_path: Path) 
 
     is_loaded = asyncio.Event()
     first = asyncio.create_task(run_first())
-    await is_loaded.wait()
+    await until(is_loaded.is_set, lambda: first)
     async with harness.running_cache(
         data_dir=tmp_path / "second", size_limit=size_limit, reconcile_interval=0
     ) as second:

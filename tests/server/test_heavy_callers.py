@@ -147,9 +147,9 @@ async def test_unread_unary_responses_are_limited_per_connection(
         method = channel.unary_stream(RPCS["IndexMetadata"].path)
         unread = []
         for _ in range(share):
-            unread.append(method(request.SerializeToString()))
+            unread.append(method(request.SerializeToString(), timeout=60))
             await unread[-1].initial_metadata()
-        waiting = method(request.SerializeToString())
+        waiting = method(request.SerializeToString(), timeout=60)
         started = asyncio.create_task(waiting.initial_metadata())
         await until(is_one_waiting)
 
@@ -163,7 +163,7 @@ async def test_unread_unary_responses_are_limited_per_connection(
         for call in unread:
             call.cancel()
         for _ in range(share):
-            call = method(request.SerializeToString())
+            call = method(request.SerializeToString(), timeout=60)
             unread.append(call)
             await call.initial_metadata()
             assert not call.done()
