@@ -157,6 +157,7 @@ async def test_response_during_the_first_failed_probe_does_not_hide_an_outage(
         await wait_for_problem(monitor, ProblemCode.DATABASE_UNREACHABLE, timeout=10)
 
 
+@pytest.mark.timing
 async def test_frozen_database_becomes_unusable_and_recovers(dedicated_pair: PostgresPair) -> None:
     async with monitoring(Role.METASTORE, dedicated_pair.primary_uri()) as (_, monitor):
         dedicated_pair.primary.pause()

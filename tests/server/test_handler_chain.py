@@ -63,6 +63,7 @@ async def test_cache_serves_searches_while_splits_is_locked(
             await until(are_responses_stale)
 
 
+@pytest.mark.timing
 async def test_pause_after_the_ranking_does_not_mark_a_response_stale(
     migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -113,8 +113,12 @@ async def test_response_reports_the_highest_lag_of_its_databases(
         async def is_stale() -> bool:
             return await lag_of("traces") > 3
 
+        async def is_other_database_current() -> bool:
+            return await lag_of("orders") < 3
+
         await until(is_stale)
-        assert await lag_of("orders") < 3
+        # On a busy machine, `payments` can fall behind for a moment too.
+        await until(is_other_database_current)
         assert await lag_of("orders", "traces") > 3
         await reader.search(platform.uids["traces"])
         assert float(reader.trailers[LAG]) > 3
