@@ -80,6 +80,15 @@ def _parse(pem: bytes) -> list[x509.Certificate]:
         return []
 
 
+def describe_subject(certificate: x509.Certificate) -> str:
+    """Return the distinguished name, or the serial number if the name cannot be decoded."""
+    try:
+        return certificate.subject.rfc4514_string()
+    except PARSE_ERRORS:
+        # Names are decoded on first use, and older CAs encode them in Latin-1.
+        return f"serial number {certificate.serial_number:X}"
+
+
 def missing_usage(chain: bytes, *, is_client: bool) -> str | None:
     """Return `serverAuth` or `clientAuth` if the leaf's extended key usage rules it out.
 
@@ -170,9 +179,9 @@ def _host_name(certificate: x509.Certificate) -> str | None:
         extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
         names += extension.value.get_values_for_type(x509.DNSName)
         names += extension.value.get_values_for_type(x509.IPAddress)
-    names += [
-        name.value for name in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-    ]
+    with suppress(*PARSE_ERRORS):
+        common_names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+        names += [name.value for name in common_names]
     return str(names[0]) if names else None
 
 

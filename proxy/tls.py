@@ -348,7 +348,7 @@ def _read_validity(material: TlsMaterial) -> Validity | None:
     if certificate is None:
         return None
     return Validity(
-        certificate.subject.rfc4514_string(),
+        certificates.describe_subject(certificate),
         certificate.not_valid_before_utc.timestamp(),
         certificate.not_valid_after_utc.timestamp(),
     )

@@ -123,6 +123,17 @@ def test_usable_certificates_are_accepted(tmp_path: Path) -> None:
     load(write_files(tmp_path, [edwards]), TlsServer.HTTP)
 
 
+def test_subject_in_latin_1_is_accepted(tmp_path: Path) -> None:
+    leaf = issue("node", ROOT)
+    utf8_string = b"\x0c\x04node"
+    teletex_string = b"\x14\x04n\xf6de"
+    der = leaf.certificate.public_bytes(Encoding.DER).replace(utf8_string, teletex_string)
+    legacy = Issued(x509.load_der_x509_certificate(der), leaf.key)
+    validity = load(write_files(tmp_path, [legacy]), TlsServer.HTTP).validity
+    assert validity is not None
+    assert validity.subject == f"serial number {leaf.certificate.serial_number:X}"
+
+
 async def test_reload_keeps_valid_certificate_instead_of_expired_one(tmp_path: Path) -> None:
     files = load(write_files(tmp_path, [issue("node", ROOT)]))
     write_files(tmp_path, [issue("node", ROOT, days=-1)])
