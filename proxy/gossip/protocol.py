@@ -104,6 +104,7 @@ class GossipProtocol:
         # When each warning last occurred, by kind and subject (an address or node ID).
         self._warnings: dict[tuple[_PeerWarning, str], float] = {}
         self._logged: set[tuple[str, str]] = set()
+        self._tried_seeds: set[Endpoint] = set()
         self.set_keys(keys)
 
     def add_member(self, node_id: str, keys: Mapping[str, str], now: float) -> None:
@@ -131,7 +132,7 @@ class GossipProtocol:
         self._increment_heartbeats()
         for member in self.members:
             member.state.collect_garbage(now, self.settings.key_grace)
-        peers = self._choose_peers(seeds)
+        peers = list(dict.fromkeys([*self._choose_peers(seeds), *self._choose_new_seeds(seeds)]))
         syns = {is_local: self._write_syn(is_local) for is_local in set(map(_is_local, peers))}
         if not was_stalled:
             self.members.update_liveness(now)
@@ -217,7 +218,17 @@ class GossipProtocol:
             member_count = len(live) + len(dead)
             if not live or len(other_seeds) / member_count > rng.random():
                 peers.append(rng.choice(other_seeds))
-        return list(dict.fromkeys(peers))
+        return peers
+
+    def _choose_new_seeds(self, seeds: Collection[Endpoint]) -> list[Endpoint]:
+        """Choose a few untried seeds, so that a wrong cluster ID is rejected without delay."""
+        self._tried_seeds.intersection_update(seeds)
+        untried = [
+            seed for seed in seeds if seed not in self._tried_seeds and seed != self._me.endpoint
+        ]
+        chosen = self._rng.sample(untried, FANOUT) if len(untried) > FANOUT else untried
+        self._tried_seeds.update(chosen)
+        return chosen
 
     def _shared_members(self, is_local: bool) -> list[Member]:
         """Return the members to include in digests and deltas.

@@ -202,6 +202,7 @@ def test_duplicate_node_id_is_detected(name: str) -> None:
 def test_peer_selection_includes_dead_members_and_seeds() -> None:
     node = protocol()
     seeds = [ME.endpoint, ("10.0.0.99", 7280), ("10.0.0.98", 7280)]
+    assert {datagram.to for datagram in node.tick(0.0, seeds)} == {seeds[1], seeds[2]}
     first = [[datagram.to for datagram in node.tick(0.0, seeds)] for _ in range(20)]
     assert {tuple(peers) for peers in first} == {(seeds[1],), (seeds[2],)}
     assert node.tick(0.0, [ME.endpoint]) == []
