@@ -5,6 +5,7 @@ This module is slow to import, so `proxy.tls` imports it only when TLS is config
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -24,6 +25,7 @@ PARSE_ERRORS: Final = (
     x509.UnsupportedGeneralNameType,
 )
 _HANDSHAKE_TIMEOUT_SECONDS: Final = 10.0
+_PEM_HEADER: Final = b"-----BEGIN CERTIFICATE-----"
 
 
 def first_to_expire(chain: bytes, roots: bytes) -> x509.Certificate | None:
@@ -37,12 +39,14 @@ def first_to_expire(chain: bytes, roots: bytes) -> x509.Certificate | None:
         roots: The trusted PEM certificates, if any.
 
     Returns:
-        None if the leaf cannot be parsed.
+        None if the leaf cannot be parsed, and the leaf itself if it is not valid yet.
     """
     certificates = _parse(chain)
     if not certificates:
         return None
-    return _first_to_expire(certificates[0], [*certificates[1:], *_parse(roots)])
+    if certificates[0].not_valid_before_utc.timestamp() > time.time():
+        return certificates[0]
+    return _first_to_expire(certificates[0], [*certificates[1:], *_parse_roots(roots)])
 
 
 def _first_to_expire(
@@ -78,6 +82,12 @@ def _parse(pem: bytes) -> list[x509.Certificate]:
         return x509.load_pem_x509_certificates(pem)
     except PARSE_ERRORS:
         return []
+
+
+def _parse_roots(pem: bytes) -> list[x509.Certificate]:
+    """Parse each certificate separately, because a bundle may include a malformed one."""
+    blocks = pem.split(_PEM_HEADER)[1:]
+    return [certificate for block in blocks for certificate in _parse(_PEM_HEADER + block)]
 
 
 def describe_subject(certificate: x509.Certificate) -> str:

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPri
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from proxy.certificates import first_to_expire
 from proxy.tls import TlsError, TlsFiles, TlsServer, TlsSettings
 
 NOW = datetime.now(UTC).replace(microsecond=0)
@@ -34,6 +35,7 @@ def issue(
     *,
     key: CertificateIssuerPrivateKeyTypes | None = None,
     days: int = 90,
+    age_days: int = 10,
     extension: x509.ExtensionType | None = None,
 ) -> Issued:
     """Issue a certificate that expires in `days`. It is a CA unless its name is `node`."""
@@ -44,7 +46,7 @@ def issue(
         subject_name=subject,
         public_key=key.public_key(),
         serial_number=x509.random_serial_number(),
-        not_valid_before=NOW - timedelta(days=10),
+        not_valid_before=NOW - timedelta(days=age_days),
         not_valid_after=NOW + timedelta(days=days),
     ).add_extension(x509.BasicConstraints(name != "node", None), critical=True)
     if extension is not None:
@@ -157,3 +159,18 @@ def test_earliest_expiry_on_the_path_to_the_root_counts(tmp_path: Path) -> None:
     # Neither an unrelated CA nor the previous certificate of a renewed CA counts.
     renewed = issue("root", key=root.key, days=1000)
     assert first_to_expire([leaf], [issue("retired", days=-1), root, renewed]) == ("CN=node", 90)
+
+
+def test_malformed_root_does_not_hide_the_expiry_of_another() -> None:
+    root = issue("root", days=5)
+    leaf = issue("node", root).certificate.public_bytes(Encoding.PEM)
+    malformed = b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
+    roots = malformed + root.certificate.public_bytes(Encoding.PEM)
+    assert first_to_expire(leaf, roots) == root.certificate
+
+
+def test_expiring_root_does_not_hide_a_leaf_from_the_future() -> None:
+    root = issue("root", days=5)
+    leaf = issue("node", root, age_days=-1).certificate
+    roots = root.certificate.public_bytes(Encoding.PEM)
+    assert first_to_expire(leaf.public_bytes(Encoding.PEM), roots) == leaf
