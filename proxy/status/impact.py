@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -48,7 +49,7 @@ def search_impact(status: Status) -> Impact:
     if ready := _in_condition(best, NodeCondition.READY):
         return Impact(f"Searches are served by {_count(ready, 'replica')}.")
 
-    newest = min(best, key=lambda node: node.lag or 0.0)
+    newest = min(best, key=lambda node: math.inf if node.lag is None else node.lag)
     data = "the cache" if newest.condition is NodeCondition.CACHE_ONLY else "stale data"
     age = "age unknown" if newest.lag is None else f"{format_lag(newest)} old"
     return Impact(f"Searches are served from {data} ({age}).")
@@ -60,7 +61,8 @@ def write_impact(status: Status) -> Impact:
         return Impact("This cluster is search-only.")
     primaries = status.nodes_of(NodeKind.PRIMARY)
     ready = _in_condition(primaries, NodeCondition.READY)
-    if writable := [node for node in ready if not node.codes & _WRITE_BLOCKERS]:
+    writable = [node for node in ready if node.has_database and not node.codes & _WRITE_BLOCKERS]
+    if writable:
         return Impact(f"Writes are served by {_count(writable, 'primary')}.")
     is_standalone = status.members is None and status.fallbacks is None
     if is_standalone and not primaries:
