@@ -70,7 +70,7 @@ async def assert_lag_keeps_growing(node: NodeProcess, cut_off_at: float) -> None
 
 def start_heartbeat(name: str, uri: str, directory: Path) -> ChildProcess:
     process = ChildProcess(name, directory)
-    variables = {"QW_METASTORE_URI": uri, "QW_PROXY_HEARTBEAT_INTERVAL": "200ms"}
+    variables = {"QW_METASTORE_URI": uri, "QW_PROXY_HEARTBEAT_INTERVAL": "500ms"}
     process.launch([sys.executable, "-m", "proxy", "heartbeat"], variables)
     return process
 
