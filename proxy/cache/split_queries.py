@@ -47,10 +47,12 @@ class DocumentBatch(msgspec.Struct, frozen=True):
     Attributes:
         ids_json: Their IDs as a JSON array. Batches are kept for as long as the caller reads, and
             this form is a fifth the size of a list.
+        size_bytes: Their total size, without separators.
     """
 
     ids_json: str
     count: int
+    size_bytes: int
 
 
 class SplitSearch:
@@ -83,7 +85,8 @@ class SplitSearch:
         start = 0
         while start < len(document_ids):
             end = max(start + 1, bisect_right(offsets, offsets[start] + max_bytes) - 1)
-            batches.append(DocumentBatch(documents.encode(document_ids[start:end]), end - start))
+            batch_ids = documents.encode(document_ids[start:end])
+            batches.append(DocumentBatch(batch_ids, end - start, offsets[end] - offsets[start]))
             start = end
         return batches
 
@@ -131,8 +134,8 @@ def build_message(batch: DocumentBatch, connection: sqlite3.Connection) -> bytes
         DamagedFileError: One of the documents is missing or has been overwritten.
     """
     parameters = (batch.ids_json,)
-    count, joined_documents = connection.execute(_JOIN_DOCUMENTS, parameters).fetchone()
-    if count == batch.count:
+    (joined_documents,) = connection.execute(_JOIN_DOCUMENTS, parameters).fetchone()
+    if joined_documents and len(joined_documents) == batch.size_bytes + batch.count - 1:
         check_document(joined_documents)
         return encode_response(joined_documents)
     (error,) = connection.execute(_FIND_ERROR, parameters).fetchone()
