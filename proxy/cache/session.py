@@ -28,13 +28,13 @@ from proxy.postgres.lag import LagReading
 
 # Fractions of one database core. With the sync indexes, the cost of a poll is proportional to the
 # write rate, and the limit is only a safeguard. Without them, every poll reads the whole table.
-RECONCILE_CPU_SHARE: Final = 0.012
+RECONCILE_CPU_SHARE: Final = 0.01
 INDEXED_POLL_CPU_SHARE: Final = 0.25
 UNINDEXED_POLL_CPU_SHARE: Final = 0.01
 INDEX_POLL_CPU_SHARE: Final = 0.05
 # Polling `indexes` scans the table, so the interval grows with the number of indexes.
-INDEX_POLL_SECONDS_PER_INDEX: Final = 0.00012
-MAX_INDEX_POLL_INTERVAL_SECONDS: Final = 1.2
+INDEX_POLL_SECONDS_PER_INDEX: Final = 0.00015
+MAX_INDEX_POLL_INTERVAL_SECONDS: Final = 1.5
 # A reconciliation is overdue after this long. Within its budget, it needs 0.2 to 0.6 ms per row.
 OVERDUE_BASE_SECONDS: Final = 30.0
 OVERDUE_SECONDS_PER_ROW: Final = 0.001

@@ -49,19 +49,21 @@ COST_MODEL: Final = {
     "seconds_per_block": "0.00002",
     "seconds_per_row": "0.000005",
 }
+# Equal to `xmin::text::bigint`, whose conversions would take a third of the time of a scan. An age
+# is relative to a point that is fixed for the transaction, and 3 is the first ordinary ID.
+_XMIN: Final = "(((SELECT age('3'::xid) + 3::bigint) - age(xmin)) & 4294967295)"
 # Hashes that are summed are shifted so that their sum fits in 64 bits.
 _HASHES: Final = {
     # `xmin` reveals manual edits. The timestamp tells apart transactions that share an ID, as they
     # can after a failover.
     "split_version": (
-        "(hashtextextended(split_id, timestamp_hash_extended(update_timestamp, xmin::text::bigint))"
-        " >> 20)"
+        f"(hashtextextended(split_id, timestamp_hash_extended(update_timestamp, {_XMIN})) >> 20)"
     ),
     "index_version": (
         "hashtextextended(index_metadata_json,"
         " hashtextextended(index_id, timestamp_hash_extended(create_timestamp, 0)))"
     ),
-    "index_revision": "(hashtextextended(index_uid, xmin::text::bigint) >> 20)",
+    "index_revision": f"(hashint8extended({_XMIN}, 0) >> 20)",
 }
 _VERSION_COLUMNS: Final = "index_uid, split_id, octet_length(split_metadata_json) AS size_bytes"
 # Decoding the tags into Python strings, only to encode them again, would slow a load by a third.
