@@ -61,6 +61,10 @@ _IN_RANGE: Final = "index_uid = ? AND split_id >= ? AND split_id < coalesce(?, x
 _RANGE_DIGEST: Final = f"SELECT count(*), coalesce(sum(version), 0) FROM splits WHERE {_IN_RANGE}"  # noqa: S608
 _RANGE_LAST_ID: Final = f"SELECT split_id FROM splits WHERE {_IN_RANGE} ORDER BY 1 DESC LIMIT 1"  # noqa: S608
 _RANGE_IDS: Final = f"SELECT json_group_array(split_id) FROM splits WHERE {_IN_RANGE}"  # noqa: S608
+# `sqlite3` is slow to bind None and `bytes`, because it first looks for an adapter. These take
+# empty values instead, and the document as a `bytearray`.
+_DOCUMENT_VALUES: Final = "(?, nullif(?, ''), nullif(?, x''))"
+_SPLIT_VALUES: Final = "(?, ?, ?, ?, ?, ?, nullif(?, ''), ?, ?)"
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -362,7 +366,8 @@ class Store:
         rows = []
         for document_id, split in enumerate(splits, first_id):
             columns = split.columns
-            documents.append((document_id, split.error, split.document))
+            document = split.document or b""
+            documents.append((document_id, split.error or "", bytearray(document)))
             rows.append(
                 (
                     split.key.index_uid,
@@ -371,15 +376,15 @@ class Store:
                     columns.max_duration,
                     columns.range_start,
                     columns.range_end,
-                    columns.tags,
+                    columns.tags or "",
                     document_id,
-                    len(split.document or b""),
+                    len(document),
                 )
             )
-        self._insert_rows("documents", documents)
-        self._insert_rows("splits", rows)
+        self._insert_rows("documents", _DOCUMENT_VALUES, documents)
+        self._insert_rows("splits", _SPLIT_VALUES, rows)
 
-    def _insert_rows(self, table: str, rows: Sequence[tuple[object, ...]]) -> None:
+    def _insert_rows(self, table: str, values: str, rows: Sequence[tuple[object, ...]]) -> None:
         """Insert rows with few statements, because `sqlite3` waits for the GIL after each one."""
         # Before version 3.32, SQLite allows only 999 parameters per statement.
         max_parameters = self._sqlite.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
@@ -388,9 +393,8 @@ class Store:
             max_rows = min(MAX_INSERT_ROWS, max_parameters // len(rows[0]), len(rows) - start)
             # Using only powers of two limits the number of distinct statements to compile.
             row_count = 1 << (max_rows.bit_length() - 1)
-            placeholders = f"({','.join('?' * len(rows[0]))})"
             self._sqlite.execute(
-                f"INSERT INTO {table} VALUES {','.join([placeholders] * row_count)}",  # noqa: S608
+                f"INSERT INTO {table} VALUES {','.join([values] * row_count)}",  # noqa: S608
                 list(chain.from_iterable(rows[start : start + row_count])),
             )
             start += row_count
