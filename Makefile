@@ -20,6 +20,8 @@ PROTOC := $(BIN)/python -m grpc_tools.protoc -I . --plugin=protoc-gen-mypy=$(BIN
 PROTOS := $(wildcard proxy/proto/quickwit/*.proto proxy/proto/metastore_proxy/v1/*.proto)
 # Pytest markers are defined in pyproject.toml. The tests excluded here have their own targets.
 DEFAULT_TESTS := not quickwit and not prometheus and not kubernetes
+# A test that hangs prints its threads' stacks and fails, instead of blocking the run forever.
+WATCHDOG := -o faulthandler_timeout=600 -o faulthandler_exit_on_timeout=true
 CHECK_PYTHON = $(if $(shell $(PYTHON) -c 'import sys; print(sys.version_info >= (3, 11) or "")'),,\
   $(error metastore-proxy needs Python 3.11 or newer; select one with PYTHON=python3.11))
 
@@ -44,16 +46,18 @@ test: $(INSTALLED) $(if $(CONDA),$(VENV)/.programs) ## Run the test suite (TEST_
 ifdef TEST_ARGS
 	@$(PYTEST) -m '$(DEFAULT_TESTS)' $(TEST_ARGS)
 else
-	@$(PYTEST) -m '$(DEFAULT_TESTS) and not (timing or background or unit)' --dist loadgroup -n $(WORKERS)
-	@$(MAKE) --no-print-directory --jobs=2 test-timing test-background
+	@$(PYTEST) $(WATCHDOG) -m '$(DEFAULT_TESTS) and not (timing or background or unit)' \
+	  --dist loadgroup -n $(WORKERS)
+	@$(MAKE) --no-print-directory --jobs=2 test-timing test-background WATCHDOG='$(WATCHDOG)'
 endif
 
 # Timing tests run one at a time, and share the machine only with low-priority tests.
 test-timing:
-	@$(PYTEST) -m '$(DEFAULT_TESTS) and timing'
+	@$(PYTEST) $(WATCHDOG) -m '$(DEFAULT_TESTS) and timing'
 
 test-background:
-	@nice $(PYTEST) -m '$(DEFAULT_TESTS) and (background or unit) and not timing' --dist loadgroup -n 2
+	@nice $(PYTEST) $(WATCHDOG) -m '$(DEFAULT_TESTS) and (background or unit) and not timing' \
+	  --dist loadgroup -n 2
 
 test-unit: $(INSTALLED) ## Run the fast tests that need no server
 	@$(PYTEST) -m unit $(TEST_ARGS)
@@ -72,6 +76,7 @@ test-faults: $(INSTALLED) ## Run the cache's fault-injection test for 20 minutes
 	@$(PYTEST) -m faults $(TEST_ARGS)
 
 test-scale: export METASTORE_PROXY_TEST_SCALE := 1
+test-scale: WATCHDOG :=
 test-scale: test ## Run the test suite with full-size data sets and load
 
 # Tracing slows the nodes enough to fail timing tests, so test failures do not prevent the report.
