@@ -1,8 +1,8 @@
 """Workarounds for using grpc.aio from several threads and processes.
 
-grpc.aio has one poller thread per process. It serves all event loops, runs until the last channel
-has been garbage collected. gRPC's other threads then exit in the background. None of them survives
-a fork.
+grpc.aio has one poller thread per process. It serves all event loops, and runs until the last
+channel has been garbage collected. gRPC's other threads then exit in the background. None of them
+survives a fork.
 """
 
 from __future__ import annotations

@@ -33,6 +33,7 @@ async def run_node(config: NodeConfig) -> int:
     SIGTERM or SIGINT starts a graceful shutdown, and a second signal forces it. SIGHUP reloads the
     TLS certificates.
     """
+    # Allocate one large block and free it again.
     bytes(_HEAP_WARMUP_BYTES)
     node = Node(config)
     loop = asyncio.get_running_loop()
