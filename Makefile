@@ -21,7 +21,7 @@ PROTOS := $(wildcard proxy/proto/quickwit/*.proto proxy/proto/metastore_proxy/v1
 # Pytest markers are defined in pyproject.toml. The tests excluded here have their own targets.
 DEFAULT_TESTS := not quickwit and not prometheus and not kubernetes
 # A test that hangs prints its threads' stacks and fails, instead of blocking the run forever.
-WATCHDOG := -o faulthandler_timeout=600 -o faulthandler_exit_on_timeout=true
+WATCHDOG := -o faulthandler_timeout=600 -o faulthandler_exit_on_timeout=true --max-worker-restart=0
 CHECK_PYTHON = $(if $(shell $(PYTHON) -c 'import sys; print(sys.version_info >= (3, 11) or "")'),,\
   $(error metastore-proxy needs Python 3.11 or newer; select one with PYTHON=python3.11))
 
