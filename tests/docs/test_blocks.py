@@ -11,6 +11,7 @@ import pytest
 from proxy.config import load_config
 from tests.docs.machine import Machine, documentation_sandbox
 from tests.docs.pages import PAGES, Block, blocks
+from tests.support.programs import find_program
 
 BLOCKS = [block for page in PAGES for block in blocks(page)]
 RUNNABLE_BLOCKS = [
@@ -35,6 +36,8 @@ async def machine() -> AsyncIterator[Machine]:
 
 @pytest.mark.parametrize("block", RUNNABLE_BLOCKS, ids=str)
 async def test_example_runs_successfully(machine: Machine, block: Block) -> None:
+    if "curl " in block.text:
+        find_program("curl")
     await machine.run(block)
 
 
