@@ -146,6 +146,8 @@ async def test_plan_does_not_rescan_the_index_per_split(
     prepare: Callable[[Database], Awaitable[None]],
 ) -> None:
     """A new index has no statistics, and a bad plan takes minutes for a few thousand splits."""
+    # Rows that fill the gaps left by earlier tests are scattered, which raises the block count.
+    await database.execute("TRUNCATE splits")
     await prepare(database)
     split_ids = numbered_ids(5000)
     await insert_splits(
