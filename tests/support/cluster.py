@@ -117,11 +117,11 @@ class Cluster:
         return [node for node in self.nodes if node.role is role]
 
     async def start(self) -> None:
-        """Start any stopped nodes and wait until all nodes are ready."""
+        """Start any stopped nodes and wait until all nodes have started."""
         for node in self.nodes:
             node.start()
         for node in self.nodes:
-            await node.wait_ready()
+            await node.wait_started()
 
     def client(self, **options: Any) -> MetastoreClient:
         """Create a client with all primary and replica nodes as static backends."""

@@ -10,6 +10,7 @@ from proxy.cli.demo.processes import free_port, scratch_directory
 from proxy.client import MetastoreClient
 from proxy.config import NodeConfig, ProxySettings, parse_postgres_uri
 from proxy.node.lifecycle import Node
+from proxy.problems import ProblemCode
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.support.documents import (
@@ -48,15 +49,21 @@ def local_config(
 
 @asynccontextmanager
 async def running(config: NodeConfig, *, is_ready: bool = True) -> AsyncIterator[Node]:
-    """Run a node during the block, first waiting for readiness unless `is_ready` is false."""
+    """Run a node during the block, first waiting for it to start unless `is_ready` is false."""
     node = Node(config)
     await node.open()
     try:
         if is_ready:
-            await until(lambda: node.state.is_ready, lambda: node.state.problems)
+            await until(lambda: _has_started(node), lambda: node.state.problems)
         yield node
     finally:
         await node.close()
+
+
+def _has_started(node: Node) -> bool:
+    # A node is ready as soon as it can forward, which may be before it has reached its database.
+    codes = [problem.code for problem in node.state.problems]
+    return node.state.is_ready and ProblemCode.STARTING not in codes
 
 
 def address(node: Node) -> str:

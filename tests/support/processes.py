@@ -12,11 +12,14 @@ from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import quote
 
+import aiohttp
 import asyncpg
 
 from proxy.cli.demo import postgres, processes
 from proxy.cli.demo.postgres import SUPERUSER
 from proxy.cli.demo.processes import HOST, ProcessError
+from proxy.problems import ProblemCode
+from tests.support.waiting import until
 
 
 def quote_identifier(name: str) -> str:
@@ -211,6 +214,20 @@ class NodeProcess(processes.NodeProcess):
             ProcessError: The node exited, or is not ready after `timeout` seconds.
         """
         await self.wait_status(200, timeout)
+
+    async def wait_started(self) -> None:
+        """Wait until the node is ready, and has opened its database or failed to.
+
+        A node is ready as soon as it can forward, which may be before it has reached its database.
+        """
+
+        async def has_started() -> bool:
+            async with aiohttp.request("GET", f"{self.rest_url}/health/readyz?verbose") as response:
+                problems = (await response.json())["problems"]
+            return all(problem["code"] != ProblemCode.STARTING for problem in problems)
+
+        await self.wait_ready()
+        await until(has_started, self.log_tail)
 
     def freeze(self) -> None:
         """Suspend the process, leaving its connections open but unresponsive."""
