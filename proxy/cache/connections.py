@@ -77,8 +77,8 @@ class ReadPool:
         Transfers take turns, so an iteration of the event loop runs at most one step. The delay
         that they add to small reads therefore does not grow with their number.
         """
-        async with self._bulk_turn:
-            await asyncio.sleep(0)
+        await self._bulk_turn.acquire()
+        asyncio.get_running_loop().call_soon(self._bulk_turn.release)
         return await self.run(read)
 
     @contextmanager
