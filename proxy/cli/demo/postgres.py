@@ -10,6 +10,7 @@ import signal
 import stat
 import time
 from contextlib import suppress
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, Self
@@ -55,8 +56,11 @@ def is_world_accessible(directory: Path) -> bool:
     return all(path.stat().st_mode & stat.S_IXOTH for path in (directory, *directory.parents))
 
 
-def _copy_installation(binaries: Path, target: Path) -> Path:
-    """Copy an installation and its bundled libraries, and return the new `bin` directory."""
+@cache
+def _copy_installation(binaries: Path) -> Path:
+    """Copy an installation to where all users can run it, and return the new `bin` directory."""
+    target = scratch_directory()
+    target.chmod(0o755)
     package = binaries.parent.parent
     for source in (binaries.parent, package.with_name(f"{package.name}.libs")):
         if source.exists():
@@ -168,7 +172,7 @@ class PostgresPair:
                     "TMPDIR to a directory that all users can access"
                 )
             if not is_world_accessible(self.binaries):
-                self.binaries = _copy_installation(self.binaries, self.directory)
+                self.binaries = _copy_installation(self.binaries)
             self.chown(self.directory)
         self.servers.append(self.server_class("primary", self))
         try:
