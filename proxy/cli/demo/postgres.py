@@ -58,14 +58,19 @@ def is_world_accessible(directory: Path) -> bool:
 
 @cache
 def _copy_installation(binaries: Path) -> Path:
-    """Copy an installation to where all users can run it, and return the new `bin` directory."""
+    """Copy an installation to where `nobody` can run it, and return the new `bin` directory."""
     target = scratch_directory()
-    target.chmod(0o755)
     package = binaries.parent.parent
     for source in (binaries.parent, package.with_name(f"{package.name}.libs")):
         if source.exists():
             shutil.copytree(source, target / source.relative_to(package.parent))
+    _give_to_nobody(target)
     return target / binaries.relative_to(package.parent)
+
+
+def _give_to_nobody(path: Path) -> None:
+    for item in (path, *path.rglob("*")):
+        shutil.chown(item, "nobody")
 
 
 class PostgresServer(ChildProcess):
@@ -194,8 +199,7 @@ class PostgresPair:
     def chown(self, path: Path) -> None:
         """Recursively transfer ownership of a path to the user that runs the servers."""
         if IS_ROOT:
-            for item in (path, *path.rglob("*")):
-                shutil.chown(item, "nobody")
+            _give_to_nobody(path)
 
     async def initialize(self) -> None:
         """Create the primary's data directory."""
