@@ -24,6 +24,8 @@ Read: TypeAlias = Callable[[sqlite3.Connection], T]
 # A read that takes longer on the event loop is interrupted and restarted in a thread.
 INLINE_BUDGET_SECONDS: Final = 0.003
 _QUERY_THREADS: Final = 2
+# Sending a message takes this many iterations anyway, so a single transfer is not slowed down.
+_BULK_TURN_ITERATIONS: Final = 4
 # SQLite instructions between checks for interruption. In a thread, each check waits for the GIL.
 _INLINE_CHECK_INSTRUCTIONS: Final = 1000
 _THREAD_CHECK_INSTRUCTIONS: Final = 200_000
@@ -74,11 +76,11 @@ class ReadPool:
     async def run_bulk(self, read: Read[T]) -> T:
         """Run one step of a long transfer.
 
-        Transfers take turns, so an iteration of the event loop runs at most one step. The delay
+        Transfers take turns, and each turn lasts several iterations of the event loop. The delay
         that they add to small reads therefore does not grow with their number.
         """
         await self._bulk_turn.acquire()
-        asyncio.get_running_loop().call_soon(self._bulk_turn.release)
+        self._end_turn_after(_BULK_TURN_ITERATIONS)
         return await self.run(read)
 
     @contextmanager
@@ -120,6 +122,12 @@ class ReadPool:
                 with suppress(asyncio.CancelledError, Exception):
                     await asyncio.wrap_future(job)
             raise
+
+    def _end_turn_after(self, iterations: int) -> None:
+        if iterations == 0:
+            self._bulk_turn.release()
+        else:
+            asyncio.get_running_loop().call_soon(self._end_turn_after, iterations - 1)
 
     def _execute(
         self,
