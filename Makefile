@@ -2,8 +2,9 @@
 
 PYTHON ?= python3
 VENV ?= .venv
-# Number of parallel test processes. Each starts its own PostgreSQL primary and standby.
-WORKERS ?= 3
+# Number of parallel test processes. Each starts its own PostgreSQL primary and standby. Many tests
+# mostly wait, so it takes four to keep two cores busy.
+WORKERS ?= 4
 # Installs the programs that a few tests need. Without it, those tests search PATH or are skipped.
 CONDA ?= $(shell command -v micromamba || command -v conda)
 CONDA_PACKAGES := actionlint=1.7 docker-compose=5 kubernetes-helm=4 postgresql=18

@@ -38,6 +38,7 @@ from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.requests import populate_metastore, template
 
 pytestmark = [
+    pytest.mark.background,
     pytest.mark.xdist_group("large_requests"),
     pytest.mark.skipif(sys.platform != "linux", reason="reads peak memory from /proc"),
 ]
