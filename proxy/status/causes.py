@@ -130,8 +130,8 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ProblemCode.SYNC_INDEX_MISSING: Cause(
         title="Cache sync is slow because a database index is missing or invalid.",
         advice=(
-            "Run `metastore-proxy migrate --check` with `QW_METASTORE_URI` set to print the "
-            "statement that creates it, and run that on the primary database."
+            "Run `metastore-proxy migrate` with `QW_METASTORE_URI` set. It also applies pending "
+            "migrations; to create only a missing index, run the SQL that `migrate --check` prints."
         ),
     ),
     ProblemCode.DATABASE_CERTIFICATE_UNVERIFIED: Cause(
