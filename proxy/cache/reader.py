@@ -27,12 +27,12 @@ from proxy.metastore.split_query import UNBOUNDED, ListSplitsQuery, decode_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 # Every message has a fixed cost, but every open stream holds one in memory.
-MESSAGE_BYTES: Final = 384 * 1024
+MESSAGE_BYTES: Final = 512 * 1024
 # Lists with more messages are bulk transfers, which yield to other reads.
-MAX_INLINE_MESSAGES: Final = 5
+MAX_INLINE_MESSAGES: Final = 4
 # A response that has started cannot be served elsewhere, so a list first checks its documents. For
 # longer lists, reading everything twice is worthwhile only if the file is known to be damaged.
-MAX_CHECKED_MESSAGES: Final = 20
+MAX_CHECKED_MESSAGES: Final = 16
 
 IndexRequest: TypeAlias = (
     pb.IndexMetadataRequest | pb.IndexesMetadataRequest | pb.ListIndexesMetadataRequest
