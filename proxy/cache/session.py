@@ -14,9 +14,9 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Final
 
 from proxy import errors
-from proxy.cache.budget import CpuBudget
 from proxy.cache.clock import Clock
 from proxy.cache.contents import CacheContents
+from proxy.cache.cpu_budget import CpuBudget
 from proxy.cache.cursor import PollCursor
 from proxy.cache.options import CacheOptions
 from proxy.cache.poller import IndexPoller, SplitPoller

@@ -11,17 +11,17 @@ from typing import Any, Final, TypeVar
 import grpc
 
 from proxy import errors
-from proxy.client.call import ClientCall
 from proxy.client.channel import BackendChannel
+from proxy.client.client_call import ClientCall
 from proxy.client.failures import AttemptError, classify_failure
 from proxy.client.responses import ResponseInfo
 from proxy.errors import Code
 from proxy.routing import consistency
+from proxy.routing.backend_selection import Route, Selection
 from proxy.routing.backends import Backend, BackendRole
 from proxy.routing.consistency import Consistency
 from proxy.routing.freshness import LagSource
 from proxy.routing.retries import Failure
-from proxy.routing.selection import Route, Selection
 from proxy.rpcs import Metadata
 from proxy.telemetry.calls import ClientObserver
 from proxy.telemetry.traces import end_span, inject, start_client_span

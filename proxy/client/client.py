@@ -21,7 +21,7 @@ from proxy.client.arguments import (
     string_list,
     unsigned,
 )
-from proxy.client.call import CallDefaults
+from proxy.client.client_call import CallDefaults
 from proxy.client.discovery import Discovery
 from proxy.client.durations import Duration, to_seconds
 from proxy.client.executor import CallExecutor

@@ -13,11 +13,12 @@ from typing import Final
 
 from proxy import errors
 from proxy.client.attempt import Attempt
-from proxy.client.call import ClientCall
+from proxy.client.client_call import ClientCall
 from proxy.client.failures import AttemptError
 from proxy.client.monitor import TopologyMonitor, log_fields
 from proxy.client.options import ClientOptions
 from proxy.client.topology import Topology
+from proxy.routing.backend_selection import BackendSelector, Selection, backend_status
 from proxy.routing.backends import (
     Backend,
     BackendRole,
@@ -29,7 +30,6 @@ from proxy.routing.backends import (
 from proxy.routing.circuit_breaker import CircuitBreaker
 from proxy.routing.ranking import best_usable
 from proxy.routing.retries import Failure, RetryDecision, RetryThrottle, decide_retry
-from proxy.routing.selection import BackendSelector, Selection, backend_status
 from proxy.telemetry.calls import ClientObserver, current_call
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from typing import Final
 import grpc
 
 from proxy import errors
-from proxy.client.call import ClientCall
+from proxy.client.client_call import ClientCall
 from proxy.errors import Code, MetastoreError
 from proxy.routing.retries import Failure
 

@@ -10,7 +10,7 @@ from typing import Generic, Protocol, TypeVar, Unpack, cast
 from google.protobuf.message import DecodeError, Message
 
 from proxy import errors
-from proxy.client.call import CallDefaults, ClientCall
+from proxy.client.client_call import CallDefaults, ClientCall
 from proxy.client.executor import CallExecutor
 from proxy.client.failures import AttemptError
 from proxy.client.options import CallOptions

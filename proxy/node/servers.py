@@ -12,7 +12,6 @@ from proxy.node.state_tracker import StateTracker
 from proxy.roles import Role
 from proxy.rpcs import PROXY_SERVICE, SERVICE
 from proxy.server.access import WriteGuard
-from proxy.server.call import CallHandler
 from proxy.server.cluster_info import ClusterInfo
 from proxy.server.cluster_service import CLUSTER_SERVICE, ClusterService
 from proxy.server.forwarding_handler import ForwardingHandler
@@ -20,6 +19,7 @@ from proxy.server.grpc_server import GrpcServer
 from proxy.server.handler_chain import HandlerChain
 from proxy.server.metastore_service import MetastoreService
 from proxy.server.proxy_service import ProxyService
+from proxy.server.server_call import CallHandler
 from proxy.status.gauges import NodeGauges
 from proxy.status.http import HttpServer
 from proxy.status.reporter import StatusReporter

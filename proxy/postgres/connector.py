@@ -23,7 +23,7 @@ from proxy.postgres.errors import (
 )
 from proxy.postgres.parameters import APPLICATION_NAME, connect_arguments, session_settings
 from proxy.postgres.queries import read_query
-from proxy.postgres.selection import DatabaseServer, ServerSelector
+from proxy.postgres.server_selection import DatabaseServer, ServerSelector
 from proxy.redaction import redact, redact_words
 
 # Minimum interval between login attempts while the server rejects them.

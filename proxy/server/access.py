@@ -11,8 +11,8 @@ from contextlib import contextmanager
 
 from proxy import errors
 from proxy.server.audit import AuditLog, AuditOutcome
-from proxy.server.call import ServerCall
 from proxy.server.caller import CallerInfo
+from proxy.server.server_call import ServerCall
 from proxy.telemetry.metrics import Metrics
 
 

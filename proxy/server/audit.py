@@ -19,8 +19,8 @@ from google.protobuf.message import Message
 
 from proxy import errors
 from proxy.ids import MAX_IDENTIFIER_CHARS, index_uid_text
-from proxy.server.call import ServerCall
 from proxy.server.caller import CallerInfo
+from proxy.server.server_call import ServerCall
 
 # `configure_logs` keeps this logger enabled at every log level. All lines use the INFO level,
 # because repeated warnings are filtered out.

@@ -7,7 +7,7 @@ from typing import Final
 
 from proxy import errors
 from proxy.client import MetastoreClient, ResponseInfo
-from proxy.client.call import ClientCall, GetRivals
+from proxy.client.client_call import ClientCall, GetRivals
 from proxy.config import NodeConfig
 from proxy.roles import Role
 from proxy.routing import consistency
@@ -16,8 +16,8 @@ from proxy.routing.consistency import Consistency
 from proxy.routing.ranking import Candidate
 from proxy.routing.requirements import Requirements
 from proxy.rpcs import Metadata
-from proxy.server.call import ResponseMessages, ServerCall
 from proxy.server.responses import end_to_end_metadata
+from proxy.server.server_call import ResponseMessages, ServerCall
 from proxy.telemetry.calls import REQUEST_ID
 
 # More than any reasonable deployment needs.

@@ -8,12 +8,13 @@ from dataclasses import replace
 from typing import Protocol
 
 from proxy import errors
-from proxy.client.call import GetRivals
+from proxy.client.client_call import GetRivals
 from proxy.config import NodeConfig
 from proxy.routing import consistency
 from proxy.routing.ranking import Candidate, CandidateKind, LagLimits, best_candidates
 from proxy.routing.requirements import Requirements, resolve_requirements
-from proxy.server.call import (
+from proxy.server.forwarding_handler import ForwardingHandler
+from proxy.server.server_call import (
     CallHandler,
     Origin,
     ResponseMessages,
@@ -22,7 +23,6 @@ from proxy.server.call import (
     may_succeed_elsewhere,
     start_response,
 )
-from proxy.server.forwarding_handler import ForwardingHandler
 from proxy.state.node_state import NodeState
 
 

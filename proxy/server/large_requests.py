@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 
 from proxy import errors
 from proxy.rpcs import Rpc
-from proxy.server.budget import ByteBudget, Reservation
+from proxy.server.byte_budget import ByteBudget, Reservation
 from proxy.server.request_limits import (
     SMALL_REQUEST_BYTES,
     check_structure,

@@ -15,11 +15,10 @@ from proxy import errors
 from proxy.config import NodeConfig
 from proxy.errors import Code
 from proxy.routing import consistency
-from proxy.routing.selection import Route
+from proxy.routing.backend_selection import Route
 from proxy.rpcs import RPCS, SERVICE, Rpc
 from proxy.server.access import WriteGuard
-from proxy.server.budget import ByteBudget, Reservation
-from proxy.server.call import QUICKWIT_TIMEOUT_SECONDS, CallHandler, ServerCall
+from proxy.server.byte_budget import ByteBudget, Reservation
 from proxy.server.caller import CallerInfo
 from proxy.server.cluster_info import ClusterInfo
 from proxy.server.large_requests import LargeRequestAdmission
@@ -33,6 +32,7 @@ from proxy.server.responses import (
     abort,
     abort_if_relayed,
 )
+from proxy.server.server_call import QUICKWIT_TIMEOUT_SECONDS, CallHandler, ServerCall
 from proxy.telemetry import traces
 from proxy.telemetry.calls import REQUEST_ID, current_call
 from proxy.telemetry.metrics import Metrics

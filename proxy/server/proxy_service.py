@@ -18,10 +18,10 @@ from proxy.routing.backends import BackendStatus
 from proxy.routing.freshness import oldest
 from proxy.rpcs import PROXY_SERVICE, Rpc
 from proxy.server.access import WriteGuard
-from proxy.server.call import ServerCall
 from proxy.server.caller import CallerInfo
 from proxy.server.cluster_info import ClusterInfo
 from proxy.server.responses import Context, ResponseWriter, StallTimer, abort
+from proxy.server.server_call import ServerCall
 from proxy.state.upstream_state import UpstreamReport
 
 _VERIFY_CACHE: Final = Rpc("VerifyCache", is_streaming=True)

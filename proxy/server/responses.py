@@ -13,7 +13,7 @@ from proxy import errors
 from proxy.errors import Code
 from proxy.routing import consistency
 from proxy.rpcs import Metadata
-from proxy.server.call import ServerCall
+from proxy.server.server_call import ServerCall
 
 # How long a stream may stall while other calls are waiting for its resources.
 CONTENDED_STALL_TIMEOUT_SECONDS: Final = 2.0

@@ -17,7 +17,7 @@ from proxy.metastore.index_reads import IndexBatch, IndexOperation
 from proxy.routing.consistency import Consistency
 from proxy.routing.freshness import Freshness, oldest
 from proxy.routing.requirements import Requirements
-from proxy.server.call import Origin
+from proxy.server.server_call import Origin
 from proxy.telemetry.metrics import CacheMiss, Metrics
 
 T = TypeVar("T")

@@ -19,7 +19,7 @@ from proxy.routing.freshness import Freshness
 from proxy.routing.ranking import NO_LIMITS
 from proxy.routing.requirements import Requirements, resolve_requirements
 from proxy.server.admission import DatabaseAdmission
-from proxy.server.call import Origin, ResponseMessages, ServerCall
+from proxy.server.server_call import Origin, ResponseMessages, ServerCall
 from proxy.state.database_report import DatabaseReport
 from proxy.telemetry.metrics import Metrics
 

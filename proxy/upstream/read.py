@@ -9,10 +9,10 @@ from functools import partial
 from typing import Final, Generic, TypeVar
 
 from proxy import errors
-from proxy.client.call import GetRivals
+from proxy.client.client_call import GetRivals
 from proxy.routing.ranking import Candidate, CandidateKind, LagLimits, best_candidates, best_usable
 from proxy.routing.requirements import Requirements
-from proxy.server.call import (
+from proxy.server.server_call import (
     Origin,
     ServerCall,
     StartedResponse,

@@ -15,7 +15,7 @@ import msgspec
 from google.protobuf.message import Message
 
 from proxy import errors
-from proxy.client.call import GetRivals
+from proxy.client.client_call import GetRivals
 from proxy.metastore import documents, index_reads
 from proxy.metastore.index_reads import IndexReader
 from proxy.metastore.parquet_splits import decode_list_query
@@ -24,7 +24,13 @@ from proxy.metastore.split_query import ListSplitsQuery, decode_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.ranking import Candidate
 from proxy.routing.requirements import Requirements
-from proxy.server.call import Origin, ResponseMessages, ServerCall, StartedResponse, start_response
+from proxy.server.server_call import (
+    Origin,
+    ResponseMessages,
+    ServerCall,
+    StartedResponse,
+    start_response,
+)
 from proxy.upstream.union_indexes import UnionIndexReader
 from proxy.upstream.union_parts import OutrankedError, UnionParts, database_failure
 from proxy.upstream.upstream import Upstream

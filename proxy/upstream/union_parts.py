@@ -10,12 +10,12 @@ from typing import TypeVar
 from google.protobuf.message import Message
 
 from proxy import errors
-from proxy.client.call import GetRivals
+from proxy.client.client_call import GetRivals
 from proxy.ids import index_id_of
 from proxy.metastore.index_patterns import IndexPatterns
 from proxy.metastore.index_reads import IndexBatch, IndexBatches, IndexOperation, IndexReader
 from proxy.routing.requirements import Requirements
-from proxy.server.call import (
+from proxy.server.server_call import (
     Origin,
     ResponseMessages,
     ServerCall,

@@ -10,7 +10,7 @@ from typing import TypeVar
 from google.protobuf.message import Message
 
 from proxy.cache import Cache, CacheOptions
-from proxy.client.call import GetRivals
+from proxy.client.client_call import GetRivals
 from proxy.config import DatabaseSettings, NodeConfig
 from proxy.metastore import Metastore
 from proxy.metastore.index_reads import IndexBatch, IndexOperation
@@ -24,7 +24,7 @@ from proxy.routing.freshness import lag_seconds
 from proxy.routing.primary_database import PrimaryDatabase
 from proxy.routing.ranking import Candidate, CandidateKind
 from proxy.routing.requirements import Requirements
-from proxy.server.call import Origin, ResponseMessages, ServerCall
+from proxy.server.server_call import Origin, ResponseMessages, ServerCall
 from proxy.state.upstream_state import UpstreamReport
 from proxy.telemetry.logs import current_database
 from proxy.telemetry.metrics import Metrics

@@ -11,7 +11,7 @@ from datetime import timedelta
 import pytest
 
 from proxy.cache import poller, source
-from proxy.cache.budget import CpuBudget
+from proxy.cache.cpu_budget import CpuBudget
 from proxy.cache.records import SplitVersion
 from proxy.cache.store import Store
 from proxy.rpcs import RPCS

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from proxy.cache import Cache, poller, source, store
-from proxy.cache.budget import CpuBudget
+from proxy.cache.cpu_budget import CpuBudget
 from proxy.cache.session import RECONCILE_CPU_SHARE
 from proxy.postgres import read_query
 from proxy.problems import ProblemCode

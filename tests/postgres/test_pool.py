@@ -94,7 +94,7 @@ async def test_connection_closed_right_after_login_is_replaced(
         return await read_server_info(connection)
 
     async with opened(fresh_database.primary_uri) as database, database.acquire():
-        monkeypatch.setattr("proxy.postgres.selection.read_server_info", fail_once)
+        monkeypatch.setattr("proxy.postgres.server_selection.read_server_info", fail_once)
         assert await database.fetchval("SELECT 1") == 1
     assert not failures
 

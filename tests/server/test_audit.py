@@ -11,8 +11,8 @@ import pytest
 
 from proxy.rpcs import RPCS
 from proxy.server.audit import DENIAL_WINDOW_SECONDS, DENIALS_PER_WINDOW, AuditLog, AuditOutcome
-from proxy.server.call import ServerCall
 from proxy.server.caller import CallerInfo
+from proxy.server.server_call import ServerCall
 from proxy.telemetry.logs import configure_logs
 
 CALLER = CallerInfo("10.0.0.1:50000", ("indexer.example",))

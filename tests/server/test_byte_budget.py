@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from proxy import errors
-from proxy.server.budget import ByteBudget, Reservation
+from proxy.server.byte_budget import ByteBudget, Reservation
 from tests.support.waiting import until
 
 CAPACITY = 1000

@@ -23,13 +23,13 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
+from proxy.routing.backend_selection import BackendSelector
 from proxy.routing.backends import Backend, BackendRole, BackendState, BackendTraffic
 from proxy.routing.consistency import Consistency, RequestHeaders
 from proxy.routing.freshness import NO_LAG, Freshness, LagSource
 from proxy.routing.ranking import Candidate, CandidateKind, LagLimits
 from proxy.routing.requirements import Requirements, resolve_requirements
 from proxy.routing.retries import Failure
-from proxy.routing.selection import BackendSelector
 from proxy.rpcs import RPCS
 
 NOW = 1000.0

@@ -9,7 +9,7 @@ import asyncpg
 import pytest
 
 from proxy import errors
-from proxy.postgres.selection import DatabaseServer, NoSuitableServerError, select_server
+from proxy.postgres.server_selection import DatabaseServer, NoSuitableServerError, select_server
 from proxy.problems import ProblemCode
 from proxy.roles import Role
 from tests.postgres.support import PRIMARY_SERVER, Network, database_at, opened

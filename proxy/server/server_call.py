@@ -14,10 +14,10 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from proxy import errors
 from proxy.config import NodeConfig
 from proxy.routing import consistency
+from proxy.routing.backend_selection import Route
 from proxy.routing.freshness import Freshness, oldest
-from proxy.routing.selection import Route
 from proxy.rpcs import Metadata, Rpc
-from proxy.server.budget import Reservation
+from proxy.server.byte_budget import Reservation
 from proxy.telemetry.calls import CallRecord
 
 # Quickwit's clients send no deadline, but cancel a call after this long.
