@@ -103,6 +103,16 @@ class Cache:
         return contents.index_uids
 
     @property
+    def is_syncing(self) -> bool:
+        """Whether sync is connected to the database, and its latest step succeeded."""
+        return self._session is not None and not self._session.is_blocked
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the database lacks, or may lack, indexes or splits that the cache has."""
+        return False
+
+    @property
     def status(self) -> CacheStatus:
         """The current state of the cache. Reading it performs no I/O."""
         problem = self._problem
@@ -120,6 +130,7 @@ class Cache:
                 max_size_bytes=self._options.size_limit.max_bytes,
                 load_progress=session.load_progress if session else 0.0,
                 repaired_rows=self._repaired_rows,
+                is_syncing=self.is_syncing,
             )
         store = contents.store
         is_overdue = session is not None and session.is_reconciliation_overdue
@@ -134,6 +145,8 @@ class Cache:
             load_progress=1.0,
             last_reconciliation=store.header.last_reconciliation if store.header else None,
             repaired_rows=self._repaired_rows,
+            is_syncing=self.is_syncing,
+            is_waiting=self.is_waiting,
         )
 
     async def verify(self) -> AsyncGenerator[VerifyEvent, None]:

@@ -8,6 +8,7 @@ import hashlib
 import os
 import re
 import shutil
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -22,6 +23,7 @@ from proxy.routing.freshness import Freshness
 # Increment this when the schema, the version hashes or the rendering of documents changes.
 FORMAT_VERSION: Final = 2
 DIRECTORY_NAME: Final = "metastore-proxy-cache"
+SAVED_DIRECTORY_NAME: Final = "saved"
 _MAX_LABEL_LENGTH: Final = 40
 _NAME_HASH_LENGTH: Final = 16
 
@@ -63,6 +65,27 @@ def cache_path(data_dir: Path, uri: PostgresUri) -> Path:
     """
     label = re.sub(r"\W", "_", uri.database or "default", flags=re.ASCII)[:_MAX_LABEL_LENGTH]
     return data_dir / DIRECTORY_NAME / f"{label}-{_hash_settings(uri)[:_NAME_HASH_LENGTH]}.sqlite"
+
+
+def new_saved_path(path: Path, unix_time: float) -> Path:
+    """Return an unused path for saving the cache file at `path`.
+
+    An example is `saved/quickwit-0123456789abcdef-20260131T235959Z.sqlite`, in the same directory.
+    """
+    while True:
+        timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(unix_time))
+        saved_path = path.parent / SAVED_DIRECTORY_NAME / f"{path.stem}-{timestamp}.sqlite"
+        if not saved_path.exists():
+            return saved_path
+        unix_time += 1
+
+
+def list_saved_files(path: Path) -> list[Path]:
+    """Return the files that the cache at `path` has saved, oldest first.
+
+    Each is a complete cache in a single SQLite file, without a write-ahead log, and never changes.
+    """
+    return sorted((path.parent / SAVED_DIRECTORY_NAME).glob(f"{path.stem}-*.sqlite"))
 
 
 def _hash_settings(uri: PostgresUri, *others: object) -> str:

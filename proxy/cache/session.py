@@ -105,6 +105,11 @@ class SyncSession:
         return self._clock.monotonic() > due_at
 
     @property
+    def is_blocked(self) -> bool:
+        """Whether the current step is waiting for a table lock."""
+        return self._source.is_blocked
+
+    @property
     def load_progress(self) -> float:
         """The fraction of the database's splits that the initial load has stored."""
         if self._expected_split_count == 0:

@@ -127,6 +127,7 @@ class SyncSource:
         system_id: The cluster's system identifier, or None if the server does not expose it.
         incarnation: Identifies the run of the server that all snapshots come from.
         cpu_seconds: Estimated database CPU time spent finding changes, excluding row transfers.
+        is_blocked: Whether a snapshot has timed out waiting for a table lock, and is being retried.
     """
 
     def __init__(
@@ -141,6 +142,7 @@ class SyncSource:
         self.system_id = server.system_id
         self.incarnation = server.incarnation
         self.cpu_seconds = 0.0
+        self.is_blocked = False
         self._meter = meter
         self._redact_secrets = redact_secrets
         self._latest_snapshot: DatabaseSnapshot | None = None
@@ -187,8 +189,10 @@ class SyncSource:
             try:
                 await self.connection.execute(_sql("prepare_snapshot"))
             except asyncpg.LockNotAvailableError:
+                self.is_blocked = True
                 await transaction.rollback()
             else:
+                self.is_blocked = False
                 return transaction
 
     # Recent changes

@@ -36,6 +36,9 @@ class CacheStatus(msgspec.Struct, frozen=True):
         last_reconciliation: Unix time of the last completed reconciliation, if any.
         repaired_rows: Rows corrected by reconciliation or verification since the node started,
             excluding the initial load.
+        is_syncing: Whether sync is connected to the database, and its latest step succeeded.
+        is_waiting: Whether the database lacks indexes or splits that the cache has, or has been
+            replaced and not checked yet. Its data then counts as older than the cache's.
     """
 
     state: CacheState = CacheState.LOADING
@@ -48,6 +51,8 @@ class CacheStatus(msgspec.Struct, frozen=True):
     load_progress: float = 0.0
     last_reconciliation: float | None = None
     repaired_rows: int = 0
+    is_syncing: bool = False
+    is_waiting: bool = False
 
     @property
     def is_available(self) -> bool:

@@ -17,7 +17,14 @@ import pytest
 
 from proxy.cache import store
 from proxy.cache.clock import Instant
-from proxy.cache.file import FileHeader, cache_path, claim_file, find_unused_files
+from proxy.cache.file import (
+    FileHeader,
+    cache_path,
+    claim_file,
+    find_unused_files,
+    list_saved_files,
+    new_saved_path,
+)
 from proxy.cache.size_limit import SizeLimit
 from proxy.config.uri import parse_postgres_uri
 from proxy.problems import ProblemCode
@@ -100,6 +107,17 @@ def test_unused_files_belong_to_no_database_and_no_process(tmp_path: Path) -> No
 
     with claim_file(busy):
         assert find_unused_files(tmp_path, uris[:1]) == [removed]
+
+
+def test_saved_files_are_listed_by_database_and_never_share_a_path(tmp_path: Path) -> None:
+    ours, other = (cache_path(tmp_path, parse_postgres_uri(f"postgres://a/{db}")) for db in "xy")
+    assert list_saved_files(ours) == []
+    saved_paths = []
+    for path, unix_time in [(ours, 9), (ours, 9), (ours, 10**9), (other, 0)]:
+        saved_paths.append(new_saved_path(path, unix_time))
+        saved_paths[-1].parent.mkdir(parents=True, exist_ok=True)
+        saved_paths[-1].touch()
+    assert list_saved_files(ours) == saved_paths[:3]
 
 
 async def test_reopened_file_is_served_with_its_age_for_24_hours(harness: CacheHarness) -> None:
