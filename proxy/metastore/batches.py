@@ -18,7 +18,7 @@ import asyncpg
 
 from proxy import errors
 from proxy.metastore.statements import statement
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 
 # A batch holds at most 4 MB of documents, plus the one that crosses that limit.
 BATCH_ROWS: Final = 2000
@@ -47,7 +47,7 @@ class DocumentQuery:
     expect_single_batch: bool = True
 
 
-async def fetch_batches(database: Database, query: DocumentQuery) -> Batches:
+async def fetch_batches(database: QueryRunner, query: DocumentQuery) -> Batches:
     """Yield a query's rows in batches, all from one snapshot. Batches may be empty."""
     sql = statement(
         "batches/padded",
@@ -79,7 +79,7 @@ async def fetch_batches(database: Database, query: DocumentQuery) -> Batches:
 
 
 async def fetch_all(
-    database: Database, query: DocumentQuery, max_message_size: int
+    database: QueryRunner, query: DocumentQuery, max_message_size: int
 ) -> list[asyncpg.Record]:
     """Fetch the rows for a unary response, giving up as soon as they cannot fit in it.
 

@@ -15,7 +15,7 @@ from proxy.metastore import documents
 from proxy.metastore.batches import DocumentQuery, fetch_all
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.statements import BIGINT_MAX, statement
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 _STRUCT_NAME: Final = "DeleteQuery"
@@ -39,7 +39,7 @@ class _StoredDeleteQuery(documents.StrictStruct, omit_defaults=True):
 
 
 async def last_delete_opstamp(
-    database: Database, request: pb.LastDeleteOpstampRequest
+    database: QueryRunner, request: pb.LastDeleteOpstampRequest
 ) -> pb.LastDeleteOpstampResponse:
     """Return an index's highest opstamp, or 0 if it has no tasks or does not exist."""
     index_uid = required_index_uid(request)
@@ -47,7 +47,7 @@ async def last_delete_opstamp(
     return pb.LastDeleteOpstampResponse(last_delete_opstamp=cast("int", opstamp))
 
 
-async def create_delete_task(database: Database, request: pb.DeleteQuery) -> pb.DeleteTask:
+async def create_delete_task(database: QueryRunner, request: pb.DeleteQuery) -> pb.DeleteTask:
     """Create a delete task. The call is not idempotent.
 
     Raises:
@@ -68,7 +68,7 @@ async def create_delete_task(database: Database, request: pb.DeleteQuery) -> pb.
 
 
 async def list_delete_tasks(
-    database: Database, request: pb.ListDeleteTasksRequest, *, max_message_size: int
+    database: QueryRunner, request: pb.ListDeleteTasksRequest, *, max_message_size: int
 ) -> pb.ListDeleteTasksResponse:
     """List an index's delete tasks after `opstamp_start`, in opstamp order.
 

@@ -23,17 +23,17 @@ from proxy.metastore import (
 )
 from proxy.metastore.index_reads import DatabaseIndexReader, IndexReader
 from proxy.metastore.splits import SplitTable
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 
 # Each handler takes its RPC's request type, and returns None if the response has no fields.
-UnaryHandler: TypeAlias = Callable[[Database, Any], Awaitable[Message | None]]
+UnaryHandler: TypeAlias = Callable[[QueryRunner, Any], Awaitable[Message | None]]
 
 
 def build_handlers(*, max_message_size: int, redact_secrets: bool) -> dict[str, UnaryHandler]:
     """Return the handlers by RPC name. See `Metastore` for the arguments."""
 
     def with_reader(handler: Callable[[IndexReader, Any], Awaitable[Message]]) -> UnaryHandler:
-        def handle(database: Database, request: Message) -> Awaitable[Message]:
+        def handle(database: QueryRunner, request: Message) -> Awaitable[Message]:
             return handler(DatabaseIndexReader(database, redact_secrets=redact_secrets), request)
 
         return handle

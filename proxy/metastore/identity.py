@@ -6,12 +6,12 @@ import uuid
 from typing import cast
 
 from proxy.metastore.statements import statement
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 
 async def get_cluster_identity(
-    database: Database, request: pb.GetClusterIdentityRequest
+    database: QueryRunner, request: pb.GetClusterIdentityRequest
 ) -> pb.GetClusterIdentityResponse:
     """Return the cluster's permanent UUID, generating it on the first call.
 

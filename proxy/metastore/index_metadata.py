@@ -19,7 +19,7 @@ from proxy.ids import index_id_of
 from proxy.metastore import documents
 from proxy.metastore.documents import Fields
 from proxy.metastore.statements import statement
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 
 STRUCT_NAME: Final = "IndexMetadata"
 CURRENT_VERSION: Final = "0.9"
@@ -86,7 +86,7 @@ class LockedIndex:
 
 @asynccontextmanager
 async def lock(
-    database: Database, index_uid: str, *, always_save: bool = False
+    database: QueryRunner, index_uid: str, *, always_save: bool = False
 ) -> AsyncIterator[tuple[asyncpg.Connection, LockedIndex]]:
     """Lock an index in a new transaction, and save any metadata changes on exit.
 

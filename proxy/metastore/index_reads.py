@@ -18,7 +18,7 @@ from proxy.metastore.index_patterns import IndexPatterns
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.source_secrets import redact_source_secrets
 from proxy.metastore.statements import statement
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 _ZSTD_LEVEL: Final = 3
@@ -66,7 +66,7 @@ IndexOperation: TypeAlias = Callable[[IndexReader], IndexBatches]
 class DatabaseIndexReader:
     """An `IndexReader` that queries PostgreSQL."""
 
-    def __init__(self, database: Database, *, redact_secrets: bool = False) -> None:
+    def __init__(self, database: QueryRunner, *, redact_secrets: bool = False) -> None:
         self._database = database
         self._redact_secrets = redact_secrets
 

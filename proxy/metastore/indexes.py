@@ -13,12 +13,12 @@ from proxy.metastore.index_metadata import CURRENT_VERSION, lock
 from proxy.metastore.index_patterns import IndexPatterns
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.statements import statement
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 
 async def create_index(
-    database: Database, request: pb.CreateIndexRequest
+    database: QueryRunner, request: pb.CreateIndexRequest
 ) -> pb.CreateIndexResponse:
     """Create an index with its initial sources and a new UID.
 
@@ -55,7 +55,7 @@ async def create_index(
 
 
 async def update_index(
-    database: Database, request: pb.UpdateIndexRequest
+    database: QueryRunner, request: pb.UpdateIndexRequest
 ) -> pb.IndexMetadataResponse:
     """Replace an index's settings and doc mapping. The row is written only if they differ.
 
@@ -71,7 +71,7 @@ async def update_index(
     return pb.IndexMetadataResponse(index_metadata_serialized_json=index.to_json())
 
 
-async def delete_index(database: Database, request: pb.DeleteIndexRequest) -> None:
+async def delete_index(database: QueryRunner, request: pb.DeleteIndexRequest) -> None:
     """Delete one incarnation of an index, along with its splits, shards and delete tasks.
 
     Raises:
@@ -84,7 +84,7 @@ async def delete_index(database: Database, request: pb.DeleteIndexRequest) -> No
 
 
 async def list_index_stats(
-    database: Database, request: pb.ListIndexStatsRequest
+    database: QueryRunner, request: pb.ListIndexStatsRequest
 ) -> pb.ListIndexStatsResponse:
     """Return split counts and sizes by state for each matching index, including empty ones.
 

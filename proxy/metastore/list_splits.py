@@ -18,7 +18,7 @@ from proxy.metastore.split_query import UNBOUNDED, ListSplitsQuery, decode_query
 from proxy.metastore.split_rows import SPLIT_SCALAR_COLUMNS, SplitRow, render_split
 from proxy.metastore.statements import BIGINT_MAX, statement
 from proxy.metastore.tag_filter import TagGroup, TagMatcher, normalize
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 DEFAULT_MAX_MESSAGE_SIZE: Final = 20 * 1024 * 1024
@@ -46,7 +46,7 @@ _SplitBatches: TypeAlias = AsyncGenerator[list[SplitRow], None]
 
 
 async def list_splits(
-    database: Database,
+    database: QueryRunner,
     request: pb.ListSplitsRequest,
     *,
     max_message_size: int = DEFAULT_MAX_MESSAGE_SIZE,
@@ -70,7 +70,7 @@ async def list_splits(
 
 
 async def list_stale_splits(
-    database: Database, request: pb.ListStaleSplitsRequest, *, max_message_size: int
+    database: QueryRunner, request: pb.ListStaleSplitsRequest, *, max_message_size: int
 ) -> pb.ListSplitsResponse:
     """List up to `num_splits` published, mature splits below a delete opstamp, stalest first.
 
@@ -105,7 +105,7 @@ def encode_response(splits: bytes) -> bytes:
     return b"".join((_SPLITS_FIELD_TAG, varint, b"[", splits, b"]"))
 
 
-def _find_splits(database: Database, query: ListSplitsQuery) -> _SplitBatches:
+def _find_splits(database: QueryRunner, query: ListSplitsQuery) -> _SplitBatches:
     if query.tags is None:
         return _filter_in_database(database, query, None)
     tags = normalize(query.tags)
@@ -117,7 +117,7 @@ def _find_splits(database: Database, query: ListSplitsQuery) -> _SplitBatches:
 
 
 async def _filter_in_database(
-    database: Database, query: ListSplitsQuery, tags: TagGroup | None
+    database: QueryRunner, query: ListSplitsQuery, tags: TagGroup | None
 ) -> _SplitBatches:
     """Evaluate the whole query in PostgreSQL."""
     order_by = split_sql.order_by(query)
@@ -151,7 +151,7 @@ async def _filter_in_database(
 
 
 async def _list_small_indexes(
-    database: Database, query: ListSplitsQuery, tags: TagGroup | None
+    database: QueryRunner, query: ListSplitsQuery, tags: TagGroup | None
 ) -> list[SplitRow] | None:
     """Evaluate an unordered query by reading every split of its indexes.
 
@@ -179,7 +179,7 @@ async def _list_small_indexes(
 
 
 async def _filter_on_node(
-    database: Database, query: ListSplitsQuery, tags: TagGroup
+    database: QueryRunner, query: ListSplitsQuery, tags: TagGroup
 ) -> _SplitBatches:
     """Fetch the splits that match the other filters, then apply the tag filter and pagination."""
     where = split_sql.column_filters(query)

@@ -15,10 +15,10 @@ from proxy.metastore.handlers import build_handlers
 from proxy.metastore.index_reads import DatabaseIndexReader, IndexBatches, IndexOperation
 from proxy.metastore.list_splits import DEFAULT_MAX_MESSAGE_SIZE, list_splits
 from proxy.metastore.requests import reject_unknown_fields
-from proxy.postgres import Database
-from proxy.postgres.database import LagCheck
+from proxy.postgres import Database, QueryRunner
 from proxy.postgres.errors import CONNECTION_LOST, DRIVER_ERRORS, to_metastore_error
 from proxy.postgres.pool import FailFast, never
+from proxy.postgres.query_runner import LagCheck
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS, Rpc
 
@@ -96,8 +96,8 @@ class Metastore:
                 "send writes to a `metastore` node"
             )
         reject_unknown_fields(request)
-        database = self.database.with_options(
-            writes=not rpc.is_read, fail_fast=fail_fast, lag_check=lag_check
+        database = QueryRunner(
+            self.database, writes=not rpc.is_read, fail_fast=fail_fast, lag_check=lag_check
         )
         can_retry = True
         while True:
@@ -124,7 +124,7 @@ class Metastore:
         if not rpc.is_streaming:
             return self._serialize_unary(rpc, request, fail_fast, lag_check)
         reject_unknown_fields(request)
-        database = self.database.with_options(fail_fast=fail_fast, lag_check=lag_check)
+        database = QueryRunner(self.database, fail_fast=fail_fast, lag_check=lag_check)
         list_request = cast("pb.ListSplitsRequest", request)
         size = self._max_message_size
         return _read(rpc, partial(list_splits, database, list_request, max_message_size=size))
@@ -133,7 +133,7 @@ class Metastore:
         self, operation: IndexOperation, *, fail_fast: FailFast, lag_check: LagCheck | None
     ) -> IndexBatches:
         """Yield the result of an operation on the index metadata, with the errors of an RPC."""
-        database = self.database.with_options(fail_fast=fail_fast, lag_check=lag_check)
+        database = QueryRunner(self.database, fail_fast=fail_fast, lag_check=lag_check)
         reader = DatabaseIndexReader(database, redact_secrets=self._redact_secrets)
         return _read(RPCS["ListIndexesMetadata"], partial(operation, reader))
 

@@ -24,7 +24,7 @@ from proxy.metastore.requests import required_index_uid
 from proxy.metastore.split_query import SplitState
 from proxy.metastore.splits import SplitTable, delete_marked, modify_in_batches
 from proxy.metastore.statements import statement
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 _StageRequest: TypeAlias = pb.StageMetricsSplitsRequest | pb.StageSketchSplitsRequest
@@ -39,7 +39,7 @@ _DeleteRequest: TypeAlias = pb.DeleteMetricsSplitsRequest | pb.DeleteSketchSplit
 _STATES: Final = get_args(SplitState)
 
 
-async def stage_splits(table: SplitTable, database: Database, request: _StageRequest) -> None:
+async def stage_splits(table: SplitTable, database: QueryRunner, request: _StageRequest) -> None:
     """Insert splits as staged, overwriting any that are already staged.
 
     Each split belongs to the index named in its document, not the one in the request.
@@ -67,7 +67,9 @@ async def stage_splits(table: SplitTable, database: Database, request: _StageReq
         )
 
 
-async def publish_splits(table: SplitTable, database: Database, request: _PublishRequest) -> None:
+async def publish_splits(
+    table: SplitTable, database: QueryRunner, request: _PublishRequest
+) -> None:
     """Atomically publish staged splits, mark the splits they replace, and advance a checkpoint.
 
     Errors from `publish_transaction` take precedence over those below.
@@ -98,7 +100,7 @@ def decode_list_query(request: _ListRequest) -> ListParquetSplitsQuery:
 
 
 async def list_splits(
-    table: SplitTable, database: Database, request: _ListRequest, *, max_message_size: int
+    table: SplitTable, database: QueryRunner, request: _ListRequest, *, max_message_size: int
 ) -> _ListResponse:
     """List the splits that match a query, in ID order."""
     query = decode_list_query(request)
@@ -135,14 +137,14 @@ def _render_split(table: SplitTable, row: asyncpg.Record) -> str:
 
 
 async def mark_splits_for_deletion(
-    table: SplitTable, database: Database, request: _MarkRequest
+    table: SplitTable, database: QueryRunner, request: _MarkRequest
 ) -> None:
     """Mark splits for deletion, ignoring unknown and already marked ones."""
     sql = statement("splits/mark", table=table)
     await modify_in_batches(database, sql, required_index_uid(request), request.split_ids)
 
 
-async def delete_splits(table: SplitTable, database: Database, request: _DeleteRequest) -> None:
+async def delete_splits(table: SplitTable, database: QueryRunner, request: _DeleteRequest) -> None:
     """Delete splits that are marked for deletion.
 
     Raises:

@@ -22,7 +22,7 @@ from proxy.metastore.requests import required_index_uid
 from proxy.metastore.shards import ORDERED_TOKEN
 from proxy.metastore.sources import is_shard_tracked
 from proxy.metastore.statements import statement
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 PublishRequest: TypeAlias = (
@@ -30,7 +30,7 @@ PublishRequest: TypeAlias = (
 )
 
 
-async def publish_splits(database: Database, request: pb.PublishSplitsRequest) -> None:
+async def publish_splits(database: QueryRunner, request: pb.PublishSplitsRequest) -> None:
     """Publish staged splits, mark the splits they replace, and advance a checkpoint.
 
     The call is not idempotent. Errors from `publish_transaction` take precedence over those below.
@@ -53,7 +53,7 @@ async def publish_splits(database: Database, request: pb.PublishSplitsRequest) -
 
 @asynccontextmanager
 async def publish_transaction(
-    database: Database, request: PublishRequest, sql: str
+    database: QueryRunner, request: PublishRequest, sql: str
 ) -> AsyncIterator[asyncpg.Record]:
     """Lock the index, advance the checkpoint and update the splits, then commit on exit.
 

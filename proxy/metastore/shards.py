@@ -16,7 +16,7 @@ import asyncpg
 from proxy import errors, ids
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.statements import statement
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import ingest_pb2
 from proxy.proto.quickwit import metastore_pb2 as pb
 
@@ -47,7 +47,9 @@ class _NewShard(NamedTuple):
     publish_token: str | None
 
 
-async def open_shards(database: Database, request: pb.OpenShardsRequest) -> pb.OpenShardsResponse:
+async def open_shards(
+    database: QueryRunner, request: pb.OpenShardsRequest
+) -> pb.OpenShardsResponse:
     """Open shards and return them in request order. Existing shards are returned unchanged.
 
     The whole request is validated first. Each shard is then committed separately, so a failure does
@@ -71,7 +73,7 @@ async def open_shards(database: Database, request: pb.OpenShardsRequest) -> pb.O
 
 
 async def acquire_shards(
-    database: Database, request: pb.AcquireShardsRequest
+    database: QueryRunner, request: pb.AcquireShardsRequest
 ) -> pb.AcquireShardsResponse:
     """Assign shards to a publish token, and return the acquired shards in ID order.
 
@@ -92,7 +94,7 @@ async def acquire_shards(
 
 
 async def delete_shards(
-    database: Database, request: pb.DeleteShardsRequest
+    database: QueryRunner, request: pb.DeleteShardsRequest
 ) -> pb.DeleteShardsResponse:
     """Delete the requested shards if they are fully indexed, or unconditionally with `force`.
 
@@ -119,7 +121,7 @@ async def delete_shards(
     )
 
 
-async def prune_shards(database: Database, request: pb.PruneShardsRequest) -> None:
+async def prune_shards(database: QueryRunner, request: pb.PruneShardsRequest) -> None:
     """Delete shards older than `max_age_secs`, then all but the newest `max_count`.
 
     Age is measured from the last update, regardless of state. Only the caller uses `interval_secs`.
@@ -133,7 +135,9 @@ async def prune_shards(database: Database, request: pb.PruneShardsRequest) -> No
         await database.execute(sql, index_uid, request.source_id, request.max_count)
 
 
-async def list_shards(database: Database, request: pb.ListShardsRequest) -> pb.ListShardsResponse:
+async def list_shards(
+    database: QueryRunner, request: pb.ListShardsRequest
+) -> pb.ListShardsResponse:
     """List shards in ID order, with one subresponse per distinct source, even if it is empty.
 
     Subrequests for the same source are merged. A missing or unspecified state disables the filter.

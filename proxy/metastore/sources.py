@@ -16,7 +16,7 @@ from proxy.metastore.documents import Fields
 from proxy.metastore.index_metadata import FormatVersion, lock
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.statements import statement
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 STRUCT_NAME: Final = "quickwit_config::source_config::SourceConfig"
@@ -89,7 +89,7 @@ def is_shard_tracked(config: msgspec.Raw, *, has_token: bool) -> bool:
     return bool(documents.decode(source.params, _FileParams, STRUCT_NAME).notifications)
 
 
-async def add_source(database: Database, request: pb.AddSourceRequest) -> None:
+async def add_source(database: QueryRunner, request: pb.AddSourceRequest) -> None:
     """Add a source, keeping any existing checkpoint with the same ID.
 
     Raises:
@@ -105,7 +105,7 @@ async def add_source(database: Database, request: pb.AddSourceRequest) -> None:
         index.checkpoint.setdefault(source_id, {})
 
 
-async def update_source(database: Database, request: pb.UpdateSourceRequest) -> None:
+async def update_source(database: QueryRunner, request: pb.UpdateSourceRequest) -> None:
     """Replace a source's config, keeping its checkpoint.
 
     Raises:
@@ -119,7 +119,7 @@ async def update_source(database: Database, request: pb.UpdateSourceRequest) -> 
         index.sources[source_id] = config
 
 
-async def toggle_source(database: Database, request: pb.ToggleSourceRequest) -> None:
+async def toggle_source(database: QueryRunner, request: pb.ToggleSourceRequest) -> None:
     """Enable or disable a source.
 
     Raises:
@@ -134,7 +134,7 @@ async def toggle_source(database: Database, request: pb.ToggleSourceRequest) -> 
             index.sources[request.source_id] = documents.raw(config)
 
 
-async def delete_source(database: Database, request: pb.DeleteSourceRequest) -> None:
+async def delete_source(database: QueryRunner, request: pb.DeleteSourceRequest) -> None:
     """Delete a source along with its checkpoint and shards.
 
     Raises:
@@ -149,7 +149,7 @@ async def delete_source(database: Database, request: pb.DeleteSourceRequest) -> 
 
 
 async def reset_source_checkpoint(
-    database: Database, request: pb.ResetSourceCheckpointRequest
+    database: QueryRunner, request: pb.ResetSourceCheckpointRequest
 ) -> None:
     """Clear a source's checkpoint, keeping its shards. An unknown source is ignored."""
     index_uid = required_index_uid(request)

@@ -23,7 +23,7 @@ from proxy.metastore.documents import U64, Count, Integer
 from proxy.metastore.index_metadata import FormatVersion
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.statements import BIGINT_MAX, statement
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 STAGED_STRUCT_NAME: Final = "alloc::vec::Vec<quickwit_metastore::split_metadata::SplitMetadata>"
@@ -138,7 +138,7 @@ def normalize_keys(document: documents.Fields) -> documents.Fields:
     }
 
 
-async def stage_splits(database: Database, request: pb.StageSplitsRequest) -> None:
+async def stage_splits(database: QueryRunner, request: pb.StageSplitsRequest) -> None:
     """Atomically insert splits as staged, overwriting any that are already staged.
 
     The request's index UID overrides the one in each document. An empty list always succeeds.
@@ -180,7 +180,7 @@ def _prepare_rows(index_uid: str, splits_json: str) -> tuple[list[str], str]:
 
 
 async def mark_splits_for_deletion(
-    database: Database, request: pb.MarkSplitsForDeletionRequest
+    database: QueryRunner, request: pb.MarkSplitsForDeletionRequest
 ) -> None:
     """Mark splits for deletion, ignoring unknown and already marked ones.
 
@@ -193,7 +193,7 @@ async def mark_splits_for_deletion(
         await _require_index(database, "splits/index_id_exists", index_id_of(index_uid))
 
 
-async def delete_splits(database: Database, request: pb.DeleteSplitsRequest) -> None:
+async def delete_splits(database: QueryRunner, request: pb.DeleteSplitsRequest) -> None:
     """Delete splits that are marked for deletion, ignoring unknown ones.
 
     Raises:
@@ -206,7 +206,7 @@ async def delete_splits(database: Database, request: pb.DeleteSplitsRequest) -> 
 
 
 async def update_splits_delete_opstamp(
-    database: Database, request: pb.UpdateSplitsDeleteOpstampRequest
+    database: QueryRunner, request: pb.UpdateSplitsDeleteOpstampRequest
 ) -> None:
     """Set the delete opstamp of splits in any state, ignoring unknown ones.
 
@@ -225,7 +225,7 @@ async def update_splits_delete_opstamp(
 
 
 async def delete_marked(
-    database: Database, table: SplitTable, index_uid: str, split_ids: Sequence[str]
+    database: QueryRunner, table: SplitTable, index_uid: str, split_ids: Sequence[str]
 ) -> bool:
     """Delete marked splits from `table`, and return whether any were deleted.
 
@@ -248,7 +248,7 @@ async def delete_marked(
 
 
 async def modify_in_batches(
-    database: Database, sql: str, index_uid: str, split_ids: Sequence[str], *parameters: object
+    database: QueryRunner, sql: str, index_uid: str, split_ids: Sequence[str], *parameters: object
 ) -> bool:
     """Apply a statement to many splits in short, separately committed batches.
 
@@ -284,7 +284,7 @@ def _chunks(split_ids: Sequence[str]) -> Iterator[Sequence[str]]:
         yield split_ids[start : start + _MAX_IDS_PER_STATEMENT]
 
 
-async def _require_index(database: Database, statement_name: str, index_key: str) -> None:
+async def _require_index(database: QueryRunner, statement_name: str, index_key: str) -> None:
     """Raise `NotFound` unless the statement finds an index with this ID or UID."""
     if not await database.fetchval(statement(statement_name), index_key):
         raise errors.NotFound(errors.index(index_id_of(index_key)))

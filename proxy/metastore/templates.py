@@ -15,7 +15,7 @@ from proxy.metastore.batches import DocumentQuery, fetch_all
 from proxy.metastore.documents import Fields, SmallCount
 from proxy.metastore.index_metadata import FormatVersion
 from proxy.metastore.statements import statement
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 STRUCT_NAME: Final = "quickwit_config::index_template::IndexTemplate"
@@ -31,7 +31,9 @@ class _IndexTemplate(msgspec.Struct):
     priority: SmallCount = 0
 
 
-async def create_index_template(database: Database, request: pb.CreateIndexTemplateRequest) -> None:
+async def create_index_template(
+    database: QueryRunner, request: pb.CreateIndexTemplateRequest
+) -> None:
     """Create a template, or replace it if `overwrite` is set.
 
     Raises:
@@ -76,7 +78,7 @@ def _validation_error(template: _IndexTemplate) -> str | None:
 
 
 async def get_index_template(
-    database: Database, request: pb.GetIndexTemplateRequest
+    database: QueryRunner, request: pb.GetIndexTemplateRequest
 ) -> pb.GetIndexTemplateResponse:
     """Return one template.
 
@@ -90,7 +92,7 @@ async def get_index_template(
 
 
 async def find_index_template_matches(
-    database: Database, request: pb.FindIndexTemplateMatchesRequest, *, max_message_size: int
+    database: QueryRunner, request: pb.FindIndexTemplateMatchesRequest, *, max_message_size: int
 ) -> pb.FindIndexTemplateMatchesResponse:
     """Find the template for each index ID, omitting IDs that have none.
 
@@ -114,7 +116,7 @@ async def find_index_template_matches(
 
 
 async def list_index_templates(
-    database: Database, request: pb.ListIndexTemplatesRequest, *, max_message_size: int
+    database: QueryRunner, request: pb.ListIndexTemplatesRequest, *, max_message_size: int
 ) -> pb.ListIndexTemplatesResponse:
     """List all templates in ID order."""
     query = DocumentQuery(
@@ -128,7 +130,7 @@ async def list_index_templates(
 
 
 async def delete_index_templates(
-    database: Database, request: pb.DeleteIndexTemplatesRequest
+    database: QueryRunner, request: pb.DeleteIndexTemplatesRequest
 ) -> None:
     """Delete templates, ignoring unknown IDs."""
     await database.execute(statement("templates/delete"), list(request.template_ids))

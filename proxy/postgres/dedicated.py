@@ -11,6 +11,7 @@ from proxy import errors
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.database import Database
 from proxy.postgres.errors import DRIVER_ERRORS, LOGIN_REJECTED
+from proxy.postgres.query_runner import QueryRunner
 from proxy.postgres.replacement import ConnectionReplacer
 
 
@@ -50,7 +51,8 @@ class DedicatedConnection:
                 if self._connection is not None:
                     yield self._connection
                 else:
-                    async with asyncio.timeout(timeout), self._database.acquire() as connection:
+                    runner = QueryRunner(self._database)
+                    async with asyncio.timeout(timeout), runner.acquire() as connection:
                         yield connection
             except DRIVER_ERRORS as error:
                 self.close()

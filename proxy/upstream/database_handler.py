@@ -11,8 +11,8 @@ from typing import Protocol, TypeVar
 from proxy import errors
 from proxy.config import NodeConfig
 from proxy.metastore import Metastore
-from proxy.postgres.database import LagCheck
 from proxy.postgres.pool import FailFast, never
+from proxy.postgres.query_runner import LagCheck
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.routing import consistency
 from proxy.routing.freshness import Freshness

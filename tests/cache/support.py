@@ -22,7 +22,7 @@ from proxy.cache.size_limit import SizeLimit
 from proxy.config import PoolSettings
 from proxy.errors import MetastoreError
 from proxy.metastore import Metastore
-from proxy.postgres import migrations
+from proxy.postgres import QueryRunner, migrations
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.lag import LagMeter, LagReading
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -96,7 +96,7 @@ class MetastoreWriter:
 
     async def execute(self, sql: str, *arguments: object) -> None:
         """Run SQL on the primary database."""
-        await self.primary.database.execute(sql, *arguments)
+        await QueryRunner(self.primary.database).execute(sql, *arguments)
 
     async def create_index(self, index_id: str = "logs") -> IndexUid:
         """Create an index."""
@@ -200,7 +200,7 @@ class CacheHarness(MetastoreWriter):
     @asynccontextmanager
     async def uncommitted(self, sql: str, *arguments: object) -> AsyncIterator[None]:
         """Run SQL in a transaction that commits at the end of the block."""
-        async with self.primary.database.transaction() as connection:
+        async with QueryRunner(self.primary.database).transaction() as connection:
             await connection.execute(sql, *arguments)
             yield
 

@@ -27,6 +27,7 @@ from proxy.cache.file import (
 )
 from proxy.cache.size_limit import SizeLimit
 from proxy.config.uri import parse_postgres_uri
+from proxy.postgres import QueryRunner
 from proxy.problems import ProblemCode
 from proxy.routing.freshness import Freshness, LagSource
 from proxy.rpcs import RPCS
@@ -286,7 +287,7 @@ async def test_large_splits_are_loaded_in_small_batches(harness: CacheHarness) -
     uid = await harness.create_index()
     tags = [f"tenant:{number:0600}" for number in range(30)]
     await harness.publish(uid, *numbered(600), tags=tags)
-    json_bytes = await harness.primary.database.fetchval(
+    json_bytes = await QueryRunner(harness.primary.database).fetchval(
         "SELECT sum(octet_length(split_metadata_json)) FROM splits"
     )
     tracemalloc.start()

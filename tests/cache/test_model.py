@@ -11,6 +11,7 @@ from typing import Any
 
 from proxy.cache import Cache
 from proxy.errors import MetastoreError
+from proxy.postgres import QueryRunner
 from tests.cache.support import CacheHarness, response
 from tests.support.cluster import scaled
 from tests.support.documents import (
@@ -131,7 +132,7 @@ class RandomWriter:
         )
 
     async def _splits_in_state(self, uid: Any, state: str) -> list[str]:
-        rows = await self._harness.primary.database.fetch(
+        rows = await QueryRunner(self._harness.primary.database).fetch(
             "SELECT split_id FROM splits WHERE index_uid = $1 AND split_state = $2",
             uid_text(uid),
             state,
@@ -158,7 +159,7 @@ async def commit_late(
     """
     while True:
         async with AsyncExitStack() as stack:
-            transaction = harness.primary.database.transaction()
+            transaction = QueryRunner(harness.primary.database).transaction()
             connection = await stack.enter_async_context(transaction)
             await connection.execute(
                 """
@@ -263,5 +264,7 @@ async def test_cached_responses_equal_sql_responses(harness: CacheHarness) -> No
                 task.cancel()
         await harness.sync(cache)
         count_sql = "SELECT count(*) FROM splits WHERE split_state = 'Published'"
-        assert cache.status.split_count == await harness.standby.database.fetchval(count_sql)
+        assert cache.status.split_count == await QueryRunner(harness.standby.database).fetchval(
+            count_sql
+        )
         assert cache.status.repaired_rows == 0, "polling alone must be enough"

@@ -16,6 +16,7 @@ import aiohttp
 import grpc
 from google.protobuf.message import Message
 
+from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.routing.consistency import CACHE, LAG, LAG_SOURCE
@@ -125,7 +126,7 @@ class RecordedIndex:
     async def reload(self) -> None:
         """Record the actual state, after a failure that may have lost commits."""
         primary = self._writer.primary
-        metadata_json = await primary.database.fetchval(
+        metadata_json = await QueryRunner(primary.database).fetchval(
             "SELECT index_metadata_json FROM indexes WHERE index_uid = $1", uid_text(self.uid)
         )
         splits = await response(primary, "ListSplits", query_json=list_request(self.uid).query_json)

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from proxy.config import PoolSettings, parse_postgres_uri
-from proxy.postgres import Database
+from proxy.postgres import Database, QueryRunner
 from tests.support.postgres import ScratchDatabase
 
 
@@ -26,3 +26,9 @@ async def shared_database(session_database: ScratchDatabase) -> AsyncIterator[Da
 async def database(clean_database: ScratchDatabase, shared_database: Database) -> Database:
     """A pool for a database with empty tables."""
     return shared_database
+
+
+@pytest.fixture
+def runner(database: Database) -> QueryRunner:
+    """Runs statements on `database`."""
+    return QueryRunner(database)

@@ -7,7 +7,7 @@ from contextlib import aclosing
 from typing import Any
 
 from proxy.metastore.list_splits import list_splits
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.support.documents import ULID_TEXT, Document, compact, split_metadata, split_query
 
@@ -20,15 +20,15 @@ def numbered_ids(count: int) -> list[str]:
 
 
 async def insert_splits(
-    database: Database, split_ids: list[str], state: str = "Published", **metadata: Any
+    runner: QueryRunner, split_ids: list[str], state: str = "Published", **metadata: Any
 ) -> None:
     """Insert an index with splits that differ only in their IDs."""
-    await database.execute(
+    await runner.execute(
         "INSERT INTO indexes (index_uid, index_id, index_metadata_json)"
         " VALUES ($1, 'web-logs', '{}')",
         UID,
     )
-    await database.execute(
+    await runner.execute(
         "INSERT INTO splits (index_uid, split_id, split_state, tags, node_id, split_metadata_json)"
         " SELECT $1, id, $2, '{}', 'n', replace($3, '<id>', id) FROM unnest($4::text[]) AS id",
         UID,
@@ -48,7 +48,7 @@ def decode_splits(message: bytes, **options: Any) -> Any:
     return json.loads(pb.ListSplitsResponse.FromString(message).splits_serialized_json, **options)
 
 
-async def collect_splits(database: Database, **filters: Any) -> list[Document]:
+async def collect_splits(runner: QueryRunner, **filters: Any) -> list[Document]:
     """Return the matching splits in response order."""
-    async with aclosing(list_splits(database, list_request(**filters))) as messages:
+    async with aclosing(list_splits(runner, list_request(**filters))) as messages:
         return [split async for message in messages for split in decode_splits(message)]

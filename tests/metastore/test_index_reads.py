@@ -11,7 +11,7 @@ import zstandard
 from proxy.errors import JsonDeserializeError
 from proxy.metastore import Metastore
 from proxy.metastore.index_patterns import IndexPatterns
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
 from tests.support.documents import ULID_TEXT, compact
@@ -27,9 +27,9 @@ METADATA = {
 }
 
 
-async def insert_indexes(database: Database, count: int) -> None:
+async def insert_indexes(runner: QueryRunner, count: int) -> None:
     """Insert `count` indexes, where `index-n` has the creation timestamp n."""
-    await database.execute(
+    await runner.execute(
         """
         INSERT INTO indexes (index_uid, index_id, index_metadata_json, create_timestamp)
         SELECT id || ':' || $1, id, replace($2, 'ID', id), to_timestamp(n)
@@ -41,9 +41,9 @@ async def insert_indexes(database: Database, count: int) -> None:
     )
 
 
-async def list_all(database: Database) -> dict[str, int]:
+async def list_all(runner: QueryRunner) -> dict[str, int]:
     """Return the creation time of each index by its ID."""
-    response = await Metastore(database).unary(
+    response = await Metastore(runner.database).unary(
         RPCS["ListIndexesMetadata"], pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
     )
     assert isinstance(response, pb.ListIndexesMetadataResponse)
@@ -52,39 +52,39 @@ async def list_all(database: Database) -> dict[str, int]:
     return {index["index_config"]["index_id"]: index["create_timestamp"] for index in indexes}
 
 
-async def test_long_list_is_complete(database: Database) -> None:
-    await insert_indexes(database, 2345)
-    assert await list_all(database) == {f"index-{n}": n for n in range(1, 2346)}
+async def test_long_list_is_complete(runner: QueryRunner) -> None:
+    await insert_indexes(runner, 2345)
+    assert await list_all(runner) == {f"index-{n}": n for n in range(1, 2346)}
 
 
-async def test_corrupt_document_fails_the_list(database: Database) -> None:
-    await insert_indexes(database, 2345)
-    await database.execute(
+async def test_corrupt_document_fails_the_list(runner: QueryRunner) -> None:
+    await insert_indexes(runner, 2345)
+    await runner.execute(
         "UPDATE indexes SET index_metadata_json = '{' WHERE index_id = 'index-2340'"
     )
     with pytest.raises(JsonDeserializeError):
-        await list_all(database)
+        await list_all(runner)
 
 
-async def test_canceled_list_releases_its_connection(database: Database) -> None:
-    await insert_indexes(database, 2345)
-    async with database.transaction() as other:
+async def test_canceled_list_releases_its_connection(runner: QueryRunner) -> None:
+    await insert_indexes(runner, 2345)
+    async with runner.transaction() as other:
         await other.execute("LOCK TABLE indexes")
-        listing = asyncio.create_task(list_all(database))
-        await until(lambda: database.stats().open - database.stats().idle == 2)
+        listing = asyncio.create_task(list_all(runner))
+        await until(lambda: runner.database.stats().open - runner.database.stats().idle == 2)
         listing.cancel()
         with pytest.raises(asyncio.CancelledError):
             await listing
-    await until(lambda: database.stats().idle == database.stats().open)
+    await until(lambda: runner.database.stats().idle == runner.database.stats().open)
 
 
-async def test_patterns_use_an_index_scan(database: Database) -> None:
-    await insert_indexes(database, 2345)
-    await database.execute("ANALYZE indexes")
+async def test_patterns_use_an_index_scan(runner: QueryRunner) -> None:
+    await insert_indexes(runner, 2345)
+    await runner.execute("ANALYZE indexes")
     patterns = ["index-1", "index-17*", "other*", "-index-170*"]
     where = IndexPatterns.parse(patterns, "list").to_where_clause()
     sql = f"SELECT index_id FROM indexes WHERE {where.to_sql()}"
-    index_ids = {row["index_id"] for row in await database.fetch(sql, *where.parameters)}
+    index_ids = {row["index_id"] for row in await runner.fetch(sql, *where.parameters)}
     assert index_ids == {"index-1", "index-17", *(f"index-17{n}" for n in range(1, 100))}
-    plan = "\n".join(row[0] for row in await database.fetch(f"EXPLAIN {sql}", *where.parameters))
+    plan = "\n".join(row[0] for row in await runner.fetch(f"EXPLAIN {sql}", *where.parameters))
     assert "Seq Scan" not in plan

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from proxy.metastore.list_splits import SMALL_DOCUMENT_BYTES, SMALL_INDEX_SPLITS, list_splits
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from tests.metastore.support import (
     UID,
     collect_splits,
@@ -38,22 +38,22 @@ LISTED = {
 }
 
 
-def connections_in_use(database: Database) -> int:
-    stats = database.stats()
+def connections_in_use(runner: QueryRunner) -> int:
+    stats = runner.database.stats()
     return stats.open - stats.idle
 
 
 class TestRendering:
-    async def read(self, database: Database, document: Document | str) -> Document:
+    async def read(self, runner: QueryRunner, document: Document | str) -> Document:
         """Store a document and return the split that ListSplits renders from it."""
-        await insert_splits(database, ["a"])
+        await insert_splits(runner, ["a"])
         text = document if isinstance(document, str) else compact(document)
-        await database.execute(
+        await runner.execute(
             "UPDATE splits SET split_metadata_json = $1, delete_opstamp = 7,"
             " create_timestamp = '1970-01-01 00:00:41.9', publish_timestamp = NULL",
             text,
         )
-        (message,) = [message async for message in list_splits(database, list_request())]
+        (message,) = [message async for message in list_splits(runner, list_request())]
         keys: list[str] = []
 
         def collect(members: list[tuple[str, Any]]) -> Document:
@@ -90,32 +90,32 @@ class TestRendering:
         ],
     )
     async def test_columns_override_every_document_layout(
-        self, database: Database, document: Document | str
+        self, runner: QueryRunner, document: Document | str
     ) -> None:
-        assert await self.read(database, document) == LISTED
+        assert await self.read(runner, document) == LISTED
 
     @pytest.mark.parametrize("key", ["split_state", "update_timestamp", "publish_timestamp"])
     @pytest.mark.parametrize(
         "leading_keys", [(), ("index_uid", "create_timestamp", "delete_opstamp")]
     )
     async def test_stored_column_keys_are_not_duplicated(
-        self, database: Database, leading_keys: tuple[str, ...], key: str
+        self, runner: QueryRunner, leading_keys: tuple[str, ...], key: str
     ) -> None:
         document = dict.fromkeys(leading_keys) | STORED | {key: "outdated", "tags": []}
-        assert await self.read(database, document) == LISTED | {"tags": []}
+        assert await self.read(runner, document) == LISTED | {"tags": []}
 
-    async def test_unknown_keys_are_listed(self, database: Database) -> None:
+    async def test_unknown_keys_are_listed(self, runner: QueryRunner) -> None:
         extra = {"later": {"index_uid": "x", "create_timestamp": 1, "delete_opstamp": 2}}
-        assert await self.read(database, STORED | extra) == LISTED | extra
+        assert await self.read(runner, STORED | extra) == LISTED | extra
 
 
 class TestStream:
-    async def test_long_list_uses_little_memory(self, database: Database) -> None:
-        await insert_splits(database, numbered_ids(LONG_LIST_SIZE), tags=["x" * 1000])
+    async def test_long_list_uses_little_memory(self, runner: QueryRunner) -> None:
+        await insert_splits(runner, numbered_ids(LONG_LIST_SIZE), tags=["x" * 1000])
         sizes = []
         tracemalloc.start()
         try:
-            async for message in list_splits(database, list_request()):
+            async for message in list_splits(runner, list_request()):
                 sizes.append(message.count(b'"split_id"'))
             _, peak = tracemalloc.get_traced_memory()
         finally:
@@ -126,31 +126,31 @@ class TestStream:
 
     @pytest.mark.parametrize(("count", "held"), [(250, 0), (251, 0), (3000, 1)])
     async def test_only_a_long_list_holds_a_connection(
-        self, database: Database, count: int, held: int
+        self, runner: QueryRunner, count: int, held: int
     ) -> None:
-        await insert_splits(database, numbered_ids(count))
-        async with aclosing(list_splits(database, list_request())) as messages:
+        await insert_splits(runner, numbered_ids(count))
+        async with aclosing(list_splits(runner, list_request())) as messages:
             await anext(messages)
-            assert connections_in_use(database) == held
-        assert connections_in_use(database) == 0
+            assert connections_in_use(runner) == held
+        assert connections_in_use(runner) == 0
 
-    async def test_canceled_list_releases_its_connection(self, database: Database) -> None:
-        await insert_splits(database, numbered_ids(3000))
-        async with database.transaction() as other:
+    async def test_canceled_list_releases_its_connection(self, runner: QueryRunner) -> None:
+        await insert_splits(runner, numbered_ids(3000))
+        async with runner.transaction() as other:
             await other.execute("LOCK TABLE splits IN ACCESS EXCLUSIVE MODE")
-            task = asyncio.create_task(collect_splits(database))
-            await until(lambda: connections_in_use(database) == 2)
+            task = asyncio.create_task(collect_splits(runner))
+            await until(lambda: connections_in_use(runner) == 2)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            await until(lambda: connections_in_use(database) == 1)
-        assert len(await collect_splits(database)) == 3000
+            await until(lambda: connections_in_use(runner) == 1)
+        assert len(await collect_splits(runner)) == 3000
 
     @pytest.mark.parametrize("tag", ["a" * 1000, "é" * 500, '"' * 500])
-    async def test_messages_respect_the_size_limit(self, database: Database, tag: str) -> None:
-        await insert_splits(database, numbered_ids(300), tags=[tag])
+    async def test_messages_respect_the_size_limit(self, runner: QueryRunner, tag: str) -> None:
+        await insert_splits(runner, numbered_ids(300), tags=[tag])
         limit = 20_000
-        stream = list_splits(database, list_request(), max_message_size=limit)
+        stream = list_splits(runner, list_request(), max_message_size=limit)
         messages = [message async for message in stream]
         assert all(len(message) <= limit for message in messages)
         split_ids = [split["split_id"] for message in messages for split in decode_splits(message)]
@@ -158,12 +158,12 @@ class TestStream:
 
     @pytest.mark.parametrize("limit", [None, 2000])
     async def test_memory_stays_low_when_split_sizes_jump(
-        self, database: Database, limit: int | None
+        self, runner: QueryRunner, limit: int | None
     ) -> None:
         split_ids = numbered_ids(2000)
-        await insert_splits(database, split_ids)
+        await insert_splits(runner, split_ids)
         # The last 600 splits add up to 60 MB.
-        await database.execute(
+        await runner.execute(
             "UPDATE splits SET split_metadata_json ="
             " replace(split_metadata_json, 'indexer-1', repeat('x', 100000))"
             " WHERE split_id::int >= 1400"
@@ -171,9 +171,7 @@ class TestStream:
         listed_ids = []
         tracemalloc.start()
         try:
-            async for message in list_splits(
-                database, list_request(sort_by="IndexUid", limit=limit)
-            ):
+            async for message in list_splits(runner, list_request(sort_by="IndexUid", limit=limit)):
                 listed_ids.extend(split["split_id"] for split in decode_splits(message))
             _, peak = tracemalloc.get_traced_memory()
         finally:
@@ -188,13 +186,13 @@ class TestStream:
     ids=["small index", "too many splits", "large documents"],
 )
 async def test_time_range_is_complete_at_the_small_index_limits(
-    database: Database, count: int, tag_bytes: int
+    runner: QueryRunner, count: int, tag_bytes: int
 ) -> None:
     split_ids = numbered_ids(count)
-    await insert_splits(database, split_ids, tags=["x" * tag_bytes])
-    await database.execute(
+    await insert_splits(runner, split_ids, tags=["x" * tag_bytes])
+    await runner.execute(
         "UPDATE splits SET time_range_start = split_id::int, time_range_end = split_id::int"
     )
     time_range = {"start": {"Included": 5}, "end": "Unbounded"}
-    splits = await collect_splits(database, index_uids=[UID], time_range=time_range)
+    splits = await collect_splits(runner, index_uids=[UID], time_range=time_range)
     assert sorted(split["split_id"] for split in splits) == split_ids[5:]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -10,7 +11,7 @@ import pytest
 from proxy import errors
 from proxy.config import PoolSettings, parse_postgres_uri
 from proxy.metastore import Metastore
-from proxy.postgres import Database
+from proxy.postgres import Database, QueryRunner
 from proxy.rpcs import RPCS
 from tests.support.documents import VOID, compact, index_config, parquet_split, uid_text
 from tests.support.postgres import ScratchDatabase
@@ -18,31 +19,27 @@ from tests.support.postgres import ScratchDatabase
 TERMINATE_CONNECTION = "SELECT pg_terminate_backend(pg_backend_pid())"
 
 
-class FailingDatabase(Database):
-    """A pool that replaces its next `failures` statements with one that fails."""
+@dataclass
+class Faults:
+    """Replaces the next `count` single-value queries with a statement that fails."""
 
-    failures = 0
-    failure = TERMINATE_CONNECTION
-
-    def with_options(self, **_options: bool) -> Database:
-        # A copy would count its failures separately.
-        return self
-
-    async def fetchval(self, sql: str, *args: object) -> Any:
-        if self.failures:
-            self.failures -= 1
-            return await super().fetchval(self.failure)
-        return await super().fetchval(sql, *args)
+    count: int = 0
+    statement: str = TERMINATE_CONNECTION
 
 
 @pytest.fixture
-async def failing(clean_database: ScratchDatabase) -> Any:
-    database = FailingDatabase(
-        parse_postgres_uri(clean_database.primary_uri), PoolSettings(), read_only=False
-    )
-    await database.open()
-    yield database
-    await database.close()
+def faults(monkeypatch: pytest.MonkeyPatch) -> Faults:
+    faults = Faults()
+    fetchval = QueryRunner.fetchval
+
+    async def fetchval_or_fail(runner: QueryRunner, sql: str, *args: object) -> object:
+        if faults.count:
+            faults.count -= 1
+            return await fetchval(runner, faults.statement)
+        return await fetchval(runner, sql, *args)
+
+    monkeypatch.setattr(QueryRunner, "fetchval", fetchval_or_fail)
+    return faults
 
 
 async def call(database: Database, name: str, **fields: Any) -> Any:
@@ -51,37 +48,40 @@ async def call(database: Database, name: str, **fields: Any) -> Any:
 
 
 async def test_read_is_retried_once_after_connection_loss(
-    failing: FailingDatabase,
+    database: Database,
+    faults: Faults,
 ) -> None:
-    failing.failures = 1
+    faults.count = 1
     with pytest.raises(errors.NotFound):
-        await call(failing, "GetIndexTemplate", template_id="logs")
+        await call(database, "GetIndexTemplate", template_id="logs")
 
-    failing.failures = 2
+    faults.count = 2
     with pytest.raises(errors.Db):
-        await call(failing, "GetIndexTemplate", template_id="logs")
-    assert failing.failures == 0
+        await call(database, "GetIndexTemplate", template_id="logs")
+    assert faults.count == 0
 
 
-async def test_write_is_not_retried_after_connection_loss(failing: FailingDatabase) -> None:
-    failing.failures = 1
+async def test_write_is_not_retried_after_connection_loss(
+    database: Database, faults: Faults
+) -> None:
+    faults.count = 1
     with pytest.raises(errors.Db):
-        await call(failing, "CreateIndex", index_config_json=compact(index_config()))
-    assert await failing.fetchval("SELECT count(*) FROM indexes") == 0
+        await call(database, "CreateIndex", index_config_json=compact(index_config()))
+    assert await QueryRunner(database).fetchval("SELECT count(*) FROM indexes") == 0
 
 
 @pytest.mark.parametrize("condition", ["deadlock_detected", "serialization_failure"])
 async def test_write_is_retried_once_after_rollback(
-    failing: FailingDatabase, condition: str
+    database: Database, faults: Faults, condition: str
 ) -> None:
-    failing.failure = f"DO $$ BEGIN RAISE {condition}; END $$"
-    failing.failures = 1
-    await call(failing, "CreateIndex", index_config_json=compact(index_config()))
+    faults.statement = f"DO $$ BEGIN RAISE {condition}; END $$"
+    faults.count = 1
+    await call(database, "CreateIndex", index_config_json=compact(index_config()))
 
-    failing.failures = 2
+    faults.count = 2
     with pytest.raises(errors.Db):
-        await call(failing, "CreateIndex", index_config_json=compact(index_config("others")))
-    assert failing.failures == 0
+        await call(database, "CreateIndex", index_config_json=compact(index_config("others")))
+    assert faults.count == 0
 
 
 async def test_write_is_retried_after_schema_change(

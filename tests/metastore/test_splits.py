@@ -12,7 +12,7 @@ import pytest
 from proxy.errors import FailedPrecondition
 from proxy.metastore import Metastore, parquet_splits, splits
 from proxy.metastore.statements import statement
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
 from tests.metastore.support import UID, insert_splits, numbered_ids
@@ -21,10 +21,10 @@ from tests.support.documents import Document, compact, parquet_split, split_meta
 INDEX = uid_message(UID)
 
 
-async def stage(database: Database, *documents: Document) -> None:
+async def stage(runner: QueryRunner, *documents: Document) -> None:
     text = compact(documents)
     await splits.stage_splits(
-        database, pb.StageSplitsRequest(index_uid=INDEX, split_metadata_list_serialized_json=text)
+        runner, pb.StageSplitsRequest(index_uid=INDEX, split_metadata_list_serialized_json=text)
     )
 
 
@@ -49,22 +49,22 @@ SLOW_TRIGGERS = """
     ],
 )
 async def test_timed_out_bulk_update_keeps_its_progress(
-    database: Database, rpc: str, table: str
+    runner: QueryRunner, rpc: str, table: str
 ) -> None:
     split_ids = numbered_ids(50)
-    await insert_splits(database, [])
+    await insert_splits(runner, [])
     if table == "splits":
-        await stage(database, *map(split_metadata, split_ids))
+        await stage(runner, *map(split_metadata, split_ids))
     else:
         texts = [compact(parquet_split(name, UID)) for name in split_ids]
         request = pb.StageMetricsSplitsRequest(index_uid=INDEX, splits_metadata_json=texts)
-        await parquet_splits.stage_splits(splits.SplitTable.METRICS, database, request)
+        await parquet_splits.stage_splits(splits.SplitTable.METRICS, runner, request)
     if rpc.startswith("Delete"):
-        await database.execute(f"UPDATE {table} SET split_state = 'MarkedForDeletion'")
+        await runner.execute(f"UPDATE {table} SET split_state = 'MarkedForDeletion'")
     request = RPCS[rpc].request_type(index_uid=INDEX, split_ids=split_ids[::-1])
     if "Opstamp" in rpc:
         request.delete_opstamp = 7
-    await database.execute(SLOW_TRIGGERS)
+    await runner.execute(SLOW_TRIGGERS)
     try:
         calls = 0
         while True:
@@ -73,57 +73,57 @@ async def test_timed_out_bulk_update_keeps_its_progress(
             # Modifying all the rows takes 0.5 s.
             with suppress(TimeoutError):
                 async with asyncio.timeout(0.3):
-                    await Metastore(database).unary(RPCS[rpc], request)
+                    await Metastore(runner.database).unary(RPCS[rpc], request)
                 break
     finally:
-        await database.execute("DROP FUNCTION pause CASCADE")
+        await runner.execute("DROP FUNCTION pause CASCADE")
     is_modified = "delete_opstamp = 7" if "Opstamp" in rpc else "split_state = 'MarkedForDeletion'"
-    remaining = await database.fetchval(
+    remaining = await runner.fetchval(
         f"SELECT count(*) FILTER (WHERE NOT {is_modified}) FROM {table}"
     )
     assert calls > 1
     assert remaining == 0
     if rpc.startswith("Delete"):
-        assert await database.fetchval(f"SELECT count(*) FROM {table}") == 0
+        assert await runner.fetchval(f"SELECT count(*) FROM {table}") == 0
 
 
 async def test_bulk_changes_span_several_statements(
-    database: Database, monkeypatch: pytest.MonkeyPatch
+    runner: QueryRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(splits, "_MAX_IDS_PER_STATEMENT", 15)
     split_ids = numbered_ids(50)
-    await insert_splits(database, split_ids)
+    await insert_splits(runner, split_ids)
     *marked, published = split_ids
     await splits.mark_splits_for_deletion(
-        database, pb.MarkSplitsForDeletionRequest(index_uid=INDEX, split_ids=marked)
+        runner, pb.MarkSplitsForDeletionRequest(index_uid=INDEX, split_ids=marked)
     )
     with pytest.raises(FailedPrecondition, match=f"splits `{published}` are not deletable"):
         await splits.delete_splits(
-            database, pb.DeleteSplitsRequest(index_uid=INDEX, split_ids=split_ids)
+            runner, pb.DeleteSplitsRequest(index_uid=INDEX, split_ids=split_ids)
         )
-    assert await database.fetchval("SELECT count(*) FROM splits") == 50
+    assert await runner.fetchval("SELECT count(*) FROM splits") == 50
 
-    await splits.delete_splits(database, pb.DeleteSplitsRequest(index_uid=INDEX, split_ids=marked))
-    assert await database.fetchval("SELECT array_agg(split_id) FROM splits") == [published]
+    await splits.delete_splits(runner, pb.DeleteSplitsRequest(index_uid=INDEX, split_ids=marked))
+    assert await runner.fetchval("SELECT array_agg(split_id) FROM splits") == [published]
 
 
-async def clear_statistics(database: Database) -> None:
+async def clear_statistics(runner: QueryRunner) -> None:
     """Make the table look as if it had never been analyzed."""
-    await database.execute("DELETE FROM pg_statistic WHERE starelid = 'splits'::regclass")
+    await runner.execute("DELETE FROM pg_statistic WHERE starelid = 'splits'::regclass")
 
 
-async def analyze_small_indexes(database: Database) -> None:
+async def analyze_small_indexes(runner: QueryRunner) -> None:
     """Collect statistics that suggest every index has a single split."""
-    await database.execute(
+    await runner.execute(
         "INSERT INTO indexes (index_uid, index_id, index_metadata_json)"
         " SELECT 'small-' || n || ':0', 'small-' || n, '{}' FROM generate_series(1, 100) AS n"
     )
-    await database.execute(
+    await runner.execute(
         "INSERT INTO splits (index_uid, split_id, split_state, tags, node_id, split_metadata_json)"
         " SELECT index_uid, index_id, 'Published', '{}', 'n', '{\"footer_offsets\":{\"end\":1}}'"
         " FROM indexes"
     )
-    await database.execute("ANALYZE splits")
+    await runner.execute("ANALYZE splits")
 
 
 @pytest.mark.parametrize("prepare", [clear_statistics, analyze_small_indexes])
@@ -139,19 +139,19 @@ async def analyze_small_indexes(database: Database) -> None:
     ],
 )
 async def test_plan_does_not_rescan_the_index_per_split(
-    database: Database,
+    runner: QueryRunner,
     plan: str,
     query: str,
     values: str,
-    prepare: Callable[[Database], Awaitable[None]],
+    prepare: Callable[[QueryRunner], Awaitable[None]],
 ) -> None:
     """A new index has no statistics, and a bad plan takes minutes for a few thousand splits."""
     # Rows that fill the gaps left by earlier tests are scattered, which raises the block count.
-    await database.execute("TRUNCATE splits")
-    await prepare(database)
+    await runner.execute("TRUNCATE splits")
+    await prepare(runner)
     split_ids = numbered_ids(5000)
     await insert_splits(
-        database, split_ids, "MarkedForDeletion" if query == "delete" else "Published"
+        runner, split_ids, "MarkedForDeletion" if query == "delete" else "Published"
     )
     types = {
         "in_use": "text, text[]",
@@ -160,7 +160,7 @@ async def test_plan_does_not_rescan_the_index_per_split(
     }
     sql = statement(f"splits/{query}", table="splits")
     arguments = values.replace("$1", f"'{UID}'").replace("$2", f"'{{{','.join(split_ids[::50])}}}'")
-    async with database.transaction() as connection:
+    async with runner.transaction() as connection:
         await connection.execute(f"SET LOCAL plan_cache_mode = {plan}")
         await connection.execute(
             f"PREPARE change ({types.get(query, 'text, text[], bigint')}) AS {sql}"

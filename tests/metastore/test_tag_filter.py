@@ -11,7 +11,7 @@ import pytest
 from proxy.errors import InvalidArgument
 from proxy.metastore import batches, list_splits
 from proxy.metastore.tag_filter import TagFilterAst, TagMatcher, normalize
-from proxy.postgres import Database
+from proxy.postgres import QueryRunner
 from tests.metastore.support import collect_splits, insert_splits, numbered_ids
 from tests.support.documents import Document, tag, terms_filter
 from tests.support.model import has_tags
@@ -46,7 +46,7 @@ def test_matcher_agrees_with_model() -> None:
 
 @pytest.mark.parametrize("max_sql_groups", [0, 1000], ids=["node", "sql"])
 async def test_paginated_list_agrees_with_model(
-    database: Database, monkeypatch: pytest.MonkeyPatch, max_sql_groups: int
+    runner: QueryRunner, monkeypatch: pytest.MonkeyPatch, max_sql_groups: int
 ) -> None:
     monkeypatch.setattr(list_splits, "_MAX_SQL_TAG_GROUPS", max_sql_groups)
     monkeypatch.setattr(batches, "BATCH_ROWS", 7)
@@ -54,29 +54,29 @@ async def test_paginated_list_agrees_with_model(
     split_tags = {
         split_id: rng.sample(TAGS, count) for count, split_id in enumerate(numbered_ids(20))
     }
-    await insert_splits(database, list(split_tags))
+    await insert_splits(runner, list(split_tags))
     for split_id, tags in split_tags.items():
-        await database.execute("UPDATE splits SET tags = $2 WHERE split_id = $1", split_id, tags)
+        await runner.execute("UPDATE splits SET tags = $2 WHERE split_id = $1", split_id, tags)
 
     for _ in range(60):
         tag_filter = random_filter(rng)
         offset = rng.choice([0, 0, 3, 9])
         limit = rng.choice([None, None, 0, 8])
         expected = [split_id for split_id, tags in split_tags.items() if has_tags(tag_filter, tags)]
-        splits = await collect_splits(database, tags=tag_filter, offset=offset, limit=limit)
+        splits = await collect_splits(runner, tags=tag_filter, offset=offset, limit=limit)
         assert [split["split_id"] for split in splits] == expected[offset:][:limit], tag_filter
 
 
 @pytest.mark.parametrize(("operator", "expected_count"), [("Or", 66), ("And", 1)])
-async def test_largest_terms_query(database: Database, operator: str, expected_count: int) -> None:
-    await insert_splits(database, numbered_ids(1000))
+async def test_largest_terms_query(runner: QueryRunner, operator: str, expected_count: int) -> None:
+    await insert_splits(runner, numbered_ids(1000))
     # Split 0 stays untagged, so it matches every term.
-    await database.execute(
+    await runner.execute(
         "UPDATE splits SET tags = ARRAY['tenant!', 'tenant:' || split_id::int * 1000]"
         " WHERE split_id::int > 0"
     )
     tag_filter = terms_filter("tenant", range(MAX_TERMS), operator)
-    assert len(await collect_splits(database, tags=tag_filter)) == expected_count
+    assert len(await collect_splits(runner, tags=tag_filter)) == expected_count
 
 
 def test_number_of_groups_is_limited() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from proxy import errors
-from proxy.postgres import migrations
+from proxy.postgres import QueryRunner, migrations
 from tests.postgres.support import Network, database_at, opened
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import PostgresPair
@@ -22,7 +22,7 @@ async def test_proxy_that_rewrites_the_pid_does_not_lose_settings(
     async with (
         Network(fresh_database.primary_uri, rewrites_pid=True).run() as network,
         opened(f"{network.uri}?{options}") as database,
-        database.acquire() as connection,
+        QueryRunner(database).acquire() as connection,
     ):
         assert connection.get_server_pid() != await connection.fetchval("SELECT pg_backend_pid()")
         assert await connection.fetchval("SHOW random_page_cost") == "2.5"

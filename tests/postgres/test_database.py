@@ -12,7 +12,7 @@ import pytest
 
 from proxy import errors
 from proxy.config import PoolSettings
-from proxy.postgres import Database
+from proxy.postgres import Database, QueryRunner
 from proxy.postgres.errors import CONNECTION_LOST, to_metastore_error
 from proxy.postgres.pool import PoolStats
 from proxy.telemetry.calls import CallRecord, current_call
@@ -45,7 +45,7 @@ class TestSettings:
             "&options=-c%20default_transaction_read_only%3Doff"
         )
         async with opened(uri, read_only=True) as database:
-            rows = await database.fetch("SELECT name, setting FROM pg_settings")
+            rows = await QueryRunner(database).fetch("SELECT name, setting FROM pg_settings")
         actual = {row["name"]: row["setting"] for row in rows}
         expected = {
             "application_name": "quickwit-metastore-read-only",
@@ -66,9 +66,9 @@ class TestSettings:
     ) -> None:
         async with opened(fresh_database.primary_uri, read_only=True) as database:
             with pytest.raises(asyncpg.ReadOnlySQLTransactionError):
-                await database.execute("CREATE TABLE t (n int)")
+                await QueryRunner(database).execute("CREATE TABLE t (n int)")
             with pytest.raises(asyncpg.ReadOnlySQLTransactionError):
-                async with database.transaction() as connection:
+                async with QueryRunner(database).transaction() as connection:
                     await connection.execute("CREATE TABLE t (n int)")
 
 
@@ -77,7 +77,7 @@ class TestTransactions:
         self, fresh_database: ScratchDatabase
     ) -> None:
         async def insert(database: Database, error: Exception | None) -> None:
-            async with database.transaction() as connection:
+            async with QueryRunner(database).transaction() as connection:
                 await connection.execute("INSERT INTO t VALUES (1)")
                 if error is not None:
                     raise error
@@ -87,7 +87,7 @@ class TestTransactions:
             await insert(database, None)
             with pytest.raises(ValueError, match="injected"):
                 await insert(database, ValueError("injected"))
-            assert await database.fetchval("SELECT count(*) FROM t") == 1
+            assert await QueryRunner(database).fetchval("SELECT count(*) FROM t") == 1
 
     async def test_cancellation_rolls_back_and_releases_the_connection(
         self, fresh_database: ScratchDatabase
@@ -96,18 +96,18 @@ class TestTransactions:
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
 
             async def run_transaction() -> None:
-                async with database.transaction() as connection:
+                async with QueryRunner(database).transaction() as connection:
                     await connection.execute("INSERT INTO t VALUES (1)")
                     await connection.execute("SELECT pg_sleep(60)")
 
-            backend_pid = await database.fetchval("SELECT pg_backend_pid()")
+            backend_pid = await QueryRunner(database).fetchval("SELECT pg_backend_pid()")
             task = asyncio.create_task(run_transaction())
             await until(lambda: count_sessions(fresh_database, IS_SLEEPING))
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            assert await database.fetchval("SELECT count(*) FROM t") == 0
-            assert await database.fetchval("SELECT pg_backend_pid()") == backend_pid
+            assert await QueryRunner(database).fetchval("SELECT count(*) FROM t") == 0
+            assert await QueryRunner(database).fetchval("SELECT pg_backend_pid()") == backend_pid
             assert database.stats() == PoolStats(open=1, idle=1, max=1, waiting=0)
 
     async def test_cancellation_at_any_point_leaks_no_connection(
@@ -117,7 +117,7 @@ class TestTransactions:
         async with opened(fresh_database.primary_uri, settings) as database:
 
             async def run_transaction() -> None:
-                async with database.transaction() as connection:
+                async with QueryRunner(database).transaction() as connection:
                     await connection.fetchval("SELECT 1")
 
             for delay in range(100):
@@ -127,7 +127,10 @@ class TestTransactions:
                     task.cancel()
                 for outcome in await asyncio.gather(*tasks, return_exceptions=True):
                     assert outcome is None or isinstance(outcome, asyncio.CancelledError)
-            async with database.acquire() as first, database.acquire() as second:
+            async with (
+                QueryRunner(database).acquire() as first,
+                QueryRunner(database).acquire() as second,
+            ):
                 assert await first.fetchval("SELECT 1") == await second.fetchval("SELECT 1") == 1
             assert database.stats() == PoolStats(open=2, idle=2, max=2, waiting=0)
         # asyncpg reports transactions that were left open through the asyncio logger.
@@ -141,9 +144,9 @@ class TestTransactions:
         )
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
             with pytest.raises(asyncpg.UniqueViolationError):
-                async with database.transaction() as connection:
+                async with QueryRunner(database).transaction() as connection:
                     await connection.execute("INSERT INTO t VALUES (1)")
-            assert await database.fetchval("SELECT count(*) FROM t") == 1
+            assert await QueryRunner(database).fetchval("SELECT count(*) FROM t") == 1
 
     @pytest.mark.parametrize("error_type", [ValueError, asyncio.CancelledError])
     async def test_broken_connection_does_not_mask_the_original_error(
@@ -152,22 +155,22 @@ class TestTransactions:
         async with opened(fresh_database.primary_uri) as database:
 
             async def run_transaction() -> None:
-                async with database.transaction() as connection:
+                async with QueryRunner(database).transaction() as connection:
                     backend_pid = connection.get_server_pid()
                     await fresh_database.value("SELECT pg_terminate_backend($1, 5000)", backend_pid)
                     raise error_type("injected")
 
             with pytest.raises(error_type, match="injected"):
                 await run_transaction()
-            assert await database.fetchval("SELECT 1") == 1
+            assert await QueryRunner(database).fetchval("SELECT 1") == 1
 
     async def test_lost_connection_raises_a_driver_error(
         self, fresh_database: ScratchDatabase
     ) -> None:
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
             with pytest.raises(asyncpg.PostgresConnectionError):
-                await database.execute("SELECT pg_terminate_backend(pg_backend_pid())")
-            assert await database.fetchval("SELECT 1") == 1
+                await QueryRunner(database).execute("SELECT pg_terminate_backend(pg_backend_pid())")
+            assert await QueryRunner(database).fetchval("SELECT 1") == 1
 
 
 class TestPoolLimits:
@@ -176,19 +179,19 @@ class TestPoolLimits:
     ) -> None:
         settings = PoolSettings(max_connections=2, acquire_timeout=1.5)
         async with opened(fresh_database.primary_uri, settings) as database:
-            async with database.acquire(), database.acquire():
+            async with QueryRunner(database).acquire(), QueryRunner(database).acquire():
                 with pytest.raises(errors.Db) as caught:
-                    await database.fetchval("SELECT 1")
+                    await QueryRunner(database).fetchval("SELECT 1")
             assert caught.value.message == "pool timed out while waiting for an open connection"
-            assert await database.fetchval("SELECT 1") == 1
+            assert await QueryRunner(database).fetchval("SELECT 1") == 1
 
     async def test_waiter_gets_the_released_connection(
         self, fresh_database: ScratchDatabase
     ) -> None:
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
-            async with database.acquire():
-                canceled = asyncio.create_task(database.fetchval("SELECT 5"))
-                served = asyncio.create_task(database.fetchval("SELECT 5"))
+            async with QueryRunner(database).acquire():
+                canceled = asyncio.create_task(QueryRunner(database).fetchval("SELECT 5"))
+                served = asyncio.create_task(QueryRunner(database).fetchval("SELECT 5"))
                 await until(lambda: database.stats().waiting == 2)
                 canceled.cancel()
                 await until(lambda: database.stats().waiting == 1)
@@ -199,7 +202,11 @@ class TestPoolLimits:
     ) -> None:
         settings = PoolSettings(min_connections=1, max_connections=3, idle_timeout=0.1)
         async with opened(fresh_database.primary_uri, settings) as database:
-            async with database.acquire(), database.acquire(), database.acquire():
+            async with (
+                QueryRunner(database).acquire(),
+                QueryRunner(database).acquire(),
+                QueryRunner(database).acquire(),
+            ):
                 assert database.stats().open == 3
             await until(lambda: database.stats().open == 1)
 
@@ -208,10 +215,12 @@ class TestPoolLimits:
     ) -> None:
         settings = PoolSettings(max_connections=1, max_lifetime=0.3)
         async with opened(fresh_database.primary_uri, settings) as database:
-            backend_pid = await database.fetchval("SELECT pg_backend_pid()")
+            backend_pid = await QueryRunner(database).fetchval("SELECT pg_backend_pid()")
 
             async def is_replaced() -> bool:
-                return bool(await database.fetchval("SELECT pg_backend_pid()") != backend_pid)
+                return bool(
+                    await QueryRunner(database).fetchval("SELECT pg_backend_pid()") != backend_pid
+                )
 
             await until(is_replaced)
 
@@ -220,9 +229,9 @@ class TestPoolLimits:
     ) -> None:
         call = CallRecord("ListSplits")
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
-            async with database.acquire():
+            async with QueryRunner(database).acquire():
                 token = current_call.set(call)
-                waiting = asyncio.create_task(database.execute("SELECT pg_sleep(0.1)"))
+                waiting = asyncio.create_task(QueryRunner(database).execute("SELECT pg_sleep(0.1)"))
                 current_call.reset(token)
                 await until(lambda: database.stats().waiting == 1)
                 await asyncio.sleep(0.05)
@@ -236,7 +245,7 @@ class TestStreams:
         await fresh_database.execute("CREATE TABLE t AS SELECT generate_series(1, 10) AS n")
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
             sizes = []
-            async for batch in database.stream(
+            async for batch in QueryRunner(database).stream(
                 "SELECT n FROM t WHERE n > $1 ORDER BY n", 2, batch_rows=3
             ):
                 sizes.append(len(batch))
@@ -247,10 +256,12 @@ class TestStreams:
         self, fresh_database: ScratchDatabase
     ) -> None:
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
-            async for batch in database.stream("SELECT generate_series(1, 2)", batch_rows=3):
+            async for batch in QueryRunner(database).stream(
+                "SELECT generate_series(1, 2)", batch_rows=3
+            ):
                 assert len(batch) == 2
                 assert database.stats().idle == 1
-                assert await database.fetchval("SELECT 1") == 1
+                assert await QueryRunner(database).fetchval("SELECT 1") == 1
 
     async def test_streams_leave_two_connections_for_short_reads(
         self, fresh_database: ScratchDatabase
@@ -259,30 +270,35 @@ class TestStreams:
         long_query = "SELECT generate_series(1, 1000)"
         async with opened(fresh_database.primary_uri, settings) as database:
             async with (
-                aclosing(database.stream(long_query, batch_rows=1)) as first_stream,
-                aclosing(database.stream(long_query, batch_rows=1)) as second_stream,
-                aclosing(database.stream(long_query, batch_rows=1)) as third_stream,
+                aclosing(QueryRunner(database).stream(long_query, batch_rows=1)) as first_stream,
+                aclosing(QueryRunner(database).stream(long_query, batch_rows=1)) as second_stream,
+                aclosing(QueryRunner(database).stream(long_query, batch_rows=1)) as third_stream,
             ):
                 await anext(first_stream)
                 await anext(second_stream)
                 with pytest.raises(errors.Db, match="pool timed out"):
                     await anext(third_stream)
-                async with database.acquire() as first, database.acquire() as second:
+                async with (
+                    QueryRunner(database).acquire() as first,
+                    QueryRunner(database).acquire() as second,
+                ):
                     assert await first.fetchval("SELECT 1") == await second.fetchval("SELECT 1")
             assert database.stats().idle == database.stats().open
-            async with aclosing(database.stream(long_query, batch_rows=1)) as later_stream:
+            async with aclosing(
+                QueryRunner(database).stream(long_query, batch_rows=1)
+            ) as later_stream:
                 assert await anext(later_stream)
 
     async def test_terminated_session_fails_its_stream_and_is_replaced(
         self, fresh_database: ScratchDatabase
     ) -> None:
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
-            batches = database.stream("SELECT generate_series(1, 9)", batch_rows=2)
+            batches = QueryRunner(database).stream("SELECT generate_series(1, 9)", batch_rows=2)
             await anext(batches)
             await terminate_sessions(fresh_database)
             with pytest.raises(CONNECTION_LOST) as caught:
                 await anext(batches)
-            assert await database.fetchval("SELECT 1") == 1
+            assert await QueryRunner(database).fetchval("SELECT 1") == 1
         assert to_metastore_error(caught.value).is_retryable
 
 
@@ -316,7 +332,7 @@ class TestLifecycle:
         database = database_at(fresh_database.primary_uri)
         for _ in range(2):
             with pytest.raises(errors.Unavailable, match="not connected yet"):
-                await database.fetchval("SELECT 1")
+                await QueryRunner(database).fetchval("SELECT 1")
             await database.open()
             await database.open()
             assert database.stats().open == 1
@@ -330,8 +346,10 @@ class TestLifecycle:
         other = await asyncpg.connect(fresh_database.primary_uri)
         await other.execute("SELECT pg_advisory_lock(1)")
         async with opened(fresh_database.primary_uri) as database:
-            short = asyncio.create_task(database.execute("SELECT pg_advisory_xact_lock(1)"))
-            long = asyncio.create_task(database.execute("SELECT pg_sleep(60)"))
+            short = asyncio.create_task(
+                QueryRunner(database).execute("SELECT pg_advisory_xact_lock(1)")
+            )
+            long = asyncio.create_task(QueryRunner(database).execute("SELECT pg_sleep(60)"))
             await until(lambda: count_sessions(fresh_database, "wait_event = 'advisory'"))
             await until(lambda: count_sessions(fresh_database, IS_SLEEPING))
             started = time.monotonic()
@@ -354,8 +372,8 @@ class TestLifecycle:
         monkeypatch.setattr("proxy.postgres.pool.SLOW_ACQUIRE_SECONDS", 0.0)
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
             with caplog.at_level(logging.WARNING):
-                async with database.acquire():
-                    waiting = asyncio.create_task(database.fetchval("SELECT 1"))
+                async with QueryRunner(database).acquire():
+                    waiting = asyncio.create_task(QueryRunner(database).fetchval("SELECT 1"))
                     await until(lambda: database.stats().waiting == 1)
                 await waiting
         assert "slow to acquire a database connection" in caplog.text

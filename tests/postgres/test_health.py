@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.postgres import QueryRunner
 from proxy.postgres.schema import SYNC_INDEXES
 from proxy.problems import ProblemCode
 from proxy.roles import Role
@@ -80,7 +81,7 @@ async def test_node_recovers_when_its_dropped_role_is_recreated(
             f"CREATE ROLE {user} LOGIN PASSWORD '{readonly_user.password}' IN ROLE pg_read_all_data"
         )
         await wait_until_usable(monitor)
-        assert await database.fetchval("SELECT count(*) FROM splits") == 0
+        assert await QueryRunner(database).fetchval("SELECT count(*) FROM splits") == 0
 
 
 async def test_missing_index_is_reported_and_an_interrupted_build_is_retried(

@@ -9,8 +9,7 @@ from dataclasses import replace
 import pytest
 
 from proxy.config import PoolSettings, parse_postgres_uri
-from proxy.postgres import Database
-from proxy.postgres.database import LagCheck
+from proxy.postgres import Database, QueryRunner
 from proxy.postgres.heartbeat import HEARTBEAT_KEY
 from proxy.postgres.lag import (
     CLOCK_SKEW_WINDOW_SECONDS,
@@ -20,6 +19,7 @@ from proxy.postgres.lag import (
     StandbyEstimate,
     StandbyProgress,
 )
+from proxy.postgres.query_runner import LagCheck
 from proxy.postgres.replacement import ConnectionReplacer
 from proxy.replication.publisher import HeartbeatPublisher
 from proxy.routing.freshness import Freshness, LagSource
@@ -107,7 +107,7 @@ async def test_pool_reports_the_lag_of_the_connection_that_reads(
         database = replica_database(network.uri)
         await database.open()
         seen: list[Freshness | None] = []
-        checked = database.with_options(lag_check=LagCheck(10.0, seen.append))
+        checked = QueryRunner(database, lag_check=LagCheck(10.0, seen.append))
 
         async def reads_from_current_server() -> bool:
             is_standby = await checked.fetchval("SELECT pg_is_in_recovery()")
@@ -147,7 +147,7 @@ async def test_lag_is_read_in_each_transaction_behind_a_pooler(
         database = replica_database(uri)
         await database.open()
         seen: list[Freshness | None] = []
-        checked = database.with_options(lag_check=LagCheck(None, seen.append))
+        checked = QueryRunner(database, lag_check=LagCheck(None, seen.append))
         try:
             await write_heartbeat(migrated_database)
             await checked.fetchval("SELECT 1")

@@ -10,7 +10,7 @@ import pytest
 
 from proxy import errors
 from proxy.config import PoolSettings, parse_postgres_uri
-from proxy.postgres import Database, migrations
+from proxy.postgres import Database, QueryRunner, migrations
 from proxy.postgres.errors import to_metastore_error
 from proxy.postgres.parameters import session_settings
 from proxy.roles import Role
@@ -42,17 +42,19 @@ async def test_nodes_work_through_a_pooler(fresh_database: ScratchDatabase) -> N
         await wait_for_lag(replica, lambda lag: lag < 2)
         await until(lambda: replica.report.heartbeat_at)
         assert replica.report.identity == primary.report.identity != ""
-        assert await database.fetchval("SHOW TimeZone") == "UTC"
+        assert await QueryRunner(database).fetchval("SHOW TimeZone") == "UTC"
 
 
 async def test_concurrent_clients_leave_no_session_state(
     migrated_database: ScratchDatabase,
 ) -> None:
     async def write_and_stream(database: Database, number: int) -> int:
-        async with database.transaction() as connection:
+        async with QueryRunner(database).transaction() as connection:
             await connection.execute("INSERT INTO kv VALUES ($1, 'x')", f"key-{number}")
         rows = 0
-        stream = database.stream("SELECT generate_series(1, $1::int)", 25, batch_rows=10)
+        stream = QueryRunner(database).stream(
+            "SELECT generate_series(1, $1::int)", 25, batch_rows=10
+        )
         async with aclosing(stream) as batches:
             async for batch in batches:
                 rows += len(batch)
@@ -65,7 +67,7 @@ async def test_concurrent_clients_leave_no_session_state(
         clients = [write_and_stream(database, number) for number in range(60)]
         assert await asyncio.gather(*clients) == [25] * 60
         for _ in range(4):
-            assert [row[0] for row in await database.fetch(SESSION_STATE)] == [0, 0, 0]
+            assert [row[0] for row in await QueryRunner(database).fetch(SESSION_STATE)] == [0, 0, 0]
     assert await migrated_database.value("SELECT count(*) FROM kv") == 60
 
 
@@ -77,11 +79,11 @@ async def test_read_only_database_rejects_writes_on_a_primary(
         pgbouncer(migrated_database.primary_uri, pool_size=2) as (uri,),
         opened(uri, read_only=True) as database,
     ):
-        assert await database.fetchval("SELECT count(*) FROM kv") == 0
+        assert await QueryRunner(database).fetchval("SELECT count(*) FROM kv") == 0
         with pytest.raises(asyncpg.ReadOnlySQLTransactionError):
-            await database.execute(insert)
+            await QueryRunner(database).execute(insert)
         with pytest.raises(asyncpg.ReadOnlySQLTransactionError):
-            async with database.transaction() as connection:
+            async with QueryRunner(database).transaction() as connection:
                 await connection.execute(insert)
 
 
@@ -115,7 +117,10 @@ async def test_settings_are_never_dropped_silently(
 async def test_lost_prepared_statement_suggests_the_pgbouncer_flag(
     fresh_database: ScratchDatabase,
 ) -> None:
-    async with opened(fresh_database.primary_uri) as database, database.acquire() as connection:
+    async with (
+        opened(fresh_database.primary_uri) as database,
+        QueryRunner(database).acquire() as connection,
+    ):
         await connection.fetchval("SELECT 1")
         # This has the same effect as being moved to another server session.
         await connection.execute("DEALLOCATE ALL")

@@ -11,7 +11,7 @@ import pytest
 
 from proxy import errors
 from proxy.config import PoolSettings
-from proxy.postgres import Connection
+from proxy.postgres import Connection, QueryRunner
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.server_info import ServerInfo, read_server_info
 from proxy.problems import ProblemCode
@@ -43,7 +43,7 @@ async def test_blackholed_idle_connections_cost_a_single_timeout(
         await asyncio.sleep(1.1)
         started = time.monotonic()
         for _ in range(12):
-            assert await database.fetchval("SELECT 1") == 1
+            assert await QueryRunner(database).fetchval("SELECT 1") == 1
         assert 0.9 < time.monotonic() - started < 3
 
 
@@ -57,10 +57,10 @@ async def test_unresponsive_server_is_not_reported_as_pool_exhaustion(
     ):
         database.pool.settings = PoolSettings(acquire_timeout=0.3)
         network.targets = [unresponsive_address]
-        async with database.acquire() as connection:
+        async with QueryRunner(database).acquire() as connection:
             connection.terminate()
         with pytest.raises(errors.Db, match="did not respond in time"):
-            await database.fetchval("SELECT 1")
+            await QueryRunner(database).fetchval("SELECT 1")
 
 
 async def test_connection_closed_during_checkout_is_replaced(
@@ -79,7 +79,7 @@ async def test_connection_closed_during_checkout_is_replaced(
     async with opened(fresh_database.primary_uri, PoolSettings(max_connections=1)) as database:
         monkeypatch.setattr("proxy.postgres.pool.PING_AFTER_IDLE_SECONDS", 0.0)
         monkeypatch.setattr(TrackedConnection, "execute", execute_then_close)
-        assert await database.fetchval("SELECT 1") == 1
+        assert await QueryRunner(database).fetchval("SELECT 1") == 1
     assert len(closed) == 1
 
 
@@ -93,9 +93,9 @@ async def test_connection_closed_right_after_login_is_replaced(
             raise failures.pop()
         return await read_server_info(connection)
 
-    async with opened(fresh_database.primary_uri) as database, database.acquire():
+    async with opened(fresh_database.primary_uri) as database, QueryRunner(database).acquire():
         monkeypatch.setattr("proxy.postgres.server_selection.read_server_info", fail_once)
-        assert await database.fetchval("SELECT 1") == 1
+        assert await QueryRunner(database).fetchval("SELECT 1") == 1
     assert not failures
 
 
@@ -107,13 +107,13 @@ async def test_stream_times_out_when_the_database_stops_responding(
         Network(fresh_database.primary_uri).run() as network,
         opened(network.uri, PoolSettings(max_connections=1)) as database,
     ):
-        batches = database.stream("SELECT generate_series(1, 9)", batch_rows=2)
+        batches = QueryRunner(database).stream("SELECT generate_series(1, 9)", batch_rows=2)
         assert await anext(batches)
         network.drop_connections()
         async with asyncio.timeout(10):
             with pytest.raises(TimeoutError):
                 await anext(batches)
-            assert await database.fetchval("SELECT 1") == 1
+            assert await QueryRunner(database).fetchval("SELECT 1") == 1
 
 
 @pytest.mark.parametrize("mode", ["fast", "immediate"])
@@ -122,9 +122,9 @@ async def test_queries_wait_for_a_restarting_database(
 ) -> None:
     server = module_pair.primary
     async with opened(server.uri(), SMALL_POOL) as database:
-        assert await database.fetchval("SELECT 1") == 1
+        assert await QueryRunner(database).fetchval("SELECT 1") == 1
         await server.stop(mode)
-        reads = [asyncio.create_task(database.fetchval("SELECT 1")) for _ in range(10)]
+        reads = [asyncio.create_task(QueryRunner(database).fetchval("SELECT 1")) for _ in range(10)]
         await until(lambda: database.stats().waiting)
         await asyncio.sleep(0.3)
         await server.start()
@@ -141,17 +141,17 @@ async def test_wait_for_a_stopped_database_is_limited(
         try:
             started = time.monotonic()
             with pytest.raises(errors.Db, match="Connect call failed") as caught:
-                await database.fetchval("SELECT 1")
+                await QueryRunner(database).fetchval("SELECT 1")
             assert 0.4 < time.monotonic() - started < 3
             assert database.uri.redacted in str(caught.value)
             assert module_pair.password not in str(caught.value)
             monkeypatch.undo()
             async with asyncio.timeout(3):
                 with pytest.raises(errors.Db, match="Connect call failed"):
-                    await database.with_options(fail_fast=lambda: True).fetchval("SELECT 1")
+                    await QueryRunner(database, fail_fast=lambda: True).fetchval("SELECT 1")
         finally:
             await server.start()
-        assert await database.fetchval("SELECT 1") == 1
+        assert await QueryRunner(database).fetchval("SELECT 1") == 1
 
 
 async def test_queries_wait_for_a_server_at_its_connection_limit(
@@ -165,16 +165,16 @@ async def test_queries_wait_for_a_server_at_its_connection_limit(
     )
     uri = fresh_database.pair.primary_uri(name, user="limited", password="limited")
     try:
-        async with opened(uri) as database, database.acquire():
-            second = asyncio.create_task(database.fetchval("SELECT 2"))
+        async with opened(uri) as database, QueryRunner(database).acquire():
+            second = asyncio.create_task(QueryRunner(database).fetchval("SELECT 2"))
             await until(lambda: database.stats().waiting)
             await fresh_database.execute("ALTER ROLE limited CONNECTION LIMIT 2")
             assert await second == 2
             await until(lambda: not database.is_recovering)
             await fresh_database.execute("ALTER ROLE limited CONNECTION LIMIT 1")
         async with opened(uri) as database:
-            async with database.acquire():
-                second = asyncio.create_task(database.fetchval("SELECT 2"))
+            async with QueryRunner(database).acquire():
+                second = asyncio.create_task(QueryRunner(database).fetchval("SELECT 2"))
                 await until(lambda: database.is_recovering)
             # The waiter uses the connection that was just released.
             assert await second == 2
@@ -202,7 +202,7 @@ async def test_last_connection_is_kept_while_logins_are_rejected(
     ):
         await migrated_database.execute(f"ALTER ROLE {readonly_user.user} PASSWORD 'another'")
         for _ in range(3):
-            assert await database.fetchval("SELECT 1") == 1
+            assert await QueryRunner(database).fetchval("SELECT 1") == 1
 
 
 async def test_frozen_server_does_not_delay_cancellation(module_pair: PostgresPair) -> None:
@@ -210,7 +210,7 @@ async def test_frozen_server_does_not_delay_cancellation(module_pair: PostgresPa
     async with opened(server.uri(), SMALL_POOL) as database:
 
         async def run_transaction() -> None:
-            async with database.transaction() as connection:
+            async with QueryRunner(database).transaction() as connection:
                 await connection.fetchval("SELECT 1")
 
         await run_transaction()
@@ -234,7 +234,7 @@ async def test_abandoned_write_does_not_run_when_a_frozen_server_resumes(
     server = module_pair.primary
     await server.execute("CREATE TABLE abandoned (n int)")
     async with opened(server.uri(), SMALL_POOL) as database:
-        writer = database.with_options(writes=True)
+        writer = QueryRunner(database, writes=True)
         await writer.fetchval("SELECT 1")
         server.pause()
         try:
@@ -244,7 +244,7 @@ async def test_abandoned_write_does_not_run_when_a_frozen_server_resumes(
         finally:
             server.resume()
         await writer.execute("INSERT INTO abandoned VALUES (2)")
-        assert await database.fetchval("SELECT array_agg(n) FROM abandoned") == [2]
+        assert await QueryRunner(database).fetchval("SELECT array_agg(n) FROM abandoned") == [2]
 
 
 async def test_blocked_writes_leave_connections_for_reads(
@@ -253,7 +253,7 @@ async def test_blocked_writes_leave_connections_for_reads(
     server = module_pair.primary
     await server.execute("CREATE TABLE synchronous (n int)")
     async with monitoring(Role.METASTORE, server.uri()) as (database, monitor):
-        writer = database.with_options(writes=True)
+        writer = QueryRunner(database, writes=True)
         async with synchronous_standbys(server, "nobody"):
             insert = "INSERT INTO synchronous VALUES (1)"
             writes = [asyncio.create_task(writer.execute(insert)) for _ in range(20)]
@@ -262,6 +262,6 @@ async def test_blocked_writes_leave_connections_for_reads(
                 "SELECT count(*) >= 8 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
             )
             async with asyncio.timeout(1):
-                assert await database.fetchval("SELECT 1") == 1
+                assert await QueryRunner(database).fetchval("SELECT 1") == 1
         await asyncio.gather(*writes, return_exceptions=True)
         await wait_until_cleared(monitor, ProblemCode.SYNCHRONOUS_STANDBY_MISSING)

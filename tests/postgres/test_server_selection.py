@@ -9,6 +9,7 @@ import asyncpg
 import pytest
 
 from proxy import errors
+from proxy.postgres import QueryRunner
 from proxy.postgres.server_selection import DatabaseServer, NoSuitableServerError, select_server
 from proxy.problems import ProblemCode
 from proxy.roles import Role
@@ -93,9 +94,9 @@ async def test_pool_follows_a_promotion_and_never_reverts(dedicated_pair: Postgr
         opened(uri, needs_primary=True) as database,
         opened(uri, read_only=True) as replica,
     ):
-        assert await database.fetchval(IN_RECOVERY) is False
-        assert await replica.fetchval(IN_RECOVERY) is True
-        in_flight = asyncio.create_task(database.execute("SELECT pg_sleep(60)"))
+        assert await QueryRunner(database).fetchval(IN_RECOVERY) is False
+        assert await QueryRunner(replica).fetchval(IN_RECOVERY) is True
+        in_flight = asyncio.create_task(QueryRunner(database).execute("SELECT pg_sleep(60)"))
         await until(lambda: database.stats().idle == 0)
         await dedicated_pair.promote()
         # The old primary is still running and writable.
@@ -103,14 +104,14 @@ async def test_pool_follows_a_promotion_and_never_reverts(dedicated_pair: Postgr
         with pytest.raises((asyncpg.PostgresError, asyncpg.InterfaceError)):
             await in_flight
         port = "SELECT current_setting('port')"
-        assert await database.fetchval(port) == str(dedicated_pair.standby.port)
+        assert await QueryRunner(database).fetchval(port) == str(dedicated_pair.standby.port)
         await dedicated_pair.standby.stop()
         with pytest.raises(
             errors.Connection, match="on timeline 1, which was superseded by timeline 2"
         ):
             await database.connector.check_login(reselect=True)
         await dedicated_pair.standby.start()
-        assert await database.fetchval(port) == str(dedicated_pair.standby.port)
+        assert await QueryRunner(database).fetchval(port) == str(dedicated_pair.standby.port)
 
 
 async def test_primary_node_rejects_a_standby_until_it_is_promoted(
@@ -121,7 +122,7 @@ async def test_primary_node_rejects_a_standby_until_it_is_promoted(
             pytest.fail("connected to a standby")
     await dedicated_pair.promote()
     async with opened(dedicated_pair.standby_uri(), needs_primary=True) as database:
-        assert await database.fetchval(IN_RECOVERY) is False
+        assert await QueryRunner(database).fetchval(IN_RECOVERY) is False
 
 
 async def test_connect_error_names_the_unresponsive_primary(dedicated_pair: PostgresPair) -> None:

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import pytest
 
+from proxy.postgres import QueryRunner
 from proxy.problems import ProblemCode
 from proxy.roles import Role
 from tests.postgres.support import Network
@@ -21,12 +22,12 @@ async def test_blackholed_connection_is_discarded_when_its_caller_gives_up(
         Network(migrated_database.primary_uri).run() as network,
         monitoring(Role.METASTORE, network.uri) as (database, _),
     ):
-        await database.fetchval("SELECT 1")
+        await QueryRunner(database).fetchval("SELECT 1")
         network.drop_connections()
         async with asyncio.timeout(10):
             with suppress(TimeoutError):
-                await asyncio.wait_for(database.fetchval("SELECT 1"), 0.2)
-            assert await database.fetchval("SELECT 1") == 1
+                await asyncio.wait_for(QueryRunner(database).fetchval("SELECT 1"), 0.2)
+            assert await QueryRunner(database).fetchval("SELECT 1") == 1
 
 
 @pytest.mark.parametrize("rewrites_pid", [False, True], ids=["direct", "rewritten-pid"])
@@ -48,7 +49,7 @@ async def test_lock_wait_under_another_role_is_reported_but_not_interrupted(
         migrated_database.pair.primary.connection(migrated_database.name) as blocker,
     ):
         await blocker.execute("BEGIN; LOCK shards")
-        query = asyncio.create_task(database.fetchval("SELECT count(*) FROM shards"))
+        query = asyncio.create_task(QueryRunner(database).fetchval("SELECT count(*) FROM shards"))
         detail = await wait_for_warning(monitor, ProblemCode.LOCK_WAIT)
         assert f"process {blocker.get_server_pid()} " in detail
         await assert_stays_usable(monitor, probes=2)

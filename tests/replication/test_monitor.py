@@ -10,7 +10,7 @@ import pytest
 
 from proxy import errors
 from proxy.config import PoolSettings
-from proxy.postgres import migrations
+from proxy.postgres import QueryRunner, migrations
 from proxy.problems import ProblemCode
 from proxy.roles import Role
 from tests.postgres.support import (
@@ -69,7 +69,7 @@ async def test_recreated_database_is_usable_once_migrated(
         await wait_for_problem(monitor, ProblemCode.SCHEMA_INCOMPLETE, "never created", timeout=10)
         await migrations.apply(database_at(uri))
         await wait_until_usable(monitor)
-        assert await database.fetchval("SELECT count(*) FROM indexes") == 0
+        assert await QueryRunner(database).fetchval("SELECT count(*) FROM indexes") == 0
 
 
 async def test_single_failed_probe_is_tolerated(migrated_database: ScratchDatabase) -> None:
@@ -110,7 +110,7 @@ async def test_open_connections_keep_serving_while_logins_are_rejected(
         await terminate_sessions(migrated_database, MONITOR_SESSION)
         # First with more concurrent queries than connections, then with no traffic.
         for _ in range(3):
-            queries = [database.fetchval("SELECT 1") for _ in range(10)]
+            queries = [QueryRunner(database).fetchval("SELECT 1") for _ in range(10)]
             assert await asyncio.gather(*queries) == [1] * 10
             await assert_stays_usable(monitor)
         await assert_stays_usable(monitor, probes=20)
@@ -128,7 +128,7 @@ async def test_writes_resume_when_a_primary_stops_being_read_only(
         await wait_for_warning(monitor, ProblemCode.DATABASE_READ_ONLY)
         await server.execute(f"{alter} RESET default_transaction_read_only")
         await until(lambda: not monitor.report.warnings, lambda: monitor.report)
-        await database.execute("INSERT INTO kv VALUES ('a', 'b')")
+        await QueryRunner(database).execute("INSERT INTO kv VALUES ('a', 'b')")
 
 
 async def test_missing_synchronous_standby_is_reported_without_traffic(
