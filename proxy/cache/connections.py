@@ -62,7 +62,8 @@ class ReadPool:
         """Run a read on the event loop or, if it turns out to be expensive, in a thread.
 
         Args:
-            read: A function that runs queries. It may be interrupted and called again.
+            read: A function that runs queries. It may be interrupted and called again. Without
+                `snapshot`, it may begin a transaction, which ends when it returns.
             snapshot: A connection from `snapshot`, if several reads must see the same data.
         """
         deadline = time.monotonic() + INLINE_BUDGET_SECONDS
@@ -91,7 +92,6 @@ class ReadPool:
             connection.execute("BEGIN")
             yield connection
         finally:
-            connection.rollback()
             self._release(connection)
 
     def close(self) -> None:
@@ -182,6 +182,7 @@ class ReadPool:
         return errors.Unavailable(f"cannot read the cache: {error}")
 
     def _release(self, connection: sqlite3.Connection) -> None:
+        connection.rollback()
         if len(self._idle) < _MAX_IDLE_CONNECTIONS:
             self._idle.append(connection)
         else:

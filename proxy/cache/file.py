@@ -21,7 +21,7 @@ from proxy.config import PostgresUri
 from proxy.routing.freshness import Freshness
 
 # Increment this when the schema, the version hashes or the rendering of documents changes.
-FORMAT_VERSION: Final = 2
+FORMAT_VERSION: Final = 3
 DIRECTORY_NAME: Final = "metastore-proxy-cache"
 SAVED_DIRECTORY_NAME: Final = "saved"
 _MAX_LABEL_LENGTH: Final = 40

@@ -1,8 +1,8 @@
 """Serves searchers' requests from a cache file, with the responses that PostgreSQL would give.
 
-A list of splits holds no SQLite snapshot while it is being sent. One statement selects the IDs of
-all matching documents, and each message is then built from a batch of those IDs. This is consistent
-because documents are immutable, and are purged only when no list can still refer to them. A slow
+A list of splits holds no SQLite snapshot while it is being sent. It selects a page of document IDs
+at a time, and each message is then built from a batch of those IDs. This is consistent because
+documents are immutable, and removed splits are purged only when no list can still need them. A slow
 caller therefore neither holds a connection nor prevents WAL checkpoints.
 """
 
@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 import msgspec
 from google.protobuf.message import Message
@@ -20,7 +21,7 @@ from google.protobuf.message import Message
 from proxy.cache.connections import ReadPool
 from proxy.cache.failures import DamagedFileError
 from proxy.cache.index_queries import CachedIndexReader
-from proxy.cache.split_queries import SplitSearch, build_message, check_batch
+from proxy.cache.split_queries import DocumentBatch, SplitSearch, build_message, check_batch
 from proxy.metastore import index_reads
 from proxy.metastore.requests import reject_unknown_fields
 from proxy.metastore.split_query import UNBOUNDED, ListSplitsQuery, decode_query
@@ -34,6 +35,7 @@ MAX_INLINE_MESSAGES: Final = 4
 # longer lists, reading everything twice is worthwhile only if the file is known to be damaged.
 MAX_CHECKED_MESSAGES: Final = 16
 
+T = TypeVar("T")
 IndexRequest: TypeAlias = (
     pb.IndexMetadataRequest | pb.IndexesMetadataRequest | pb.ListIndexesMetadataRequest
 )
@@ -78,7 +80,7 @@ class CacheReader:
 
     Attributes:
         indexes: Reads the cached index metadata.
-        retired_sequence: The highest committed sequence number in `retired_documents`. The writer
+        retired_sequence: The highest committed sequence number in `retired_splits`. The writer
             updates it after each commit.
     """
 
@@ -92,13 +94,13 @@ class CacheReader:
         self.retired_sequence = 0
         self._pool = ReadPool(path, on_damage)
         self.indexes = CachedIndexReader(self._pool)
-        # The value that `retired_sequence` had when each running list started.
-        self._pinned_sequences: list[int] = []
+        # For each running list, the sequence number after which it needs the retired splits.
+        self._pinned_sequences: dict[object, int] = {}
 
     @property
     def purgeable_sequence(self) -> int:
-        """The sequence number up to which no running or future list needs retired documents."""
-        return min(self._pinned_sequences, default=self.retired_sequence)
+        """The sequence number up to which no running or future list needs retired splits."""
+        return min(self._pinned_sequences.values(), default=self.retired_sequence)
 
     def read(self, query: CacheQuery, max_message_size: int) -> AsyncGenerator[bytes, None]:
         """Yield the serialized response messages for a query, all from one snapshot.
@@ -139,18 +141,42 @@ class CacheReader:
     ) -> AsyncGenerator[bytes, None]:
         # Halving the limit leaves ample room for separators and framing.
         batch_bytes = min(MESSAGE_BYTES, max_message_size // 2)
-        sequence = self.retired_sequence
-        self._pinned_sequences.append(sequence)
+        if self._pool.has_found_damage:
+            async with aclosing(self._read_batches(search, batch_bytes, check_batch)) as checks:
+                async for _ in checks:
+                    pass
+        async with aclosing(self._read_batches(search, batch_bytes, build_message)) as messages:
+            async for message in messages:
+                yield message
+
+    async def _read_batches(
+        self,
+        search: SplitSearch,
+        batch_bytes: int,
+        read: Callable[[DocumentBatch, sqlite3.Connection], T],
+    ) -> AsyncGenerator[T, None]:
+        """Apply `read` to each batch of a list, and keep its documents from being purged."""
+        pin = object()
+        self._pinned_sequences[pin] = self.retired_sequence
         try:
-            batches = await self._pool.run(partial(search.find_batches, batch_bytes))
-            run = self._pool.run if len(batches) <= MAX_INLINE_MESSAGES else self._pool.run_bulk
-            if len(batches) <= MAX_CHECKED_MESSAGES or self._pool.has_found_damage:
-                for batch in batches[1:]:
+            page = await self._pool.run(partial(search.find_page, None, batch_bytes))
+            run = (
+                self._pool.run if len(page.batches) <= MAX_INLINE_MESSAGES else self._pool.run_bulk
+            )
+            if len(page.batches) <= MAX_CHECKED_MESSAGES:
+                for batch in page.batches[1:]:
                     await run(partial(check_batch, batch))
-            for batch in batches:
-                yield await run(partial(build_message, batch))
+            while True:
+                for batch in page.batches:
+                    yield await run(partial(read, batch))
+                if (cursor := page.next_cursor) is None:
+                    return
+                self._pinned_sequences[pin] = cursor.after_sequence
+                page = await self._pool.run_in_thread(
+                    partial(search.find_page, cursor, batch_bytes)
+                )
         finally:
-            self._pinned_sequences.remove(sequence)
+            del self._pinned_sequences[pin]
 
 
 def _check_structure(connection: sqlite3.Connection) -> None:

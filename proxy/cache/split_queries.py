@@ -1,5 +1,9 @@
 """Queries for cached splits.
 
+A list is selected in pages, each from its own SQLite transaction, but shows the splits that existed
+when it started. It skips those added since, which have higher document IDs. Before each page, it
+recovers from `retired_splits` the ones that have been removed from the part it has not yet reached.
+
 Each statement aggregates its result into a single row. Python's `sqlite3` module releases and
 reacquires the GIL for every row, which costs more than reading the row.
 """
@@ -10,7 +14,7 @@ import math
 import sqlite3
 from bisect import bisect_right
 from itertools import accumulate
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -27,7 +31,21 @@ from proxy.postgres import read_query
 # call a `TagMatcher`, which costs more per split but does not depend on the size of the filter.
 MAX_SQL_FILTER_OPERANDS: Final = 12
 
+# The number of splits that a list selects at a time. Even the smallest documents fill 8 MiB.
+PAGE_ROWS: Final = 20_000
+
 _FIND_SPLITS: Final = read_query(__package__, "read/find_splits")
+_FIND_DOCUMENTS: Final = _FIND_SPLITS.format(columns="document_id, document_size")
+_FIND_KEYS: Final = _FIND_SPLITS.format(
+    columns="index_uid, splits.max_duration, range_end, range_start, document_id"
+)
+_FROM_START: Final = "range_end >= :start"
+_FROM_CURSOR: Final = """
+    (range_end, range_start, document_id) > (after_end, after_start, after_id)
+    AND document_id <= :last_document_id"""
+_FIND_RETIRED: Final = read_query(__package__, "read/find_retired_splits")
+_AGGREGATE: Final = "SELECT json_group_array(document_id), json_group_array(document_size) FROM"
+_LAST_SEQUENCE: Final = "SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = ?"
 _JOIN_DOCUMENTS: Final = read_query(__package__, "read/join_documents")
 _COUNT_INTACT: Final = read_query(__package__, "read/count_intact_documents")
 _FIND_ERROR: Final = "SELECT max(error) FROM json_each(?) JOIN documents ON document_id = value"
@@ -40,19 +58,49 @@ _TAGS: Final = """coalesce(splits.tags, (
 _I64_RANGE: Final = range(-(2**63), 2**63)
 _decode_integers: Final = msgspec.json.Decoder(list[int]).decode
 
+_Parameters: TypeAlias = dict[str, str | float | None]
+
 
 class DocumentBatch(msgspec.Struct, frozen=True):
     """The documents of one response message.
 
     Attributes:
-        ids_json: Their IDs as a JSON array. Batches are kept for as long as the caller reads, and
-            this form is a fifth the size of a list.
+        ids_json: Their IDs as a JSON array, which is a fifth the size of a list.
         size_bytes: Their total size, without separators.
     """
 
     ids_json: str
     count: int
     size_bytes: int
+
+
+class SplitCursor(msgspec.Struct, frozen=True):
+    """Where a list continues. The field names are parameters of the statements.
+
+    Attributes:
+        after_uid: With the next four fields, the `splits_by_time` key of the last selected split.
+        after_sequence: The last row of `retired_splits` that the list has accounted for.
+        last_document_id: The highest document ID when the list started.
+    """
+
+    after_uid: str
+    after_duration: float
+    after_end: float
+    after_start: float
+    after_id: int
+    after_sequence: int
+    last_document_id: int
+
+
+class SplitPage(msgspec.Struct, frozen=True):
+    """Part of a list, which may be empty.
+
+    Attributes:
+        next_cursor: Selects the next page, or is None if this is the last one.
+    """
+
+    batches: list[DocumentBatch]
+    next_cursor: SplitCursor | None
 
 
 class SplitSearch:
@@ -63,53 +111,99 @@ class SplitSearch:
     """
 
     def __init__(self, query: ListSplitsQuery) -> None:
-        self._sql = _FIND_SPLITS
-        self._parameters: dict[str, str | float] = {
-            "index_uids": documents.encode(sorted(set(query.index_uids or ()))),
-            "start": _to_bound(query.time_range.lowest, default=-math.inf),
+        index_uids = sorted(set(query.index_uids or ()))
+        start = _to_bound(query.time_range.lowest, default=-math.inf)
+        # This includes the position of the first page, which a cursor overrides.
+        self._parameters: _Parameters = {
+            "index_uids": documents.encode(index_uids),
+            "start": start,
             "end": _to_bound(query.time_range.highest, default=math.inf),
+            "after_uid": index_uids[0] if index_uids else None,
+            "after_duration": 0,
+            "after_end": start,
+            "after_start": -math.inf,
+            "after_id": 0,
         }
         self._matcher: TagMatcher | None = None
+        self._tag_filter = "TRUE"
         if query.tags is not None:
             self._add_tag_filter(normalize(query.tags))
 
-    def find_batches(self, max_bytes: int, connection: sqlite3.Connection) -> list[DocumentBatch]:
-        """Return the document IDs of the matching splits, in batches of at most `max_bytes`.
+    def find_page(
+        self, cursor: SplitCursor | None, max_bytes: int, connection: sqlite3.Connection
+    ) -> SplitPage:
+        """Select the next documents. This begins a transaction, which the caller must end.
 
-        A document that exceeds the limit gets a batch of its own.
+        Args:
+            cursor: From the previous page, or None for the first one.
+            max_bytes: The size limit of a batch. A larger document gets a batch of its own.
         """
-        ids_json, sizes_json = self._execute(connection)
-        offsets = list(accumulate(_decode_integers(sizes_json), initial=0))
-        document_ids = _decode_integers(ids_json)
-        batches = []
-        start = 0
-        while start < len(document_ids):
-            end = max(start + 1, bisect_right(offsets, offsets[start] + max_bytes) - 1)
-            batch_ids = documents.encode(document_ids[start:end])
-            batches.append(DocumentBatch(batch_ids, end - start, offsets[end] - offsets[start]))
-            start = end
-        return batches
-
-    def _execute(self, connection: sqlite3.Connection) -> tuple[str, str]:
         matcher = self._matcher
         if matcher is not None:
             connection.create_function(
                 "matches_filter", 1, lambda tags: matcher.matches(msgspec.json.decode(tags))
             )
         try:
-            ids_json, sizes_json = connection.execute(self._sql, self._parameters).fetchone()
+            connection.execute("BEGIN")
+            if cursor is None:
+                return self._find_current(None, max_bytes, connection)
+            return self._continue(cursor, max_bytes, connection)
         finally:
             if matcher is not None:
                 # Otherwise the idle connection would keep a large filter in memory.
                 connection.create_function("matches_filter", 1, None)
-        return ids_json, sizes_json
+
+    def _continue(
+        self, cursor: SplitCursor, max_bytes: int, connection: sqlite3.Connection
+    ) -> SplitPage:
+        newest_sequence = _last_sequence("retired_splits", connection)
+        last_sequence = min(newest_sequence, cursor.after_sequence + PAGE_ROWS)
+        retired = _select_batches(
+            f"{_FIND_RETIRED} AND {self._tag_filter}",
+            self._parameters_at(cursor) | {"last_sequence": last_sequence},
+            max_bytes,
+            connection,
+        )
+        if last_sequence < newest_sequence:
+            # The key must not move past any removed split that has yet to be recovered.
+            return SplitPage(retired, msgspec.structs.replace(cursor, after_sequence=last_sequence))
+        page = self._find_current(cursor, max_bytes, connection)
+        return SplitPage(retired + page.batches, page.next_cursor)
+
+    def _find_current(
+        self, cursor: SplitCursor | None, max_bytes: int, connection: sqlite3.Connection
+    ) -> SplitPage:
+        parameters = self._parameters_at(cursor)
+        conditions = f"AND {_FROM_CURSOR if cursor else _FROM_START} AND {self._tag_filter}"
+        sql = f"{_FIND_DOCUMENTS} {conditions} LIMIT {PAGE_ROWS}"
+        batches = _select_batches(sql, parameters, max_bytes, connection)
+        if sum(batch.count for batch in batches) < PAGE_ROWS:
+            return SplitPage(batches, None)
+        sql = f"{_FIND_KEYS} {conditions} LIMIT 1 OFFSET {PAGE_ROWS - 1}"
+        [key] = connection.execute(sql, parameters).fetchall()
+        index_uid, max_duration, range_end, range_start, document_id = key
+        next_cursor = SplitCursor(
+            index_uid,
+            max_duration,
+            range_end,
+            range_start,
+            document_id,
+            _last_sequence("retired_splits", connection),
+            cursor.last_document_id if cursor else _last_sequence("documents", connection),
+        )
+        return SplitPage(batches, next_cursor)
+
+    def _parameters_at(self, cursor: SplitCursor | None) -> _Parameters:
+        if cursor is None:
+            return self._parameters
+        return self._parameters | msgspec.structs.asdict(cursor)
 
     def _add_tag_filter(self, group: TagGroup) -> None:
         if _sql_cost(group) <= MAX_SQL_FILTER_OPERANDS:
-            self._sql += f"AND {self._group_condition(group)}"
+            self._tag_filter = self._group_condition(group)
         else:
             self._matcher = TagMatcher(group)
-            self._sql += f"AND matches_filter({_TAGS})"
+            self._tag_filter = f"matches_filter({_TAGS})"
 
     def _group_condition(self, group: TagGroup) -> str:
         operands = [
@@ -149,6 +243,31 @@ def check_batch(batch: DocumentBatch, connection: sqlite3.Connection) -> None:
     (count,) = connection.execute(_COUNT_INTACT, (batch.ids_json,)).fetchone()
     if count != batch.count:
         build_message(batch, connection)
+
+
+def _select_batches(
+    sql: str, parameters: _Parameters, max_bytes: int, connection: sqlite3.Connection
+) -> list[DocumentBatch]:
+    """Run a query for document IDs and sizes, and group its rows into batches."""
+    ids_json, sizes_json = connection.execute(f"{_AGGREGATE} ({sql})", parameters).fetchone()
+    sizes = _decode_integers(sizes_json)
+    if (total_bytes := sum(sizes)) <= max_bytes:
+        return [DocumentBatch(ids_json, len(sizes), total_bytes)] if sizes else []
+    offsets = list(accumulate(sizes, initial=0))
+    document_ids = _decode_integers(ids_json)
+    batches = []
+    start = 0
+    while start < len(document_ids):
+        end = max(start + 1, bisect_right(offsets, offsets[start] + max_bytes) - 1)
+        batch_ids = documents.encode(document_ids[start:end])
+        batches.append(DocumentBatch(batch_ids, end - start, offsets[end] - offsets[start]))
+        start = end
+    return batches
+
+
+def _last_sequence(table: str, connection: sqlite3.Connection) -> int:
+    (sequence,) = connection.execute(_LAST_SEQUENCE, (table,)).fetchone()
+    return int(sequence)
 
 
 def _sql_cost(group: TagGroup) -> float:

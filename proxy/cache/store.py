@@ -108,7 +108,7 @@ class Store:
         digests: The digest of every index that has cached splits, by UID.
         size_bytes: Total size of the files.
         written_rows: Number of rows added, replaced or removed since the file was opened.
-        retired_sequence: The highest committed sequence number in `retired_documents`.
+        retired_sequence: The highest committed sequence number in `retired_splits`.
         executor: The dedicated thread that runs all statements on the write connection.
     """
 
@@ -332,13 +332,9 @@ class Store:
     @_in_writer_thread
     def invalidate_split(self, key: SplitKey) -> None:
         """Reset the version of a split, so that a repair fetches it again."""
-        # A damaged row may point at another split's document, which the repair must not retire.
-        document_id = self._last_sequence("documents") + 1
-        parameters = (document_id, key.index_uid, key.split_id)
-        self._sqlite.execute(read_query(__package__, "store/copy_document"), parameters)
         self._sqlite.execute(
-            "UPDATE splits SET version = 0, document_id = ? WHERE index_uid = ? AND split_id = ?",
-            parameters,
+            "UPDATE splits SET version = 0 WHERE index_uid = ? AND split_id = ?",
+            (key.index_uid, key.split_id),
         )
 
     @_in_writer_thread
@@ -353,7 +349,7 @@ class Store:
 
         Args:
             header: Describes the contents after this commit.
-            purgeable_sequence: No reader needs the retired documents up to this sequence number.
+            purgeable_sequence: No reader needs the retired splits up to this sequence number.
         """
         self._sqlite.execute("REPLACE INTO header VALUES (1, ?)", (msgspec.json.encode(header),))
         self._purge_documents(purgeable_sequence)
@@ -400,14 +396,15 @@ class Store:
             start += row_count
 
     def _purge_documents(self, purgeable_sequence: int) -> None:
-        oldest = self._select_integer("SELECT min(sequence) FROM retired_documents")
+        oldest = self._select_integer("SELECT min(sequence) FROM retired_splits")
         last = min(purgeable_sequence, oldest + PURGE_BATCH_ROWS)
+        # An invalidated row was damaged, and may point at the document of another split.
         self._sqlite.execute(
             "DELETE FROM documents WHERE document_id IN"
-            " (SELECT document_id FROM retired_documents WHERE sequence <= ?)",
+            " (SELECT document_id FROM retired_splits WHERE sequence <= ? AND version <> 0)",
             (last,),
         )
-        self._sqlite.execute("DELETE FROM retired_documents WHERE sequence <= ?", (last,))
+        self._sqlite.execute("DELETE FROM retired_splits WHERE sequence <= ?", (last,))
 
     def _compute_digest(self, index_uid: str, start: str = "", end: str | None = None) -> RowDigest:
         return RowDigest(*self._sqlite.execute(_RANGE_DIGEST, (index_uid, start, end)).fetchone())
@@ -441,7 +438,7 @@ class Store:
         self._refresh_totals()
 
     def _refresh_totals(self) -> None:
-        self.retired_sequence = self._last_sequence("retired_documents")
+        self.retired_sequence = self._last_sequence("retired_splits")
         self.size_bytes = self._file.size_bytes()
 
     def _check_size(self) -> None:

@@ -18,7 +18,7 @@ import pytest
 from msgspec.structs import replace
 
 from proxy import errors
-from proxy.cache import Cache, source, store
+from proxy.cache import Cache, source, split_queries, store
 from proxy.cache.failures import DamagedFileError
 from proxy.cache.file import cache_path
 from proxy.cache.reader import CacheReader, to_cache_query
@@ -224,6 +224,26 @@ async def test_no_zeroed_block_changes_a_response(harness: CacheHarness) -> None
         zero_block(harness.file, offset)
         for actual, intact in zip(await read_all(), expected, strict=True):
             assert actual in (None, intact), offset
+
+
+async def test_long_list_checks_all_pages_of_a_file_that_is_known_to_be_damaged(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(split_queries, "PAGE_ROWS", 50)
+    uid = await harness.create_index()
+    await harness.publish_copies(uid, 250)
+    async with harness.synced_cache():
+        pass
+    zero_block(harness.file, harness.file.read_bytes().index(b'"split_id":"000200"'))
+    damage: list[DamagedFileError] = []
+    reader = CacheReader(harness.file, damage.append)
+    query = to_cache_query(list_request(uid))
+    with pytest.raises(errors.Unavailable):
+        async for _ in reader.read(query, 20_000):
+            pass
+    with pytest.raises(errors.Unavailable):
+        await anext(reader.read(query, 20_000))
+    await reader.close()
 
 
 async def test_search_that_finds_damage_is_served_by_the_database(

@@ -40,22 +40,32 @@ CREATE TABLE splits (
 CREATE INDEX splits_by_time
 ON splits (index_uid, max_duration, range_end, range_start, document_id, document_size, tags);
 
--- Rows are immutable and IDs are never reused, so a list can select its IDs once and then stream
--- the documents without holding a snapshot, which would block WAL checkpoints.
+-- Rows are immutable and IDs only increase, so a list can ignore the splits that were added after it
+-- started. It therefore needs no SQLite snapshot, which would block WAL checkpoints.
 CREATE TABLE documents (
     document_id INTEGER PRIMARY KEY AUTOINCREMENT,
     error       TEXT,
     document    BLOB
 );
 
--- Documents of removed splits. They are purged once no running list can refer to them.
-CREATE TABLE retired_documents (
-    sequence    INTEGER PRIMARY KEY AUTOINCREMENT,
-    document_id INTEGER NOT NULL
+-- Removed splits. They and their documents are purged once no running list needs them.
+CREATE TABLE retired_splits (
+    sequence      INTEGER PRIMARY KEY AUTOINCREMENT,
+    index_uid     TEXT NOT NULL,
+    version       INTEGER NOT NULL,
+    max_duration  NOT NULL,
+    range_start   NOT NULL,
+    range_end     NOT NULL,
+    tags          TEXT,
+    document_id   INTEGER NOT NULL,
+    document_size INTEGER NOT NULL
 );
 
-CREATE TRIGGER retire_document AFTER DELETE ON splits BEGIN
-    INSERT INTO retired_documents (document_id) VALUES (old.document_id);
+CREATE TRIGGER retire_split AFTER DELETE ON splits BEGIN
+    INSERT INTO retired_splits VALUES (
+        NULL, old.index_uid, old.version, old.max_duration, old.range_start, old.range_end,
+        old.tags, old.document_id, old.document_size
+    );
 END;
 
 -- The digest of each index's splits. Every write maintains it, so that neither opening the file nor
