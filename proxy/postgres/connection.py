@@ -31,6 +31,7 @@ class TrackedConnection(asyncpg.Connection):
     updated through methods.
 
     Attributes:
+        opened_at: When the connection was opened.
         lifetime_started_at: The time from which `max_lifetime` is measured.
         acquired_at: When the current user acquired the connection, or None if there is no user.
         idle_since: When the connection was returned, or None unless it is idle in the pool.
@@ -42,7 +43,8 @@ class TrackedConnection(asyncpg.Connection):
         self, protocol: Any, transport: asyncio.Transport, *args: Any, **kwargs: Any
     ) -> None:
         super().__init__(protocol, transport, *args, **kwargs)
-        self.lifetime_started_at = time.monotonic()
+        self.opened_at = time.monotonic()
+        self.lifetime_started_at = self.opened_at
         self.acquired_at: float | None = None
         self.idle_since: float | None = None
         self.freshness: Freshness | None = None

@@ -22,7 +22,7 @@ from proxy import errors
 from proxy.config import PoolSettings
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.connector import Connector
-from proxy.postgres.errors import DRIVER_ERRORS, LOGIN_REJECTED, TEMPORARILY_UNAVAILABLE
+from proxy.postgres.errors import DRIVER_ERRORS, LOGIN_REJECTED, TEMPORARILY_UNAVAILABLE, describe
 from proxy.postgres.lag import LagMeter
 from proxy.postgres.replacement import ConnectionReplacer
 from proxy.telemetry.calls import current_call
@@ -40,6 +40,9 @@ OUTAGE_WAIT_SECONDS: Final = 9.0
 RETRY_INTERVAL_SECONDS: Final = 0.1
 # Shared by all waiting callers, whose connection attempts could otherwise saturate the event loop.
 MAX_RETRIES_PER_SECOND: Final = 100
+# After a new connection has failed its check, the pool waits this long before it opens another.
+INITIAL_CHECK_BACKOFF_SECONDS: Final = 0.05
+MAX_CHECK_BACKOFF_SECONDS: Final = 1.0
 SLOW_ACQUIRE_SECONDS: Final = 2.0
 # Time allowed for canceling a statement and rolling back, after which the connection is closed.
 CLEANUP_TIMEOUT_SECONDS: Final = 2.0
@@ -74,6 +77,15 @@ class PoolStats:
     waiting: int
 
 
+@dataclass(frozen=True, slots=True)
+class _CheckFailure:
+    """Why the latest new connection failed its check, and the backoff that started then."""
+
+    reason: str
+    failed_at: float
+    backoff_seconds: float
+
+
 class ConnectionPool:
     """Hands out working connections.
 
@@ -96,6 +108,7 @@ class ConnectionPool:
         self._replacements: list[TrackedConnection] = []
         self._pool: asyncpg.Pool[asyncpg.Record] | None = None
         self._waiting = 0
+        self._check_failure: _CheckFailure | None = None
         # When the first connection was handed out after the latest outage.
         self._recovered_at = 0.0
 
@@ -216,6 +229,9 @@ class ConnectionPool:
             connection = self._replacements.pop()
             if not connection.is_closed():
                 return connection
+        failure = self._check_failure
+        if failure is not None and time.monotonic() < failure.failed_at + failure.backoff_seconds:
+            raise ConnectionRefusedError(failure.reason)
         return await self._connector.connect()
 
     @contextmanager
@@ -242,6 +258,8 @@ class ConnectionPool:
         | rejects logins | wait for one of them       | fail                 |
         | is full        | wait for one of them       | wait for the server  |
         | is unreachable | wait for the server        | wait for the server  |
+
+        A server counts as unreachable while new connections fail their check.
         """
         if pool.get_idle_size():
             # Fast path: setting up a timeout costs as much as the checkout itself.
@@ -273,18 +291,34 @@ class ConnectionPool:
 
     async def _check_out(self, pool: asyncpg.Pool[asyncpg.Record], *, writes: bool) -> Any:
         """Take one connection from asyncpg's pool. Return None if it had to be discarded."""
+        started = time.monotonic()
         connection: Any = await pool.acquire()
+        is_new = False
         is_usable = False
         try:
             # The proxy raises `InterfaceError` if the connection is closed during the checks.
-            with suppress(*DRIVER_ERRORS):
-                is_usable = await self._is_usable(connection, writes=writes)
+            is_new = connection.opened_at >= started
+            is_usable = await self._is_usable(connection, writes=writes)
+            if is_new:
+                self._check_failure = None
+        except DRIVER_ERRORS as error:
+            if is_new:
+                raise ConnectionRefusedError(self._record_check_failure(error)) from error
         finally:
             if not is_usable:
                 # This frees the pool slot. Unlike `close`, it does not wait for the server.
                 with suppress(asyncpg.InterfaceError):
                     connection.terminate()
         return connection if is_usable else None
+
+    def _record_check_failure(self, error: BaseException) -> str:
+        """Start or extend the backoff, and return the reason for it."""
+        backoff = INITIAL_CHECK_BACKOFF_SECONDS
+        if self._check_failure is not None:
+            backoff = min(2 * self._check_failure.backoff_seconds, MAX_CHECK_BACKOFF_SECONDS)
+        reason = f"the login succeeded, but the first query failed: {describe(error)}"
+        self._check_failure = _CheckFailure(reason, time.monotonic(), backoff)
+        return reason
 
     async def _is_usable(self, connection: TrackedConnection, *, writes: bool) -> bool:
         was_idle = connection.idle_seconds(time.monotonic()) > PING_AFTER_IDLE_SECONDS

@@ -10,9 +10,10 @@ import asyncpg
 import pytest
 
 from proxy import errors
-from proxy.config import PoolSettings
-from proxy.postgres import Connection, QueryRunner
+from proxy.config import PoolSettings, parse_postgres_uri
+from proxy.postgres import Connection, Database, QueryRunner
 from proxy.postgres.connection import TrackedConnection
+from proxy.postgres.lag import LagMeter
 from proxy.postgres.server_info import ServerInfo, read_server_info
 from proxy.problems import ProblemCode
 from proxy.roles import Role
@@ -97,6 +98,28 @@ async def test_connection_closed_right_after_login_is_replaced(
         monkeypatch.setattr("proxy.postgres.server_selection.read_server_info", fail_once)
         assert await QueryRunner(database).fetchval("SELECT 1") == 1
     assert not failures
+
+
+@pytest.mark.parametrize("callers", [1, 20])
+async def test_failing_check_query_backs_off_and_reports_the_cause(
+    migrated_database: ScratchDatabase, callers: int
+) -> None:
+    await migrated_database.execute("ALTER TABLE kv RENAME value TO renamed")
+    async with Network(migrated_database.primary_uri).run() as network:
+        settings = PoolSettings(max_connections=2, acquire_timeout=2.0)
+        uri = parse_postgres_uri(network.uri)
+        database = Database(uri, settings, read_only=True, meter=LagMeter(10.0))
+        await database.open()
+        try:
+            reads = [QueryRunner(database).fetchval("SELECT 1") for _ in range(callers)]
+            for error in await asyncio.gather(*reads, return_exceptions=True):
+                assert isinstance(error, errors.Db)
+                assert 'the first query failed: column "value" does not exist' in error.message
+            assert network.connection_count <= 12
+            await migrated_database.execute("ALTER TABLE kv RENAME renamed TO value")
+            assert await QueryRunner(database).fetchval("SELECT 1") == 1
+        finally:
+            await database.close()
 
 
 async def test_stream_times_out_when_the_database_stops_responding(
