@@ -61,15 +61,16 @@ def update_topology(topology: Topology, backends: Collection[Backend]) -> Topolo
 
 
 def _find_primary_database(primaries: list[Backend], previous: PrimaryDatabase) -> PrimaryDatabase:
-    """Return the database that most primaries use. In a tie, the first one decides."""
-    votes = Counter(primary.identity for primary in primaries if primary.identity)
-    identity = max(votes, key=votes.__getitem__, default=previous.identity)
-    writers = [node for node in primaries if node.is_connected and node.identity in ("", identity)]
-    # A heartbeat outlasts an outage. Forgetting it would make the wrong database look fresh.
-    is_outage = not any(writer.has_database for writer in writers)
-    has_heartbeat = any(writer.has_heartbeat for writer in writers)
+    """Return the database that most live primaries use. In a tie, the first one decides."""
+    live = [primary for primary in primaries if primary.is_connected]
+    votes = Counter(primary.identity for primary in live if primary.identity)
+    # The identity outlasts an outage, or a replica of another cluster would then get requests. Once
+    # Quickwit's own nodes have taken over, nothing would report a replacement of the database.
+    is_outage = not any(primary.has_database for primary in live)
+    identity = max(votes, key=votes.__getitem__, default=previous.identity if is_outage else "")
+    writers = [primary for primary in live if primary.identity in ("", identity)]
     return PrimaryDatabase(
         identity,
         timeline=max((writer.timeline for writer in writers), default=0),
-        has_heartbeat=has_heartbeat or (is_outage and previous.has_heartbeat),
+        has_heartbeat=any(writer.has_heartbeat for writer in writers),
     )

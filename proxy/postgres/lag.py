@@ -8,7 +8,7 @@ A heartbeat never expires, so the lag keeps growing if replication or the heartb
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -22,8 +22,11 @@ from proxy.postgres.server_info import read_server_info
 from proxy.routing.freshness import Freshness, LagSource
 from proxy.routing.primary_database import PrimaryDatabase
 
-# How long an observed clock skew is assumed to persist.
-CLOCK_SKEW_WINDOW_SECONDS: Final = 600.0
+# With synchronized clocks, a new heartbeat's timestamp is this close to the server's time.
+PLAUSIBLE_AGE_SECONDS: Final = 5.0
+# Clock skew is forgotten after a run of plausible heartbeats that is at least this long.
+PLAUSIBLE_RUN_SECONDS: Final = 5.0
+PLAUSIBLE_RUN_HEARTBEATS: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,12 +39,14 @@ class LagReading:
         incarnation: The server that was measured, as in `ServerInfo`.
         heartbeat: The heartbeat that the connection sees, if any.
         is_wrong_database: Whether the cluster's primary nodes write to a different database.
+        clock_skew: Seconds by which the primary database's clock is ahead of this server's.
     """
 
     freshness: Freshness | None
     incarnation: str
     heartbeat: Heartbeat | None = None
     is_wrong_database: bool = False
+    clock_skew: float = 0.0
 
 
 class LagMeter:
@@ -49,7 +54,6 @@ class LagMeter:
 
     Attributes:
         max_lag: The lag in seconds beyond which data is stale, or None for no limit.
-        clock_skew: How far the primary database's clock is known to be ahead.
     """
 
     def __init__(
@@ -62,13 +66,14 @@ class LagMeter:
             get_primary: Returns what the cluster's primary nodes report about their database.
         """
         self.max_lag = max_lag
-        self.clock_skew = ClockSkew()
         self._get_primary = get_primary
-        self._estimates: dict[str, StandbyEstimate] = {}
+        # Both are keyed by the server's incarnation.
+        self._skews: defaultdict[str, ClockSkew] = defaultdict(ClockSkew)
+        self._estimates: defaultdict[str, StandbyEstimate] = defaultdict(StandbyEstimate)
 
     @property
     def expects_heartbeat(self) -> bool:
-        """Whether the right database is known to have a heartbeat."""
+        """Whether a live primary node reports writing a heartbeat."""
         return self._get_primary().has_heartbeat
 
     async def read(self, connection: TrackedConnection) -> LagReading:
@@ -80,20 +85,21 @@ class LagMeter:
         row = await _read_heartbeat_if_allowed(connection)
         heartbeat = row.heartbeat
         is_wrong_database = _is_wrong_database(heartbeat, self._get_primary())
+        skew = self._skews[row.incarnation]
         freshness: Freshness | None
-        if is_wrong_database:
+        if is_wrong_database or (heartbeat is None and self.expects_heartbeat):
             freshness = None
         elif heartbeat is not None:
             age = row.clock - heartbeat.at
-            self.clock_skew.observe(heartbeat.at, age, requested_at)
-            lag = age + self.clock_skew.seconds
-            freshness = Freshness(requested_at - lag, LagSource.HEARTBEAT)
+            skew.observe(heartbeat.at, age, requested_at)
+            freshness = Freshness(requested_at - age - skew.seconds, LagSource.HEARTBEAT)
         elif row.in_recovery:
             freshness = await self._estimate_standby(connection, row.incarnation, requested_at)
         else:
             freshness = Freshness(requested_at, LagSource.ESTIMATE)
         connection.record_freshness(freshness)
-        return LagReading(freshness, row.incarnation, heartbeat, is_wrong_database)
+        clock_skew = 0.0 if heartbeat is None else skew.seconds
+        return LagReading(freshness, row.incarnation, heartbeat, is_wrong_database, clock_skew)
 
     async def _estimate_standby(
         self, connection: TrackedConnection, incarnation: str, requested_at: float
@@ -101,8 +107,7 @@ class LagMeter:
         row = await connection.fetch_if_allowed(read_query(__package__, "lag/standby"))
         if row is None:
             return None
-        estimate = self._estimates.setdefault(incarnation, StandbyEstimate())
-        return estimate.update(StandbyProgress(**row), requested_at)
+        return self._estimates[incarnation].update(StandbyProgress(**row), requested_at)
 
 
 async def _read_heartbeat_if_allowed(connection: TrackedConnection) -> HeartbeatRow:
@@ -117,44 +122,47 @@ async def _read_heartbeat_if_allowed(connection: TrackedConnection) -> Heartbeat
 
 def _is_wrong_database(heartbeat: Heartbeat | None, primary: PrimaryDatabase) -> bool:
     if heartbeat is None:
-        return primary.has_heartbeat
+        return False
     return primary.is_other(heartbeat.identity) or primary.supersedes(heartbeat.timeline)
 
 
-class _SkewSample(NamedTuple):
+class _Sighting(NamedTuple):
     observed_at: float
-    seconds: float
+    age: float
 
 
 class ClockSkew:
-    """The recent maximum by which a heartbeat was dated in the future.
+    """How far in the future the heartbeats that one server sees have been dated.
 
     A primary whose clock is ahead hides lag, so this is added to every heartbeat's age. One whose
     clock is behind only overstates the lag.
+
+    Attributes:
+        seconds: The skew, or 0 if there is no evidence of any.
     """
 
     def __init__(self) -> None:
-        # A sliding-window maximum, with the samples in order of decreasing skew.
-        self._samples: deque[_SkewSample] = deque()
+        self.seconds = 0.0
         self._last_written_at: float | None = None
-
-    @property
-    def seconds(self) -> float:
-        """The skew, or 0 if there is no evidence of any."""
-        return self._samples[0].seconds if self._samples else 0.0
+        # The first sightings of the latest heartbeats, for as long as they have been plausible.
+        self._run: list[_Sighting] = []
 
     def observe(self, written_at: float, age: float, now: float) -> None:
         """Record that a heartbeat's timestamp is `age` seconds old at monotonic time `now`."""
-        samples = self._samples
-        # While the heartbeat is stopped, forgetting the skew would make the lag shrink.
-        if written_at != self._last_written_at:
-            self._last_written_at = written_at
-            while samples and samples[0].observed_at < now - CLOCK_SKEW_WINDOW_SECONDS:
-                samples.popleft()
-        if age < 0:
-            while samples and samples[-1].seconds <= -age:
-                samples.pop()
-            samples.append(_SkewSample(now, -age))
+        self.seconds = max(self.seconds, -age)
+        if written_at == self._last_written_at:
+            # A stopped heartbeat ages into the plausible range, however large the skew is.
+            return
+        self._last_written_at = written_at
+        run = self._run
+        if abs(age) > PLAUSIBLE_AGE_SECONDS:
+            run.clear()
+            return
+        run.append(_Sighting(now, age))
+        duration = now - run[0].observed_at
+        if len(run) >= PLAUSIBLE_RUN_HEARTBEATS and duration >= PLAUSIBLE_RUN_SECONDS:
+            self.seconds = max(0.0, *(-sighting.age for sighting in run))
+            run.clear()
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,30 +181,41 @@ class StandbyProgress:
     commit_age: float | None
 
 
+class _WalEnd(NamedTuple):
+    lsn: int
+    observed_at: float
+
+
 class StandbyEstimate:
     """Estimates the freshness of one standby whose database has no heartbeat.
 
-    A standby counts as current while no WAL arrives, and otherwise as old as its last commit. It
+    Once a standby has replayed all the WAL that it knew of at a poll, it is current as of that
+    poll, provided that it was streaming then. It is also never older than its last commit. It
     cannot know about WAL that it has not received, so this can understate the lag.
     """
 
     def __init__(self) -> None:
-        self._received_lsn: int | None = None
+        # The oldest position that is still to be replayed. A newer one might never be reached.
+        self._target: _WalEnd | None = None
         self._freshness: Freshness | None = None
 
     def update(self, progress: StandbyProgress, requested_at: float) -> Freshness | None:
         """Return the estimate after a query at the given monotonic time, or None if unknown."""
-        is_caught_up = (
-            progress.is_streaming
-            and progress.received_lsn is not None
-            and progress.received_lsn == self._received_lsn
-            and progress.replayed_lsn >= progress.received_lsn
-        )
-        self._received_lsn = progress.received_lsn
-        age = 0.0 if is_caught_up else progress.commit_age
+        self._check_target(progress.replayed_lsn)
+        received_lsn = progress.received_lsn if progress.is_streaming else None
+        if received_lsn is not None and (self._target is None or received_lsn <= self._target.lsn):
+            self._target = _WalEnd(received_lsn, requested_at)
+            self._check_target(progress.replayed_lsn)
         # A commit from the future shows clock skew rather than fresh data.
-        if age is not None and age >= 0:
-            as_of = requested_at - age
-            if self._freshness is None or as_of > self._freshness.as_of:
-                self._freshness = Freshness(as_of, LagSource.ESTIMATE)
+        if progress.commit_age is not None and progress.commit_age >= 0:
+            self._advance_to(requested_at - progress.commit_age)
         return self._freshness
+
+    def _check_target(self, replayed_lsn: int) -> None:
+        if self._target is not None and replayed_lsn >= self._target.lsn:
+            self._advance_to(self._target.observed_at)
+            self._target = None
+
+    def _advance_to(self, as_of: float) -> None:
+        if self._freshness is None or as_of > self._freshness.as_of:
+            self._freshness = Freshness(as_of, LagSource.ESTIMATE)

@@ -89,7 +89,7 @@ def _find_warnings(
 ) -> Iterator[Problem]:
     if reading.is_wrong_database:
         yield _WRONG_DATABASE
-    if database.read_only and database.meter.clock_skew.seconds > CLOCK_SKEW_WARNING_SECONDS:
+    if database.read_only and reading.clock_skew > CLOCK_SKEW_WARNING_SECONDS:
         yield _CLOCK_SKEW
     if server.is_read_only and not database.read_only:
         yield Problem(ProblemCode.DATABASE_READ_ONLY, READ_ONLY_MESSAGE)

@@ -12,7 +12,7 @@ class PrimaryDatabase:
     Attributes:
         identity: The `<system identifier>/<database OID>` that most of them use, or empty.
         timeline: The newest timeline of that database, or 0 if unknown.
-        has_heartbeat: Whether a primary node has written a heartbeat to it.
+        has_heartbeat: Whether a live primary node reports writing a heartbeat to it.
     """
 
     identity: str = ""

@@ -301,7 +301,11 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ),
     ProblemCode.LAG_UNKNOWN: Cause(
         title="{nodes_are} treated as stale because the lag is unknown.",
-        advice="Start a primary node or `metastore-proxy heartbeat`, so that lag can be measured.",
+        advice=(
+            "The node sees no heartbeat. If one is being written, check the node's database URI, "
+            "that its standby is replicating, and that its role can read the `kv` table. "
+            "Otherwise, start a primary node or `metastore-proxy heartbeat`."
+        ),
         is_disruptive=True,
     ),
     ProblemCode.CLOCK_SKEW: Cause(

@@ -39,18 +39,28 @@ def test_majority_of_primaries_identifies_the_database() -> None:
     assert topology.backends["stray"].is_foreign
 
 
-def test_identity_and_heartbeat_outlive_the_primaries() -> None:
+def test_identity_outlives_the_primaries_but_the_heartbeat_does_not() -> None:
     topology = update_topology(Topology(), [PRIMARY])
-    restarted = replace(PRIMARY, identity="", timeline=0, has_heartbeat=False)
+    restarted = replace(PRIMARY, identity="", timeline=0, has_heartbeat=False, has_database=False)
     for backends in ([replace(PRIMARY, state=BackendState.DOWN)], [restarted], []):
-        database = update_topology(topology, backends).primary_database
-        assert database == PrimaryDatabase("ours", has_heartbeat=True)
+        assert update_topology(topology, backends).primary_database == PrimaryDatabase("ours")
 
 
-def test_working_primary_without_a_heartbeat_ends_the_expectation() -> None:
+def test_stopped_primary_does_not_outvote_the_replacement_of_its_database() -> None:
+    topology = update_topology(Topology(), [PRIMARY, REPLICA])
+    stopped = replace(PRIMARY, state=BackendState.DOWN, timeline=3)
+    successor = replace(PRIMARY, address="successor", identity="new")
+    topology = update_topology(topology, [stopped, successor, replace(REPLICA, identity="new")])
+    assert topology.primary_database == PrimaryDatabase("new", 1, has_heartbeat=True)
+    assert not topology.backends["replica"].is_foreign
+
+
+def test_identity_is_forgotten_once_only_quickwit_nodes_write() -> None:
     topology = update_topology(Topology(), [PRIMARY])
-    successor = replace(PRIMARY, has_database=True, has_heartbeat=False)
-    assert not update_topology(topology, [successor]).primary_database.has_heartbeat
+    quickwit = Backend("quickwit", BackendRole.PRIMARY, state=PRIMARY.state, has_database=True)
+    topology = update_topology(topology, [quickwit, replace(REPLICA, identity="upgraded")])
+    assert topology.primary_database == PrimaryDatabase()
+    assert not topology.backends["replica"].is_foreign
 
 
 def test_replicas_are_still_expected_after_the_last_one_is_removed() -> None:

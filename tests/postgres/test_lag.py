@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from contextlib import aclosing, closing
 from dataclasses import replace
@@ -12,7 +13,6 @@ from proxy.config import PoolSettings, parse_postgres_uri
 from proxy.postgres import Database, QueryRunner
 from proxy.postgres.heartbeat import HEARTBEAT_KEY
 from proxy.postgres.lag import (
-    CLOCK_SKEW_WINDOW_SECONDS,
     ClockSkew,
     LagMeter,
     LagReading,
@@ -28,6 +28,7 @@ from tests.postgres.pgbouncer import pgbouncer
 from tests.postgres.support import Network, database_at, paused_replay
 from tests.replication.support import WRITER
 from tests.support.postgres import Credentials, ScratchDatabase
+from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 IDLE = StandbyProgress(received_lsn=100, replayed_lsn=100, is_streaming=True, commit_age=500.0)
@@ -82,9 +83,25 @@ async def test_lag_is_an_estimate_without_access_to_a_heartbeat(
     assert (await measure(uri)).freshness.is_estimate
 
 
+@pytest.mark.parametrize("cause", ["missing row", "missing privilege", "lagging standby"])
+async def test_missing_heartbeat_is_not_a_different_database(
+    migrated_database: ScratchDatabase, readonly_user: Credentials, cause: str
+) -> None:
+    primary_uri, standby_uri = migrated_database.uris_for(readonly_user)
+    uri = standby_uri if cause == "lagging standby" else primary_uri
+    async with paused_replay(migrated_database.pair):
+        if cause != "missing row":
+            await write_heartbeat(migrated_database)
+        if cause == "missing privilege":
+            await migrated_database.execute(f"REVOKE ALL ON kv FROM {readonly_user.user}")
+        expected = await measure(uri, PrimaryDatabase(has_heartbeat=True))
+        assert not expected.is_wrong_database
+        assert expected.freshness is None
+        assert (await measure(uri, PrimaryDatabase())).freshness.is_estimate
+
+
 async def test_wrong_database_has_unknown_lag(migrated_database: ScratchDatabase) -> None:
     uri = migrated_database.primary_uri
-    assert (await measure(uri, PrimaryDatabase(has_heartbeat=True))).is_wrong_database
     await write_heartbeat(migrated_database)
     ours = PrimaryDatabase((await measure(uri)).heartbeat.identity, timeline=1, has_heartbeat=True)
     assert (await measure(uri, ours)).freshness is not None
@@ -163,38 +180,100 @@ async def test_lag_is_read_in_each_transaction_behind_a_pooler(
     assert seen[2].is_estimate
 
 
+async def test_skew_belongs_to_one_server_and_ends_when_the_clock_is_corrected(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("proxy.postgres.lag.PLAUSIBLE_RUN_SECONDS", 0.2)
+    meter = LagMeter(10.0)
+    primary = await database_at(migrated_database.primary_uri).connect()
+    standby = await database_at(migrated_database.standby_uri).connect()
+
+    async def is_fresh() -> bool:
+        await write_heartbeat(migrated_database)
+        return (await meter.read(primary)).freshness.lag(time.monotonic()) < 10
+
+    try:
+        await write_heartbeat(migrated_database, -30.0)
+        assert (await meter.read(primary)).clock_skew > 20
+        assert not await is_fresh()
+        await migrated_database.pair.wait_caught_up()
+        assert (await meter.read(standby)).clock_skew == 0
+        await until(is_fresh)
+    finally:
+        primary.terminate()
+        standby.terminate()
+
+
 def test_skew_is_remembered_while_the_heartbeat_is_stopped() -> None:
     skew = ClockSkew()
-    skew.observe(written_at=5000.0, age=-4000.0, now=0.0)
-    later = 2 * CLOCK_SKEW_WINDOW_SECONDS
-    skew.observe(written_at=5000.0, age=later - 4000.0, now=later)
-    assert skew.seconds == 4000.0
-
-
-def test_skew_is_forgotten_once_the_clocks_agree() -> None:
-    skew = ClockSkew()
-    skew.observe(written_at=30.0, age=-30.0, now=0.0)
-    skew.observe(written_at=1.0, age=0.1, now=1.0)
+    for now in range(100):
+        skew.observe(written_at=30.0, age=now - 30.0, now=now)
     assert skew.seconds == 30.0
-    skew.observe(written_at=700.0, age=0.1, now=CLOCK_SKEW_WINDOW_SECONDS + 1)
-    assert skew.seconds == 0.0
 
 
 @pytest.mark.parametrize(
-    ("second", "as_of"),
-    [
-        (IDLE, 10.0),
-        (replace(IDLE, received_lsn=200, replayed_lsn=200, commit_age=0.5), 9.5),
-        (replace(IDLE, received_lsn=200, commit_age=510.0), -500.0),
-        (replace(IDLE, is_streaming=False, commit_age=510.0), -500.0),
-        (replace(IDLE, is_streaming=False, commit_age=-60.0), -500.0),
-    ],
-    ids=["idle", "replaying", "paused", "disconnected", "commit from the future"],
+    ("age", "expected"),
+    [(0.1, 0.0), (-2.0, 2.0), (-20.0, 30.0), (20.0, 30.0)],
+    ids=["corrected", "nearly corrected", "10 s of lag", "50 s of lag"],
 )
-def test_standby_estimate(second: StandbyProgress, as_of: float) -> None:
+def test_skew_is_forgotten_only_after_plausible_heartbeats(age: float, expected: float) -> None:
+    skew = ClockSkew()
+    skew.observe(written_at=30.0, age=-30.0, now=0.0)
+    for now in range(1, 10):
+        skew.observe(written_at=now - age, age=age, now=now)
+        assert skew.seconds == (30.0 if now < 6 else expected)
+
+
+@pytest.mark.parametrize(
+    ("later", "as_of"),
+    [
+        ([IDLE], 10.0),
+        ([replace(IDLE, received_lsn=200, commit_age=0.5)], 9.5),
+        ([replace(IDLE, received_lsn=lsn, replayed_lsn=lsn - 50) for lsn in (200, 300, 400)], 20.0),
+        ([replace(IDLE, received_lsn=lsn) for lsn in (200, 300, 400)], 0.0),
+        ([replace(IDLE, is_streaming=False)] * 3, 0.0),
+        ([replace(IDLE, is_streaming=False, commit_age=-60.0)], 0.0),
+    ],
+    ids=["idle", "replaying", "no commits", "paused", "disconnected", "commit from the future"],
+)
+def test_standby_estimate(later: list[StandbyProgress], as_of: float) -> None:
     estimate = StandbyEstimate()
-    assert estimate.update(IDLE, 0.0).as_of == -500.0
-    assert estimate.update(second, 10.0) == Freshness(as_of, LagSource.ESTIMATE)
+    freshness = estimate.update(IDLE, 0.0)
+    for poll, progress in enumerate(later, start=1):
+        freshness = estimate.update(progress, 10.0 * poll)
+    assert freshness == Freshness(as_of, LagSource.ESTIMATE)
+
+
+async def test_standby_stays_fresh_while_a_long_statement_writes_wal(
+    dedicated_pair: PostgresPair,
+) -> None:
+    await dedicated_pair.primary.execute(
+        "CREATE TABLE filler (value text); ALTER TABLE filler ALTER value SET STORAGE PLAIN"
+    )
+    insert = (
+        "INSERT INTO filler SELECT repeat('x', 5000) || pg_sleep(0.002)"
+        " FROM generate_series(1, 30000)"
+    )
+    meter = LagMeter(10.0)
+    standby = await database_at(dedicated_pair.standby_uri()).connect()
+    async with dedicated_pair.primary.connection() as writer:
+        statement = asyncio.create_task(writer.execute(insert))
+        try:
+            await dedicated_pair.standby.wait_until(
+                "SELECT pg_last_wal_replay_lsn() < pg_last_wal_receive_lsn()"
+            )
+            started = time.monotonic()
+
+            async def has_advanced() -> bool:
+                freshness = (await meter.read(standby)).freshness
+                return freshness is not None and freshness.as_of > started + 1
+
+            await until(has_advanced, timeout=10)
+            assert not statement.done()
+        finally:
+            standby.terminate()
+            statement.cancel()
+            await asyncio.gather(statement, return_exceptions=True)
 
 
 def test_standby_that_has_neither_streamed_nor_replayed_has_unknown_lag() -> None:
