@@ -78,6 +78,7 @@ class ProblemCode(StrEnum):
     CACHE_STORAGE_FAILED = auto()
     CACHE_REBUILD_PENDING = auto()
     CACHE_RECONCILIATION_OVERDUE = auto()
+    CACHE_BACKUP_INCOMPLETE = auto()
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,8 @@
 --   quickwit_owner  owns the tables; used by `metastore-proxy migrate`
 --   quickwit_rw     reads and writes rows but cannot alter tables; used by primary nodes and
 --                   `metastore-proxy heartbeat`
---   quickwit_ro     reads rows; used by replica nodes
+--   quickwit_ro     reads rows; used by replica nodes, whose caches also back up `shards`,
+--                   `delete_tasks`, `index_templates` and `kv`
 --
 -- Run with psql 15 or newer on the primary, as a superuser or as a managed service's administrator
 -- (with CREATEROLE and CREATEDB):

@@ -134,9 +134,14 @@ class Cache:
             )
         store = contents.store
         is_overdue = session is not None and session.is_reconciliation_overdue
+        if problem is None and is_overdue:
+            problem = _OVERDUE
+        if problem is None and store.header and store.header.backup.unreadable_tables:
+            detail = store.header.backup.describe_unreadable()
+            problem = Problem(ProblemCode.CACHE_BACKUP_INCOMPLETE, detail)
         return CacheStatus(
             state=CacheState.AVAILABLE,
-            problem=problem or (_OVERDUE if is_overdue else None),
+            problem=problem,
             freshness=contents.freshness,
             index_count=len(store.index_versions),
             split_count=store.split_count,

@@ -11,6 +11,7 @@ from proxy.cache.clock import Clock
 from proxy.cache.failures import UnusableFileError
 from proxy.cache.file import CacheFile, FileHeader
 from proxy.cache.reader import CacheReader
+from proxy.cache.records import BackupState
 from proxy.cache.size_limit import SizeLimit
 from proxy.cache.store import Store
 from proxy.routing.freshness import Freshness
@@ -89,13 +90,16 @@ class CacheContents:
             reason = "the URI now leads to a different PostgreSQL cluster"
             self.record_defect(UnusableFileError(reason))
 
-    async def publish(self, freshness: Freshness | None, last_reconciliation: float) -> None:
+    async def publish(
+        self, freshness: Freshness | None, last_reconciliation: float, backup: BackupState
+    ) -> None:
         """Commit the store's writes, which must add up to a consistent snapshot."""
         header = FileHeader(
             system_id=self._system_id,
             synced_at=self._clock.now(),
             freshness=freshness,
             last_reconciliation=last_reconciliation,
+            backup=backup,
         )
         # During the commit, a reader may see either state, so report the older one. That can be the
         # new state, after a switch to a standby that is further behind.

@@ -17,6 +17,7 @@ from typing import Final
 
 from proxy.cache.clock import Instant
 from proxy.cache.failures import FileLockedError
+from proxy.cache.records import BackupState
 from proxy.config import PostgresUri
 from proxy.routing.freshness import Freshness
 
@@ -37,12 +38,14 @@ class FileHeader:
         synced_at: When the header was written.
         freshness: How recent the contents are, on the same monotonic clock as `synced_at`.
         last_reconciliation: Unix time at which the last completed reconciliation started.
+        backup: What a restore needs to know.
     """
 
     system_id: str | None
     synced_at: Instant
     freshness: Freshness | None
     last_reconciliation: float
+    backup: BackupState
 
     def freshness_at(self, now: Instant) -> Freshness | None:
         """Translate the freshness to the monotonic clock of `now`, which may follow a reboot."""

@@ -53,6 +53,11 @@ class SplitPoller:
         # timestamp. Skipping them keeps the overlap cheap, even after a large change.
         self._applied_transactions: dict[int, datetime] = {}
 
+    @property
+    def watermark(self) -> datetime:
+        """The latest split timestamp as of the cursor's last advance."""
+        return self._cursor.watermark
+
     async def poll(self, *, recount_all: bool = False) -> set[str]:
         """Write the changes up to the source's open snapshot, without committing them.
 

@@ -6,8 +6,10 @@ A *version* is a hash, computed by PostgreSQL, that changes whenever its row doe
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable, Iterator
 from datetime import datetime
+from enum import StrEnum, auto
 from typing import Final, TypeVar
 
 from msgspec import Struct
@@ -16,6 +18,11 @@ from proxy.cache.columns import SearchColumns
 
 # Limit on the JSON fetched by one statement. A larger document is fetched on its own.
 BATCH_BYTES: Final = 1024 * 1024
+# The keys in `kv` that are cached. A restore rewrites the second whenever it changes splits.
+IDENTITY_KEY: Final = "cluster_identity"
+RESTORE_KEY: Final = "metastore-proxy/restore"
+# The start of `CachedSplit.backup_columns`, in PostgreSQL's binary format. NULL is `-infinity`.
+BACKUP_TIMESTAMPS: Final = struct.Struct(">qqqq")
 
 
 class SplitKey(Struct, frozen=True, gc=False):
@@ -70,6 +77,8 @@ class CachedSplit(Struct, frozen=True, gc=False):
         columns: The values that searches filter on.
         document: The JSON sent to callers, or None if the row is malformed.
         error: Why the row is malformed. Requests that match it fail, as they would on SQL.
+        backup_columns: What a restore cannot derive exactly from the document: the update, create,
+            publish and maturity timestamps as `BACKUP_TIMESTAMPS`, followed by the node ID.
     """
 
     key: SplitKey
@@ -77,6 +86,7 @@ class CachedSplit(Struct, frozen=True, gc=False):
     columns: SearchColumns
     document: bytes | None
     error: str | None
+    backup_columns: bytes
 
 
 class CachedIndex(Struct, frozen=True, gc=False):
@@ -87,6 +97,49 @@ class CachedIndex(Struct, frozen=True, gc=False):
     version: int
     document: bytes | None
     error: str | None
+
+
+class BackupTable(StrEnum):
+    """A table that is cached only for restores."""
+
+    SHARDS = auto()
+    DELETE_TASKS = auto()
+    INDEX_TEMPLATES = auto()
+    KV = auto()
+
+
+class BackupRow(Struct, frozen=True, gc=False):
+    """A row of a `BackupTable`.
+
+    Attributes:
+        key: Its primary key as one string.
+        index_uid: The index that it belongs to, or empty if there is none.
+        json: An object with all of its columns.
+    """
+
+    key: str
+    index_uid: str
+    json: str
+
+
+class BackupState(Struct, frozen=True):
+    """What a restore needs to know about a cache file.
+
+    Attributes:
+        complete_until: The splits include the writes up to this time, by the database's clock.
+        is_redacted: Whether source credentials have been removed.
+        unreadable_tables: The error for each table whose rows are missing or outdated.
+    """
+
+    complete_until: datetime
+    is_redacted: bool
+    unreadable_tables: dict[BackupTable, str]
+
+    def describe_unreadable(self) -> str:
+        """Return one line that names the unreadable tables and their errors."""
+        return "; ".join(
+            f"cannot read `{table}`: {error}" for table, error in self.unreadable_tables.items()
+        )
 
 
 class RowDigest(Struct, frozen=True, gc=False):

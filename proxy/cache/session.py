@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Final
 
 from proxy import errors
+from proxy.cache.backup_poller import BackupPoller
 from proxy.cache.clock import Clock
 from proxy.cache.contents import CacheContents
 from proxy.cache.cpu_budget import CpuBudget
@@ -79,6 +80,9 @@ class SyncSession:
             clock=clock,
             overlap_seconds=options.overlap,
         )
+        self._backup_poller = BackupPoller(
+            source, self._store, clock, is_redacted=options.redact_secrets
+        )
         self._verifier: Verifier | None = None
         self._poll_budget = CpuBudget(clock, share=INDEXED_POLL_CPU_SHARE, burst_seconds=0.3)
         self._index_budget = CpuBudget(clock, share=INDEX_POLL_CPU_SHARE, burst_seconds=0.3)
@@ -89,6 +93,8 @@ class SyncSession:
         self._applied_snapshot: DatabaseSnapshot | None = None
         self._applied_at = -math.inf
         self._applied_lag = self._lag
+        # The database time up to which the splits have been polled.
+        self._complete_until = cursor.watermark
         # The start of the latest reconciliation, and its remaining ranges if it is still running.
         self._reconciliation_start = clock.now()
         self._unchecked_ranges: AsyncGenerator[SplitRange, None] | None = None
@@ -124,6 +130,8 @@ class SyncSession:
         """
         async with self._source.snapshot() as snapshot:
             differing = await self._reconciler.compare_all()
+            # Later polls can then tell whether a restore has invalidated this comparison.
+            await self._backup_poller.poll(snapshot)
         self._expected_split_count = self._store.split_count + sum(
             count - self._store.digest(index_uid).row_count
             for index_uid, count in differing.items()
@@ -164,6 +172,7 @@ class SyncSession:
                 self._mark_applied(snapshot)
             elif not await self._poll_within_budget(snapshot):
                 return
+            await self._poll_backup(snapshot)
             differing = await self._continue_reconciliation()
         if differing:
             log.info("reconciliation found differences", extra={"indexes": len(differing)})
@@ -177,6 +186,7 @@ class SyncSession:
         async with self._poll_snapshot() as snapshot:
             await self._poll_splits()
             await self._poll_indexes(snapshot)
+            await self._poll_backup(snapshot)
             with self._counting_repairs():
                 has_compared = await verifier.step()
         if has_compared:
@@ -196,6 +206,7 @@ class SyncSession:
             # The repair may have stored a merged split whose inputs have since been deleted.
             await self._poll_splits(recount_all=True)
             await self._poll_indexes(snapshot)
+            await self._poll_backup(snapshot)
         await self._publish()
 
     async def _publish(self) -> None:
@@ -204,7 +215,8 @@ class SyncSession:
         if freshness is None and is_unchanged and not self._applied_lag.is_wrong_database:
             # The server's lag is not known yet, but the age of these contents is.
             freshness = self._contents.freshness
-        await self._contents.publish(freshness, self._last_reconciliation)
+        backup = self._backup_poller.describe(self._complete_until)
+        await self._contents.publish(freshness, self._last_reconciliation, backup)
 
     # Work within a snapshot
 
@@ -243,6 +255,12 @@ class SyncSession:
         """Complete a snapshot whose splits have been polled."""
         await self._index_poller.poll(snapshot)
         self._mark_applied(snapshot)
+
+    async def _poll_backup(self, snapshot: DatabaseSnapshot) -> None:
+        """Add the backup tables to a snapshot whose splits have been polled."""
+        await self._backup_poller.poll(snapshot)
+        complete_until = self._source.complete_until(snapshot, self._split_poller.watermark)
+        self._complete_until = max(self._complete_until, complete_until)
 
     def _mark_applied(self, snapshot: DatabaseSnapshot) -> None:
         self._applied_snapshot = snapshot

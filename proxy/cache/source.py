@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Final, NamedTuple
 
 import asyncpg
 import msgspec
@@ -19,6 +19,10 @@ from proxy.cache.columns import search_columns
 from proxy.cache.cursor import PollCursor, StagedCounts
 from proxy.cache.records import (
     BATCH_BYTES,
+    IDENTITY_KEY,
+    RESTORE_KEY,
+    BackupRow,
+    BackupTable,
     CachedIndex,
     CachedSplit,
     IndexVersion,
@@ -68,8 +72,30 @@ _HASHES: Final = {
 _VERSION_COLUMNS: Final = "index_uid, split_id, octet_length(split_metadata_json) AS size_bytes"
 # Decoding the tags into Python strings, only to encode them again, would slow a load by a third.
 _SPLIT_COLUMNS: Final = (
-    f"{SPLIT_ROW_COLUMNS}, split_id, time_range_start, time_range_end, array_to_json(tags) AS tags"
+    f"{SPLIT_ROW_COLUMNS}, split_id, time_range_start, time_range_end, array_to_json(tags) AS tags,"
+    " timestamp_send(coalesce(maturity_timestamp, '-infinity'))"
+    " || convert_to(node_id, 'UTF8') AS maturity_and_node"
 )
+# The fragments of `backup_revisions.sql` and `backup_rows.sql`.
+_BACKUP_TABLES: Final = {
+    BackupTable.SHARDS: {
+        "key": "concat_ws('/', index_uid, source_id, shard_id)",
+        "index_uid": "index_uid",
+        "condition": "TRUE",
+    },
+    BackupTable.DELETE_TASKS: {
+        "key": "opstamp::text",
+        "index_uid": "index_uid",
+        "condition": "TRUE",
+    },
+    BackupTable.INDEX_TEMPLATES: {"key": "template_id", "index_uid": "''", "condition": "TRUE"},
+    # The heartbeat describes one server, and must not be restored into another.
+    BackupTable.KV: {
+        "key": "key",
+        "index_uid": "''",
+        "condition": f"key IN ('{IDENTITY_KEY}', '{RESTORE_KEY}')",
+    },
+}
 
 
 class ReconciliationNeededError(Exception):
@@ -114,6 +140,21 @@ class RevisionScan:
 
     digest: RowDigest
     revisions: dict[str, int]
+
+
+class RowRevision(NamedTuple):
+    """The revision of a row, and its physical location in the current snapshot."""
+
+    revision: int
+    ctid: str
+
+
+@dataclass(frozen=True, slots=True)
+class BackupScan:
+    """A digest of the revisions of a whole `BackupTable`, and some of its rows by key."""
+
+    digest: RowDigest
+    rows: dict[str, RowRevision]
 
 
 class SyncSource:
@@ -202,14 +243,18 @@ class SyncSource:
         async with self.snapshot() as snapshot:
             rows = await self._fetch(_sql("cursor"))
         watermark = rows[0]["watermark"]
-        # Whatever the snapshot lacks commits after the watermark. The lag usually gives a later
-        # bound, without which an idle table's last change would stay within the overlap forever.
-        complete_until = watermark
-        if (freshness := self.connection.freshness) is not None:
-            lag = timedelta(seconds=freshness.lag(time.monotonic()))
-            complete_until = max(watermark, snapshot.started_at - lag)
+        complete_until = self.complete_until(snapshot, watermark)
         since = min(watermark, complete_until - timedelta(seconds=overlap_seconds))
         return PollCursor(since=since, watermark=watermark, staged=_staged_counts(rows))
+
+    def complete_until(self, snapshot: DatabaseSnapshot, watermark: datetime) -> datetime:
+        """Return a database time that precedes every commit that the latest snapshot lacks."""
+        # The lag usually gives a later bound than the latest timestamp in the data. Without it, an
+        # idle table's last change would stay within the cursor's overlap forever.
+        if (freshness := self.connection.freshness) is None:
+            return watermark
+        lag = timedelta(seconds=freshness.lag(time.monotonic()))
+        return max(watermark, snapshot.started_at - lag)
 
     async def staged_counts(self, timestamps: Collection[datetime]) -> StagedCounts:
         """Count the splits that are staged with each of these timestamps, omitting zeros."""
@@ -339,6 +384,28 @@ class SyncSource:
         (row,) = await self._scan_table(_sql("data_size"))
         return int(row["size_bytes"])
 
+    # Backup tables
+
+    async def backup_revisions(
+        self, tables: Sequence[BackupTable], transaction_count: int | None
+    ) -> dict[BackupTable, BackupScan]:
+        """Scan tables for the rows of this many recent transactions, or of all if None."""
+        sql = "UNION ALL\n".join(
+            _sql("backup_revisions", table=table, **_BACKUP_TABLES[table]) for table in tables
+        )
+        return {
+            BackupTable(row["table_name"]): BackupScan(
+                _digest(row),
+                msgspec.json.decode(row["revisions"] or "{}", type=dict[str, RowRevision]),
+            )
+            for row in await self._fetch(sql, transaction_count, table=tables[0])
+        }
+
+    async def fetch_backup_rows(self, table: BackupTable, ctids: Sequence[str]) -> list[BackupRow]:
+        """Fetch rows that `backup_revisions` has listed in the open snapshot."""
+        sql = _sql("backup_rows", table=table, **_BACKUP_TABLES[table])
+        return [BackupRow(**row) for row in await self.connection.fetch(sql, ctids)]
+
     # Statement execution
 
     async def _fetch(
@@ -410,7 +477,8 @@ def _render_split(row: asyncpg.Record) -> CachedSplit:
     except errors.JsonDeserializeError as error:
         reason = str(error)
     columns = search_columns(row["time_range_start"], row["time_range_end"], row["tags"], document)
-    return CachedSplit(_split_key(row), row["version"], columns, document, reason)
+    backup_columns = row["packed_timestamps"] + row["maturity_and_node"]
+    return CachedSplit(_split_key(row), row["version"], columns, document, reason, backup_columns)
 
 
 def _render_index(row: asyncpg.Record, *, redact_secrets: bool) -> CachedIndex:

@@ -24,6 +24,8 @@ from proxy.cache.failures import (
 )
 from proxy.cache.file import FORMAT_VERSION, CacheFile, FileHeader
 from proxy.cache.records import (
+    BackupRow,
+    BackupTable,
     CachedIndex,
     CachedSplit,
     RowDigest,
@@ -63,7 +65,7 @@ _RANGE_LAST_ID: Final = f"SELECT split_id FROM splits WHERE {_IN_RANGE} ORDER BY
 _RANGE_IDS: Final = f"SELECT json_group_array(split_id) FROM splits WHERE {_IN_RANGE}"  # noqa: S608
 # `sqlite3` is slow to bind None and `bytes`, because it first looks for an adapter. These take
 # empty values instead, and the document as a `bytearray`.
-_DOCUMENT_VALUES: Final = "(?, nullif(?, ''), nullif(?, x''))"
+_DOCUMENT_VALUES: Final = "(?, nullif(?, ''), nullif(?, x''), ?)"
 _SPLIT_VALUES: Final = "(?, ?, ?, ?, ?, ?, nullif(?, ''), ?, ?)"
 
 P = ParamSpec("P")
@@ -107,7 +109,7 @@ class Store:
         index_versions: The version of every cached index, by UID.
         digests: The digest of every index that has cached splits, by UID.
         size_bytes: Total size of the files.
-        written_rows: Number of rows added, replaced or removed since the file was opened.
+        written_rows: Number of indexes and splits added, replaced or removed since `open`.
         retired_sequence: The highest committed sequence number in `retired_splits`.
         executor: The dedicated thread that runs all statements on the write connection.
     """
@@ -124,6 +126,8 @@ class Store:
         self._file = file
         self._size_limit = size_limit
         self._inodes: list[int] = []
+        # The value of `written_rows` at the last commit.
+        self._committed_rows = 0
         self._sqlite = sqlite3.connect(
             file.path, BUSY_TIMEOUT_SECONDS, isolation_level="IMMEDIATE", check_same_thread=False
         )
@@ -194,7 +198,7 @@ class Store:
     @property
     def has_uncommitted_writes(self) -> bool:
         """Whether the next commit may change what readers see."""
-        return self._sqlite.in_transaction
+        return self._sqlite.in_transaction and self.written_rows > self._committed_rows
 
     def digest(self, index_uid: str) -> RowDigest:
         """Return the digest of all cached splits of an index."""
@@ -258,7 +262,12 @@ class Store:
                     row["max_duration"], row["range_start"], row["range_end"], row["tags"]
                 )
                 splits[key] = CachedSplit(
-                    key, row["version"], columns, row["document"], row["error"]
+                    key,
+                    row["version"],
+                    columns,
+                    row["document"],
+                    row["error"],
+                    row["backup_columns"],
                 )
         return splits
 
@@ -330,6 +339,24 @@ class Store:
         self._finish_batch(indexes.rowcount + splits.rowcount)
 
     @_in_writer_thread
+    def put_backup_rows(self, table: BackupTable, rows: Sequence[BackupRow]) -> None:
+        """Add or replace rows of a backup table."""
+        self._sqlite.executemany(
+            read_query(__package__, "store/put_backup_row"),
+            ((table.value, row.key, row.index_uid, row.json) for row in rows),
+        )
+        self._finish_batch(0)
+
+    @_in_writer_thread
+    def retain_backup_rows(self, table: BackupTable, keys: Collection[str]) -> None:
+        """Remove all other rows of a backup table."""
+        self._sqlite.execute(
+            "DELETE FROM backup_rows"
+            " WHERE table_name = ? AND key NOT IN (SELECT value FROM json_each(?))",
+            (table.value, _to_json(keys)),
+        )
+
+    @_in_writer_thread
     def invalidate_split(self, key: SplitKey) -> None:
         """Reset the version of a split, so that a repair fetches it again."""
         self._sqlite.execute(
@@ -363,7 +390,8 @@ class Store:
         for document_id, split in enumerate(splits, first_id):
             columns = split.columns
             document = split.document or b""
-            documents.append((document_id, split.error or "", bytearray(document)))
+            backup_columns = bytearray(split.backup_columns)
+            documents.append((document_id, split.error or "", bytearray(document), backup_columns))
             rows.append(
                 (
                     split.key.index_uid,
@@ -432,6 +460,7 @@ class Store:
         if self._file.inodes() != self._inodes:
             raise DamagedFileError("it was replaced while in use")
         self._sqlite.commit()
+        self._committed_rows = self.written_rows
         if self._file.wal_size_bytes() > self._size_limit.max_wal_bytes:
             # Unlike automatic checkpoints, this waits for readers, whose statements are all short.
             self._sqlite.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()

@@ -351,6 +351,13 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         title="Cache reconciliation is overdue, so searches may list deleted splits.",
         advice="Check whether PostgreSQL is overloaded, and whether `splits` needs a `VACUUM`.",
     ),
+    ProblemCode.CACHE_BACKUP_INCOMPLETE: Cause(
+        title="The cache serves searches, but is not a complete backup.",
+        advice=(
+            "Check that `shards`, `delete_tasks`, `index_templates` and `kv` are not locked, and "
+            "grant the node's role `SELECT` on them."
+        ),
+    ),
     ProblemCode.CACHE_FILE_UNUSED: Cause(
         title="The cache of a database that is no longer configured still takes up disk space.",
         advice="Delete the files listed on the affected node's status page.",

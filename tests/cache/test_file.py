@@ -11,6 +11,7 @@ import time
 import tracemalloc
 from collections.abc import Callable
 from contextlib import aclosing, closing
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,7 @@ from proxy.cache.file import (
     list_saved_files,
     new_saved_path,
 )
+from proxy.cache.records import BackupState
 from proxy.cache.size_limit import SizeLimit
 from proxy.config.uri import parse_postgres_uri
 from proxy.postgres import QueryRunner
@@ -82,6 +84,7 @@ def test_age_after_restart(now: Instant, expected_lag: float | None) -> None:
         synced_at=Instant(1000, 100, "boot"),
         freshness=Freshness(98, LagSource.HEARTBEAT),
         last_reconciliation=0,
+        backup=BackupState(datetime.now(UTC), is_redacted=False, unreadable_tables={}),
     )
     freshness = header.freshness_at(now)
     assert (freshness.lag(now.monotonic) if freshness else None) == expected_lag

@@ -330,6 +330,7 @@ async def test_damage_to_any_table_or_index_is_repaired(harness: CacheHarness) -
         # These writes touch every table, so the writer finds the damage without any read.
         await harness.publish(uid, name.replace("_", "-"), replaced=previous)
         await harness.set_commit_timeout(uid, number)
+        await harness.write("CreateDeleteTask", index_uid=uid, query_ast="{}")
         previous = [name.replace("_", "-")]
         async with harness.synced_cache() as cache:
             await harness.assert_matches_database(cache, uid)

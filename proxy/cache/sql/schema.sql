@@ -43,9 +43,11 @@ ON splits (index_uid, max_duration, range_end, range_start, document_id, documen
 -- Rows are immutable and IDs only increase, so a list can ignore the splits that were added after it
 -- started. It therefore needs no SQLite snapshot, which would block WAL checkpoints.
 CREATE TABLE documents (
-    document_id INTEGER PRIMARY KEY AUTOINCREMENT,
-    error       TEXT,
-    document    BLOB
+    document_id    INTEGER PRIMARY KEY AUTOINCREMENT,
+    error          TEXT,
+    document       BLOB,
+    -- See CachedSplit.
+    backup_columns BLOB
 );
 
 -- Removed splits. They and their documents are purged once no running list needs them.
@@ -75,3 +77,14 @@ CREATE TABLE digests (
     row_count   INTEGER NOT NULL,
     version_sum INTEGER NOT NULL
 ) WITHOUT ROWID;
+
+-- The rows of the tables that only a restore reads. See BackupRow.
+CREATE TABLE backup_rows (
+    table_name TEXT NOT NULL,
+    key        TEXT NOT NULL,
+    index_uid  TEXT NOT NULL,
+    json       TEXT NOT NULL,
+    PRIMARY KEY (table_name, key)
+);
+
+CREATE INDEX backup_rows_by_index ON backup_rows (table_name, index_uid);

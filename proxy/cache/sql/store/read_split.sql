@@ -6,6 +6,7 @@ SELECT
     range_end,
     tags,
     error,
+    backup_columns,
     CASE WHEN length(document) = document_size THEN document END AS document
 FROM splits
 LEFT JOIN documents USING (document_id)

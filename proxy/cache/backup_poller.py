@@ -1,0 +1,127 @@
+"""Copies the small tables that searches never read, but that make the cache a complete backup.
+
+A shard position that is ahead of the splits would skip documents after a restore. These tables are
+therefore read only in a snapshot whose splits have been polled. They may fall behind, if they are
+unreadable or too expensive to scan, because that can at worst duplicate documents.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Final
+
+import asyncpg
+
+from proxy.cache.clock import Clock
+from proxy.cache.cpu_budget import CpuBudget
+from proxy.cache.records import RESTORE_KEY, BackupState, BackupTable, RowDigest
+from proxy.cache.source import DatabaseSnapshot, ReconciliationNeededError, SyncSource
+from proxy.cache.store import Store
+from proxy.postgres.errors import describe
+
+CPU_SHARE: Final = 0.02
+# Every attempt to read a table adds an error to the server's log, or waits for a lock.
+RETRY_INTERVAL_SECONDS: Final = 5.0
+# How many transaction IDs a poll looks back to find writes that committed out of order.
+OVERLAP_TRANSACTIONS: Final = 100
+FETCH_ROWS: Final = 500
+
+
+class BackupPoller:
+    """Keeps the cached rows of each `BackupTable` equal to the database's.
+
+    Like `IndexPoller`, it scans for changed revisions, which last only for one session.
+    """
+
+    def __init__(
+        self, source: SyncSource, store: Store, clock: Clock, *, is_redacted: bool
+    ) -> None:
+        self._source = source
+        self._store = store
+        self._clock = clock
+        self._is_redacted = is_redacted
+        self._budget = CpuBudget(clock, share=CPU_SHARE, burst_seconds=0.3)
+        # The revision of each cached row by key, for the tables that this session has read.
+        self._revisions: dict[BackupTable, dict[str, int]] = {}
+        self._errors: dict[BackupTable, str] = {}
+        self._retry_at = -math.inf
+        self._polled_snapshot: DatabaseSnapshot | None = None
+
+    def describe(self, complete_until: datetime) -> BackupState:
+        """Return the state to commit with splits that are complete until this time in UTC."""
+        return BackupState(
+            complete_until=complete_until.replace(tzinfo=UTC),
+            is_redacted=self._is_redacted,
+            unreadable_tables=dict(self._errors),
+        )
+
+    async def poll(self, snapshot: DatabaseSnapshot) -> None:
+        """Write the changes up to the source's open snapshot, without committing them.
+
+        Raises:
+            ReconciliationNeededError: `metastore-proxy restore` has written to the database.
+        """
+        if self._budget.is_exhausted():
+            return
+        cpu_before = self._source.cpu_seconds
+        readable = [table for table in BackupTable if table not in self._errors]
+        to_retry = list(self._errors) if self._clock.monotonic() >= self._retry_at else []
+        if readable and snapshot.has_commits_since(self._polled_snapshot):
+            if await self._try_sync(readable, snapshot) is not None:
+                to_retry += readable
+            self._polled_snapshot = snapshot
+        for table in to_retry:
+            await self._retry(table, snapshot)
+        self._budget.charge(self._source.cpu_seconds - cpu_before)
+
+    async def _retry(self, table: BackupTable, snapshot: DatabaseSnapshot) -> None:
+        error = await self._try_sync([table], snapshot)
+        if error is None:
+            self._errors.pop(table, None)
+            return
+        self._errors[table] = error
+        self._retry_at = self._clock.monotonic() + RETRY_INTERVAL_SECONDS
+        if table not in self._revisions:
+            # This server may have lost commits, so the old rows could be ahead of its splits.
+            await self._store.retain_backup_rows(table, [])
+
+    async def _try_sync(
+        self, tables: Sequence[BackupTable], snapshot: DatabaseSnapshot
+    ) -> str | None:
+        """Sync some tables, and return the server's error if it rejected a statement."""
+        connection = self._source.connection
+        await connection.execute("SAVEPOINT backup")
+        try:
+            await self._sync(tables, snapshot)
+        except asyncpg.PostgresError as error:
+            await connection.execute("ROLLBACK TO backup")
+            return describe(error)
+        return None
+
+    async def _sync(self, tables: Sequence[BackupTable], snapshot: DatabaseSnapshot) -> None:
+        polled_xmax = self._polled_snapshot.xmax if self._polled_snapshot else 0
+        transaction_count = snapshot.xmax - polled_xmax + OVERLAP_TRANSACTIONS
+        for table, scan in (await self._source.backup_revisions(tables, transaction_count)).items():
+            known = self._revisions.get(table, {})
+            rows = scan.rows
+            revisions = known | {key: row.revision for key, row in rows.items()}
+            is_complete = scan.digest == RowDigest(len(revisions), sum(revisions.values()))
+            if not is_complete:
+                # A row was deleted, or written by an older transaction.
+                rows = (await self._source.backup_revisions([table], None))[table].rows
+                revisions = {key: row.revision for key, row in rows.items()}
+            if not is_complete or table not in self._revisions:
+                await self._store.retain_backup_rows(table, list(revisions))
+
+            changed = {key: row.ctid for key, row in rows.items() if row.revision != known.get(key)}
+            if table is BackupTable.KV and table in self._revisions and RESTORE_KEY in changed:
+                # Restored splits keep their old timestamps, so polling would not find them.
+                raise ReconciliationNeededError("a backup was restored into the database")
+            ctids = list(changed.values())
+            for start in range(0, len(ctids), FETCH_ROWS):
+                batch = ctids[start : start + FETCH_ROWS]
+                fetched = await self._source.fetch_backup_rows(table, batch)
+                await self._store.put_backup_rows(table, fetched)
+            self._revisions[table] = revisions
