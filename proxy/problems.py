@@ -69,6 +69,8 @@ class ProblemCode(StrEnum):
     SYNCHRONOUS_STANDBY_MISSING = auto()
 
     # Cache
+    CACHE_SAVED = auto()
+    CACHE_WAITING = auto()
     CACHE_FILE_UNUSED = auto()
     CACHE_LOADING = auto()
     CACHE_SYNC_FAILED = auto()

@@ -9,15 +9,19 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager, closing
 from typing import Final
 
+import asyncpg
+
 from proxy import errors
 from proxy.cache.clock import Clock
 from proxy.cache.contents import CacheContents
 from proxy.cache.events import VerifyEvent
 from proxy.cache.failures import CacheFullError, FileLockedError, StorageError, UnusableFileError
 from proxy.cache.file import CacheFile, cache_path, claim_file, compute_fingerprint
+from proxy.cache.lineage import Action, Decision, Lineage
 from proxy.cache.options import CacheOptions
 from proxy.cache.reader import CacheReader
-from proxy.cache.session import RECONCILE_CPU_SHARE, SyncSession
+from proxy.cache.saved_files import SavedFiles
+from proxy.cache.session import INDEX_POLL_CPU_SHARE, RECONCILE_CPU_SHARE, SyncSession
 from proxy.cache.source import ReconciliationNeededError, SyncSource
 from proxy.postgres import Database
 from proxy.postgres.connection import TrackedConnection
@@ -48,10 +52,6 @@ _STORAGE_PROBLEMS: Final = (
 log = logging.getLogger(__name__)
 
 
-class _ReadyToRebuildError(Exception):
-    """The file has a defect, and the database is available to rebuild it from."""
-
-
 class Cache:
     """A durable local cache of one database's indexes and published splits.
 
@@ -78,10 +78,16 @@ class Cache:
         self._options = options
         self._clock = clock or Clock()
         self._fingerprint = compute_fingerprint(database.uri, redact_secrets=options.redact_secrets)
+        self._path = cache_path(options.data_dir, database.uri)
+        self._saved_files = SavedFiles(
+            self._path, options, self._clock, self._connect_aside, self._is_followed
+        )
         self._contents: CacheContents | None = None
         self._session: SyncSession | None = None
         self._problem: Problem | None = None
         self._backoff_seconds = 0.0
+        # A rebuild starts immediately, unless the previous one has failed.
+        self._is_rebuilding = False
         self._repaired_rows = 0
 
     @property
@@ -105,12 +111,12 @@ class Cache:
     @property
     def is_syncing(self) -> bool:
         """Whether sync is connected to the database, and its latest step succeeded."""
-        return self._session is not None and not self._session.is_blocked
+        return self._session is not None and self._session.is_syncing
 
     @property
     def is_waiting(self) -> bool:
         """Whether the database lacks, or may lack, indexes or splits that the cache has."""
-        return False
+        return self._contents is not None and self._contents.is_waiting
 
     @property
     def status(self) -> CacheStatus:
@@ -118,7 +124,8 @@ class Cache:
         problem = self._problem
         contents = self._contents
         session = self._session
-        if contents is not None and contents.defect is not None:
+        is_held = problem is not None and problem.code is ProblemCode.CACHE_WAITING
+        if contents is not None and contents.defect is not None and not is_held:
             problem = Problem(ProblemCode.CACHE_REBUILD_PENDING, str(contents.defect))
         if contents is None or contents.reader is None:
             has_storage_problem = problem is not None and problem.code in _STORAGE_PROBLEMS
@@ -131,6 +138,8 @@ class Cache:
                 load_progress=session.load_progress if session else 0.0,
                 repaired_rows=self._repaired_rows,
                 is_syncing=self.is_syncing,
+                is_waiting=self.is_waiting,
+                saved=self._saved_files.status,
             )
         store = contents.store
         is_overdue = session is not None and session.is_reconciliation_overdue
@@ -152,6 +161,7 @@ class Cache:
             repaired_rows=self._repaired_rows,
             is_syncing=self.is_syncing,
             is_waiting=self.is_waiting,
+            saved=self._saved_files.status,
         )
 
     async def verify(self) -> AsyncGenerator[VerifyEvent, None]:
@@ -181,11 +191,18 @@ class Cache:
 
     async def run(self) -> None:
         """Keep the cache in sync until canceled. Failures are reported in `status`."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._saved_files.run())
+            await self._maintain_file()
+
+    # Recovery from file errors
+
+    async def _maintain_file(self) -> None:
         data_dir = self._options.data_dir
-        path = cache_path(data_dir, self._database.uri)
         while True:
             try:
-                with claim_file(path) as file:
+                with claim_file(self._path) as file:
+                    self._saved_files.refresh()
                     await self._use_file(file)
             except FileLockedError as error:
                 self._report(Problem(ProblemCode.CACHE_FILE_LOCKED, str(error)))
@@ -198,10 +215,8 @@ class Cache:
                 self._report(Problem(ProblemCode.CACHE_DIRECTORY_UNUSABLE, detail))
             await self._back_off()
 
-    # Recovery from file errors
-
     async def _use_file(self, file: CacheFile) -> None:
-        """Serve and sync a file until it has to be discarded."""
+        """Serve and sync a file until it has to be saved or discarded."""
         async with CacheContents.open(
             file, self._fingerprint, self._options.size_limit, self._clock
         ) as contents:
@@ -211,9 +226,18 @@ class Cache:
             self._contents = contents
             self._problem = None
             try:
-                await self._sync(contents)
+                decision = await self._sync(contents)
             finally:
                 self._contents = None
+        if not self._is_rebuilding:
+            self._backoff_seconds = 0.0
+        self._is_rebuilding = True
+        if decision.action is Action.SAVE:
+            saved_path = await asyncio.to_thread(file.save, self._clock.now().unix_time)
+            fields = {"path": str(saved_path), "reason": decision.reason}
+            log.error("saved the cache, because the database may have lost data", extra=fields)
+            self._problem = None
+            return
         reason = str(contents.defect)
         log.info("discarding the cache file", extra={"path": str(file.path), "reason": reason})
         self._problem = Problem(ProblemCode.CACHE_REBUILD_PENDING, reason)
@@ -260,17 +284,24 @@ class Cache:
 
     # Recovery from database errors
 
-    async def _sync(self, contents: CacheContents) -> None:
-        """Run one session after another, until the file has a defect and can be rebuilt.
+    async def _sync(self, contents: CacheContents) -> Decision:
+        """Run one session after another, until the file can be replaced.
 
         Uncommitted repairs carry over to the next session.
+
+        Returns:
+            A decision to save the file, or to follow the database although the file has a defect.
         """
         while True:
             try:
                 async with self._connect() as source:
-                    await self._run_session(source, contents)
-            except _ReadyToRebuildError:
-                return
+                    decision = await contents.decide(source)
+                    if decision.action is Action.FOLLOW and contents.defect is None:
+                        await self._run_session(source, contents)
+                        continue
+                if decision.action in (Action.FOLLOW, Action.SAVE):
+                    return decision
+                await self._wait_for_database(decision, source.cpu_seconds)
             except UnusableFileError as error:
                 contents.record_defect(error)
             except StorageError as error:
@@ -278,14 +309,34 @@ class Cache:
             except ReconciliationNeededError as reason:
                 log.info("reconciling the cache", extra={"reason": str(reason)})
                 await self._back_off()
-            except errors.Connection as error:
-                self._report(Problem(ProblemCode.CACHE_SYNC_FAILED, str(error)))
+            except (errors.Connection, errors.Unavailable, asyncpg.UndefinedTableError) as error:
+                # No backoff: a replacement must be checked before searches come to rely on it.
+                self._report(Problem(ProblemCode.CACHE_SYNC_FAILED, self._database.explain(error)))
                 await asyncio.sleep(self._options.retry_interval)
             except Exception as error:
                 if not isinstance(error, DRIVER_ERRORS):
                     log.exception("unexpected error during cache sync")
                 self._report(Problem(ProblemCode.CACHE_SYNC_FAILED, self._database.explain(error)))
                 await self._back_off()
+
+    async def _wait_for_database(self, decision: Decision, cpu_seconds: float) -> None:
+        """Report a decision to wait, and pause. The next connection may reach another server."""
+        if decision.action is Action.WAIT_FOR_REPLAY:
+            outlook = "Sync resumes when a standby has caught up"
+        else:
+            outlook = "Sync resumes when the database is restored, or receives newer data"
+        detail = f"{decision.reason}. {outlook}. To discard the cache, delete {self._path}"
+        self._report(Problem(ProblemCode.CACHE_WAITING, detail))
+        await asyncio.sleep(max(self._options.retry_interval, cpu_seconds / INDEX_POLL_CPU_SHARE))
+
+    def _is_followed(self, lineage: Lineage) -> bool:
+        """Return whether the cache is a copy of this database, or the node has no cache."""
+        if self._contents is None:
+            return True
+        header = self._contents.store.header
+        if header is None or header.lineage is None:
+            return False
+        return lineage.has_same_history(header.lineage)
 
     async def _open_connection(self) -> TrackedConnection:
         return await self._database.connect(
@@ -297,28 +348,38 @@ class Cache:
         connection = self._replacement or await self._open_connection()
         self._replacement = None
         try:
-            # Reconciling with a lagging standby would take the cache back in time.
+            # The cache would have to wait for a lagging standby.
             await self._database.meter.read(connection)
             if (replacement := await self._replacer.find_replacement(connection)) is not None:
                 connection.terminate()
                 connection = replacement
-            yield SyncSource(
-                connection,
-                await read_server_info(connection),
-                self._database.meter,
-                redact_secrets=self._options.redact_secrets,
-            )
+            yield await self._new_source(connection)
         finally:
             connection.terminate()
+
+    @asynccontextmanager
+    async def _connect_aside(self) -> AsyncIterator[SyncSource]:
+        """Open a connection for work other than sync."""
+        connection = await self._open_connection()
+        try:
+            yield await self._new_source(connection)
+        finally:
+            connection.terminate()
+
+    async def _new_source(self, connection: TrackedConnection) -> SyncSource:
+        source = SyncSource(
+            connection,
+            await read_server_info(connection),
+            self._database.meter,
+            redact_secrets=self._options.redact_secrets,
+        )
+        await source.read_lag()
+        return source
 
     async def _run_session(self, source: SyncSource, contents: CacheContents) -> None:
         """Sync until an error occurs or the connection lags and a fresher one has been opened."""
         try:
-            # This fails if the tables are missing, so a server awaiting a restore keeps the cache.
             cursor = await source.current_cursor(self._options.overlap)
-            contents.bind_to(source.system_id)
-            if contents.defect is not None:
-                raise _ReadyToRebuildError
             self._session = SyncSession(
                 source,
                 contents,
@@ -335,6 +396,7 @@ class Cache:
                     contents.check_integrity()
                     await session.step()
                     self._backoff_seconds = 0.0
+                    self._is_rebuilding = False
                     self._replacement = await self._replacer.find_replacement(source.connection)
                     if self._replacement is not None:
                         log.info("moving cache sync to a server with less lag")

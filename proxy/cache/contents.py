@@ -7,12 +7,16 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final
 
+import asyncpg
+
 from proxy.cache.clock import Clock
-from proxy.cache.failures import UnusableFileError
+from proxy.cache.failures import DamagedFileError, UnusableFileError
 from proxy.cache.file import CacheFile, FileHeader
+from proxy.cache.inventory import Inventory
+from proxy.cache.lineage import Action, Decision, Lineage, decide_by_contents, decide_by_lineage
 from proxy.cache.reader import CacheReader
-from proxy.cache.records import BackupState
 from proxy.cache.size_limit import SizeLimit
+from proxy.cache.source import SyncSource
 from proxy.cache.store import Store
 from proxy.routing.freshness import Freshness
 
@@ -30,6 +34,7 @@ class CacheContents:
         freshness: How recent the committed contents are, or None if unknown.
         index_uids: The UIDs of all indexes as of the last commit.
         defect: Why the file must be replaced, if it must. Until then, it serves what it can.
+        is_waiting: Whether the database lacks, or may lack, indexes or splits that the file has.
     """
 
     def __init__(self, file: CacheFile, store: Store, clock: Clock) -> None:
@@ -37,8 +42,10 @@ class CacheContents:
         self.freshness: Freshness | None = None
         self.index_uids: frozenset[str] = frozenset()
         self.defect: UnusableFileError | None = None
+        self.is_waiting = False
+        self._file = file
         self._clock = clock
-        self._system_id: str | None = None
+        self._inventory: Inventory | None = None
         self._is_servable = False
         self._reader = CacheReader(file.path, self.record_defect)
 
@@ -58,6 +65,7 @@ class CacheContents:
             stack.push_async_callback(store.close)
             contents = cls(file, store, clock)
             stack.push_async_callback(contents._reader.close)
+            stack.callback(contents._close_inventory)
             try:
                 await store.open(fingerprint)
             except UnusableFileError as error:
@@ -82,25 +90,29 @@ class CacheContents:
         if self.defect is not None:
             raise self.defect
 
-    def bind_to(self, system_id: str | None) -> None:
-        """Tie the file to a PostgreSQL cluster, or record a defect if it belongs to another."""
-        if self._system_id is None:
-            self._system_id = system_id
-        elif system_id not in (None, self._system_id):
-            reason = "the URI now leads to a different PostgreSQL cluster"
-            self.record_defect(UnusableFileError(reason))
+    async def decide(self, source: SyncSource) -> Decision:
+        """Decide what to do about a newly connected database, before any write to the file.
 
-    async def publish(
-        self, freshness: Freshness | None, last_reconciliation: float, backup: BackupState
-    ) -> None:
+        Raises:
+            Unavailable: The file cannot be read at the moment.
+            OSError: Its directory is unusable. Driver errors, as for missing tables, propagate too.
+        """
+        header = await self._read_protected_header()
+        try:
+            lineage = await source.read_lineage()
+        except asyncpg.UndefinedTableError:
+            self.is_waiting = header is not None
+            raise
+        decision = await self._apply_rule(source, header, lineage)
+        if decision.action is Action.FOLLOW:
+            self._close_inventory()
+        self.is_waiting = decision.action in (Action.WAIT_FOR_CONTENTS, Action.SAVE)
+        self._file.mark_waiting(is_waiting=self.is_waiting)
+        return decision
+
+    async def publish(self, header: FileHeader) -> None:
         """Commit the store's writes, which must add up to a consistent snapshot."""
-        header = FileHeader(
-            system_id=self._system_id,
-            synced_at=self._clock.now(),
-            freshness=freshness,
-            last_reconciliation=last_reconciliation,
-            backup=backup,
-        )
+        freshness = header.freshness
         # During the commit, a reader may see either state, so report the older one. That can be the
         # new state, after a switch to a standby that is further behind.
         if freshness is None or (self.freshness and freshness.as_of < self.freshness.as_of):
@@ -113,8 +125,39 @@ class CacheContents:
         self.freshness = freshness
         self._is_servable = True
 
+    async def _read_protected_header(self) -> FileHeader | None:
+        """Return the header of a file that is worth keeping, even if it cannot be served."""
+        if not self._file.path.exists():
+            # This is how an operator discards a waiting cache.
+            self.record_defect(DamagedFileError("it has been deleted"))
+            return None
+        if self.store.header is None and self.defect is not None:
+            return await self._open_inventory().read_header()
+        return self.store.header
+
+    async def _apply_rule(
+        self, source: SyncSource, header: FileHeader | None, lineage: Lineage
+    ) -> Decision:
+        if header is None:
+            return Decision(Action.FOLLOW, "there is no complete cache")
+        cached_lineage = None if self._file.is_marked_waiting else header.lineage
+        if (decision := decide_by_lineage(cached_lineage, lineage)) is not None:
+            return decision
+        self.is_waiting = True
+        comparison = await self._open_inventory().compare(source, header.latest_change)
+        return decide_by_contents(comparison)
+
+    def _open_inventory(self) -> Inventory:
+        self._inventory = self._inventory or Inventory(self._file.path)
+        return self._inventory
+
+    def _close_inventory(self) -> None:
+        if self._inventory is not None:
+            self._inventory.close()
+            self._inventory = None
+
     def _restore(self, header: FileHeader) -> None:
-        self._system_id = header.system_id
+        self.is_waiting = self._file.is_marked_waiting
         self.index_uids = frozenset(self.store.index_versions)
         self._reader.retired_sequence = self.store.retired_sequence
         now = self._clock.now()

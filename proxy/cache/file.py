@@ -8,15 +8,18 @@ import hashlib
 import os
 import re
 import shutil
+import sqlite3
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 from typing import Final
 
 from proxy.cache.clock import Instant
-from proxy.cache.failures import FileLockedError
+from proxy.cache.failures import DamagedFileError, FileLockedError, classify
+from proxy.cache.lineage import Lineage
 from proxy.cache.records import BackupState
 from proxy.config import PostgresUri
 from proxy.routing.freshness import Freshness
@@ -25,6 +28,7 @@ from proxy.routing.freshness import Freshness
 FORMAT_VERSION: Final = 3
 DIRECTORY_NAME: Final = "metastore-proxy-cache"
 SAVED_DIRECTORY_NAME: Final = "saved"
+_EPOCH: Final = datetime.fromisoformat("1970-01-01")
 _MAX_LABEL_LENGTH: Final = 40
 _NAME_HASH_LENGTH: Final = 16
 
@@ -34,18 +38,20 @@ class FileHeader:
     """Describes the contents of a cache file, and is committed together with them.
 
     Attributes:
-        system_id: The PostgreSQL system identifier of the source database, if it is readable.
         synced_at: When the header was written.
         freshness: How recent the contents are, on the same monotonic clock as `synced_at`.
         last_reconciliation: Unix time at which the last completed reconciliation started.
         backup: What a restore needs to know.
+        lineage: The database that the contents come from. Version 0.4 did not record it.
+        latest_change: The latest `update_timestamp` that sync has seen in `splits`, in UTC.
     """
 
-    system_id: str | None
     synced_at: Instant
     freshness: Freshness | None
     last_reconciliation: float
     backup: BackupState
+    lineage: Lineage | None = None
+    latest_change: datetime = _EPOCH
 
     def freshness_at(self, now: Instant) -> Freshness | None:
         """Translate the freshness to the monotonic clock of `now`, which may follow a reboot."""
@@ -103,6 +109,26 @@ class CacheFile:
         self.path = path
         self._wal_path = path.with_name(f"{path.name}-wal")
         self._shared_memory_path = path.with_name(f"{path.name}-shm")
+        self._marker_path = path.with_suffix(".waiting")
+
+    @property
+    def is_marked_waiting(self) -> bool:
+        """Whether the file has been found to be newer than the database.
+
+        Its lineage no longer proves anything then, because a server that was rolled back passes
+        the same WAL position again. The mark is a separate file, so that a full or damaged cache
+        can have it too.
+        """
+        return self._marker_path.exists()
+
+    def mark_waiting(self, *, is_waiting: bool) -> None:
+        """Set or clear `is_marked_waiting`."""
+        if is_waiting == self.is_marked_waiting:
+            return
+        if is_waiting:
+            self._marker_path.touch(mode=0o600)
+        else:
+            self._marker_path.unlink()
 
     def prepare(self) -> None:
         """Create the file if it is missing, restrict it to its owner, and check write access."""
@@ -121,6 +147,27 @@ class CacheFile:
         """Delete the database and its companion files."""
         for path in self._existing_paths():
             path.unlink()
+        self.mark_waiting(is_waiting=False)
+
+    def save(self, unix_time: float) -> Path:
+        """Move a closed database to a `new_saved_path`, which takes no extra space.
+
+        Raises:
+            sqlite3.Error: The write-ahead log cannot be applied yet. The file stays in place.
+        """
+        try:
+            with closing(sqlite3.connect(self.path)) as connection:
+                connection.execute("PRAGMA journal_mode = DELETE").fetchall()
+        except sqlite3.Error as error:
+            if not isinstance(classify(error), DamagedFileError):
+                raise
+        saved_path = new_saved_path(self.path, unix_time)
+        saved_path.parent.mkdir(mode=0o700, exist_ok=True)
+        self.path.rename(saved_path)
+        for path in (saved_path, saved_path.parent, self.path.parent):
+            _flush(path)
+        self.delete()
+        return saved_path
 
     def inodes(self) -> list[int]:
         """Identify the files of an open database. This fails if one has been deleted."""
@@ -143,6 +190,14 @@ class CacheFile:
 
     def _existing_paths(self) -> list[Path]:
         return [path for path in self._paths() if path.exists()]
+
+
+def _flush(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 @contextmanager

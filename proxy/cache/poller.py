@@ -24,7 +24,11 @@ INDEX_OVERLAP_TRANSACTIONS: Final = 100
 
 
 class SplitPoller:
-    """Applies the split changes that a `PollCursor` finds."""
+    """Applies the split changes that a `PollCursor` finds.
+
+    Attributes:
+        latest_change: The latest `update_timestamp` that has been seen, in UTC.
+    """
 
     def __init__(
         self,
@@ -42,6 +46,7 @@ class SplitPoller:
             reconciler: Transfers the splits that have changed.
             overlap_seconds: The cursor's overlap, and the minimum time between its advances.
         """
+        self.latest_change = cursor.watermark
         self._source = source
         self._store = store
         self._reconciler = reconciler
@@ -105,6 +110,7 @@ class SplitPoller:
     def _record_applied(self, change: SplitChange) -> None:
         latest = self._applied_transactions.get(change.transaction_id, change.updated_at)
         self._applied_transactions[change.transaction_id] = max(latest, change.updated_at)
+        self.latest_change = max(self.latest_change, change.updated_at)
 
     async def _advance(self) -> None:
         # Advancing on every poll would be costly: to list staged splits, a standby has to visit the

@@ -19,6 +19,8 @@ from proxy.cache.clock import Clock
 from proxy.cache.contents import CacheContents
 from proxy.cache.cpu_budget import CpuBudget
 from proxy.cache.cursor import PollCursor
+from proxy.cache.file import FileHeader
+from proxy.cache.lineage import Lineage
 from proxy.cache.options import CacheOptions
 from proxy.cache.poller import IndexPoller, SplitPoller
 from proxy.cache.reconciler import Reconciler
@@ -95,6 +97,10 @@ class SyncSession:
         self._applied_lag = self._lag
         # The database time up to which the splits have been polled.
         self._complete_until = cursor.watermark
+        self._latest_change = cursor.watermark
+        # The lineage that was last published, and the `xmax` of the snapshot that it followed.
+        self._lineage: Lineage | None = None
+        self._lineage_xmax = 0
         # The start of the latest reconciliation, and its remaining ranges if it is still running.
         self._reconciliation_start = clock.now()
         self._unchecked_ranges: AsyncGenerator[SplitRange, None] | None = None
@@ -111,9 +117,9 @@ class SyncSession:
         return self._clock.monotonic() > due_at
 
     @property
-    def is_blocked(self) -> bool:
-        """Whether the current step is waiting for a table lock."""
-        return self._source.is_blocked
+    def is_syncing(self) -> bool:
+        """Whether `recover` has succeeded, and the current step is not waiting for a table lock."""
+        return self._lineage is not None and not self._source.is_blocked
 
     @property
     def load_progress(self) -> float:
@@ -215,8 +221,21 @@ class SyncSession:
         if freshness is None and is_unchanged and not self._applied_lag.is_wrong_database:
             # The server's lag is not known yet, but the age of these contents is.
             freshness = self._contents.freshness
-        backup = self._backup_poller.describe(self._complete_until)
-        await self._contents.publish(freshness, self._last_reconciliation, backup)
+        xmax = 0 if self._applied_snapshot is None else self._applied_snapshot.xmax
+        lineage = self._lineage
+        if lineage is None or not is_unchanged or xmax != self._lineage_xmax:
+            lineage = await self._source.read_lineage()
+        header = FileHeader(
+            synced_at=self._clock.now(),
+            freshness=freshness,
+            last_reconciliation=self._last_reconciliation,
+            backup=self._backup_poller.describe(self._complete_until),
+            lineage=lineage,
+            latest_change=self._latest_change,
+        )
+        await self._contents.publish(header)
+        self._lineage = lineage
+        self._lineage_xmax = xmax
 
     # Work within a snapshot
 
@@ -266,6 +285,8 @@ class SyncSession:
         self._applied_snapshot = snapshot
         self._applied_at = self._clock.monotonic()
         self._applied_lag = self._lag
+        # An import can date rows in the future.
+        self._latest_change = min(self._split_poller.latest_change, snapshot.started_at)
 
     async def _continue_reconciliation(self) -> set[str]:
         """Compare as many ranges as the budget allows, and return the indexes that differ."""

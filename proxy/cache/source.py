@@ -17,6 +17,7 @@ from asyncpg.transaction import Transaction
 from proxy import errors
 from proxy.cache.columns import search_columns
 from proxy.cache.cursor import PollCursor, StagedCounts
+from proxy.cache.lineage import Lineage, WalPosition
 from proxy.cache.records import (
     BATCH_BYTES,
     IDENTITY_KEY,
@@ -38,6 +39,7 @@ from proxy.metastore.source_secrets import redact_source_secrets
 from proxy.metastore.split_rows import SPLIT_ROW_COLUMNS, SplitRow, render_split
 from proxy.postgres import read_query
 from proxy.postgres.connection import TrackedConnection
+from proxy.postgres.heartbeat import Heartbeat
 from proxy.postgres.lag import LagMeter, LagReading
 from proxy.postgres.schema import SYNC_INDEXES
 from proxy.postgres.server_info import ServerInfo
@@ -165,7 +167,6 @@ class SyncSource:
 
     Attributes:
         connection: The underlying connection, which is idle between snapshots.
-        system_id: The cluster's system identifier, or None if the server does not expose it.
         incarnation: Identifies the run of the server that all snapshots come from.
         cpu_seconds: Estimated database CPU time spent finding changes, excluding row transfers.
         is_blocked: Whether a snapshot has timed out waiting for a table lock, and is being retried.
@@ -180,11 +181,12 @@ class SyncSource:
         redact_secrets: bool,
     ) -> None:
         self.connection = connection
-        self.system_id = server.system_id
         self.incarnation = server.incarnation
         self.cpu_seconds = 0.0
         self.is_blocked = False
+        self._server = server
         self._meter = meter
+        self._heartbeat: Heartbeat | None = None
         self._redact_secrets = redact_secrets
         self._latest_snapshot: DatabaseSnapshot | None = None
 
@@ -198,6 +200,7 @@ class SyncSource:
             reading = await self._meter.read(self.connection)
         if reading.incarnation != self.incarnation:
             raise ReconciliationNeededError("the connection now leads to another server")
+        self._heartbeat = reading.heartbeat
         return reading
 
     @asynccontextmanager
@@ -235,6 +238,63 @@ class SyncSource:
             else:
                 self.is_blocked = False
                 return transaction
+
+    # Lineage, and comparisons with a cache of another lineage
+
+    async def read_lineage(self) -> Lineage:
+        """Return a lineage that covers all snapshots so far. Call this between snapshots.
+
+        Raises:
+            ReconciliationNeededError: A pooler has passed the query to another server.
+        """
+        snapshot = self._latest_snapshot
+        if snapshot is None:
+            async with self.snapshot() as snapshot:
+                pass
+        position = None
+        if (row := await self.connection.fetch_if_allowed(_sql("wal_position"))) is not None:
+            if row["incarnation"] != self.incarnation:
+                raise ReconciliationNeededError("the connection now leads to another server")
+            timeline = row["timeline"]
+            # A standby sees a failover in the heartbeat sooner than in its control file.
+            if self._heartbeat is not None and self._heartbeat.identity == self._server.identity:
+                timeline = max(timeline, self._heartbeat.timeline)
+            position = WalPosition(
+                is_standby=row["is_standby"],
+                timeline=timeline,
+                lsn=row["lsn"],
+                committed_until=row["committed_until"],
+            )
+        return Lineage(
+            system_id=self._server.system_id,
+            storage_id=snapshot.storage_id,
+            incarnation=self.incarnation,
+            position=position,
+        )
+
+    async def is_being_restored(self) -> bool:
+        """Return whether `splits` lacks its primary key."""
+        (row,) = await self._fetch(_sql("is_being_restored"))
+        return bool(row["is_being_restored"])
+
+    async def index_creation_times(self) -> dict[str, datetime]:
+        """Return when each index was created, in UTC, by index UID."""
+        rows = await self._fetch("SELECT index_uid, create_timestamp FROM indexes", table="indexes")
+        return {row["index_uid"]: row["create_timestamp"] for row in rows}
+
+    async def missing_splits(self, keys: Collection[SplitKey]) -> list[SplitKey]:
+        """Return those of the splits that are absent or have never been published."""
+        rows = await self._fetch(_sql("missing_splits"), *_key_arrays(keys))
+        return [_split_key(row) for row in rows]
+
+    async def staged_splits(self, around: datetime) -> list[SplitKey]:
+        """Return the staged splits, except those that had been abandoned by this time."""
+        return [_split_key(row) for row in await self._fetch(_sql("staged_splits"), around)]
+
+    async def has_published_since(self, since: datetime) -> bool:
+        """Return whether a published split is newer than this."""
+        (row,) = await self._fetch(_sql("published_since"), since)
+        return bool(row["has_published"])
 
     # Recent changes
 

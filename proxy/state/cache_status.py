@@ -6,7 +6,7 @@ from enum import StrEnum, auto
 
 import msgspec
 
-from proxy.problems import Problem
+from proxy.problems import Problem, ProblemCode
 from proxy.routing.freshness import Freshness, lag_seconds
 
 
@@ -24,6 +24,44 @@ class CacheState(StrEnum):
     UNAVAILABLE = auto()
 
 
+class DataLoss(msgspec.Struct, frozen=True):
+    """What a database lacks of a saved cache.
+
+    Attributes:
+        documents: The documents in the missing splits. If those are the result of merges, the
+            database may still list the inputs, whose files Quickwit has usually deleted.
+    """
+
+    indexes: int = 0
+    splits: int = 0
+    documents: int = 0
+
+
+class SavedCache(msgspec.Struct, frozen=True):
+    """A cache file that was set aside because the database lacked some of its contents.
+
+    Attributes:
+        age: Seconds since its last sync, or None if unknown.
+        loss: None until the file has been compared with the database.
+    """
+
+    path: str
+    age: float | None
+    loss: DataLoss | None
+
+    @property
+    def problem(self) -> Problem:
+        """The problem that the node reports for as long as the file exists."""
+        age = "of unknown age" if self.age is None else f"last synced {self.age / 60:,.0f} min ago"
+        loss = "it has not been compared with the database"
+        if self.loss is not None:
+            loss = (
+                f"the database lacks {self.loss.indexes:,} index(es) and {self.loss.splits:,} "
+                f"split(s) with {self.loss.documents:,} document(s)"
+            )
+        return Problem(ProblemCode.CACHE_SAVED, f"{self.path} ({age}): {loss}")
+
+
 class CacheStatus(msgspec.Struct, frozen=True):
     """The state of a cache at one point in time.
 
@@ -39,6 +77,7 @@ class CacheStatus(msgspec.Struct, frozen=True):
         is_syncing: Whether sync is connected to the database, and its latest step succeeded.
         is_waiting: Whether the database lacks indexes or splits that the cache has, or has been
             replaced and not checked yet. Its data then counts as older than the cache's.
+        saved: The files that it has saved, oldest first.
     """
 
     state: CacheState = CacheState.LOADING
@@ -53,6 +92,7 @@ class CacheStatus(msgspec.Struct, frozen=True):
     repaired_rows: int = 0
     is_syncing: bool = False
     is_waiting: bool = False
+    saved: tuple[SavedCache, ...] = ()
 
     @property
     def is_available(self) -> bool:

@@ -85,8 +85,9 @@ class UpstreamState:
     def problems(self) -> list[Problem]:
         """All problems of the database and the cache, the most fundamental first."""
         database = self.report.database
-        cache_problem = None if self.report.cache is None else self.report.cache.problem
-        problems = [database.problem, self.staleness, *database.warnings, cache_problem]
+        problems = [database.problem, self.staleness, *database.warnings]
+        if (cache := self.report.cache) is not None:
+            problems += [cache.problem, *(saved.problem for saved in cache.saved)]
         return [
             problem.of_database(self.report.name) for problem in problems if problem is not None
         ]

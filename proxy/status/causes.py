@@ -55,6 +55,16 @@ _DATABASE_SYMPTOMS: Final = STALENESS | {
 
 # Diagnostics of equal severity are displayed in this order.
 CAUSES: Final[Mapping[ProblemCode, Cause]] = {
+    # Data loss
+    ProblemCode.CACHE_SAVED: Cause(
+        title="The database may have lost data, so a replica node has saved its cache.",
+        advice=(
+            "Copy the file listed on the affected node's status page now, because replacing the "
+            "pod can delete it. Then restore it, or delete it if the loss was intended. See "
+            "config/prometheus/RUNBOOK.md#metastoreproxydatabaselostdata."
+        ),
+        severity=Severity.ERROR,
+    ),
     # Database
     ProblemCode.DATABASE_UNREACHABLE: Cause(
         title="PostgreSQL has been unreachable{scope} since {since}.",
@@ -321,6 +331,15 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         advice="Grant `EXECUTE` on `pg_control_system`.",
     ),
     # Cache
+    ProblemCode.CACHE_WAITING: Cause(
+        title="A cache is newer than its database, and is waiting for it to catch up.",
+        advice=(
+            "Keep the replica nodes and their volumes, because they may have the newest copy. If "
+            "the database was reset on purpose, delete the file listed on each node's status page."
+        ),
+        is_disruptive=True,
+        symptoms=STALENESS,
+    ),
     ProblemCode.CACHE_DIRECTORY_UNUSABLE: Cause(
         title="The cache directory is unusable, so searches depend on PostgreSQL.",
         advice="Set `data_dir` to a writable directory with enough free space.",

@@ -113,6 +113,17 @@ class NodeGauges(Collector):
         )
         yield unlabeled_metric("metastore_proxy_cache_load_progress_ratio", cache.load_progress)
         yield unlabeled_metric("metastore_proxy_cache_repaired_rows_total", cache.repaired_rows)
+        yield unlabeled_metric("metastore_proxy_cache_saved_files", len(cache.saved))
+        losses = [saved.loss for saved in cache.saved if saved.loss is not None]
+        missing = []
+        if losses:
+            # Saved files can overlap, so their losses cannot be added up.
+            missing = [
+                (("indexes",), max(loss.indexes for loss in losses)),
+                (("splits",), max(loss.splits for loss in losses)),
+                (("documents",), max(loss.documents for loss in losses)),
+            ]
+        yield labeled_metric("metastore_proxy_cache_saved_missing", missing)
         if cache.is_available:
             yield unlabeled_metric("metastore_proxy_cache_lag_seconds", or_infinity(cache.lag(now)))
         if cache.last_reconciliation is not None:

@@ -52,7 +52,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.usefixtures("cache_logs")
 
 HOUR_SECONDS = 3600
-CHANGE_CLUSTER = "UPDATE header SET json = json_set(CAST(json AS TEXT), '$.system_id', '1')"
+CHANGE_CLUSTER = "UPDATE header SET json = json_set(CAST(json AS TEXT), '$.lineage.system_id', '1')"
 
 
 def run_sql(sql: str) -> Callable[[Path], None]:
@@ -80,7 +80,6 @@ def cache_files(harness: CacheHarness) -> list[Path]:
 )
 def test_age_after_restart(now: Instant, expected_lag: float | None) -> None:
     header = FileHeader(
-        system_id=None,
         synced_at=Instant(1000, 100, "boot"),
         freshness=Freshness(98, LagSource.HEARTBEAT),
         last_reconciliation=0,
@@ -155,7 +154,6 @@ async def test_unusable_files_are_discarded(
         "already exists": run_sql("PRAGMA schema_version = 0"),
         "no such table": run_sql("DROP TABLE digests"),
         "different database URI": run_sql("UPDATE origin SET fingerprint = 'other'"),
-        "different PostgreSQL cluster": run_sql(CHANGE_CLUSTER),
     }
     uid = await harness.create_index()
     await harness.publish(uid, "a")

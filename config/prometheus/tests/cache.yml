@@ -18,6 +18,42 @@ tests:
         eval_time: 11m
         exp_samples: []
 
+  - name: A saved cache pages immediately, and says what is missing
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_cache_saved_files{job="a", instance="replica-1"}
+        values: 0 0 1 1 0 0
+      - series: metastore_proxy_cache_saved_files{job="a", instance="replica-2"}
+        values: 0x5
+      - series: metastore_proxy_cache_saved_missing{job="a", instance="replica-1", kind="indexes"}
+        values: _ _ 1 1 stale
+      - series: metastore_proxy_cache_saved_missing{job="a", instance="replica-1", kind="splits"}
+        values: _ _ 12 12 stale
+      - series: metastore_proxy_cache_saved_missing{job="a", instance="replica-1", kind="documents"}
+        values: _ _ 59000000 59000000 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyDatabaseLostData", severity="critical"}', value: 1}
+      - expr: *firing
+        eval_time: 5m
+        exp_samples: []
+    alert_rule_test:
+      - alertname: MetastoreProxyDatabaseLostData
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: a, severity: critical}
+            exp_annotations:
+              summary: The database may have lost data, and 1 node(s) saved their cache
+              description: >-
+                Copy a saved cache before any replica pod is replaced.
+                Missing: 59000000 documents. 1 indexes. 12 splits. Nodes: replica-1
+              runbook_url: config/prometheus/RUNBOOK.md#metastoreproxydatabaselostdata
+
   - name: Unknown lag pages only after 15 minutes
     interval: 1m
     input_series:

@@ -32,6 +32,18 @@ groups:
           description: Indexers cannot publish splits. Check the primary database and the primary nodes.
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxywritesfailing
 
+      # Never suppressed: the saved file may be the only copy, and may not outlive its pod.
+      - alert: MetastoreProxyDatabaseLostData
+        expr: count by (namespace, job, database) (metastore_proxy_cache_saved_files > 0)
+        labels: {severity: critical}
+        annotations:
+          summary: "The database{{ with $labels.database }} {{ . }}{{ end }} may have lost data, and {{ $value }} node(s) saved their cache"
+          description: >-
+            Copy a saved cache before any replica pod is replaced.
+            Missing:{{ range printf "max by (kind) (metastore_proxy_cache_saved_missing{namespace=%q, job=%q, database=%q})" $labels.namespace $labels.job $labels.database | query | sortByLabel "kind" }} {{ printf "%.0f" .Value }} {{ .Labels.kind }}.{{ else }} unknown.{{ end }}
+            Nodes:{{ range printf "metastore_proxy_cache_saved_files{namespace=%q, job=%q, database=%q} > 0" $labels.namespace $labels.job $labels.database | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxydatabaselostdata
+
       # A stale cache does no harm while nothing can be written, or while no reads are served from it.
       - alert: MetastoreProxyCacheStale
         expr: |

@@ -1,0 +1,141 @@
+"""Finds out what a database lacks of the committed contents of a cache file."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Collection
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from proxy import errors
+from proxy.cache.connections import ReadPool
+from proxy.cache.file import FileHeader
+from proxy.cache.lineage import Comparison
+from proxy.cache.records import SplitKey
+from proxy.cache.source import SyncSource
+from proxy.postgres import read_query
+from proxy.state.cache_status import DataLoss
+
+PAGE_ROWS: Final = 2000
+# Publish times are stored in whole seconds, so several splits can be the newest of their index.
+MAX_NEWEST_SPLITS: Final = 100
+
+
+class Inventory:
+    """Reads a cache file that does not change, whether it is waiting or has been saved.
+
+    Methods raise `Unavailable` if the file cannot be read, and let driver errors propagate.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._pool = ReadPool(path, on_damage=lambda _: None)
+        self._newest_splits: dict[str, list[SplitKey]] | None = None
+
+    def close(self) -> None:
+        """Close the file."""
+        self._pool.close()
+
+    async def read_header(self) -> FileHeader | None:
+        """Return the header, or None if the file has none or is too damaged to tell."""
+        try:
+            return await self._pool.run_in_thread(_read_header)
+        except errors.Unavailable:
+            if self._pool.has_found_damage:
+                return None
+            raise
+
+    async def compare(self, source: SyncSource, latest_change: datetime) -> Comparison:
+        """Look up each index and its newest splits. Only the first call reads the whole file.
+
+        Args:
+            latest_change: The header's value, which anything newer than the cache must exceed.
+        """
+        newest_splits = await self._load_newest_splits()
+        newest_keys = [key for keys in newest_splits.values() for key in keys]
+        async with source.snapshot():
+            if await source.is_being_restored():
+                return Comparison(is_being_restored=True)
+            created_at = await source.index_creation_times()
+            missing_splits = await source.missing_splits(newest_keys)
+            staged_splits = await source.staged_splits(latest_change)
+            has_newer_split = await source.has_published_since(latest_change)
+        if not self._pool.has_found_damage:
+            # A publish that waited for a lock can be the last to commit without being the newest.
+            missing_splits += await self._count_documents(staged_splits)
+        has_newer_index = any(
+            created_at[index_uid] > latest_change
+            for index_uid in created_at.keys() - newest_splits.keys()
+        )
+        return Comparison(
+            missing_indexes=frozenset(newest_splits.keys() - created_at.keys()),
+            missing_splits=frozenset(missing_splits),
+            has_moved_on=has_newer_split or has_newer_index,
+            is_cache_damaged=self._pool.has_found_damage,
+        )
+
+    async def measure_loss(self, source: SyncSource, comparison: Comparison) -> DataLoss:
+        """Look up every split, in a series of short queries."""
+        split_count = 0
+        document_count = 0
+        last_key = SplitKey("", "")
+        while keys := await self._pool.run_in_thread(partial(_read_keys, last_key)):
+            document_counts = await self._count_documents(await source.missing_splits(keys))
+            split_count += len(document_counts)
+            document_count += sum(document_counts.values())
+            last_key = keys[-1]
+        return DataLoss(len(comparison.missing_indexes), split_count, document_count)
+
+    async def _load_newest_splits(self) -> dict[str, list[SplitKey]]:
+        if self._newest_splits is None:
+            try:
+                self._newest_splits = await self._pool.run_in_thread(_read_newest_splits)
+            except errors.Unavailable:
+                if not self._pool.has_found_damage:
+                    raise
+                self._newest_splits = {}
+        return self._newest_splits
+
+    async def _count_documents(self, keys: Collection[SplitKey]) -> dict[SplitKey, int]:
+        """Return the number of documents in each of these splits that the file has."""
+        return await self._pool.run_in_thread(partial(_read_document_counts, keys))
+
+
+def _read_header(connection: sqlite3.Connection) -> FileHeader | None:
+    row = connection.execute("SELECT CAST(json AS BLOB) FROM header").fetchone()
+    return None if row is None else msgspec.json.decode(row[0], type=FileHeader)
+
+
+def _read_newest_splits(connection: sqlite3.Connection) -> dict[str, list[SplitKey]]:
+    """Return every index UID, with the splits that were published in its latest second."""
+    sql = read_query(__package__, "inventory/newest_splits")
+    newest_splits = {}
+    for (index_uid,) in connection.execute("SELECT index_uid FROM indexes").fetchall():
+        published_at = dict(connection.execute(sql, (index_uid, MAX_NEWEST_SPLITS)))
+        latest = max(published_at.values(), default=0)
+        newest_splits[index_uid] = [
+            SplitKey(index_uid, split_id)
+            for split_id, seconds in published_at.items()
+            if seconds == latest
+        ]
+    return newest_splits
+
+
+def _read_keys(after: SplitKey, connection: sqlite3.Connection) -> list[SplitKey]:
+    sql = read_query(__package__, "inventory/keys")
+    (keys,) = connection.execute(sql, (after.index_uid, after.split_id, PAGE_ROWS)).fetchone()
+    return msgspec.json.decode(keys, type=list[SplitKey])
+
+
+def _read_document_counts(
+    keys: Collection[SplitKey], connection: sqlite3.Connection
+) -> dict[SplitKey, int]:
+    sql = read_query(__package__, "inventory/document_counts")
+    (rows,) = connection.execute(sql, (msgspec.json.encode(keys).decode(),)).fetchone()
+    return {
+        SplitKey(index_uid, split_id): count
+        for index_uid, split_id, count in msgspec.json.decode(rows)
+    }

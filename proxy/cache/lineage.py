@@ -1,0 +1,143 @@
+"""Decides whether a cache may follow the database that it finds. This module performs no I/O.
+
+A cache is never replaced by something that knows less, unless it has been saved. See "The
+replacement rule" in `docs/architecture.md`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum, auto
+
+from proxy.cache.records import SplitKey
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WalPosition:
+    """How far a server has advanced.
+
+    Attributes:
+        timeline: Its timeline. A standby may still report the previous one after a failover.
+        lsn: The WAL that it has written or, on a standby, replayed.
+        committed_until: Unix time of its latest commit, or later, by the primary database's clock.
+            None on a standby that has not replayed a commit since it started.
+    """
+
+    is_standby: bool
+    timeline: int
+    lsn: int
+    committed_until: float | None
+
+    def is_catching_up_with(self, other: WalPosition) -> bool:
+        """Return whether this is a standby at an earlier point of the same WAL."""
+        if not self.is_standby or self.timeline != other.timeline or self.lsn >= other.lsn:
+            return False
+        if self.committed_until is None or other.committed_until is None:
+            return True
+        # A later commit at an earlier position comes from a primary that was itself rolled back.
+        return self.committed_until <= other.committed_until
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Lineage:
+    """Identifies the history of a database, and a point in it.
+
+    Attributes:
+        system_id: The PostgreSQL system identifier, or None if the server hides it.
+        storage_id: Changes when the database or its tables are replaced, truncated or rewritten.
+        incarnation: Identifies one run of one server.
+        position: None if the server hides it, as Amazon Aurora does.
+    """
+
+    system_id: str | None
+    storage_id: str
+    incarnation: str
+    position: WalPosition | None
+
+    def has_same_history(self, other: Lineage) -> bool:
+        """Return whether both describe the same tables on one timeline, at whatever position."""
+        if (self.system_id, self.storage_id) != (other.system_id, other.storage_id):
+            return False
+        if self.system_id is None or self.position is None or other.position is None:
+            return self.incarnation == other.incarnation
+        return self.position.timeline == other.position.timeline
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    """How a database relates to the contents of a cache.
+
+    Attributes:
+        missing_indexes: The UIDs of the cached indexes that it lacks.
+        missing_splits: Those of the newest cached splits that it lacks, or has never published.
+        has_moved_on: Whether it has an index or a published split that is newer than the cache.
+        is_being_restored: Whether `splits` has no primary key, which a restore creates only after
+            it has loaded all rows. Nothing else has been compared then.
+        is_cache_damaged: Whether damage to the file has prevented the search for missing rows.
+    """
+
+    missing_indexes: frozenset[str] = frozenset()
+    missing_splits: frozenset[SplitKey] = frozenset()
+    has_moved_on: bool = False
+    is_being_restored: bool = False
+    is_cache_damaged: bool = False
+
+
+class Action(StrEnum):
+    """What a cache does about a database.
+
+    Attributes:
+        FOLLOW: Reconcile with it.
+        WAIT_FOR_REPLAY: Keep the contents, because it is a standby that is merely behind.
+        WAIT_FOR_CONTENTS: Keep the contents, and treat the database as older than the cache.
+        SAVE: Move the file aside, and then load the database into a new one.
+    """
+
+    FOLLOW = auto()
+    WAIT_FOR_REPLAY = auto()
+    WAIT_FOR_CONTENTS = auto()
+    SAVE = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """An action, and its reason as a clause for logs and status."""
+
+    action: Action
+    reason: str
+
+
+def decide_by_lineage(cached: Lineage | None, current: Lineage) -> Decision | None:
+    """Decide without reading any rows, or return None if `decide_by_contents` is needed.
+
+    Args:
+        cached: The lineage at the cache's last sync, or None if it is unknown or not to be trusted.
+        current: The lineage of the database.
+    """
+    if cached is None or cached.system_id != current.system_id:
+        return None
+    if current.position is not None and cached.position is not None:
+        if current.position.is_catching_up_with(cached.position):
+            return Decision(Action.WAIT_FOR_REPLAY, "the standby is behind the cache")
+        if current.position.lsn < cached.position.lsn:
+            return None
+    if current.has_same_history(cached):
+        return Decision(Action.FOLLOW, "the database has every commit that the cache has seen")
+    return None
+
+
+def decide_by_contents(comparison: Comparison) -> Decision:
+    """Decide about a database of another lineage."""
+    if comparison.is_being_restored:
+        reason = "the `splits` table has no primary key, as during a restore"
+        return Decision(Action.WAIT_FOR_CONTENTS, reason)
+    if comparison.is_cache_damaged:
+        reason = "the database has been replaced, and the cache is too damaged to compare with it"
+    elif comparison.missing_indexes:
+        reason = f"the database lacks {len(comparison.missing_indexes):,} of the cached indexes"
+    elif comparison.missing_splits:
+        index_count = len({split.index_uid for split in comparison.missing_splits})
+        reason = f"the database lacks the newest splits of {index_count:,} of the cached indexes"
+    else:
+        return Decision(Action.FOLLOW, "the database has every cached index and its newest splits")
+    return Decision(Action.SAVE if comparison.has_moved_on else Action.WAIT_FOR_CONTENTS, reason)

@@ -1,0 +1,152 @@
+"""Reports the caches that were saved when the database lost data, until it has that data again."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from proxy import errors
+from proxy.cache.clock import Clock, Instant
+from proxy.cache.file import FileHeader, list_saved_files
+from proxy.cache.inventory import Inventory
+from proxy.cache.lineage import Comparison, Lineage
+from proxy.cache.options import CacheOptions
+from proxy.cache.session import RECONCILE_CPU_SHARE
+from proxy.cache.source import ReconciliationNeededError, SyncSource
+from proxy.postgres.errors import DRIVER_ERRORS
+from proxy.state.cache_status import DataLoss, SavedCache
+
+# The time between checks, as a multiple of `CacheOptions.retry_interval`.
+CHECK_INTERVAL_FACTOR: Final = 10
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _SavedFile:
+    """A saved file, and the result of its latest check."""
+
+    path: Path
+    inventory: Inventory
+    header: FileHeader | None = None
+    comparison: Comparison | None = None
+    loss: DataLoss | None = None
+
+
+class SavedFiles:
+    """The saved files of one cache.
+
+    They are checked over a connection of their own, so that neither a long check delays sync, nor
+    a cache that has no room to sync prevents the check.
+
+    Attributes:
+        status: The files as of the latest check, oldest first.
+    """
+
+    def __init__(
+        self,
+        cache_path: Path,
+        options: CacheOptions,
+        clock: Clock,
+        connect: Callable[[], AbstractAsyncContextManager[SyncSource]],
+        is_followed: Callable[[Lineage], bool],
+    ) -> None:
+        """Initialize the list. It stays empty until `run` is called.
+
+        Args:
+            cache_path: The live cache file.
+            connect: Opens a connection to the database.
+            is_followed: Returns whether a lineage is the one that the node uses. While an address
+                leads to two databases, finding the contents in the other one does not count.
+        """
+        self.status: tuple[SavedCache, ...] = ()
+        self._cache_path = cache_path
+        self._options = options
+        self._clock = clock
+        self._connect = connect
+        self._is_followed = is_followed
+        self._files: dict[Path, _SavedFile] = {}
+        self._has_new_file = asyncio.Event()
+
+    def refresh(self) -> None:
+        """Count new files toward the size limit, and forget those that have been deleted."""
+        paths = list_saved_files(self._cache_path)
+        for path in self._files.keys() - paths:
+            self._files.pop(path).inventory.close()
+            self._options.size_limit.release(path)
+        for path in paths:
+            if path not in self._files:
+                self._options.size_limit.reserve(path, path.stat().st_size)
+                self._files[path] = _SavedFile(path, Inventory(path))
+                self._has_new_file.set()
+
+    async def run(self) -> None:
+        """Check the files periodically until canceled."""
+        try:
+            while True:
+                delay = self._options.retry_interval * CHECK_INTERVAL_FACTOR
+                # The cache reports an unusable directory.
+                with suppress(OSError):
+                    self.refresh()
+                self._has_new_file.clear()
+                files = list(self._files.values())
+                for file in files:
+                    delay += await self._check(file) / RECONCILE_CPU_SHARE
+                now = self._clock.now()
+                self.status = tuple(
+                    _describe(file, now) for file in files if file.path in self._files
+                )
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(delay):
+                        await self._has_new_file.wait()
+        finally:
+            for path, file in self._files.items():
+                file.inventory.close()
+                self._options.size_limit.release(path)
+
+    async def _check(self, file: _SavedFile) -> float:
+        """Update or delete a file, and return the database time that each check takes."""
+        try:
+            file.header = file.header or await file.inventory.read_header()
+            if file.header is None:
+                return 0.0
+            async with self._connect() as source:
+                comparison = await file.inventory.compare(source, file.header.latest_change)
+                cpu_seconds = source.cpu_seconds
+                if comparison.is_being_restored:
+                    return cpu_seconds
+                # Garbage collection keeps removing splits, so only a recovery is worth a recount.
+                if file.loss == DataLoss() or _has_recovered_some(file.comparison, comparison):
+                    file.loss = await file.inventory.measure_loss(source, comparison)
+                file.comparison = comparison
+                is_recovered = file.loss == DataLoss() and not comparison.is_cache_damaged
+                if is_recovered and self._is_followed(await source.read_lineage()):
+                    log.info(
+                        "deleting a saved cache, because the database has all of its contents",
+                        extra={"path": str(file.path)},
+                    )
+                    await asyncio.to_thread(file.path.unlink)
+                    self.refresh()
+                return cpu_seconds
+        except (errors.MetastoreError, ReconciliationNeededError, *DRIVER_ERRORS) as error:
+            log.debug("cannot check a saved cache", extra={"reason": str(error)})
+            return 0.0
+
+
+def _has_recovered_some(before: Comparison | None, after: Comparison) -> bool:
+    if before is None:
+        return True
+    return bool(
+        before.missing_indexes - after.missing_indexes
+        or before.missing_splits - after.missing_splits
+    )
+
+
+def _describe(file: _SavedFile, now: Instant) -> SavedCache:
+    age = None if file.header is None else now.seconds_since(file.header.synced_at)
+    return SavedCache(str(file.path), age, file.loss)

@@ -1,0 +1,15 @@
+-- The key and `num_docs` of each cached split among the JSON keys in ?1, as JSON.
+SELECT json_group_array(json_array(
+    index_uid,
+    split_id,
+    CASE
+        WHEN json_valid(CAST(document AS TEXT))
+        THEN coalesce(CAST(json_extract(CAST(document AS TEXT), '$.num_docs') AS INTEGER), 0)
+        ELSE 0
+    END
+))
+FROM json_each(?1) AS requested
+CROSS JOIN splits
+    ON index_uid = json_extract(requested.value, '$.index_uid')
+    AND split_id = json_extract(requested.value, '$.split_id')
+LEFT JOIN documents USING (document_id)
