@@ -62,9 +62,12 @@ class CachedIndexReader:
         included = patterns.included
         if len(included) == 1 and "*" not in included[0] and not patterns.excluded:
             return self._list_one(included[0], patterns.admits)
-        parameters: dict[str, str] = {}
+        parameters = {
+            "exact_ids": documents.encode(patterns.exact_ids),
+            "prefixes": documents.encode(patterns.prefixes()),
+        }
         sql = _FIND_BY_PATTERN.format(
-            included=_matches_any(included, "included", parameters),
+            wildcards=_matches_any(patterns.wildcards, "wildcard", parameters),
             excluded=_matches_any(patterns.excluded, "excluded", parameters),
         )
         return self._list(sql, parameters, patterns.admits)
@@ -140,6 +143,6 @@ def _matches_any(patterns: Sequence[str], name: str, parameters: dict[str, str])
         if "*" in pattern:
             # Next to a wildcard, `_` matches any character, as in LIKE.
             parameters[f"{name}_{number}"] = pattern.replace("_", "?")
-            # SQLite narrows the scan to the literal prefix of a bound pattern.
-            conditions.append(f"index_id GLOB :{name}_{number}")
+            # The `+` keeps SQLite from scanning the pattern's own, wider prefix instead.
+            conditions.append(f"+index_id GLOB :{name}_{number}")
     return " OR ".join(conditions) or "FALSE"

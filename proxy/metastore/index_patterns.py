@@ -6,19 +6,24 @@ passes patterns that contain `*` to LIKE unescaped, so in those `_` matches any 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import string
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final, Self
 
 from proxy import ids
 from proxy.errors import Internal, InvalidArgument
-from proxy.metastore.statements import WhereClause
+from proxy.metastore.statements import WhereClause, statement
 
-# Exact IDs are looked up, whereas wildcard patterns and exclusions are tested against every index.
+# Exact IDs are looked up, whereas wildcards and exclusions may be tested against every index.
 MAX_SCANNING_PATTERNS: Final = 100
 MAX_SCANNING_CHARS: Final = 4096
 # The part of a pattern after its first `*` is also tested at every position in the index ID.
 MAX_BACKTRACKING_CHARS: Final = 128
+# Each `_` before a pattern's first `*` costs one index lookup for every character it can match.
+MAX_EXPANDED_UNDERSCORES: Final = 8
+_OTHER_ID_CHARS: Final = string.ascii_letters + string.digits + "-."
 
 
 @dataclass(frozen=True)
@@ -65,14 +70,57 @@ class IndexPatterns:
         """Whether to avoid a generic plan, which may compare each index with every exact ID."""
         return len(self.included) > MAX_SCANNING_PATTERNS
 
+    @property
+    def exact_ids(self) -> list[str]:
+        """The inclusions that have no wildcard."""
+        return [pattern for pattern in self.included if "*" not in pattern]
+
+    @property
+    def wildcards(self) -> list[str]:
+        """The inclusions that have a wildcard."""
+        return [pattern for pattern in self.included if "*" in pattern]
+
+    def prefixes(self) -> list[str]:
+        """Return prefixes such that each ID that matches `wildcards` starts with exactly one."""
+        prefixes: list[str] = []
+        for prefix in sorted(chain.from_iterable(map(_expand_prefix, self.wildcards))):
+            if not prefixes or not prefix.startswith(prefixes[-1]):
+                prefixes.append(prefix)
+        return prefixes
+
     def to_where_clause(self) -> WhereClause:
         """Build the equivalent conditions on the `index_id` column."""
         where = WhereClause()
         if "*" not in self.included:
-            where.conditions.append(_matches_any(self.included, where))
+            where.conditions.append(self._is_included(where))
         if self.excluded:
             where.conditions.append(f"NOT {_matches_any(self.excluded, where)}")
         return where
+
+    def _is_included(self, where: WhereClause) -> str:
+        if not any("_" in pattern.partition("*")[0] for pattern in self.wildcards):
+            # PostgreSQL finds the same prefixes by itself.
+            return _matches_any(self.included, where)
+        wildcard_matches = statement(
+            "indexes/with_prefixes",
+            prefixes=where.bind(self.prefixes()),
+            conditions=_matches_any(self.wildcards, where),
+        )
+        return f"index_id = ANY({where.bind(self.exact_ids)}::text[] || {wildcard_matches})"
+
+
+def _expand_prefix(pattern: str) -> Iterator[str]:
+    """Yield prefixes that cover the matches of a wildcard pattern.
+
+    A `_` nearly always stands for itself, so only that case is followed past the next one:
+    `a_b_c*` yields `a-b`, `a.b` and so on, then `a_b-c`, `a_b.c` and so on, and finally `a_b_c`.
+    """
+    prefix, *literals = pattern.partition("*")[0].split("_")
+    for literal in literals[:MAX_EXPANDED_UNDERSCORES]:
+        for character in _OTHER_ID_CHARS:
+            yield f"{prefix}{character}{literal}"
+        prefix = f"{prefix}_{literal}"
+    yield prefix
 
 
 def _check_cost(patterns: Sequence[str]) -> None:

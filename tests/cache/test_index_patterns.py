@@ -1,0 +1,112 @@
+"""Wildcard lookups by SQL and in the cache: what they match, and how much they read."""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+import sqlite3
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+from proxy.cache import Cache
+from proxy.metastore import Metastore
+from proxy.metastore.index_patterns import IndexPatterns
+from proxy.postgres import QueryRunner
+from tests.bench.corpus import TEMPLATE_INDEX_ID, insert_indexes
+from tests.cache.support import CacheHarness, response
+from tests.support.documents import ULID_TEXT
+
+
+async def create_indexes(harness: CacheHarness, index_ids: Sequence[str]) -> None:
+    uid = await harness.create_index(TEMPLATE_INDEX_ID)
+    async with QueryRunner(harness.primary.database).acquire() as connection:
+        await insert_indexes(connection, [f"{index_id}:{ULID_TEXT}" for index_id in index_ids])
+    await harness.write("DeleteIndex", index_uid=uid)
+    await harness.execute("ANALYZE indexes")
+
+
+async def matches(source: Metastore | Cache, patterns: Sequence[str]) -> list[str]:
+    indexes, _ = await response(source, "ListIndexesMetadata", index_id_patterns=patterns)
+    return sorted(index["index_uid"].partition(":")[0] for index in indexes)
+
+
+def is_match(pattern: str, index_id: str) -> bool:
+    if "*" not in pattern:
+        return pattern == index_id
+    return bool(re.fullmatch(re.escape(pattern).replace("_", ".").replace(r"\*", ".*"), index_id))
+
+
+def rows_read(plan: dict[str, Any]) -> float:
+    """Return the number of rows that the scans of a PostgreSQL plan read from tables."""
+    rows = 0.0
+    if "Relation Name" in plan:
+        rows = (plan["Actual Rows"] + plan.get("Rows Removed by Filter", 0)) * plan["Actual Loops"]
+    return rows + sum(map(rows_read, plan.get("Plans", ())))
+
+
+async def test_underscore_matches_any_character(harness: CacheHarness) -> None:
+    rng = random.Random(1)
+
+    def random_id() -> str:
+        return rng.choice("az") + "".join(rng.choices("___-.09AZaz", k=rng.randrange(2, 14)))
+
+    def random_pattern() -> str:
+        characters = list(rng.choice(index_ids))
+        for position in range(1, len(characters)):
+            if rng.random() < rng.choice([0, 0.3, 1]):
+                characters[position] = "_"
+        start = rng.randrange(len(characters) + 1)
+        if rng.random() < 0.8:
+            characters[start : start + rng.randrange(9)] = "*"
+        return "".join(characters)
+
+    long_ids = [f"a{'_' * count}-{'_' * (11 - count)}" for count in range(12)]
+    index_ids = sorted({*long_ids, *(random_id() for _ in range(300))})
+    await create_indexes(harness, index_ids)
+    async with harness.synced_cache() as cache:
+        for _ in range(100):
+            included = [random_pattern() for _ in range(rng.randrange(1, 4))]
+            excluded = [random_pattern() for _ in range(rng.randrange(2))]
+            expected = [
+                index_id
+                for index_id in index_ids
+                if any(is_match(pattern, index_id) for pattern in included)
+                and not any(is_match(pattern, index_id) for pattern in excluded)
+            ]
+            patterns = [*included, *(f"-{pattern}" for pattern in excluded)]
+            assert await matches(harness.standby, patterns) == expected, patterns
+            assert await matches(cache, patterns) == expected, patterns
+
+
+async def test_underscores_do_not_widen_the_scan(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    families = ["log_line.", "logline.", "logs-", "log_line_eu_"]
+    await create_indexes(harness, [f"{family}{n:04}" for family in families for n in range(1000)])
+    patterns = ["log_line.001*", "log_line_eu_002*", "logs-0003"]
+    where = IndexPatterns.parse(patterns, "list").to_where_clause()
+    plans = await QueryRunner(harness.primary.database).fetchval(
+        f"EXPLAIN (ANALYZE, FORMAT JSON) SELECT * FROM indexes WHERE {where.to_sql()}",
+        *where.parameters,
+    )
+    assert 21 <= rows_read(json.loads(plans)[0]["Plan"]) < 200
+
+    tested_ids: list[str] = []
+    connect = sqlite3.connect
+
+    def glob(pattern: str, index_id: str) -> bool:
+        tested_ids.append(index_id)
+        return is_match(pattern.replace("?", "_"), index_id)
+
+    def connect_and_count(*arguments: Any, **options: Any) -> sqlite3.Connection:
+        connection = connect(*arguments, **options)
+        connection.create_function("glob", 2, glob)
+        return connection
+
+    monkeypatch.setattr(sqlite3, "connect", connect_and_count)
+    async with harness.synced_cache() as cache:
+        assert len(await matches(cache, patterns)) == 21
+    assert len(set(tested_ids)) == 20
