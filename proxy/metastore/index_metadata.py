@@ -86,12 +86,9 @@ class LockedIndex:
 
 @asynccontextmanager
 async def lock(
-    database: QueryRunner, index_uid: str, *, always_save: bool = False
+    database: QueryRunner, index_uid: str
 ) -> AsyncIterator[tuple[asyncpg.Connection, LockedIndex]]:
     """Lock an index in a new transaction, and save any metadata changes on exit.
-
-    Args:
-        always_save: Rewrite the row even if the metadata is unchanged.
 
     Yields:
         The transaction's connection and the metadata to edit.
@@ -109,7 +106,7 @@ async def lock(
         before = index.to_json()
         yield connection, index
         after = index.to_json()
-        if always_save or after != before:
+        if after != before:
             await connection.execute(statement("indexes/save"), index_uid, after)
 
 

@@ -79,8 +79,9 @@ async def publish_transaction(
         delta = documents.decode_strict(
             request.index_checkpoint_delta_json_opt, CheckpointDelta, STRUCT_NAME
         )
-    # Like Quickwit, rewrite the index row even if the checkpoint is unchanged.
-    async with lock(database, index_uid, always_save=True) as (connection, index):
+    # The lock is exclusive even if the row does not change. PostgreSQL grants a shared row lock
+    # ahead of any waiting exclusive one, so overlapping publishes would starve all other writers.
+    async with lock(database, index_uid) as (connection, index):
         if delta is not None:
             has_token = request.HasField("publish_token_opt")
             if not is_shard_tracked(index.source(delta.source_id), has_token=has_token):

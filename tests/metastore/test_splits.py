@@ -16,6 +16,7 @@ from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
 from tests.metastore.support import UID, insert_splits, numbered_ids
+from tests.support.cluster import create_index_request
 from tests.support.documents import Document, compact, parquet_split, split_metadata, uid_message
 
 INDEX = uid_message(UID)
@@ -177,3 +178,20 @@ async def test_plan_does_not_rescan_the_index_per_split(
     )
     # This allows one scan of the table, plus a few blocks for each of the 100 splits.
     assert blocks < 10_000, text
+
+
+async def test_merge_does_not_rewrite_the_index_row(runner: QueryRunner) -> None:
+    metastore = Metastore(runner.database)
+    created = await metastore.unary(RPCS["CreateIndex"], create_index_request("web-logs"))
+    assert isinstance(created, pb.CreateIndexResponse)
+    version = await runner.fetchval("SELECT xmin FROM indexes")
+    splits_json = compact([split_metadata("a")])
+    await metastore.unary(
+        RPCS["StageSplits"],
+        pb.StageSplitsRequest(
+            index_uid=created.index_uid, split_metadata_list_serialized_json=splits_json
+        ),
+    )
+    request = pb.PublishSplitsRequest(index_uid=created.index_uid, staged_split_ids=["a"])
+    await metastore.unary(RPCS["PublishSplits"], request)
+    assert await runner.fetchval("SELECT xmin FROM indexes") == version
