@@ -10,6 +10,8 @@ import asyncio
 import base64
 import hashlib
 import html
+import logging
+import socket
 import ssl
 from collections.abc import Callable
 from functools import cache
@@ -19,16 +21,23 @@ from typing import Final
 
 import msgspec
 from aiohttp import web
+from aiohttp.http_exceptions import HttpProcessingError, LineTooLong
 
 from proxy import errors
 from proxy.config import NodeConfig
 from proxy.redaction import redact
 from proxy.state.node_state import NodeState
-from proxy.status.listener import HttpListener
 from proxy.status.model import Status
 from proxy.status.text import render_text
 from proxy.telemetry.metrics import Metrics
 from proxy.tls import TlsFiles
+
+log = logging.getLogger(__name__)
+
+# This leaves room for the cookies of an SSO proxy.
+MAX_HEADER_BYTES: Final = 16 * 1024
+# How long a connection may take to send the headers of its next request.
+IDLE_TIMEOUT_SECONDS: Final = 10.0
 
 _HEADERS: Final = {
     "Cache-Control": "no-store",
@@ -38,6 +47,24 @@ _HEADERS: Final = {
 }
 # A smaller response fits into one packet anyway.
 _MIN_COMPRESSED_BYTES: Final = 1024
+
+
+def _hide_malformed_request(record: logging.LogRecord) -> bool:
+    """Replace aiohttp's traceback for a malformed request, whose content may include a token."""
+    error = record.exc_info[1] if record.exc_info else None
+    if not isinstance(error, HttpProcessingError):
+        return True
+    if isinstance(error, LineTooLong):
+        log.warning("HTTP request rejected: its URL or one of its headers is too long")
+    else:
+        log.warning(
+            "HTTP request rejected: not valid HTTP/1.1; https:// requires `rest.tls`, "
+            "and gRPC uses `grpc_listen_port`"
+        )
+    return False
+
+
+log.addFilter(_hide_malformed_request)
 
 
 class HttpServer:
@@ -64,7 +91,7 @@ class HttpServer:
         self._get_status = get_status
         self._metrics = metrics
         self._tls = tls
-        self._listeners: list[HttpListener] = []
+        self._runners: list[web.AppRunner] = []
         self._scrape_lock = asyncio.Lock()
 
     async def open(self) -> None:
@@ -73,7 +100,7 @@ class HttpServer:
         Raises:
             Io: A port cannot be bound.
         """
-        if self._listeners:
+        if self._runners:
             return
         health_routes = [
             web.get("/health/livez", self._handle_livez),
@@ -94,22 +121,41 @@ class HttpServer:
 
     async def close(self) -> None:
         """Stop listening. Idempotent."""
-        while self._listeners:
-            await self._listeners.pop().close()
+        while self._runners:
+            await self._runners.pop().cleanup()
 
     async def _listen(
         self, config_key: str, port: int, routes: list[web.RouteDef], tls: ssl.SSLContext | None
     ) -> int:
-        listener = HttpListener(routes, tls)
-        self._listeners.append(listener)
         host = self._config.listen_address
         try:
-            return await listener.open(host, port)
+            listener = socket.create_server(
+                (host, port),
+                family=socket.AF_INET6 if ":" in host else socket.AF_INET,
+                # Like the gRPC port, `::` accepts IPv4 as well.
+                dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),
+            )
         except OSError as error:
             raise errors.Io(
                 f"cannot listen on {host}:{port} for HTTP ({error.strerror}): check that "
                 f"`{config_key}` is free and that `listen_address` belongs to this host"
             ) from error
+        app = web.Application()
+        app.add_routes(routes)
+        runner = web.AppRunner(
+            app,
+            logger=log,
+            access_log=None,
+            auto_decompress=False,
+            handler_cancellation=True,
+            max_field_size=MAX_HEADER_BYTES,
+            keepalive_timeout=IDLE_TIMEOUT_SECONDS,
+            shutdown_timeout=1.0,
+        )
+        self._runners.append(runner)
+        await runner.setup()
+        await web.SockSite(runner, listener, ssl_context=tls).start()
+        return int(listener.getsockname()[1])
 
     async def _handle_livez(self, _request: web.Request) -> web.Response:
         return web.json_response(data=True)
