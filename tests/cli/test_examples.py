@@ -107,11 +107,12 @@ async def test_call_examples(
                 has_results = is_populated and "--since" not in line
                 assert bool(out) is has_results
 
-    assert await run_on_terminal(
+    lines = await run_on_terminal(
         "metastore-proxy call ListSplits --index hdfs-logs --state Staged"
-    ) == [
-        "SPLIT    STATE           DOCS   SIZE  FROM (UTC)        SPAN",
-        "split-2  Staged           200     2K  2023-11-14 22:15   59s",
+    )
+    assert [" ".join(line.split()) for line in lines] == [
+        "SPLIT STATE DOCS SIZE FROM (UTC) SPAN",
+        "split-2 Staged 200 2K 2023-11-14 22:15 59s",
         "1 found, served by replica-1, route replica, lag",
     ]
 

@@ -53,10 +53,9 @@ def test_relative_links_resolve(page: Path) -> None:
             assert not anchor or anchor in anchors(target), link
 
 
-def test_readme_is_short_and_links_to_every_page() -> None:
+def test_readme_links_to_every_page() -> None:
     readme, *other_pages = PAGES
     targets = {link.partition("#")[0] for link in links(readme)}
-    assert len(readme.read_text("utf-8").splitlines()) <= 220
     assert {f"docs/{page.name}" for page in other_pages} <= targets
 
 

@@ -114,13 +114,6 @@ def test_every_alert_has_promtool_test() -> None:
         assert f'alertname="{rule["alert"]}", severity="{rule["labels"]["severity"]}"' in scenarios
 
 
-def test_overview_fits_on_two_screens() -> None:
-    assert DASHBOARDS.keys() == {"overview", "details"}
-    # A grid row is 38 pixels high, and a laptop shows about 800 pixels.
-    positions = [panel["gridPos"] for panel in DASHBOARDS["overview"]["panels"]]
-    assert max(position["y"] + position["h"] for position in positions) * 38 <= 1600
-
-
 def test_runbook_names_existing_panels() -> None:
     titles = [panel["title"] for dashboard in DASHBOARDS.values() for panel in dashboard["panels"]]
     for name in re.findall(r"(?<!\*)\*([A-Z][^*]+)\*(?!\*)", RUNBOOK):

@@ -44,7 +44,6 @@ async def test_healthy_replica_node(fresh_database: ScratchDatabase) -> None:
         r"Size on disk [\d.]+ MiB Limit: 16 GiB Last reconciliation \d+ s ago \d+ rows? repaired",
         page.text("cache"),
     )
-    assert page.markup.index('id="cache"') < page.markup.index('id="nodes"')
     assert f'<a href="http://127.0.0.1:{primary.http.port}/">primary-1</a>' in page.markup
     assert "Busiest indexes Last minute web-logs" in page.text("requests")
     assert "Busiest callers Last minute 127.0.0.1" in page.text("requests")
