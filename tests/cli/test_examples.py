@@ -107,14 +107,16 @@ async def test_call_examples(
                 has_results = is_populated and "--since" not in line
                 assert bool(out) is has_results
 
-    lines = await run_on_terminal(
+    *table, summary = await run_on_terminal(
         "metastore-proxy call ListSplits --index hdfs-logs --state Staged"
     )
-    assert [" ".join(line.split()) for line in lines] == [
+    assert [" ".join(line.split()) for line in table] == [
         "SPLIT STATE DOCS SIZE FROM (UTC) SPAN",
         "split-2 Staged 200 2K 2023-11-14 22:15 59s",
-        "1 found, served by replica-1, route replica, lag",
     ]
+    # A new client falls back to the primary node if it is slow to reach the replica node.
+    origins = ("replica-1, route replica", "metastore-1, route fallback")
+    assert summary in [f"1 found, served by {origin}, lag" for origin in origins]
 
 
 async def run_on_terminal(line: str) -> list[str]:

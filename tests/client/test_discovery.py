@@ -156,8 +156,7 @@ async def test_removed_backend_drains_until_the_client_closes(nodes: Nodes) -> N
         hung_call = asyncio.create_task(client.rpc.index_metadata(REQUEST, timeout=60))
         await until(lambda: nodes.lagging.calls.total() == 2)
         source.publish({})
-        # Let the channel start draining.
-        await asyncio.sleep(0.1)
+        await until(lambda: not client.backends())
         async with asyncio.timeout(5):
             await client.close(0.0)
             with pytest.raises(errors.MetastoreError):

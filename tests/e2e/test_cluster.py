@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 import time
+from functools import partial
 from typing import Any
 
 import grpc
@@ -19,7 +20,7 @@ from tests.e2e.conftest import count_lock_waiters, table_lock
 from tests.support.cluster import Cluster, create_index_request
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
-from tests.support.waiting import until
+from tests.support.waiting import eventually, until
 
 ClusterInfo = proxy_pb2.GetClusterInfoResponse
 INDEX_REQUEST = pb.IndexMetadataRequest(index_id="web-logs")
@@ -58,11 +59,14 @@ async def wait_for_primaries(cluster: Cluster, *primaries: str) -> None:
 
 
 async def test_every_node_discovers_all_members(cluster: Cluster) -> None:
-    for node in cluster.nodes:
+    async def check(node: NodeProcess) -> None:
         info = await wait_for_membership(node, "metastore-1", "metastore-2", members=3)
         assert (info.served_by, info.cluster_id) == (node.node_id, cluster.cluster_id)
         members = {member.node_id: member for member in (*info.primaries, *info.members)}
         assert_members_match_nodes(cluster, members)
+
+    for node in cluster.nodes:
+        await eventually(partial(check, node))
 
 
 def assert_members_match_nodes(
@@ -78,6 +82,7 @@ def assert_members_match_nodes(
 async def test_writes_fail_over_when_a_primary_node_is_killed(cluster: Cluster) -> None:
     first, second = cluster.nodes_with_role(Role.METASTORE)
     (router,) = cluster.nodes_with_role(Role.ROUTER)
+    await wait_for_primaries(cluster, first.node_id, second.node_id)
     async with PlainClient(router.address) as client:
         for killed, survivor in ((first, second), (second, first)):
             killed.kill()
@@ -145,8 +150,9 @@ async def test_first_sigterm_drains_and_second_forces_shutdown(cluster: Cluster)
                 await until(lambda: count_lock_waiters(cluster))
                 pid = node.pid
                 assert pid is not None
+                drains = node.count_in_log("draining")
                 shutdown = asyncio.create_task(node.terminate())
-                await until(lambda: "draining" in node.log_tail(3))
+                await until(lambda drains=drains: node.count_in_log("draining") > drains)
                 started = time.monotonic()
                 if signal_count == 2:
                     os.kill(pid, signal.SIGTERM)

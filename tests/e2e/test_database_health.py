@@ -9,7 +9,8 @@ from pathlib import Path
 
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
-from proxy.routing.consistency import CACHE, LAG, ROUTE, SERVED_BY
+from proxy.routing.consistency import CACHE, LAG, LAG_SOURCE, ROUTE, SERVED_BY
+from tests.e2e.conftest import wait_until_not_ready
 from tests.support.cluster import cluster_with_postgres, create_index_request
 from tests.support.endpoints import read_metric, wait_for_text
 from tests.support.plain import PlainClient
@@ -36,7 +37,8 @@ async def search(node: NodeProcess) -> dict[str, str | bytes]:
 async def wait_for_fresh_cache(node: NodeProcess) -> None:
     async def is_fresh() -> bool:
         metadata = await search(node)
-        return CACHE in metadata and float(metadata.get(LAG, "inf")) < 2
+        has_heartbeat = metadata.get(LAG_SOURCE) == "heartbeat"
+        return CACHE in metadata and has_heartbeat and float(metadata.get(LAG, "inf")) < 2
 
     await until(is_fresh)
 
@@ -106,7 +108,7 @@ async def test_lost_privileges_fail_status_and_only_a_cache_keeps_a_node_ready(
         await wait_for_fresh_cache(replica)
         await migrated_database.execute(f"DROP OWNED BY {readonly_user.user}")
 
-        assert "privileges_missing" in await primary.wait_status(503)
+        await wait_until_not_ready(primary, "privileges_missing")
         await wait_for_text(replica, "/status.json", "GRANT SELECT ON TABLE")
         assert await asyncio.gather(status_exit_code(primary), status_exit_code(replica)) == [1, 1]
         await replica.wait_ready()

@@ -22,7 +22,7 @@ from proxy.routing.consistency import CACHE, LAG, LAG_SOURCE, ROUTE, SERVED_BY
 from tests.postgres.support import Network
 from tests.server.support import create_splits, search
 from tests.support.cluster import DATABASE, Cluster, create_index_request, dedicated_cluster
-from tests.support.endpoints import read_metric, read_text, wait_for_text
+from tests.support.endpoints import wait_for_metric, wait_for_text
 from tests.support.plain import PlainClient
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import NodeProcess
@@ -137,8 +137,8 @@ async def test_heartbeat_command_turns_an_estimate_into_a_measurement(
     replica = cluster.add_replica(proxy=STANDALONE)
     await cluster.start()
     await wait_for_source(replica, "estimate")
-    assert await read_metric(replica, "metastore_proxy_replica_lag_estimated") == 1
-    assert "(estimate)" in await read_text(replica, "/status.txt")
+    await wait_for_metric(replica, "metastore_proxy_replica_lag_estimated", 1)
+    await wait_for_text(replica, "/status.txt", "(estimate)")
 
     uri = pair.primary_uri(DATABASE, user="heartbeat", password="secret")
     first = start_heartbeat("first", uri, cluster.directory)
@@ -147,7 +147,7 @@ async def test_heartbeat_command_turns_an_estimate_into_a_measurement(
     try:
         await until(lambda: "standing by" in second.log_tail(), second.log_tail)
         await wait_for_source(replica, "heartbeat")
-        assert await read_metric(replica, "metastore_proxy_replica_lag_estimated") == 0
+        await wait_for_metric(replica, "metastore_proxy_replica_lag_estimated", 0)
         first.send_signal(signal.SIGTERM)
         assert await first.wait(10) == 0
         await until(lambda: "writing the heartbeat" in second.log_tail(), second.log_tail)
@@ -194,6 +194,7 @@ async def test_node_without_peers_rejects_stale_reads_if_configured(cluster: Clu
     try:
         node.start()
         await node.wait_ready()
+        await wait_for_source(node, "heartbeat")
         await cluster.pair.pause_replay()
         with pytest.raises(grpc.aio.AioRpcError, match="the lag of node strict is") as caught:
             await assert_lag_keeps_growing(node, time.monotonic())

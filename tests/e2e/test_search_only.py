@@ -16,7 +16,7 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.e2e.searcher import INDEX_REQUEST, service_pool
 from tests.support.cluster import Cluster, cluster_with_postgres, create_index_request
-from tests.support.endpoints import read_text
+from tests.support.endpoints import read_text, wait_for_text
 from tests.support.plain import PlainClient
 from tests.support.waiting import until
 
@@ -44,7 +44,7 @@ async def test_search_only_node_acts_as_read_only_metastore(
             PlainClient(node.address) as client,
         ):
             node.start()
-            await node.wait_ready()
+            await node.wait_started()
             started = time.monotonic()
             await until(lambda: writers.addresses == readers.addresses == {node.address})
             log.info("both services advertised after %.2f s", time.monotonic() - started)
@@ -56,6 +56,7 @@ async def test_search_only_node_acts_as_read_only_metastore(
                 await client.call("CreateIndex", create_index_request("none"))
             # Quickwit does not retry this status code.
             assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
+            await wait_for_text(node, "/status.txt", "No problems detected.")
             command = [sys.executable, "-m", "proxy", "status", "--node", node.gossip_address]
             result = await asyncio.to_thread(
                 subprocess.run, command, capture_output=True, text=True, check=False

@@ -13,6 +13,7 @@ import pytest
 
 from proxy.cli.demo.processes import scratch_directory
 from proxy.roles import Role
+from tests.e2e.conftest import wait_until_not_ready
 from tests.e2e.searcher import INDEX_REQUEST, Searcher
 from tests.support.cluster import (
     SCALE,
@@ -74,7 +75,7 @@ async def test_calls_are_queued_during_database_restart(
             )
             # The first call detects the outage. The rest exceed the usual per-RPC limit.
             calls = [method(INDEX_REQUEST)]
-            await asyncio.sleep(1.5)
+            await wait_until_not_ready(first, "database_unreachable")
             calls += [method(INDEX_REQUEST) for _ in range(MAX_WAITING_CALLS + 9)]
             await asyncio.sleep(stopped_at + RESTART_SECONDS - time.monotonic())
             await until(lambda: sum(call.done() for call in calls) >= 9)
@@ -104,6 +105,7 @@ async def test_standby_outage_does_not_affect_searches(cluster: Cluster) -> None
     replica_ids = {node.node_id for node in replicas}
     async with Searcher(*(node.address for node in replicas)).running() as searcher:
         await until(lambda: len(searcher.searches) >= 20)
+        await until(lambda: replica_ids <= searcher.served.keys(), lambda: searcher.served)
         baseline = max(search.seconds for search in searcher.searches)
         assert searcher.served.keys() == replica_ids
         stopped_at = time.monotonic()

@@ -17,7 +17,7 @@ from proxy.roles import Role
 from tests.client.fake_node import FakeNode
 from tests.e2e.conftest import wait_until_not_ready
 from tests.support.cluster import DATABASE, Cluster, create_index_request, dedicated_cluster
-from tests.support.endpoints import read_text
+from tests.support.endpoints import read_text, wait_for_text
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
@@ -42,11 +42,6 @@ async def _restart(node: NodeProcess) -> None:
     node.start()
 
 
-def _count_stale_warnings(node: NodeProcess) -> int:
-    """Count the staleness warnings in a node's log, across restarts."""
-    return node.log_tail(1000).count("replica data is stale")
-
-
 async def test_stale_node_without_forwarding_is_not_ready(
     paused_cluster: Cluster,
 ) -> None:
@@ -64,7 +59,7 @@ async def test_stale_node_without_forwarding_is_not_ready(
         await paused_cluster.pair.pause_replay()
         await node.wait_status(503)
         warning = re.compile("WARN.* s old and `proxy.max_lag` is 2 s")
-        await until(lambda: warning.search(node.log_tail()), node.log_tail)
+        await until(lambda: warning.search(node.log_path.read_text()), node.log_tail)
     finally:
         await node.terminate()
         paused_cluster.nodes.remove(node)
@@ -77,15 +72,15 @@ async def test_stale_node_forwards_reads_to_primary(paused_cluster: Cluster) -> 
         await client.call("CreateIndex", create_index_request("too-new"))
     try:
         node.start()
-        await until(lambda: _count_stale_warnings(node) == 1)
+        await until(lambda: node.count_in_log("replica data is stale") == 1)
         await _restart(node)
         await node.wait_ready()
         async with PlainClient(node.address) as client:
             await client.call("IndexMetadata", pb.IndexMetadataRequest(index_id="too-new"))
         # The node logs a recovery only if it has seen stale data since its restart.
-        await until(lambda: _count_stale_warnings(node) == 2)
+        await until(lambda: node.count_in_log("replica data is stale") == 2)
         await paused_cluster.pair.resume_replay()
-        await until(lambda: "replica data is fresh again" in node.log_tail())
+        await until(lambda: node.count_in_log("replica data is fresh again"))
     finally:
         await node.terminate()
         paused_cluster.nodes.remove(node)
@@ -126,9 +121,8 @@ async def test_replica_keeps_serving_while_primary_is_read_only(cluster: Cluster
                 return is_stale and trailers["x-metastore-served-by"] == node.node_id
 
             await until(serves_own_stale_data)
-        status = await read_text(writer, "/status.txt")
-        assert "The primary database is read-only." in status
-        assert "Writes are failing" in status
+        await wait_for_text(writer, "/status.txt", "The primary database is read-only.")
+        await wait_for_text(writer, "/status.txt", "Writes are failing")
     finally:
         await primary.execute("ALTER SYSTEM RESET default_transaction_read_only")
         await primary.execute("SELECT pg_reload_conf()")

@@ -17,25 +17,16 @@ from proxy.tls import TlsFiles, TlsSettings
 from tests.postgres.support import database_at
 from tests.support.certificates import CertificateAuthority, CertificateFiles, replace_file
 from tests.support.cluster import Cluster, cluster_with_postgres, create_index_request
-from tests.support.endpoints import read_metric, read_text
+from tests.support.endpoints import wait_for_metric, wait_for_text
 from tests.support.load import LoadGenerator
 from tests.support.plain import PlainClient
 from tests.support.postgres import ScratchDatabase
-from tests.support.processes import NodeProcess, PostgresPair, PostgresServer
+from tests.support.processes import PostgresPair, PostgresServer
 from tests.support.programs import find_postgresql
 from tests.support.waiting import until
 
 INDEX_REQUEST = pb.IndexMetadataRequest(index_id="web-logs")
 RELOADS_METRIC = "quickwit_tls_cert_reloads_total"
-
-
-async def wait_for_reloads(node: NodeProcess, count: int) -> None:
-    """Wait until a node has reloaded its certificates exactly `count` times."""
-
-    async def has_reloaded() -> bool:
-        return await read_metric(node, RELOADS_METRIC, result="success") == count
-
-    await until(has_reloaded, timeout=60)
 
 
 async def test_ca_rotation_under_load_fails_no_calls(cluster: Cluster, tmp_path: Path) -> None:
@@ -59,7 +50,7 @@ async def test_ca_rotation_under_load_fails_no_calls(cluster: Cluster, tmp_path:
 
         async def wait_all_reloaded(count: int) -> None:
             for node in tls_cluster.nodes:
-                await wait_for_reloads(node, count)
+                await wait_for_metric(node, RELOADS_METRIC, count, result="success")
             await until(lambda: tls.reloads == count)
 
         router_client = MetastoreClient(primaries=[router.address], tls=tls)
@@ -84,7 +75,12 @@ async def test_ca_rotation_under_load_fails_no_calls(cluster: Cluster, tmp_path:
         # A client that trusts only the new CA succeeds, and a plaintext client fails.
         rotated_tls = TlsFiles(TlsSettings(**settings), "tls")
         async with MetastoreClient(primaries=[router.address], tls=rotated_tls) as client:
-            assert (await client.rpc.index_metadata(INDEX_REQUEST)).role == "metastore_read_replica"
+
+            async def is_served_by_the_replica() -> bool:
+                response = await client.rpc.index_metadata(INDEX_REQUEST)
+                return response.role == "metastore_read_replica"
+
+            await until(is_served_by_the_replica)
         async with PlainClient(router.address) as plaintext_client:
             with pytest.raises(grpc.aio.AioRpcError):
                 await plaintext_client.call("IndexMetadata", INDEX_REQUEST, timeout=2)
@@ -148,6 +144,5 @@ async def test_status_warns_about_unverified_certificates(pg: PostgresPair, tmp_
         node = cluster.add("replica-1", Role.READ_REPLICA, f"{pg.standby_uri()}?sslmode=require")
         node.start()
         await node.wait_status(503)
-        text = await read_text(node, "/status.txt")
-    assert "other nodes cannot be verified" in text
-    assert "TLS certificate is not verified" in text
+        await wait_for_text(node, "/status.txt", "other nodes cannot be verified")
+        await wait_for_text(node, "/status.txt", "TLS certificate is not verified")

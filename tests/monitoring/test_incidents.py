@@ -22,7 +22,7 @@ from tests.support.cluster import Cluster, create_index_request, dedicated_clust
 from tests.support.local import create_sample_index
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
-from tests.support.waiting import until
+from tests.support.waiting import eventually, until
 
 pytestmark = pytest.mark.prometheus
 
@@ -98,10 +98,14 @@ async def test_database_outage_pages_once_with_one_diagnostic(
         "MetastoreProxyWritesFailing",
         "MetastoreProxyDatabaseUnavailable",
     )
-    for node in cluster.nodes:
+
+    async def check_diagnostics(node: NodeProcess) -> None:
         async with aiohttp.request("GET", f"{node.rest_url}/status.json") as response:
             diagnostics = (await response.json())["diagnostics"]
         assert len(diagnostics) == 1, (node.name, diagnostics)
+
+    for node in cluster.nodes:
+        await eventually(partial(check_diagnostics, node))
     lags = await prometheus.query('{__name__=~"metastore_proxy_.+_lag_seconds"}')
     assert lags
     assert not any(math.isnan(lag.value) for lag in lags), lags

@@ -33,6 +33,7 @@ async def test_lag_grows_only_while_replay_is_paused(
         monitoring(Role.METASTORE, migrated_database.primary_uri) as (_, primary),
         monitoring(Role.READ_REPLICA, migrated_database.standby_uri) as (_, replica),
     ):
+        await until(lambda: replica.report.heartbeat_at)
         await wait_for_lag(replica, lambda lag: lag < 1)
         assert lag_of(primary) == 0
         await pg.pause_replay()

@@ -25,9 +25,10 @@ async def test_stalled_stream_is_closed_with_a_status(
         index_uid = await create_splits(
             address(node), migrated_database, "logs", count=400, extra_tags=300
         )
+        calls_before = node.service.calls_started
         stream = start_search(channel, index_uid)
         abandoned = start_search(channel, index_uid)
-        await until(lambda: node.service.in_flight == 2)
+        await until(lambda: node.service.calls_started == calls_before + 2)
         for _ in range(messages_read):
             assert await stream.read()
         await until(lambda: node.service.in_flight == 0)

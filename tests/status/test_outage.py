@@ -28,7 +28,7 @@ from tests.support.cluster import DATABASE, dedicated_cluster
 from tests.support.local import address, create_sample_index, local_config, running
 from tests.support.plain import PlainClient
 from tests.support.processes import PostgresPair
-from tests.support.waiting import until
+from tests.support.waiting import eventually, until
 from tests.telemetry.test_metrics import scrape
 
 INDEX = pb.IndexMetadataRequest(index_id="web-logs")
@@ -128,8 +128,12 @@ async def test_every_node_shows_one_diagnostic(
         return all(re.fullmatch(HEADLINE, page) for page in pages)
 
     await until(is_reported_everywhere, outage.headlines)
-    [diagnostic] = outage.nodes["router-1"].status.read().diagnostics
-    assert diagnostic.nodes == ["primary-1", "primary-2", "replica-1", "replica-2"]
+
+    async def check_affected_nodes() -> None:
+        [diagnostic] = outage.nodes["router-1"].status.read().diagnostics
+        assert diagnostic.nodes == ["primary-1", "primary-2", "replica-1", "replica-2"]
+
+    await eventually(check_affected_nodes)
 
 
 async def test_lag_metric_is_the_age_of_the_cache(outage: InProcessCluster) -> None:
@@ -155,7 +159,13 @@ async def test_stale_responses_and_busy_peers_are_visible(outage: InProcessClust
 
 
 async def test_page_in_a_browser(outage: InProcessCluster) -> None:
-    page = await render_page(url(outage.nodes["replica-1"]))
+    replica = outage.nodes["replica-1"]
+
+    def has_heard_from_all_nodes() -> bool:
+        return [len(diagnostic.nodes) for diagnostic in replica.status.read().diagnostics] == [4]
+
+    await until(has_heard_from_all_nodes, outage.headlines)
+    page = await render_page(url(replica))
     assert page.markup.count('class="banner') == 1
     assert re.match(f"✕ {HEADLINE}", page.text("diagnostics"))
     assert "Affected nodes: primary-1, primary-2, replica-1, replica-2" in page.text("diagnostics")

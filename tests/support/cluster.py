@@ -20,7 +20,7 @@ from proxy.client import MetastoreClient
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import BackendStatus
-from proxy.routing.consistency import LAG, SERVED_BY
+from proxy.routing.consistency import LAG, LAG_SOURCE, SERVED_BY
 from tests.support.documents import compact, index_config
 from tests.support.pairs import TemplatePair
 from tests.support.plain import PlainClient, wait_for_cache_sync
@@ -152,19 +152,24 @@ class Cluster:
             await wait_for_cache_sync(node.address)
 
     async def wait_recovered(self) -> None:
-        """Wait until every primary and replica node serves fresh data without forwarding."""
+        """Wait until every primary and replica node serves fresh data without forwarding.
+
+        The cluster must have a heartbeat. An estimate would turn into unknown lag after a fault.
+        """
         request = pb.ListIndexesMetadataRequest(index_id_patterns=["none"])
 
         async def serves_locally(node: NodeProcess) -> bool:
             async with PlainClient(node.address) as client:
                 _, trailers = await client.call("ListIndexesMetadata", request)
-            return trailers[SERVED_BY] == node.node_id and float(trailers.get(LAG, "inf")) < 2
+            is_measured = trailers.get(LAG_SOURCE) != "estimate"
+            is_fresh = is_measured and float(trailers.get(LAG, "inf")) < 2
+            return trailers[SERVED_BY] == node.node_id and is_fresh
 
         for node in (
             *self.nodes_with_role(Role.METASTORE),
             *self.nodes_with_role(Role.READ_REPLICA),
         ):
-            await node.wait_ready()
+            await node.wait_started()
             await until(partial(serves_locally, node))
 
 

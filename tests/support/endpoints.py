@@ -6,7 +6,7 @@ import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.processes import NodeProcess
-from tests.support.waiting import until
+from tests.support.waiting import eventually, until
 
 _TIMEOUT = aiohttp.ClientTimeout(total=30)
 
@@ -40,6 +40,16 @@ async def read_metric(node: NodeProcess, name: str, **labels: str) -> float:
         for sample in family.samples
         if sample.name == name and labels.items() <= sample.labels.items()
     )
+
+
+async def wait_for_metric(node: NodeProcess, name: str, expected: float, **labels: str) -> None:
+    """Poll a metric until `read_metric` returns `expected`."""
+
+    async def check() -> None:
+        value = await read_metric(node, name, **labels)
+        assert value == expected, f"{name} is {value}, not {expected}"
+
+    await eventually(check, timeout=60)
 
 
 async def has_lag(node: NodeProcess, seconds: float) -> bool:

@@ -10,7 +10,6 @@ from proxy.cli.demo.processes import free_port, scratch_directory
 from proxy.client import MetastoreClient
 from proxy.config import NodeConfig, ProxySettings, parse_postgres_uri
 from proxy.node.lifecycle import Node
-from proxy.problems import ProblemCode
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.support.documents import (
@@ -21,6 +20,7 @@ from tests.support.documents import (
     split_metadata,
 )
 from tests.support.postgres import ScratchDatabase
+from tests.support.processes import STARTUP_PROBLEMS
 from tests.support.waiting import until
 
 
@@ -61,9 +61,8 @@ async def running(config: NodeConfig, *, is_ready: bool = True) -> AsyncIterator
 
 
 def _has_started(node: Node) -> bool:
-    # A node is ready as soon as it can forward, which may be before it has reached its database.
     codes = [problem.code for problem in node.state.problems]
-    return node.state.is_ready and ProblemCode.STARTING not in codes
+    return node.state.is_ready and STARTUP_PROBLEMS.isdisjoint(codes)
 
 
 def address(node: Node) -> str:

@@ -9,7 +9,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Final, Literal
 from urllib.parse import quote
 
 import aiohttp
@@ -20,6 +20,9 @@ from proxy.cli.demo.postgres import SUPERUSER
 from proxy.cli.demo.processes import HOST, ProcessError
 from proxy.problems import ProblemCode
 from tests.support.waiting import until
+
+# A node can be ready with these problems, because it forwards reads or serves them from SQL.
+STARTUP_PROBLEMS: Final = frozenset({ProblemCode.STARTING, ProblemCode.CACHE_LOADING})
 
 
 def quote_identifier(name: str) -> str:
@@ -216,18 +219,19 @@ class NodeProcess(processes.NodeProcess):
         await self.wait_status(200, timeout)
 
     async def wait_started(self) -> None:
-        """Wait until the node is ready, and has opened its database or failed to.
-
-        A node is ready as soon as it can forward, which may be before it has reached its database.
-        """
+        """Wait until the node is ready, and has opened its database and its cache or failed to."""
 
         async def has_started() -> bool:
             async with aiohttp.request("GET", f"{self.rest_url}/health/readyz?verbose") as response:
                 problems = (await response.json())["problems"]
-            return all(problem["code"] != ProblemCode.STARTING for problem in problems)
+            return STARTUP_PROBLEMS.isdisjoint(problem["code"] for problem in problems)
 
         await self.wait_ready()
         await until(has_started, self.log_tail)
+
+    def count_in_log(self, text: str) -> int:
+        """Return how often the node has logged a text, across restarts."""
+        return self.log_path.read_text(errors="replace").count(text)
 
     def freeze(self) -> None:
         """Suspend the process, leaving its connections open but unresponsive."""

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 
 async def until(
@@ -35,3 +36,23 @@ async def until(
             raise AssertionError(f"condition not met within {timeout:g} s: {describe()}")
         # Back off: each check takes CPU time from the nodes under test.
         await asyncio.sleep(min(0.01 + waited / 10, 0.1))
+
+
+async def eventually(check: Callable[[], Awaitable[object]], *, timeout: float = 20.0) -> None:
+    """Repeat a function until its assertions pass.
+
+    Raises:
+        AssertionError: The function's last failure, if `timeout` seconds have elapsed.
+    """
+    deadline = time.monotonic() + timeout
+
+    async def passes() -> bool:
+        try:
+            await check()
+        except AssertionError:
+            if time.monotonic() > deadline:
+                raise
+            return False
+        return True
+
+    await until(passes, timeout=math.inf)
