@@ -138,19 +138,26 @@ class QueryRunner:
         Raises:
             TimeoutError: The database stopped responding.
         """
-        async with (
-            self.database.pool.reserve(self.database.stream_quota),
-            self.transaction() as connection,
-            open_cursor(
-                connection, sql, args, batch_rows=batch_rows, is_pooled=self.database.uri.is_pooled
-            ) as fetch_batch,
-        ):
-            while True:
-                batch = await fetch_batch()
-                _record_rows(len(batch))
-                if len(batch) < batch_rows:
-                    break
-                yield batch
+        is_pooled = self.database.uri.is_pooled
+        is_complete = False
+        try:
+            async with (
+                self.database.pool.reserve(self.database.stream_quota),
+                self.transaction() as connection,
+                open_cursor(
+                    connection, sql, args, batch_rows=batch_rows, is_pooled=is_pooled
+                ) as fetch_batch,
+            ):
+                while not is_complete:
+                    batch = await fetch_batch()
+                    _record_rows(len(batch))
+                    is_complete = len(batch) < batch_rows
+                    if not is_complete:
+                        yield batch
+        except DRIVER_ERRORS:
+            # Closing a cursor takes a snapshot, for which a standby may terminate the session.
+            if not is_complete:
+                raise
         if batch:
             yield batch
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from contextlib import aclosing
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from typing import Any
 
 import asyncpg
 import pytest
@@ -13,6 +15,7 @@ import pytest
 from proxy import errors
 from proxy.config import PoolSettings
 from proxy.postgres import Database, QueryRunner
+from proxy.postgres.cursors import FetchBatch, open_cursor
 from proxy.postgres.errors import CONNECTION_LOST, to_metastore_error
 from proxy.postgres.pool import PoolStats
 from proxy.telemetry.calls import CallRecord, current_call
@@ -300,6 +303,21 @@ class TestStreams:
                 await anext(batches)
             assert await QueryRunner(database).fetchval("SELECT 1") == 1
         assert to_metastore_error(caught.value).is_retryable
+
+    async def test_session_terminated_after_the_last_row_does_not_fail_its_stream(
+        self, fresh_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        @asynccontextmanager
+        async def open_and_terminate(*args: Any, **options: Any) -> AsyncIterator[FetchBatch]:
+            async with open_cursor(*args, **options) as fetch_batch:
+                yield fetch_batch
+                await terminate_sessions(fresh_database)
+
+        monkeypatch.setattr("proxy.postgres.query_runner.open_cursor", open_and_terminate)
+        async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
+            batches = QueryRunner(database).stream("SELECT generate_series(1, 5)", batch_rows=2)
+            assert [row[0] async for batch in batches for row in batch] == [1, 2, 3, 4, 5]
+            assert await QueryRunner(database).fetchval("SELECT 1") == 1
 
 
 class TestLifecycle:
