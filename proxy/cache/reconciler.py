@@ -80,24 +80,29 @@ class Reconciler:
             splits = await self._source.fetch_splits(batch)
             await self._store.replace_splits([split.key for split in batch], splits)
 
-    async def ranges(self, split_counts: Mapping[str, int]) -> AsyncGenerator[SplitRange, None]:
+    async def ranges(
+        self, split_counts: Mapping[str, int], range_size: int | None = None, start: str = ""
+    ) -> AsyncGenerator[SplitRange, None]:
         """Cover indexes with ranges, grouping small indexes and dividing large ones.
 
         Args:
             split_counts: The indexes, each with its split count in the database, or 0 if unknown.
+            range_size: Overrides the number of splits per range.
+            start: The split ID at which to resume the first index.
         """
+        range_size = range_size or self._range_size
         group: list[str] = []
         group_size = 0
         for index_uid in sorted(split_counts):
             size = max(split_counts[index_uid], self._store.digest(index_uid).row_count, 1)
-            if size > self._range_size:
-                start: str | None = ""
-                while start is not None:
-                    end = await self._store.range_end(index_uid, start, self._range_size)
+            if size > range_size or start:
+                while end := await self._store.range_end(index_uid, start, range_size):
                     yield SplitRange((index_uid,), start, end)
                     start = end
+                yield SplitRange((index_uid,), start)
+                start = ""
                 continue
-            if group_size + size > self._range_size:
+            if group_size + size > range_size:
                 yield SplitRange(tuple(group))
                 group = []
                 group_size = 0

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from typing import Final
 
@@ -23,8 +23,8 @@ from proxy.cache.file import FileHeader
 from proxy.cache.lineage import Lineage
 from proxy.cache.options import CacheOptions
 from proxy.cache.poller import IndexPoller, SplitPoller
+from proxy.cache.range_scan import RangeScan
 from proxy.cache.reconciler import Reconciler
-from proxy.cache.records import SplitRange
 from proxy.cache.source import DatabaseSnapshot, SyncSource
 from proxy.cache.verifier import Verifier
 from proxy.postgres.lag import LagReading
@@ -101,9 +101,10 @@ class SyncSession:
         # The lineage that was last published, and the `xmax` of the snapshot that it followed.
         self._lineage: Lineage | None = None
         self._lineage_xmax = 0
-        # The start of the latest reconciliation, and its remaining ranges if it is still running.
+        # The start of the latest reconciliation, and its progress.
         self._reconciliation_start = clock.now()
-        self._unchecked_ranges: AsyncGenerator[SplitRange, None] | None = None
+        self._is_reconciling = False
+        self._scan = RangeScan(source, self._reconciler, clock, options.range_size)
         self._last_reconciliation = self._reconciliation_start.unix_time
         # When the latest reconciliation finished, or else when the session started.
         self._reconciled_at = self._reconciliation_start.monotonic
@@ -290,27 +291,26 @@ class SyncSession:
 
     async def _continue_reconciliation(self) -> set[str]:
         """Compare as many ranges as the budget allows, and return the indexes that differ."""
-        if self._unchecked_ranges is None:
+        if not self._is_reconciling:
             now = self._clock.now()
             elapsed = now.monotonic - self._reconciliation_start.monotonic
             if elapsed < self._options.reconcile_interval:
                 return set()
             self._reconciliation_start = now
-            all_indexes = dict.fromkeys(self._store.index_versions, 0)
-            self._unchecked_ranges = self._reconciler.ranges(all_indexes)
+            self._is_reconciling = True
+            await self._scan.start(self._store.index_versions)
         # A database that is slow but not busy would never exhaust the budget.
         next_poll_at = self._clock.monotonic() + self._options.poll_interval
         while self._clock.monotonic() < next_poll_at and not self._reconcile_budget.is_exhausted():
-            split_range = await anext(self._unchecked_ranges, None)
-            if split_range is None:
-                self._unchecked_ranges = None
+            with self._charging(self._reconcile_budget):
+                differing = await self._scan.step()
+            if differing:
+                return differing
+            if not self._scan.has_ranges:
+                self._is_reconciling = False
                 self._last_reconciliation = self._reconciliation_start.unix_time
                 self._reconciled_at = self._clock.monotonic()
                 break
-            with self._charging(self._reconcile_budget):
-                differing = await self._reconciler.compare_range(split_range)
-            if differing:
-                return differing
         return set()
 
     # Accounting

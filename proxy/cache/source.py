@@ -225,6 +225,24 @@ class SyncSource:
         yield snapshot
         await transaction.commit()
 
+    @asynccontextmanager
+    async def statement_timeout(self, seconds: float) -> AsyncIterator[None]:
+        """Limit each enclosed query. Requires an open snapshot, which survives a timeout.
+
+        Raises:
+            asyncpg.QueryCanceledError: A query has timed out.
+        """
+        await self.connection.execute(
+            f"SAVEPOINT limited; SET LOCAL statement_timeout = {round(seconds * 1000)}"
+        )
+        undo = "ROLLBACK TO limited; RELEASE limited"
+        try:
+            yield
+        except asyncpg.QueryCanceledError:
+            await self.connection.execute(undo)
+            raise
+        await self.connection.execute(undo)
+
     async def _begin(self) -> Transaction:
         while True:
             transaction = self.connection.transaction(isolation="repeatable_read", readonly=True)

@@ -129,6 +129,43 @@ async def test_waiting_for_a_slow_database_does_not_count_as_cpu_time(
         await until_listed(cache, uid, {"b"})
 
 
+async def test_reconciliation_does_not_starve_polls_when_the_database_slows_down(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The budget would only add pauses between the steps.
+    monkeypatch.setattr(CpuBudget, "is_exhausted", lambda _: False)
+    uid = await harness.create_index()
+    await harness.publish_copies(uid, 10_000)
+    await harness.execute("UPDATE splits SET update_timestamp = '2001-01-01'")
+    await harness.publish(uid, "latest")
+    # Once the index `slow` exists, 60 of the splits take 100 ms each to read.
+    await harness.execute("ALTER TABLE splits RENAME TO real_splits")
+    await harness.execute(
+        "CREATE FUNCTION read_disk() RETURNS bool COST 1e6 LANGUAGE sql"
+        " AS $$ SELECT count(pg_sleep(0.1)) >= 0 FROM indexes WHERE index_id = 'slow' $$"
+    )
+    await harness.execute(
+        "CREATE VIEW splits AS SELECT *, xmin FROM real_splits"
+        " WHERE split_id !~ '^00[0-2].[05]0$' OR read_disk()"
+    )
+    async with harness.synced_cache(reconcile_interval=0) as cache:
+        await harness.create_index("slow")
+        await until(lambda: cache.status.index_count == 2)
+        started_at = time.time()
+        lags = []
+
+        def has_reconciled() -> bool:
+            lags.append(cache.status.lag(time.monotonic()))
+            return cache.status.last_reconciliation > started_at
+
+        await until(has_reconciled, timeout=90)
+        assert max(lags) < 4
+
+        await harness.execute("DELETE FROM indexes WHERE index_id = 'slow'")
+        await harness.execute("DELETE FROM real_splits WHERE split_id = '002999'")
+        await until(lambda: cache.status.split_count == 10_000)
+
+
 async def test_rows_that_a_query_skips_count_as_cpu_time(
     harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
