@@ -26,9 +26,12 @@ from proxy.routing.freshness import Freshness
 
 # Increment this when the schema, the version hashes or the rendering of documents changes.
 FORMAT_VERSION: Final = 3
+# The format of version 0.4. Such a file is served, but not synced, until it can be rebuilt.
+READABLE_FORMAT_VERSION: Final = 2
 DIRECTORY_NAME: Final = "metastore-proxy-cache"
 SAVED_DIRECTORY_NAME: Final = "saved"
 _EPOCH: Final = datetime.fromisoformat("1970-01-01")
+_NO_BACKUP: Final = BackupState(_EPOCH, is_redacted=False, unreadable_tables={})
 _MAX_LABEL_LENGTH: Final = 40
 _NAME_HASH_LENGTH: Final = 16
 
@@ -37,19 +40,21 @@ _NAME_HASH_LENGTH: Final = 16
 class FileHeader:
     """Describes the contents of a cache file, and is committed together with them.
 
+    The fields that have defaults are absent in `READABLE_FORMAT_VERSION`.
+
     Attributes:
         synced_at: When the header was written.
         freshness: How recent the contents are, on the same monotonic clock as `synced_at`.
         last_reconciliation: Unix time at which the last completed reconciliation started.
         backup: What a restore needs to know.
-        lineage: The database that the contents come from. Version 0.4 did not record it.
+        lineage: The database that the contents come from.
         latest_change: The latest `update_timestamp` that sync has seen in `splits`, in UTC.
     """
 
     synced_at: Instant
     freshness: Freshness | None
     last_reconciliation: float
-    backup: BackupState
+    backup: BackupState = _NO_BACKUP
     lineage: Lineage | None = None
     latest_change: datetime = _EPOCH
 

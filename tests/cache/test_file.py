@@ -53,6 +53,16 @@ pytestmark = pytest.mark.usefixtures("cache_logs")
 
 HOUR_SECONDS = 3600
 CHANGE_CLUSTER = "UPDATE header SET json = json_set(CAST(json AS TEXT), '$.lineage.system_id', '1')"
+# Turns a file into one that version 0.4 could have written.
+DOWNGRADE = """
+    DROP TRIGGER retire_split;
+    DROP TABLE retired_splits;
+    DROP TABLE backup_rows;
+    ALTER TABLE documents DROP backup_columns;
+    UPDATE header
+    SET json = json_remove(CAST(json AS TEXT), '$.backup', '$.lineage', '$.latest_change');
+    PRAGMA user_version = 2;
+"""
 
 
 def run_sql(sql: str) -> Callable[[Path], None]:
@@ -166,6 +176,27 @@ async def test_unusable_files_are_discarded(
             assert await listed(cache, uid) == {"a"}
         (record,) = (record for record in caplog.records if record.message == DISCARDED)
         assert reason in record.reason
+
+
+async def test_file_of_the_previous_version_is_served_until_it_can_be_rebuilt(
+    harness: CacheHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    uid = await harness.create_index()
+    await harness.publish_copies(uid, 3000)
+    async with harness.synced_cache():
+        pass
+    run_sql(DOWNGRADE)(harness.file)
+    await harness.execute("ALTER TABLE splits RENAME TO unreadable")
+    await harness.pair.wait_caught_up()
+    async with harness.running_cache() as cache:
+        await until(lambda: cache.is_waiting)
+        assert await listed(cache, uid) == set(numbered(3000))
+        assert cache.status.problem.code is ProblemCode.CACHE_REBUILD_PENDING
+        await harness.execute("ALTER TABLE unreadable RENAME TO splits")
+        await harness.sync(cache)
+        assert cache.status.problem is None
+    assert DISCARDED in caplog.text
+    assert not list_saved_files(harness.file)
 
 
 async def test_file_is_rebuilt_when_a_read_finds_damage(

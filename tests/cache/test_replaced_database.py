@@ -34,7 +34,7 @@ from tests.cache.support import (
     numbered,
     until_listed,
 )
-from tests.cache.test_file import run_sql
+from tests.cache.test_file import DOWNGRADE, run_sql
 from tests.cache.test_recovery import until_problem, zero_root_page
 from tests.postgres.support import Network
 from tests.support.local import address, local_config, running
@@ -248,7 +248,7 @@ async def test_file_that_cannot_be_used_is_still_saved(
     await harness.execute("TRUNCATE splits")
     await harness.pair.wait_caught_up()
     if defect == "format":
-        run_sql("PRAGMA user_version = 999")(harness.file)
+        run_sql(DOWNGRADE)(harness.file)
     elif defect == "damage":
         zero_root_page("documents", harness.file)
     async with harness.running_cache(
