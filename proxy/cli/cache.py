@@ -1,17 +1,26 @@
-"""The `cache verify` command."""
+"""The `cache verify` and `cache save` commands."""
 
 from __future__ import annotations
 
+import os
+import sys
 from collections import Counter
+from pathlib import Path
 from typing import Final
 
 import click
 
 from proxy.addresses import Target
+from proxy.cache.file import cache_path, list_saved_files
 from proxy.cli.node_client import NodeClient, find_grpc_address
 from proxy.cli.progress import ProgressDisplay
-from proxy.config import config_path, load_config
+from proxy.cli.restore import describe_age
+from proxy.config import NodeConfig, config_path, load_config
 from proxy.proto.metastore_proxy.v1.proxy_pb2 import CacheDifference
+from proxy.restore import BackupError
+from proxy.restore.backup_file import BackupFile
+from proxy.restore.export import export_to_path, export_to_stream
+from proxy.roles import Role
 
 _KIND_LABELS: Final = {
     CacheDifference.KIND_MISSING: "missing",
@@ -56,3 +65,56 @@ def _format_difference(difference: CacheDifference) -> str:
     if difference.HasField("split_id"):
         row = f"split {difference.split_id} of {row}"
     return f"{_KIND_LABELS.get(difference.kind, 'differs'):<8} {row}"
+
+
+def save_cache(destination: str, config_file: str | None, database: str, *, live: bool) -> None:
+    """Copy a cache to a path, or to standard output if it is `-`. Messages go to standard error."""
+    if destination == "-" and sys.stdout.isatty():
+        raise click.UsageError(
+            "standard output is a terminal: redirect it, and run `kubectl exec` without -t"
+        )
+    config = load_config(
+        config_path(config_file), services=[Role.READ_REPLICA.value], is_node=False
+    )
+    path = _select_file(config, database, live=live)
+    with ProgressDisplay() as display, BackupFile.open(path) as source:
+        if destination == "-":
+            directory = Path(os.environ.get("TMPDIR") or path.parent)
+            export_to_stream(source, sys.stdout.buffer, directory, display.update)
+        else:
+            export_to_path(source, Path(destination), display.update)
+        indexes = source.indexes()
+    split_count = sum(index.split_count for index in indexes)
+    click.echo(
+        f"Saved {len(indexes):,} indexes and {split_count:,} splits, {describe_age(source)}.",
+        err=True,
+    )
+    if source.header.backup.unreadable_tables:
+        reason = source.header.backup.describe_unreadable()
+        click.echo(f"warning: this is not a complete backup: {reason}", err=True)
+
+
+def _select_file(config: NodeConfig, database: str, *, live: bool) -> Path:
+    """Return the oldest file that the node has saved for a database, or else its live cache."""
+    databases = config.databases
+    if not database and len(databases) == 1:
+        (database,) = databases
+    if database not in databases:
+        names = ", ".join(config.proxy.databases) or "none"
+        raise click.UsageError(f"--database must be a name in `proxy.databases` ({names})")
+    path = cache_path(Path(config.data_dir), databases[database].required_uri)
+    saved_files = list_saved_files(path)
+    if saved_files and not live:
+        click.echo(
+            f"Exporting {saved_files[0]}, the oldest file that the node saved by itself, because "
+            "the live cache may have followed a damaged database. Use --live for the live cache.",
+            err=True,
+        )
+        return saved_files[0]
+    if not path.exists():
+        others = ", ".join(map(str, sorted(path.parent.rglob("*.sqlite")))) or "none"
+        raise BackupError(
+            f"there is no cache at {path}: run this on a replica node's host, with its user, "
+            f"config, environment and working directory (other cache files: {others})"
+        )
+    return path

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Coroutine
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -35,6 +36,9 @@ _service_option = click.option(
     metavar="ROLE",
     shell_complete=parameters.complete_role,
     help="metastore, metastore_read_replica or metastore_router. Overrides `enabled_services`.",
+)
+_database_option = click.option(
+    "--database", default="", metavar="NAME", help="One entry of `proxy.databases`."
 )
 _node_option = click.option(
     "--node",
@@ -66,6 +70,7 @@ def cli() -> None:
       metastore-proxy status
       metastore-proxy call ListIndexesMetadata
       metastore-proxy cache verify --node replica-1:7281
+      metastore-proxy restore backup.sqlite --config node.yaml
 
     \b
     Shell completion (also zsh_source and fish_source):
@@ -319,7 +324,7 @@ def cache() -> None:
 @cache.command()
 @_node_option
 @_config_option
-@click.option("--database", default="", metavar="NAME", help="One entry of `proxy.databases`.")
+@_database_option
 def verify(node: Target | None, config_file: str | None, database: str) -> int:
     """Compare the cache with the database and repair it.
 
@@ -336,6 +341,72 @@ def verify(node: Target | None, config_file: str | None, database: str) -> int:
     from proxy.cli.cache import verify_cache
 
     return _execute(verify_cache(node, config_file, database))
+
+
+@cache.command()
+@click.argument("destination", metavar="FILE", type=click.Path(dir_okay=False, allow_dash=True))
+@_config_option
+@_database_option
+@click.option("--live", is_flag=True, help="Export the live cache even if the node has saved one.")
+def save(destination: str, config_file: str | None, database: str, live: bool) -> int:
+    """Save the cache as a backup for `restore`.
+
+    Run this on a replica node's host, with the node's config and environment. It needs neither
+    PostgreSQL nor a running node, and does not interrupt searches. FILE must not exist, and `-`
+    writes to standard output. The backup contains source credentials, so its mode is 0600.
+
+    A node saves its cache by itself before it follows a database that has lost data. If there are
+    such files, the oldest one is exported instead of the live cache.
+
+    \b
+    Examples:
+      metastore-proxy cache save backup.sqlite --config node.yaml
+      metastore-proxy cache save - --config node.yaml | gzip > backup.sqlite.gz
+    """
+    from proxy.cli.cache import save_cache
+
+    save_cache(destination, config_file, database, live=live)
+    return 0
+
+
+@cli.command()
+@click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
+@_config_option
+@click.option("--yes", is_flag=True, help="Restore, instead of only showing the plan.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Also restore indexes that have newer work, and keep it. Documents may be duplicated.",
+)
+@click.option(
+    "--allow-incomplete",
+    is_flag=True,
+    help="Accept a file that lacks shards, delete tasks, templates or the cluster identity.",
+)
+def restore(
+    *, path: Path, config_file: str | None, yes: bool, force: bool, allow_incomplete: bool
+) -> int:
+    """Restore a lost metastore from a saved cache.
+
+    The target is `metastore_uri`, and may be empty or restored from an older backup. Without --yes,
+    the command only checks the file and shows the plan. Each index is restored atomically, so it is
+    safe to interrupt and rerun. An index that Quickwit has changed since the file's last sync is
+    skipped. See docs/recovery.md for the procedure and its limits.
+
+    \b
+    Examples:
+      QW_METASTORE_URI=postgresql://owner:password@db/quickwit metastore-proxy restore backup.sqlite
+      metastore-proxy restore backup.sqlite --config node.yaml --yes
+
+    Exits with 1 if any index or split is, or would be, left out.
+    """
+    from proxy.cli.restore import restore_backup
+
+    return _execute(
+        restore_backup(
+            path, config_file, is_confirmed=yes, force=force, allow_incomplete=allow_incomplete
+        )
+    )
 
 
 @cli.command()

@@ -9,6 +9,7 @@ import click
 
 from proxy import errors
 from proxy.config import ConfigError
+from proxy.restore import BackupError
 from proxy.tls import TlsError
 
 _EXIT_FAILURE: Final = 1
@@ -52,7 +53,7 @@ def describe_failure(error: Exception) -> CommandFailure | None:
         return CommandFailure(f"{reason} (see `{command} --help`)", _EXIT_USAGE)
     if isinstance(error, ConfigError | TlsError):
         return CommandFailure(str(error), _EXIT_USAGE)
-    if isinstance(error, OSError):
+    if isinstance(error, OSError | BackupError):
         return CommandFailure(str(error), _EXIT_FAILURE)
     if not isinstance(error, errors.MetastoreError):
         return None

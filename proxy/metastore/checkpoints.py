@@ -49,7 +49,7 @@ def find_conflict(positions: Mapping[str, str], delta: CheckpointDelta) -> str |
     """
     for partition_id, interval in sorted(delta.partitions.items()):
         stored = positions.get(partition_id)
-        if stored is not None and _sort_key(stored) > _sort_key(interval.start):
+        if stored is not None and position_order(stored) > position_order(interval.start):
             return (
                 f"incompatible checkpoint delta at partition `{partition_id}`: end position is "
                 f"`{_format_position(stored)}` (inclusive), whereas delta starts at "
@@ -58,7 +58,8 @@ def find_conflict(positions: Mapping[str, str], delta: CheckpointDelta) -> str |
     return None
 
 
-def _sort_key(position: str) -> tuple[bool, str]:
+def position_order(position: str) -> tuple[bool, str]:
+    """Return a sort key under which later positions are greater."""
     return position.startswith(EOF_PREFIX), position
 
 

@@ -51,11 +51,12 @@ def redact_source_secrets(index_metadata_json: str | bytes) -> bytes:
     metadata = documents.decode(index_metadata_json, Fields, _STRUCT_NAME)
     # A newer format could keep its sources under another key, so this one is required.
     sources = documents.decode(index_metadata_json, _Sources, _STRUCT_NAME).sources
-    metadata["sources"] = documents.raw([_redact_source(source) for source in sources])
+    metadata["sources"] = documents.raw([redact_source(source) for source in sources])
     return msgspec.json.encode(metadata)
 
 
-def _redact_source(source_json: msgspec.Raw) -> msgspec.Raw:
+def redact_source(source_json: msgspec.Raw) -> msgspec.Raw:
+    """Redact the secrets in one source config."""
     source = documents.decode(source_json, _SourceParams, _STRUCT_NAME)
     if source.params is None:
         return source_json

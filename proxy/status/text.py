@@ -100,7 +100,7 @@ def _cache_lines(cache: CacheSummary, now: float) -> Iterator[str]:
         reconciled = f"{format_duration(now - cache.last_reconciliation)} ago"
     age = "unknown" if cache.lag is None else format_duration(cache.lag)
     misses = [f"{count:,} {reason}" for reason, count in cache.misses.items() if count]
-    yield from _table(
+    yield from format_table(
         [
             ("  hit ratio", "-" if cache.hit_ratio is None else f"{cache.hit_ratio:.1%}"),
             ("  misses", ", ".join(misses) or "none"),
@@ -128,7 +128,7 @@ def _database_lines(status: Status) -> Iterator[str]:
                 "-" if cache is None else _format_size(cache.size_bytes),
             )
         )
-    yield from _table(rows)
+    yield from format_table(rows)
     if (cache := status.databases[0].cache) is not None and cache.hit_ratio is not None:
         yield f"  cache hit ratio: {cache.hit_ratio:.1%}"
 
@@ -159,11 +159,11 @@ def _node_lines(status: Status) -> Iterator[str]:
                 node.grpc_address or "-",
             )
         )
-    lines = _table(rows)
+    lines = format_table(rows)
     if max(map(len, lines)) > _TERMINAL_COLUMNS:
         # Pod names are long, so give each node's name and address a line of their own.
-        names = _table([(name, address) for name, *_, address in rows])
-        details = _table([("  ", *cells) for _, *cells, _ in rows])
+        names = format_table([(name, address) for name, *_, address in rows])
+        details = format_table([("  ", *cells) for _, *cells, _ in rows])
         lines = list(chain.from_iterable(zip(names, details, strict=True)))
     yield from lines
     if status.omitted_nodes:
@@ -175,7 +175,7 @@ def _route_lines(status: Status) -> Iterator[str]:
         (f"  {route.route}", f"{route.request_rate:.1f}", f"{route.failure_rate:.1f}")
         for route in status.routes
     ]
-    yield from _table([("  route", "requests/s", "failed/s"), *rows])
+    yield from format_table([("  route", "requests/s", "failed/s"), *rows])
     if status.fallbacks is not None:
         limit = "no limit" if status.fallbacks.limit is None else f"limit {status.fallbacks.limit}"
         max_lag = "none" if status.max_lag is None else format_duration(status.max_lag)
@@ -189,7 +189,7 @@ def _mark_estimate(age: str, is_estimate: bool) -> str:
 
 def _busiest_lines(title: str, keys: Iterable[BusyKey]) -> list[str]:
     rows = [(f"  {key.name}", f"{key.request_rate:.2f}") for key in keys]
-    return _table([(f"  {title}", "requests/s"), *rows]) if rows else []
+    return format_table([(f"  {title}", "requests/s"), *rows]) if rows else []
 
 
 def _format_size(size_bytes: int) -> str:
@@ -198,6 +198,7 @@ def _format_size(size_bytes: int) -> str:
     return f"{size_bytes / 2**20:.1f} MiB"
 
 
-def _table(rows: Sequence[Sequence[str]]) -> list[str]:
+def format_table(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return the lines of a table with left-aligned columns."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]

@@ -69,7 +69,7 @@ def execute(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Execut
 
 def test_top_level_help_has_an_example_for_every_command(examples: Examples) -> None:
     shown = {shlex.split(line)[1] for line in examples()}
-    assert shown == {"run", "migrate", "check-config", "call", "status", "cache", "demo"}
+    assert shown == {"run", "migrate", "check-config", "call", "status", "cache", "restore", "demo"}
 
 
 @pytest.fixture

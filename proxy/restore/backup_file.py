@@ -1,0 +1,237 @@
+"""Reads and checks a cache file, whether it is in use, saved by a node, or exported."""
+
+from __future__ import annotations
+
+import math
+import os
+import sqlite3
+import struct
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any, BinaryIO, Final, TypeAlias
+
+import msgspec
+
+from proxy.cache.file import FORMAT_VERSION, FileHeader
+from proxy.cache.records import BACKUP_TIMESTAMPS, BackupTable
+from proxy.postgres import read_query
+from proxy.restore import BackupError
+
+# Called with the current step, the work that is done, and the total or None if it is unknown.
+ProgressCallback: TypeAlias = Callable[[str, int, int | None], None]
+
+# SQLite has no checksums, so an export stores one in the header's unused `application_id` field.
+CHECKSUM_OFFSET: Final = 68
+CHECKSUM_BYTES: Final = 4
+CHUNK_BYTES: Final = 1024 * 1024
+# `render_split` puts these columns in front of the stored document's members.
+_LAST_RENDERED_COLUMN: Final = '"publish_timestamp":'
+
+
+class SavedIndex(msgspec.Struct, frozen=True):
+    """An index in a cache file.
+
+    Attributes:
+        split_count: The number of its published splits.
+        error: Why it cannot be restored, if it cannot.
+    """
+
+    index_uid: str
+    index_id: str
+    split_count: int
+    error: str | None
+
+
+class SavedSplit(msgspec.Struct, gc=False):
+    """A published split in a cache file. Timestamps are in PostgreSQL's binary format.
+
+    Attributes:
+        metadata_json: The document to store, or None if the row was malformed in the database.
+    """
+
+    split_id: str
+    metadata_json: str | None
+    num_docs: int
+    delete_opstamp: int
+    time_range_start: int | None
+    time_range_end: int | None
+    tags: list[str]
+    node_id: str
+    updated_at: int
+    created_at: int
+    published_at: int
+    matures_at: int
+
+
+class _SplitDocument(msgspec.Struct, gc=False):
+    """The members that a restore reads. The cache does not validate them, so any type may occur."""
+
+    delete_opstamp: int = 0
+    num_docs: object = 0
+    tags: msgspec.Raw = msgspec.Raw(b"[]")
+
+
+_decode_split: Final = msgspec.json.Decoder(_SplitDocument).decode
+_decode_tags: Final = msgspec.json.Decoder(list[str]).decode
+
+
+class BackupFile:
+    """One snapshot of a cache file. Every method raises `BackupError` if it finds damage.
+
+    Attributes:
+        header: Describes the contents.
+        sqlite: A read-only connection, whose transaction holds the snapshot.
+    """
+
+    def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
+        self.path = path
+        self.sqlite = connection
+        with self._reading():
+            connection.execute("BEGIN")
+            version = self._select_value("PRAGMA user_version")
+            if version != FORMAT_VERSION:
+                raise BackupError(_describe_format(path, version))
+            header_json = self._select_value("SELECT max(json) FROM header")
+            if header_json is None:
+                raise BackupError(
+                    f"{path} is incomplete, because the node had not finished loading it: use "
+                    "another replica node's cache"
+                )
+            self.header = msgspec.json.decode(bytes(header_json), type=FileHeader)
+
+    @classmethod
+    @contextmanager
+    def open(cls, path: Path) -> Iterator[BackupFile]:
+        """Open a file without changing it.
+
+        Raises:
+            BackupError: It is not a fully loaded cache in the current format.
+            OSError: It is missing or inaccessible.
+        """
+        # SQLite's own errors do not say why a file cannot be opened.
+        path.open("rb").close()
+        # Otherwise SQLite would create a log, which fails in a read-only directory.
+        has_log = path.with_name(f"{path.name}-wal").exists()
+        uri = f"{path.resolve().as_uri()}?{'mode=ro' if has_log else 'immutable=1'}"
+        with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as connection:
+            yield cls(path, connection)
+
+    @property
+    def synced_at(self) -> float:
+        """The Unix time up to which the contents are complete, by the node's clock."""
+        synced_at = self.header.synced_at
+        freshness = self.header.freshness
+        return synced_at.unix_time - (freshness.lag(synced_at.monotonic) if freshness else 0)
+
+    def check(self, on_progress: ProgressCallback) -> None:
+        """Check the checksum, if there is one, and the structure. `splits` checks documents."""
+        with self._reading():
+            if expected := self._select_value("PRAGMA application_id"):
+                with self.path.open("rb") as file:
+                    checksum = compute_checksum(file, on_progress)
+                if int.from_bytes(checksum, signed=True) != expected:
+                    raise ValueError("it has changed since `cache save` wrote it")
+            on_progress("checking the file's structure", 0, None)
+            if (result := self._select_value("PRAGMA integrity_check(1)")) != "ok":
+                raise ValueError(" ".join(str(result).split()))
+            if self._select_value(read_query(__package__, "file/count_wrong_digests")):
+                raise ValueError("splits are missing or altered")
+
+    def indexes(self) -> list[SavedIndex]:
+        """Return all indexes, ordered by ID."""
+        with self._reading():
+            rows = self.sqlite.execute(read_query(__package__, "file/list_indexes"))
+            return [SavedIndex(*row) for row in rows]
+
+    def index_metadata(self, index_uid: str) -> str:
+        """Return the metadata of an index that has no `error`."""
+        with self._reading():
+            sql = "SELECT document FROM indexes WHERE index_uid = ?"
+            document = bytes(self._select_value(sql, index_uid))
+            msgspec.json.decode(document, type=msgspec.Raw)
+            return document.decode()
+
+    def splits(self, index_uid: str) -> Iterator[SavedSplit]:
+        """Yield the splits of an index, in the byte order of their IDs."""
+        with self._reading():
+            for row in self.sqlite.execute(read_query(__package__, "file/splits"), (index_uid,)):
+                yield _parse_split(*row)
+
+    def rows(self, table: BackupTable, index_uid: str = "") -> dict[str, msgspec.Raw]:
+        """Return the JSON rows of a table by key: those of one index, or those without an index."""
+        with self._reading():
+            rows = self.sqlite.execute(
+                "SELECT key, json FROM backup_rows WHERE table_name = ? AND index_uid = ?",
+                (table.value, index_uid),
+            )
+            return {key: msgspec.json.decode(text, type=msgspec.Raw) for key, text in rows}
+
+    def _select_value(self, sql: str, *parameters: str) -> Any:
+        (value,) = self.sqlite.execute(sql, parameters).fetchone()
+        return value
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        try:
+            yield
+        except (sqlite3.Error, msgspec.DecodeError, struct.error, ValueError, TypeError) as error:
+            # SQLite does not validate the values that it reads.
+            raise BackupError(
+                f"{self.path} is damaged or is not a cache file ({error}): copy it again, or use "
+                "another replica node's cache"
+            ) from error
+
+
+def compute_checksum(file: BinaryIO, on_progress: ProgressCallback) -> bytes:
+    """Return the CRC-32 of a whole file, apart from the field that stores it."""
+    size_bytes = file.seek(0, os.SEEK_END)
+    file.seek(0)
+    checksum = zlib.crc32(file.read(CHECKSUM_OFFSET))
+    file.read(CHECKSUM_BYTES)
+    while chunk := file.read(CHUNK_BYTES):
+        checksum = zlib.crc32(chunk, checksum)
+        on_progress("computing the checksum", file.tell(), size_bytes)
+    return checksum.to_bytes(CHECKSUM_BYTES)
+
+
+def _describe_format(path: Path, version: object) -> str:
+    if version == 0:
+        return f"{path} is empty or is not a cache file: create one with `cache save`"
+    return (
+        f"{path} has cache format {version}, but this version of metastore-proxy reads format "
+        f"{FORMAT_VERSION}: use the version that wrote it, which must be 0.5 or later"
+    )
+
+
+def _parse_split(  # noqa: PLR0917
+    split_id: str,
+    range_start: float,
+    range_end: float,
+    tags_json: str | None,
+    is_malformed: bool,
+    document: bytes,
+    backup_columns: bytes,
+) -> SavedSplit:
+    updated_at, created_at, published_at, matures_at = BACKUP_TIMESTAMPS.unpack_from(backup_columns)
+    members = _SplitDocument()
+    metadata_json = None
+    if not is_malformed:
+        members = _decode_split(document)
+        text = document.decode()
+        metadata_json = "{" + text[text.index(",", text.index(_LAST_RENDERED_COLUMN)) + 1 :]
+    return SavedSplit(
+        split_id=split_id,
+        metadata_json=metadata_json,
+        num_docs=members.num_docs if isinstance(members.num_docs, int) else 0,
+        delete_opstamp=members.delete_opstamp,
+        time_range_start=None if range_start == -math.inf else int(range_start),
+        time_range_end=None if range_end == math.inf else int(range_end),
+        tags=_decode_tags(tags_json or members.tags),
+        node_id=backup_columns[BACKUP_TIMESTAMPS.size :].decode(),
+        updated_at=updated_at,
+        created_at=created_at,
+        published_at=published_at,
+        matures_at=matures_at,
+    )

@@ -1,0 +1,83 @@
+"""Decides what a restore does with each split. This module performs no I/O.
+
+Restored rows keep their original timestamps, so the target itself shows what an earlier run did.
+Timestamps are in PostgreSQL's binary format.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Final
+
+import msgspec
+
+from proxy.restore.backup_file import SavedSplit
+
+PUBLISHED: Final = "Published"
+# The second name was written by old Quickwit versions.
+MARKED_STATES: Final = ("MarkedForDeletion", "ScheduledForDeletion")
+
+
+class TargetSplit(msgspec.Struct, gc=False):
+    """A row of the target's `splits` table.
+
+    Attributes:
+        ctid: Its physical location, which is stable while the row is locked.
+        published_at: When it was published or replaced by a merge, or `-infinity` if never.
+    """
+
+    split_id: str
+    split_state: str
+    ctid: tuple[int, int]
+    created_at: int
+    updated_at: int
+    published_at: int
+
+
+class SplitAction(Enum):
+    """What to do with a split. Only the first three change the target.
+
+    Attributes:
+        ADD: Write the file's row, because the target does not list the split as published.
+        REFRESH: Write the file's row, because the target has an older version of it.
+        RETIRE: Mark it for deletion, because it was removed before the file's last sync.
+        KEEP: The target is already right.
+        MALFORMED: The target needs it, but the file has no usable document.
+        NEWER_PUBLISH: Quickwit has published it since the last sync.
+        NEWER_MARK: Quickwit has marked it since the last sync.
+        LATE_MARK: The file lacks it, and either Quickwit or a restore has marked it since.
+    """
+
+    ADD = auto()
+    REFRESH = auto()
+    RETIRE = auto()
+    KEEP = auto()
+    MALFORMED = auto()
+    NEWER_PUBLISH = auto()
+    NEWER_MARK = auto()
+    LATE_MARK = auto()
+
+
+def decide(saved: SavedSplit | None, target: TargetSplit | None, synced_at: int) -> SplitAction:
+    """Decide on a split, given its row on each side and the time of the file's last sync."""
+    if saved is None:
+        return SplitAction.KEEP if target is None else _decide_unsaved(target, synced_at)
+    action = SplitAction.ADD
+    if target is not None and target.split_state in MARKED_STATES:
+        # A mark is irreversible, so it is newer than the file unless the split ID was reused.
+        if target.created_at >= saved.created_at or target.updated_at > synced_at:
+            return SplitAction.NEWER_MARK
+    elif target is not None and target.split_state == PUBLISHED:
+        if target.updated_at >= saved.updated_at or saved.metadata_json is None:
+            return SplitAction.KEEP
+        action = SplitAction.REFRESH
+    return SplitAction.MALFORMED if saved.metadata_json is None else action
+
+
+def _decide_unsaved(target: TargetSplit, synced_at: int) -> SplitAction:
+    is_published_later = target.published_at > synced_at
+    if target.split_state == PUBLISHED:
+        return SplitAction.NEWER_PUBLISH if is_published_later else SplitAction.RETIRE
+    if target.split_state in MARKED_STATES and target.updated_at > synced_at:
+        return SplitAction.NEWER_MARK if is_published_later else SplitAction.LATE_MARK
+    return SplitAction.KEEP

@@ -1,0 +1,119 @@
+"""Fixtures that save the cache of one database and restore it into another."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from proxy.postgres import QueryRunner
+from tests.cache.conftest import harness
+from tests.cache.support import CacheHarness, MetastoreWriter
+from tests.cli.conftest import CommandResult, Run, clean_process, run
+from tests.support.metastore import empty_tables
+from tests.support.postgres import ScratchDatabase, scratch_database
+from tests.support.processes import PostgresPair
+
+__all__ = ["clean_process", "harness", "run"]
+
+# In the order of their foreign keys.
+TABLES = ("indexes", "splits", "shards", "delete_tasks", "index_templates", "kv")
+Dump = tuple[dict[str, bytes], int]
+
+
+async def select(metastore: MetastoreWriter, sql: str, *arguments: object) -> list[tuple]:
+    """Run a query and return its rows."""
+    rows = await QueryRunner(metastore.primary.database).fetch(sql, *arguments)
+    return [tuple(row) for row in rows]
+
+
+class Scenario:
+    """An original database with a cache, and a target with the schema.
+
+    Attributes:
+        path: The latest saved file.
+    """
+
+    def __init__(
+        self, original: CacheHarness, target: ScratchDatabase, run: Run, directory: Path
+    ) -> None:
+        self.original = original
+        self.target_database = target
+        self.target = MetastoreWriter(target.primary_uri)
+        self.path = directory / "backup.sqlite"
+        self.run = run
+
+    async def dump(self) -> Dump:
+        """Take an ordinary backup of the original."""
+        tables = {}
+        async with QueryRunner(self.original.primary.database).transaction() as connection:
+            for table in TABLES:
+                output = io.BytesIO()
+                await connection.copy_from_table(table, output=output)
+                tables[table] = output.getvalue()
+            sql = "SELECT coalesce(pg_sequence_last_value('delete_tasks_opstamp_seq'), 0)"
+            return tables, await connection.fetchval(sql)
+
+    async def load(self, dump: Dump) -> None:
+        """Replace the target's contents with an ordinary backup."""
+        tables, last_opstamp = dump
+        async with QueryRunner(self.target.primary.database).transaction() as connection:
+            await empty_tables(connection)
+            for table, data in tables.items():
+                await connection.copy_to_table(table, source=io.BytesIO(data))
+            sql = "SELECT setval('delete_tasks_opstamp_seq', $1::bigint + 1, false)"
+            await connection.execute(sql, last_opstamp)
+
+    async def save(self, **cache_options: object) -> None:
+        """Sync a cache of the original, and save it while it runs."""
+        async with self.original.synced_cache(**cache_options) as cache:
+            # A file is sure only of the time at which the poll before its last one ended.
+            await self.original.sync(cache)
+            await self.save_live_cache()
+
+    async def save_live_cache(self) -> None:
+        """Run `cache save`."""
+        self.path.unlink(missing_ok=True)
+        result = await self.run("cache", "save", str(self.path))
+        assert result.status == 0, result
+
+    async def restore(self, *options: str, status: int = 0) -> CommandResult:
+        """Run `restore`, and check its exit status."""
+        result = await self.run("restore", str(self.path), *options)
+        assert result.status == status, result
+        return result
+
+    async def states(self) -> dict[str, str]:
+        """Return the state of each of the target's splits."""
+        return dict(await select(self.target, "SELECT split_id, split_state FROM splits"))
+
+    async def contents(self) -> dict[str, list[tuple]]:
+        """Return all of the target's rows."""
+        return {
+            table: await select(self.target, f"SELECT {table}::text FROM {table} ORDER BY 1")
+            for table in TABLES
+        }
+
+
+@pytest.fixture
+async def scenario(
+    *,
+    pg: PostgresPair,
+    migrated_template: str,
+    harness: CacheHarness,
+    run: Run,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> AsyncIterator[Scenario]:
+    """Two empty metastores, with the environment set to save from one and restore to the other."""
+    async with scratch_database(pg, template=migrated_template) as target:
+        original_uri = pg.standby_uri(harness.standby.database.uri.database)
+        monkeypatch.setenv("QW_DATA_DIR", str(harness.options.data_dir))
+        monkeypatch.setenv("QW_METASTORE_READ_REPLICA_URI", original_uri)
+        monkeypatch.setenv("QW_METASTORE_URI", target.primary_uri)
+        scenario = Scenario(harness, target, run, tmp_path)
+        await scenario.target.primary.database.open()
+        yield scenario
+        await scenario.target.primary.database.close()

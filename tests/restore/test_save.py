@@ -1,0 +1,122 @@
+"""`metastore-proxy cache save`."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import sqlite3
+import stat
+import sys
+from asyncio.subprocess import PIPE
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from proxy.cache.file import new_saved_path
+from proxy.restore import export
+from proxy.restore.backup_file import BackupFile
+from tests.cache.support import until_listed
+from tests.restore.conftest import Scenario
+
+
+def split_count(path: Path) -> int:
+    with BackupFile.open(path) as file:
+        file.check(lambda *_: None)
+        return sum(index.split_count for index in file.indexes())
+
+
+async def test_file_is_private_self_contained_and_never_overwritten(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await scenario.original.publish(await scenario.original.create_index(), "a", "b")
+    await scenario.save()
+    path = scenario.path
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    with closing(sqlite3.connect(path)) as connection:
+        assert connection.execute("PRAGMA journal_mode").fetchall() == [("delete",)]
+    assert split_count(path) == 2
+
+    status, _, err = await scenario.run("cache", "save", str(path))
+    assert (status, "already exists" in err) == (1, True)
+    monkeypatch.setattr(export, "SPARE_BYTES", 2**60)
+    status, _, err = await scenario.run("cache", "save", f"{path}.2")
+    assert (status, "another volume" in err) == (1, True)
+    assert sorted(item.name for item in path.parent.iterdir()) == ["backup.sqlite", "data"]
+
+
+async def test_copy_is_one_snapshot_while_the_node_commits(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(export, "PAGES_PER_STEP", 10)
+    original = scenario.original
+    uid = await original.create_index()
+    await original.publish_copies(uid, 200)
+    loop = asyncio.get_running_loop()
+    steps = []
+
+    async with original.synced_cache() as cache:
+
+        async def publish_and_sync() -> None:
+            await original.publish(uid, f"later-{len(steps)}")
+            await original.sync(cache)
+
+        def on_progress(step: str, _completed: int, _total: int | None) -> None:
+            if step == "copying pages":
+                steps.append(step)
+                asyncio.run_coroutine_threadsafe(publish_and_sync(), loop).result()
+
+        def save() -> None:
+            with BackupFile.open(original.file) as source:
+                export.export_to_path(source, scenario.path, on_progress)
+
+        await asyncio.to_thread(save)
+    assert len(steps) > 2
+    assert split_count(scenario.path) == 200
+
+
+async def test_standard_output(scenario: Scenario) -> None:
+    uid = await scenario.original.create_index()
+    async with scenario.original.synced_cache() as cache:
+        await scenario.original.publish(uid, "a")
+        await until_listed(cache, uid, {"a"})
+        before = sorted(scenario.original.file.parent.iterdir())
+        command = [sys.executable, "-m", "proxy", "cache", "save", "-"]
+        process = await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=PIPE)
+        out, err = await process.communicate()
+        assert sorted(scenario.original.file.parent.iterdir()) == before
+    assert process.returncode == 0, err
+    assert b"Saved 1 indexes and 1 splits, last synced" in err
+    scenario.path.write_bytes(out)
+    assert split_count(scenario.path) == 1
+
+
+async def test_oldest_saved_file_is_the_default(scenario: Scenario, tmp_path: Path) -> None:
+    original = scenario.original
+    uid = await original.create_index()
+    for number in range(3):
+        await original.publish(uid, f"split-{number}")
+        await scenario.save()
+        shutil.move(scenario.path, tmp_path / str(number))
+    for number in range(2):
+        saved_path = new_saved_path(original.file, 1000 + number)
+        saved_path.parent.mkdir(exist_ok=True)
+        shutil.move(tmp_path / str(number), saved_path)
+
+    _, _, err = await scenario.run("cache", "save", str(tmp_path / "oldest"))
+    assert "the oldest file that the node saved by itself" in err
+    assert split_count(tmp_path / "oldest") == 1
+    await scenario.run("cache", "save", "--live", str(tmp_path / "live"))
+    assert split_count(tmp_path / "live") == 3
+
+
+async def test_errors_say_where_the_cache_is(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await scenario.save()
+    status, _, err = await scenario.run("cache", "save", "-", "--database", "east")
+    assert (status, "must be a name in `proxy.databases`" in err) == (2, True)
+    monkeypatch.setenv("QW_METASTORE_READ_REPLICA_URI", "postgresql://elsewhere/quickwit")
+    status, _, err = await scenario.run("cache", "save", "-")
+    assert status == 1
+    assert f"other cache files: {scenario.original.file}" in err
