@@ -130,7 +130,7 @@ class IndexRestore:
         await self._writer.put_shards(index.index_uid, shards, keeps_newer_work=has_newer_work)
         if BackupTable.SHARDS not in self._file.header.backup.unreadable_tables:
             await self._writer.delete_other_shards(index.index_uid, shards, self._synced_at)
-        if self._changes_splits() or self._actions[SplitAction.REFRESH]:
+        if self._actions.keys() & {SplitAction.ADD, SplitAction.REFRESH, SplitAction.RETIRE}:
             await self._writer.announce_restore()
 
     async def _check_replacement(self, target: Target, other: TargetIndex, metadata: str) -> None:
@@ -223,7 +223,7 @@ class IndexRestore:
             self._plan.retired.splits += len(self._to_retire)
             self._plan.retired.documents += await self._target.count_documents(self._to_retire)
         if self._writer is not None and self._to_retire:
-            await self._writer.mark_splits(self._to_retire)
+            await self._writer.mark_splits(self._to_retire, self._synced_at)
         if self._writer is not None and self._to_write:
             await self._writer.put_splits(self._index.index_uid, self._to_write, self._to_replace)
         self._on_splits(self._read_splits)
@@ -232,16 +232,10 @@ class IndexRestore:
         self._to_retire = []
         self._read_splits = 0
 
-    def _changes_splits(self) -> bool:
-        return self._plan.added.splits > 0 or self._plan.retired.splits > 0
-
     def _report_newer_work(self) -> bool:
         """Record a conflict if Quickwit has published or marked splits, and return whether so."""
         published = self._actions[SplitAction.NEWER_PUBLISH]
         marked = self._actions[SplitAction.NEWER_MARK]
-        # An earlier run of this restore also marked splits, but it left nothing to add or retire.
-        if self._changes_splits():
-            marked += self._actions[SplitAction.LATE_MARK]
         if published or marked:
             self._plan.conflicts.append(
                 f"since the file's last sync, Quickwit has published {published:,} and marked "

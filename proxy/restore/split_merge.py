@@ -45,7 +45,6 @@ class SplitAction(Enum):
         MALFORMED: The target needs it, but the file has no usable document.
         NEWER_PUBLISH: Quickwit has published it since the last sync.
         NEWER_MARK: Quickwit has marked it since the last sync.
-        LATE_MARK: The file lacks it, and either Quickwit or a restore has marked it since.
     """
 
     ADD = auto()
@@ -55,7 +54,6 @@ class SplitAction(Enum):
     MALFORMED = auto()
     NEWER_PUBLISH = auto()
     NEWER_MARK = auto()
-    LATE_MARK = auto()
 
 
 def decide(saved: SavedSplit | None, target: TargetSplit | None, synced_at: int) -> SplitAction:
@@ -75,9 +73,10 @@ def decide(saved: SavedSplit | None, target: TargetSplit | None, synced_at: int)
 
 
 def _decide_unsaved(target: TargetSplit, synced_at: int) -> SplitAction:
-    is_published_later = target.published_at > synced_at
     if target.split_state == PUBLISHED:
-        return SplitAction.NEWER_PUBLISH if is_published_later else SplitAction.RETIRE
-    if target.split_state in MARKED_STATES and target.updated_at > synced_at:
-        return SplitAction.NEWER_MARK if is_published_later else SplitAction.LATE_MARK
+        return SplitAction.NEWER_PUBLISH if target.published_at > synced_at else SplitAction.RETIRE
+    # A restore records the splits that it retires as replaced at the time of the file's last sync.
+    is_retired = target.published_at == synced_at
+    if target.split_state in MARKED_STATES and target.updated_at > synced_at and not is_retired:
+        return SplitAction.NEWER_MARK
     return SplitAction.KEEP

@@ -219,9 +219,9 @@ class Target:
         """Return the number of documents in some splits."""
         return int(await self._connection.fetchval(_sql("count_documents"), *_locations(splits)))
 
-    async def mark_splits(self, splits: Collection[TargetSplit]) -> None:
-        """Mark locked splits for deletion."""
-        await self._connection.execute(_sql("mark_splits"), *_locations(splits))
+    async def mark_splits(self, splits: Collection[TargetSplit], synced_at: int) -> None:
+        """Mark locked splits for deletion, on behalf of the file with this last sync."""
+        await self._connection.execute(_sql("mark_splits"), *_locations(splits), synced_at)
 
     async def put_splits(
         self, index_uid: str, splits: Sequence[SavedSplit], replaced: Collection[TargetSplit]

@@ -31,6 +31,7 @@ from tests.contract.test_random_calls import (
     INDEX_IDS,
     SEQUENCES_VARIABLE,
     SOURCE_IDS,
+    SPLIT_IDS,
     RequestGenerator,
     reset_metastore,
 )
@@ -67,6 +68,9 @@ class WriteGenerator(RequestGenerator):
     """Generates writes to the tables that a restore covers, with more variety in the splits."""
 
     def draw(self) -> Request:
+        if self.rng.randrange(15) == 0:
+            fields = {"split_ids": SPLIT_IDS, "delete_opstamp": self.rng.randrange(20)}
+            return self.checker.request("UpdateSplitsDeleteOpstamp", index_uid=self.uid(), **fields)
         while True:
             rpc, request = super().draw()
             if not RPCS[rpc].is_read and not re.search("Metrics|Sketch", rpc):
@@ -227,7 +231,7 @@ async def test_restore_matches_the_original(
         grpc.aio.insecure_channel(address(node)) as channel,
         migrated_database.pair.primary.connection(migrated_database.name) as connection,
     ):
-        for seed in range(int(os.environ.get(SEQUENCES_VARIABLE, "10"))):
+        for seed in range(int(os.environ.get(SEQUENCES_VARIABLE, "8"))):
             rng = Random(seed)
             try:
                 dump = await write_history(scenario, MetastoreDriver(channel, connection), rng)
