@@ -1,6 +1,6 @@
 -- Creates the metastore database and three unprivileged roles:
 --
---   quickwit_owner  owns the tables; used by `metastore-proxy migrate`
+--   quickwit_owner  owns the tables; used by `metastore-proxy migrate` and `restore`
 --   quickwit_rw     reads and writes rows but cannot alter tables; used by primary nodes and
 --                   `metastore-proxy heartbeat`
 --   quickwit_ro     reads rows; used by replica nodes, whose caches also back up `shards`,
