@@ -15,6 +15,7 @@ class ProblemCode(StrEnum):
 
     # Node
     STARTING = auto()
+    WARMING_UP = auto()
     DRAINING = auto()
     CERTIFICATE_EXPIRED = auto()
     CERTIFICATE_EXPIRING = auto()
@@ -51,6 +52,7 @@ class ProblemCode(StrEnum):
     # Database, while it still serves requests
     DATABASE_CERTIFICATE_UNVERIFIED = auto()
     DATABASE_READ_ONLY = auto()
+    DATABASE_SLOW = auto()
     LOCK_WAIT = auto()
     NEW_CONNECTIONS_REJECTED = auto()
     PRIVILEGES_INCOMPLETE = auto()

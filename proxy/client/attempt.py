@@ -13,15 +13,16 @@ import grpc
 from proxy import errors
 from proxy.client.channel import BackendChannel
 from proxy.client.client_call import ClientCall
-from proxy.client.failures import AttemptError, classify_failure
+from proxy.client.failures import classify_failure
 from proxy.client.responses import ResponseInfo
 from proxy.errors import Code
 from proxy.routing import consistency
-from proxy.routing.backend_selection import Route, Selection
 from proxy.routing.backends import Backend, BackendRole
-from proxy.routing.consistency import Consistency
-from proxy.routing.freshness import LagSource
-from proxy.routing.retries import Failure
+from proxy.routing.consistency import Consistency, Route
+from proxy.routing.freshness import NO_LAG, LagSource
+from proxy.routing.ranking import Candidate, CandidateKind
+from proxy.routing.requirements import Requirements
+from proxy.routing.retries import AttemptError, Failure
 from proxy.rpcs import Metadata
 from proxy.telemetry.calls import ClientObserver
 from proxy.telemetry.traces import end_span, inject, start_client_span
@@ -30,7 +31,14 @@ T = TypeVar("T")
 
 _ROUTES: Final = frozenset(Route)
 # These headers are rebuilt from the call's requirements rather than copied from its metadata.
-_DERIVED_HEADERS: Final = frozenset({consistency.MAX_LAG, consistency.CONSISTENCY})
+_DERIVED_HEADERS: Final = frozenset(
+    {
+        consistency.MAX_LAG,
+        consistency.PREFERRED_LAG,
+        consistency.CACHE_ONLY,
+        consistency.CONSISTENCY,
+    }
+)
 
 
 class Attempt:
@@ -38,7 +46,7 @@ class Attempt:
 
     Attributes:
         backend: The backend as it was when selected.
-        is_fallback: Whether the attempt counts toward the limit on fallback reads.
+        route: Why it was selected.
         is_committed: Whether the response has been handed to the caller, which rules out a retry.
         is_complete: Whether the entire response has arrived.
         info: The origin of the response. Available once committed, and final once complete.
@@ -49,15 +57,17 @@ class Attempt:
     def __init__(
         self,
         call: ClientCall,
-        selection: Selection,
+        candidate: Candidate,
+        requirements: Requirements,
+        *,
+        backend: Backend,
         channel: BackendChannel,
         observer: ClientObserver,
     ) -> None:
-        backend, route = selection
+        route = route_of(candidate, backend, requirements)
         self.call = call
         self.backend = backend
         self.route = route
-        self.is_fallback = selection.is_fallback
         self.is_committed = False
         self.is_complete = False
         self._channel = channel
@@ -70,7 +80,7 @@ class Attempt:
         self._span = start_client_span(
             call.rpc, backend.address, backend.role, route=route, attempt=len(call.attempted)
         )
-        metadata = inject(self._span, _request_metadata(call, backend, route))
+        metadata = inject(self._span, _request_metadata(call, candidate, backend, requirements))
         timeout = max(0.0, call.deadline - self._started_at)
         self._grpc_call = channel.send(call.rpc, call.request, timeout, metadata)
 
@@ -167,16 +177,9 @@ class Attempt:
             result.error.lag = info.lag
             if result.failure in (Failure.REQUEST, Failure.UNSUPPORTED):
                 self._channel.last_response_at = time.monotonic()
-            elif result.failure is Failure.BACKEND and self._is_rejected_as_stale(info):
+            elif result.failure is Failure.BACKEND and _is_rejected_as_stale(info):
                 result.failure = Failure.STALE
         return result
-
-    def _is_rejected_as_stale(self, info: ResponseInfo) -> bool:
-        """Return whether a node exceeds the lag limit that it was selected for."""
-        if self.route is Route.STALE or self.call.requirements.limits.max_lag is None:
-            return False
-        is_repeated = self.backend.address in self.call.failures
-        return info.route == Route.STALE and not is_repeated
 
     def _response_info(
         self, initial: Iterable[Any] | None, trailing: Iterable[Any] | None
@@ -200,24 +203,44 @@ class Attempt:
         )
 
 
-def _request_metadata(call: ClientCall, backend: Backend, route: Route) -> Metadata:
+def _is_rejected_as_stale(info: ResponseInfo) -> bool:
+    return (consistency.ROUTE, Route.STALE) in info.trailing_metadata
+
+
+def route_of(candidate: Candidate, backend: Backend, requirements: Requirements) -> Route:
+    """Return why a backend was selected, as it is reported to the caller."""
+    if candidate.kind is CandidateKind.ROUTER or not requirements.allows_replica:
+        return Route.PRIMARY
+    # An unusable node of ours may have recovered, and rejects the call if it is still stale.
+    is_lag_final = candidate.is_usable or candidate.has_rejected or not backend.has_proxy_service
+    if is_lag_final and not requirements.limits.is_fresh(candidate.lag):
+        return Route.STALE
+    return Route.FALLBACK if candidate.kind is CandidateKind.PRIMARY_NODE else Route.REPLICA
+
+
+def _request_metadata(
+    call: ClientCall, candidate: Candidate, backend: Backend, requirements: Requirements
+) -> Metadata:
     """Return the metadata for one attempt.
 
     Primaries receive the requirements too, because a configured primary may really be a router.
     """
-    requirements = call.requirements
     metadata = [(key, value) for key, value in call.metadata if key not in _DERIVED_HEADERS]
     if requirements.consistency is not Consistency.EVENTUAL:
         metadata.append((consistency.CONSISTENCY, requirements.consistency))
+    if requirements.needs_cache or candidate.kind is CandidateKind.PEER_CACHE:
+        metadata.append((consistency.CACHE_ONLY, "true"))
     limits = requirements.limits
-    if limits.max_lag is None:
-        return metadata
-    # The node checks the limit against the cache or connection that it actually reads from.
-    limit = limits.hard_limit if route is Route.STALE else limits.max_lag
-    if limit is not None:
-        metadata.append((consistency.MAX_LAG, consistency.format_max_lag(limit)))
+    is_replica = backend.role is BackendRole.REPLICA
+    if is_replica and backend.freshness is not NO_LAG:
+        # The node checks the limit against the cache or connection that it actually reads from.
+        limits = limits.for_attempt(candidate)
+    elif limits.max_lag is not None and limits.max_lag != limits.hard_limit:
+        metadata.append((consistency.PREFERRED_LAG, consistency.format_max_lag(limits.max_lag)))
+    if limits.hard_limit is not None:
+        metadata.append((consistency.MAX_LAG, consistency.format_max_lag(limits.hard_limit)))
     # This replica was selected for its lag, so it must not forward the call to another.
     is_forwarded = any(key == consistency.FORWARDED for key, _ in metadata)
-    if backend.role is BackendRole.REPLICA and not is_forwarded:
+    if is_replica and limits.max_lag is not None and not is_forwarded:
         metadata.append((consistency.FORWARDED, "client"))
     return metadata

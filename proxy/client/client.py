@@ -53,8 +53,6 @@ from proxy.routing.backends import (
 )
 from proxy.routing.consistency import Consistency
 from proxy.routing.primary_database import PrimaryDatabase
-from proxy.routing.ranking import Candidate
-from proxy.routing.requirements import Requirements
 from proxy.telemetry.calls import ClientObserver
 from proxy.tls import TlsFiles, TlsSettings
 
@@ -73,6 +71,7 @@ class MetastoreClient:
 
     Attributes:
         rpc: All metastore RPCs, with protobuf requests and responses.
+        executor: Sends serialized calls. Nodes use it for forwarding.
     """
 
     def __init__(
@@ -128,11 +127,11 @@ class MetastoreClient:
 
         self._on_change = on_change
         self._monitor = TopologyMonitor(Discovery(targets, backend_source, observer), options, tls)
-        self._executor = CallExecutor(self._monitor, options, observer)
+        self.executor = CallExecutor(self._monitor, options, observer)
         self._monitor.subscribe(self._on_topology_update)
         self.options = options
         defaults = CallDefaults(consistency, options.max_lag, options.serve_stale)
-        self.rpc = RpcClient(self._executor, defaults, allow_writes=allow_writes)
+        self.rpc = RpcClient(self.executor, defaults, allow_writes=allow_writes)
 
     # Lifecycle
 
@@ -157,7 +156,7 @@ class MetastoreClient:
         """
         await self._monitor.close(to_seconds("timeout", timeout))
         # Calls on previously removed backends would otherwise run until `drain_timeout`.
-        self._executor.abandon_all()
+        self.executor.abandon_all()
         await self._monitor.wait_closed()
 
     async def __aenter__(self) -> Self:
@@ -336,7 +335,7 @@ class MetastoreClient:
 
     def backends(self) -> tuple[BackendStatus, ...]:
         """Return a snapshot of all backends, primaries first. A closed client has none."""
-        return self._executor.statuses()
+        return self.executor.statuses()
 
     async def wait_until(
         self, condition: Callable[[tuple[BackendStatus, ...]], bool], timeout: Duration = 10.0
@@ -349,19 +348,15 @@ class MetastoreClient:
         seconds = to_seconds("timeout", timeout)
         deadline = time.monotonic() + seconds
         while True:
-            self._executor.check_open()
+            self.executor.check_open()
             backends = self.backends()
             if condition(backends):
                 return backends
             time_left = deadline - time.monotonic()
             if time_left <= 0:
-                details = self._executor.describe_backends()
+                details = self.executor.describe_backends()
                 raise errors.Unavailable(f"not ready after {seconds:g} s: {details}")
             await self._monitor.wait_for_update(time_left)
-
-    def candidates(self, requirements: Requirements) -> list[Candidate]:
-        """Return the backends that may serve a read, for a node to rank against its own data."""
-        return self._executor.selector().candidates(requirements, {})
 
     @property
     def primary_database(self) -> PrimaryDatabase:
@@ -371,12 +366,12 @@ class MetastoreClient:
     @property
     def fallbacks(self) -> int:
         """The number of reads that primaries are currently serving in place of replicas."""
-        return self._executor.fallbacks
+        return self.executor.peers().fallbacks
 
     @property
     def fallback_limit(self) -> int | None:
         """The limit on `fallbacks`, or None if the cluster has never had a replica."""
-        return self._executor.selector().max_fallbacks
+        return self.executor.peers().max_fallbacks
 
     def _on_topology_update(self, previous: Topology, current: Topology) -> None:
         if self._on_change is not None and _health(previous) != _health(current):

@@ -1,35 +1,24 @@
-"""The state of one call across all of its attempts."""
+"""A call, and how it combines its own options with the client's."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeAlias
 
 from proxy import errors
 from proxy.client.durations import Duration, to_seconds
 from proxy.routing.consistency import ALLOW_REPLICA, Consistency, RequestHeaders, read_headers
-from proxy.routing.ranking import Candidate, LagLimits, lowest_limit
+from proxy.routing.ranking import LagLimits, lowest_limit
 from proxy.routing.requirements import Requirements, lag_limit_after_write, resolve_requirements
-from proxy.routing.retries import Failure
 from proxy.rpcs import Metadata, Rpc
-
-# Returns the current state of the other candidates for a read, which the caller can use itself.
-GetRivals: TypeAlias = Callable[[], Sequence[Candidate]]
 
 
 class ClientCall:
-    """A request, its requirements and its progress. Timestamps are in monotonic seconds.
+    """A request with its requirements and deadline. Timestamps are in monotonic seconds.
 
     Attributes:
         requirements: The conditions that a backend must meet.
-        get_rivals: The call is abandoned as soon as one of these outranks all backends.
         attempted: The backend address of each attempt so far.
-        failures: Why the call failed on each backend, by address.
-        last_error: The error of the latest failed attempt.
-        busy_since: When the call first found all backends overloaded.
-        is_throttled: Whether retries are suppressed because all backends have been failing.
     """
 
     def __init__(
@@ -40,23 +29,16 @@ class ClientCall:
         *,
         metadata: Metadata = (),
         timeout: float | None = None,
-        get_rivals: GetRivals = tuple,
     ) -> None:
         """Start the clock. The default `timeout` depends on the RPC."""
         self.rpc = rpc
         self.request = request
         self.requirements = requirements
         self.metadata = metadata
-        self.get_rivals = get_rivals
         self.timeout = rpc.default_timeout if timeout is None else timeout
         self.started_at = time.monotonic()
         self.deadline = self.started_at + self.timeout
-
         self.attempted: list[str] = []
-        self.failures: dict[str, Failure] = {}
-        self.last_error: errors.MetastoreError | None = None
-        self.busy_since: float | None = None
-        self.is_throttled = False
 
     def timeout_error(self) -> errors.Timeout:
         """Return the error to raise when the deadline has expired."""
@@ -73,7 +55,7 @@ class CallDefaults:
     Attributes:
         consistency: The level for calls that set none.
         max_lag: The client's lag limit in seconds, if any.
-        serve_stale: Whether a read may exceed its lag limit as a last resort.
+        serve_stale: Whether a read may exceed that limit as a last resort.
         written_at: Monotonic time at which the client's latest write ended, if there was one.
     """
 
@@ -107,13 +89,11 @@ class CallDefaults:
         if allow_replica:
             metadata = (*metadata, (ALLOW_REPLICA, "true"))
         headers = read_headers(rpc, metadata)
+        if max_lag is not None:
+            headers = replace(headers, max_lag=lowest_limit(headers.max_lag, max_lag))
         if headers.consistency is None:
             headers = self._with_level(headers, _parse_consistency(consistency or self.consistency))
-        # In a client, a limit from any source yields to `serve_stale`.
-        limit = lowest_limit(self.max_lag, max_lag, headers.max_lag)
-        if headers.consistency is not Consistency.READ_YOUR_WRITES:
-            headers = replace(headers, max_lag=None)
-        limits = LagLimits.from_settings(limit, serve_stale=self.serve_stale)
+        limits = LagLimits.from_settings(self.max_lag, serve_stale=self.serve_stale)
         requirements = resolve_requirements(rpc, headers, limits)
         return ClientCall(rpc, request, requirements, metadata=metadata, timeout=timeout)
 

@@ -6,15 +6,14 @@ grpcio exposes some distinctions only in its error text. Only this module matche
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from typing import Final
 
 import grpc
 
 from proxy import errors
 from proxy.client.client_call import ClientCall
-from proxy.errors import Code, MetastoreError
-from proxy.routing.retries import Failure
+from proxy.errors import Code
+from proxy.routing.retries import AttemptError, Failure
 
 # Only this text guarantees that the request was never sent.
 _NOT_CONNECTED: Final = "failed to connect to all addresses"
@@ -38,19 +37,6 @@ _EXPLANATIONS: Final = {
 _TRANSPORT_CODES: Final = frozenset(
     {Code.ABORTED, Code.DATA_LOSS, Code.INTERNAL, Code.UNIMPLEMENTED, Code.UNKNOWN}
 )
-
-
-@dataclass(eq=False)
-class AttemptError(Exception):
-    """An attempt failed.
-
-    Attributes:
-        failure: The kind of failure, which determines whether the call is retried.
-        error: The error that the caller receives if it is not.
-    """
-
-    failure: Failure
-    error: MetastoreError
 
 
 def describe_connection_error(error: grpc.aio.AioRpcError) -> str:

@@ -27,8 +27,8 @@ class ClientOptions:
 
     Attributes:
         max_lag: Maximum replica lag for all reads. If None, only the nodes' own limit applies.
-        serve_stale: Whether a replica over the lag limit may serve a read that no primary can. This
-            never applies to `Consistency.READ_YOUR_WRITES`.
+        serve_stale: Whether a replica over that limit may serve a read that no primary can. This
+            never overrides a call's own `max_lag`, or `Consistency.READ_YOUR_WRITES`.
         fallback_concurrency: Maximum concurrent reads that primaries serve in place of replicas.
         freshness_interval: How often each backend's lag is polled.
         availability_zone: Prefer replicas in this zone.
@@ -99,7 +99,7 @@ class CallOptions(TypedDict, total=False):
         metadata: gRPC metadata as (key, value) pairs. A consistency level set here overrides
             `consistency`.
         consistency: Overrides the client's consistency level.
-        max_lag: Skip replicas that lag by more than this.
+        max_lag: Fail rather than return data that lags by more than this.
         allow_replica: Let a replica serve a read that normally requires the primary: index
             statistics, delete tasks, stale splits, shards and index templates.
     """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from functools import partial
 from typing import Generic, Protocol, TypeVar, Unpack, cast
 
@@ -12,11 +13,9 @@ from google.protobuf.message import DecodeError, Message
 from proxy import errors
 from proxy.client.client_call import CallDefaults, ClientCall
 from proxy.client.executor import CallExecutor
-from proxy.client.failures import AttemptError
 from proxy.client.options import CallOptions
 from proxy.client.responses import Response, ResponseInfo, ResponseStream
 from proxy.proto.quickwit import metastore_pb2 as pb
-from proxy.routing.retries import Failure
 from proxy.rpcs import RPCS, Rpc
 
 T = TypeVar("T")
@@ -186,7 +185,7 @@ class RpcClient:
         return ResponseStream(self._execute_stream(new_call, rpc.response_type.FromString))
 
     def new_call(self, rpc: Rpc, request: bytes, **options: Unpack[CallOptions]) -> ClientCall:
-        """Prepare a serialized request for `call_raw` or `stream_raw`.
+        """Prepare a serialized request for the executor.
 
         Raises:
             Forbidden: The RPC is a write, and the client is read-only.
@@ -198,14 +197,6 @@ class RpcClient:
             )
         return self._defaults.new_call(rpc, request, **options)
 
-    async def call_raw(self, call: ClientCall) -> Response[bytes]:
-        """Forward a unary call without decoding the response or affecting read-your-writes."""
-        return await self._execute_unary(call, bytes)
-
-    def stream_raw(self, call: ClientCall) -> ResponseStream[bytes]:
-        """Forward a streaming call without decoding its messages."""
-        return ResponseStream(self._execute_stream(lambda: call, bytes))
-
     async def _execute_unary(self, call: ClientCall, parse: Callable[[bytes], T]) -> Response[T]:
         attempt = await self._executor.execute(call)
         message = _parse_message(await attempt.read() or b"", parse, attempt.info)
@@ -215,22 +206,10 @@ class RpcClient:
         self, new_call: Callable[[], ClientCall], parse: Callable[[bytes], T]
     ) -> AsyncGenerator[tuple[T | None, ResponseInfo], None]:
         # The call is created here so that its timeout starts with the first read.
-        call = new_call()
-        attempt = await self._executor.execute(call)
-        message_count = 0
-        try:
-            while (message := await attempt.read()) is not None:
+        attempt = await self._executor.execute(new_call())
+        async with aclosing(self._executor.read(attempt)) as messages:
+            async for message in messages:
                 yield _parse_message(message, parse, attempt.info), attempt.info
-                message_count += 1
-        except AttemptError as failed:
-            if failed.failure in (Failure.REQUEST, Failure.UNSUPPORTED, Failure.DEADLINE):
-                raise failed.error from failed.error.__cause__
-            raise errors.Unavailable(
-                f"{call.rpc.name} was interrupted after {message_count} messages from "
-                f"{attempt.backend.address} and must be retried: {failed.error}"
-            ) from failed.error.__cause__
-        finally:
-            self._executor.release(attempt)
         yield None, attempt.info
 
 

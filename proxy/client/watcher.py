@@ -237,12 +237,20 @@ def with_jitter(interval: float) -> float:
 
 
 def _parse_database(state: pb.DatabaseState, requested_at: float) -> BackendDatabase:
-    freshness = _parse_freshness(state, requested_at)
-    return BackendDatabase(state.name, state.has_database, state.has_cache, freshness)
+    return BackendDatabase(
+        state.name,
+        has_database=state.has_database,
+        has_cache=state.has_cache,
+        freshness=_parse_freshness(state, requested_at),
+        prefers_cache=state.cache.is_preferred,
+        cache_freshness=_parse_freshness(state.cache, requested_at),
+        is_cache_syncing=state.cache.is_syncing,
+        is_cache_waiting=state.cache.is_waiting,
+    )
 
 
 def _parse_freshness(
-    response: pb.GetReplicationResponse | pb.DatabaseState, requested_at: float
+    response: pb.GetReplicationResponse | pb.DatabaseState | pb.CacheState, requested_at: float
 ) -> Freshness | None:
     if not response.HasField("lag") or response.lag_source not in list(LagSource):
         return None

@@ -16,14 +16,13 @@ from proxy.server.cluster_info import ClusterInfo
 from proxy.server.cluster_service import CLUSTER_SERVICE, ClusterService
 from proxy.server.forwarding_handler import ForwardingHandler
 from proxy.server.grpc_server import GrpcServer
-from proxy.server.handler_chain import HandlerChain
 from proxy.server.metastore_service import MetastoreService
 from proxy.server.proxy_service import ProxyService
 from proxy.server.server_call import CallHandler
 from proxy.status.gauges import NodeGauges
 from proxy.status.http import HttpServer
 from proxy.status.reporter import StatusReporter
-from proxy.upstream import Union
+from proxy.upstream import ReplicaHandler
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +52,7 @@ def create_servers(config: NodeConfig, components: Components, tracker: StateTra
         cluster_info,
         tracker.get_upstream_reports,
         {upstream.name: upstream.cache for upstream in components.upstreams if upstream.cache},
-        get_backends=lambda: tracker.get_state().report.backends or (),
+        get_backends=lambda: tracker.get_state().backends,
         write_guard=WriteGuard(config.proxy.allowed_writers, components.metrics),
         get_status_json=lambda: msgspec.json.encode(status.read()).decode(),
     )
@@ -78,12 +77,9 @@ def _create_handler(
     forwarding = None if components.client is None else ForwardingHandler(config, components.client)
     if forwarding is not None and config.role is Role.ROUTER:
         return forwarding
-    if config.proxy.databases:
-        return HandlerChain(config, Union(components.upstreams), forwarding, tracker.get_state)
-    (upstream,) = components.upstreams
     if config.role is Role.METASTORE:
-        return upstream
-    return HandlerChain(config, upstream, forwarding, tracker.get_state)
+        return components.upstreams[0]
+    return ReplicaHandler(config, components.upstreams, forwarding, tracker.get_state)
 
 
 def _create_http_server(

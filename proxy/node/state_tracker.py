@@ -18,8 +18,9 @@ from proxy.roles import Role
 from proxy.routing.freshness import lag_seconds
 from proxy.rpcs import SERVICE
 from proxy.server import health
+from proxy.state.cache_status import CacheState
 from proxy.state.node_state import NodeReport, NodeState, evaluate
-from proxy.state.upstream_state import UpstreamReport
+from proxy.state.upstream_report import UpstreamReport
 from proxy.tls import TlsFiles
 
 log = logging.getLogger(__name__)
@@ -49,6 +50,7 @@ class StateTracker:
         self._config = config
         self._components = components
         self._discovery_deadline = time.monotonic() + DISCOVERY_TIMEOUT_SECONDS
+        self._has_loaded = False
         self._is_draining = False
         self._logged_ready = False
         self._changed = asyncio.Event()
@@ -107,18 +109,21 @@ class StateTracker:
         if components.unused_files is not None and components.unused_files.problem is not None:
             warnings.append(components.unused_files.problem)
         is_starting = not self.has_been_ready and now < self._discovery_deadline
+        upstreams = self.get_upstream_reports()
+        caches = [upstream.cache for upstream in upstreams if upstream.cache is not None]
+        if all(cache.state is not CacheState.LOADING for cache in caches):
+            self._has_loaded = True
         return NodeReport(
-            upstreams=self.get_upstream_reports(),
-            backends=None if client is None else client.backends(),
-            fallbacks=0 if client is None else client.fallbacks,
-            fallback_limit=None if client is None else client.fallback_limit,
+            upstreams=upstreams,
+            peers=None if client is None else client.executor.peers(),
             warnings=warnings,
             is_standalone=settings.forward and not self._config.has_backends,
             is_starting=is_starting,
             is_discovering=is_starting and not settings.search_only,
+            has_loaded=self._has_loaded,
             is_rejected=components.membership.is_rejected,
             is_draining=self._is_draining,
-            max_lag=settings.max_lag if self._config.role is Role.READ_REPLICA else None,
+            max_lag=None if self._config.role is Role.METASTORE else settings.max_lag,
             serve_stale=settings.serve_stale,
         )
 

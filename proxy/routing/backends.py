@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, StrEnum, auto
-from typing import Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 from proxy.routing.circuit_breaker import CircuitBreaker
-from proxy.routing.freshness import Freshness, lag_seconds, oldest
+from proxy.routing.freshness import Freshness, is_stale, lag_seconds, oldest
 
 
 class BackendRole(Enum):
@@ -100,12 +101,27 @@ class BackendSource(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class BackendDatabase:
-    """What a backend reports about one of its databases. See `Backend` for the attributes."""
+    """What a backend reports about one of its databases.
+
+    Attributes:
+        name: The key in `proxy.databases`, or empty on a node without that setting.
+        has_database: Whether the latest probe succeeded.
+        has_cache: Whether the cache is loaded.
+        freshness: The freshness of the data that searches get, if known.
+        prefers_cache: Whether that data comes from the cache.
+        cache_freshness: The freshness of the cache, if known.
+        is_cache_syncing: See `CacheStatus.is_syncing`.
+        is_cache_waiting: See `CacheStatus.is_waiting`.
+    """
 
     name: str
     has_database: bool
     has_cache: bool
     freshness: Freshness | None
+    prefers_cache: bool = False
+    cache_freshness: Freshness | None = None
+    is_cache_syncing: bool = False
+    is_cache_waiting: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +144,7 @@ class Backend:
         identity: Identifies the primary database that its data comes from, or empty if unknown.
         timeline: The timeline of a primary node's database, or 0 if unknown.
         database_set: A hash of its `proxy.databases`, or empty if it has no such setting.
-        databases: Those databases. `has_database`, `has_cache` and `freshness` describe the worst.
+        databases: Its databases. `has_database`, `has_cache` and `freshness` describe the worst.
         is_foreign: Whether it serves other data than the client expects. Set by the topology.
     """
 
@@ -159,15 +175,23 @@ class Backend:
         """Return the lag in seconds, or None if it is unknown."""
         return lag_seconds(self.freshness, now)
 
-    def restricted_to(self, names: Collection[str]) -> Backend:
+    @property
+    def is_warm(self) -> bool:
+        """Whether it is a replica node that has loaded all of its caches."""
+        return self.has_cache and all(database.has_cache for database in self.databases)
+
+    def restricted_to(self, names: Collection[str] | None) -> Backend:
         """Describe the backend by the worst of some of its databases, if any are named."""
-        needed = [database for database in self.databases if database.name in names]
+        needed = [database for database in self.databases if database.name in (names or ())]
         if not needed:
             return self
-        has_database = all(database.has_database for database in needed)
-        has_cache = all(database.has_cache or database.has_database for database in needed)
-        freshness = oldest(database.freshness for database in needed)
-        return replace(self, has_database=has_database, has_cache=has_cache, freshness=freshness)
+        return replace(
+            self,
+            has_database=all(database.has_database for database in needed),
+            has_cache=all(database.has_cache or database.has_database for database in needed),
+            freshness=oldest(database.freshness for database in needed),
+            databases=needed,
+        )
 
 
 @dataclass(slots=True)
@@ -218,3 +242,81 @@ class BackendStatus:
     def is_serving(self) -> bool:
         """Whether the backend is healthy and responsive."""
         return self.state is BackendState.SERVING
+
+
+@dataclass(frozen=True, slots=True)
+class Peers:
+    """What a client knows about its backends at one point in time.
+
+    Attributes:
+        backends: All known backends, by address.
+        traffic: The client's traffic to each of them.
+        zone: The client's availability zone, if any.
+        max_fallbacks: Maximum concurrent fallback reads across all primaries, or None for no limit.
+    """
+
+    backends: Mapping[str, Backend] = field(default_factory=dict)
+    traffic: Mapping[str, BackendTraffic] = field(default_factory=dict)
+    zone: str | None = None
+    max_fallbacks: int | None = None
+
+    @property
+    def fallbacks(self) -> int:
+        """The number of fallback reads in flight."""
+        return sum(traffic.fallbacks for traffic in self.traffic.values())
+
+    def idle(self) -> Peers:
+        """Return these peers without any traffic, so that none is ejected or at its limit."""
+        return replace(self, traffic=dict.fromkeys(self.backends, BackendTraffic()))
+
+    def balance(self, addresses: Sequence[str]) -> str:
+        """Pick the less loaded of two random backends. Replicas in the client's zone come first."""
+        nearby = [
+            address
+            for address in addresses
+            if self.backends[address].role is BackendRole.REPLICA
+            and self.backends[address].zone == self.zone
+        ]
+        choices = nearby if self.zone and nearby else addresses
+        sample = random.sample(choices, min(2, len(choices)))
+        return min(sample, key=lambda address: self.traffic[address].in_flight)
+
+    def statuses(self, max_lag: float | None, now: float) -> tuple[BackendStatus, ...]:
+        """Describe all backends, primaries first, for searches that are limited to `max_lag`."""
+        statuses = [
+            BackendStatus(
+                address=address,
+                role=backend.role,
+                state=backend.state,
+                eligibility=_eligibility(backend, self.traffic[address], max_lag, now),
+                node_id=backend.node_id,
+                zone=backend.zone,
+                lag=backend.lag(now),
+                is_lag_estimate=backend.freshness is not None and backend.freshness.is_estimate,
+                in_flight=self.traffic[address].in_flight,
+                problem=backend.problem,
+                has_database=backend.has_database,
+                database_set=backend.database_set,
+            )
+            for address, backend in self.backends.items()
+        ]
+        return tuple(sorted(statuses, key=lambda status: (status.role.value, status.address)))
+
+
+NO_PEERS: Final = Peers()
+
+
+def _eligibility(
+    backend: Backend, traffic: BackendTraffic, max_lag: float | None, now: float
+) -> Eligibility:
+    if backend.is_foreign:
+        return Eligibility.FOREIGN
+    if backend.state is not BackendState.SERVING:
+        return Eligibility(backend.state.value)
+    if backend.role is BackendRole.PRIMARY and backend.in_recovery:
+        return Eligibility.STANDBY
+    if not backend.has_database and not backend.has_cache:
+        return Eligibility.NO_DATABASE
+    if backend.role is BackendRole.REPLICA and is_stale(backend.freshness, max_lag, now):
+        return Eligibility.UNKNOWN_LAG if backend.freshness is None else Eligibility.TOO_OLD
+    return Eligibility.ELIGIBLE if traffic.breaker.allows_call(now) else Eligibility.EJECTED

@@ -1,47 +1,108 @@
-"""The ranking that decides who serves a stale-tolerant read.
+"""The ranking that decides which candidate serves a call.
 
 1. The first fresh candidate serves, in the order of `CandidateKind`.
 2. Otherwise, the first stale candidate within `max_lag` of the newest one serves, if stale data is
-   allowed. Unknown lag is the oldest.
-3. Otherwise, the last unusable candidate is tried anyway. It may recover, or report the cause.
+   allowed. A cache that is not syncing yields to a working candidate that is no older.
+3. Otherwise, an unusable candidate is tried anyway. It may recover, or report the cause.
 
-A candidate that fails or stalls before its first message is removed, and the rest are ranked again.
-A replica node's handlers, the routing client, readiness and the status page all use this ranking.
+`proxy.state.candidates` lists the candidates, and `proxy.dispatch` tries them.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+import sys
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum, auto
-from typing import Final, Self
+from typing import Final, Self, TypeAlias
+
+# The lag of a database that lacks some of a cache's data. It is stale even without a limit, and
+# older than an unknown lag.
+LOST_DATA: Final = math.inf
+# Two measurements of the same heartbeat differ by less than this.
+EQUAL_LAG_SECONDS: Final = 1.0
 
 
 class CandidateKind(IntEnum):
-    """What can serve a read, in order of preference."""
+    """What can serve a call, in order of preference.
+
+    Attributes:
+        CACHE: This node's cache.
+        DATABASE: This node's database.
+        ROUTER: A router, which ranks its own backends.
+        REPLICA_NODE: Whichever of its cache and database a replica node prefers.
+        PRIMARY_NODE: A primary node.
+        PEER_CACHE: The cache of a replica node that prefers its database.
+    """
 
     CACHE = auto()
     DATABASE = auto()
+    ROUTER = auto()
     REPLICA_NODE = auto()
     PRIMARY_NODE = auto()
+    PEER_CACHE = auto()
+
+
+class Condition(IntEnum):
+    """Whether a candidate is usable and, if not, why. Last resorts are tried in this order.
+
+    Attributes:
+        USABLE: It is expected to serve the call.
+        EJECTED: Its circuit breaker is open.
+        FAILING: Its background probe of `indexes` and `splits` fails, whatever the cause.
+        NOT_READY: It is a primary node that is unresponsive, or fails its health check.
+        FULL: It is a primary node, and the fallback limit has been reached. It is never tried.
+    """
+
+    USABLE = auto()
+    EJECTED = auto()
+    FAILING = auto()
+    NOT_READY = auto()
+    FULL = auto()
+
+
+CandidateKey: TypeAlias = tuple[CandidateKind, str]
 
 
 @dataclass(slots=True)
 class Candidate:
-    """One way to serve a read.
+    """One way to serve a call.
 
     Attributes:
         kind: Its place in the order of preference.
         lag: The age of its data in seconds, or None if unknown.
-        is_usable: False while its background probe fails, whatever the cause.
-        address: The gRPC address, if the candidate is another node.
+        condition: Whether it is usable.
+        name: Another node's gRPC address, or the key of one of this node's `proxy.databases`.
+        is_cache: Whether it would serve the call without querying a database.
+        is_frozen: Whether it is a cache that is not syncing.
+        has_rejected: Whether it has already rejected the call as stale, and reported `lag`.
+        parts: If it combines several of this node's databases, the candidate chosen for each.
     """
 
     kind: CandidateKind
     lag: float | None
-    is_usable: bool = True
-    address: str = ""
+    condition: Condition = Condition.USABLE
+    name: str = ""
+    is_cache: bool = False
+    is_frozen: bool = False
+    has_rejected: bool = False
+    parts: Sequence[Candidate] = ()
+
+    @property
+    def key(self) -> CandidateKey:
+        """Identifies the candidate from one ranking to the next."""
+        return self.kind, self.name
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether it is expected to serve the call."""
+        return self.condition is Condition.USABLE
+
+    @property
+    def is_local(self) -> bool:
+        """Whether it is this node's own data."""
+        return self.kind <= CandidateKind.DATABASE
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,39 +132,65 @@ class LagLimits:
 
     def is_fresh(self, lag: float | None) -> bool:
         """Return whether a response with this lag needs no stale mark."""
-        return self.max_lag is None or _age(lag) <= self.max_lag
+        return lag != LOST_DATA if self.max_lag is None else _age(lag) <= self.max_lag
 
     def admits(self, lag: float | None) -> bool:
         """Return whether data with this lag may be served at all."""
         return self.hard_limit is None or _age(lag) <= self.hard_limit
 
+    def for_attempt(self, candidate: Candidate) -> LagLimits:
+        """Return limits that make a candidate reject a call if it is older than it was ranked.
+
+        The connection that a read is given can lag more than the one that was probed.
+        """
+        if self.max_lag is None or candidate.has_rejected:
+            return self
+        if not candidate.is_usable or self.is_fresh(candidate.lag):
+            return self.restricted_to(self.max_lag)
+        if candidate.lag is None or candidate.lag == LOST_DATA:
+            return self
+        return self.restricted_to(candidate.lag + self.max_lag)
+
 
 NO_LIMITS: Final = LagLimits()
 
 
-def best_candidates(candidates: Sequence[Candidate], limits: LagLimits) -> list[Candidate]:
-    """Return the candidates that should serve a read. They are of one kind, and equally good.
+def best_candidates(
+    candidates: Sequence[Candidate], limits: LagLimits, databases: Collection[str] | None = None
+) -> list[Candidate]:
+    """Return the candidates that should serve a call. They are of one kind, and equally good.
 
-    The result is empty if there are no candidates, or if all of them exceed the hard limit.
+    The result is empty if no candidate may be tried.
+
+    Args:
+        databases: The keys in `proxy.databases` that the call needs, if this node has any. The
+            local candidates are then combined into one, which ranks as the worst of its parts.
     """
+    if databases is not None and len(databases) != 1:
+        candidates = _combine_databases(candidates, limits, databases)
+
     usable = [candidate for candidate in candidates if candidate.is_usable]
     if fresh := [candidate for candidate in usable if limits.is_fresh(candidate.lag)]:
         return _of_kind(fresh, min(candidate.kind for candidate in fresh))
 
     if stale := [candidate for candidate in usable if limits.admits(candidate.lag)]:
+        stale = [candidate for candidate in stale if not _is_overtaken(candidate, stale)]
         # Without this tolerance, every node would forward to the cache that synced last.
         oldest_accepted = min(_age(candidate.lag) for candidate in stale) + (limits.max_lag or 0.0)
         newest = [candidate for candidate in stale if _age(candidate.lag) <= oldest_accepted]
         return _of_kind(newest, min(candidate.kind for candidate in newest))
 
-    if unusable := [candidate for candidate in candidates if not candidate.is_usable]:
-        return _of_kind(unusable, max(candidate.kind for candidate in unusable))
+    for condition in (Condition.EJECTED, Condition.FAILING, Condition.NOT_READY):
+        if unusable := [candidate for candidate in candidates if candidate.condition is condition]:
+            return _of_kind(unusable, max(candidate.kind for candidate in unusable))
     return []
 
 
-def best_usable(candidates: Sequence[Candidate], limits: LagLimits) -> Candidate | None:
-    """Return a candidate that is expected to serve a read, or None if the read would fail."""
-    best = best_candidates(candidates, limits)
+def best_usable(
+    candidates: Sequence[Candidate], limits: LagLimits, databases: Collection[str] | None = None
+) -> Candidate | None:
+    """Return a candidate that is expected to serve a call, or None if the call would fail."""
+    best = best_candidates(candidates, limits, databases)
     return best[0] if best and best[0].is_usable else None
 
 
@@ -112,8 +199,46 @@ def lowest_limit(*limits: float | None) -> float | None:
     return min((limit for limit in limits if limit is not None), default=None)
 
 
+def _combine_databases(
+    candidates: Sequence[Candidate], limits: LagLimits, databases: Collection[str]
+) -> list[Candidate]:
+    """Replace the local candidates with one that uses the best of each database, or with none."""
+    peers = []
+    by_database: dict[str, list[Candidate]] = {name: [] for name in databases}
+    for candidate in candidates:
+        if candidate.is_local:
+            by_database[candidate.name].append(candidate)
+        else:
+            peers.append(candidate)
+    parts = []
+    for choices in by_database.values():
+        if not (best := best_candidates(choices, limits)):
+            return peers
+        parts.append(best[0])
+    combined = Candidate(
+        kind=max((part.kind for part in parts), default=CandidateKind.CACHE),
+        lag=max((part.lag for part in parts), key=_age, default=0.0),
+        condition=max((part.condition for part in parts), default=Condition.USABLE),
+        is_cache=all(part.is_cache for part in parts),
+        is_frozen=any(part.is_frozen for part in parts),
+        parts=parts,
+    )
+    return [combined, *peers]
+
+
+def _is_overtaken(candidate: Candidate, others: Iterable[Candidate]) -> bool:
+    """Return whether a frozen cache may lack changes that another candidate has.
+
+    While the heartbeat is stopped, both have the same lag, however long the cache has been frozen.
+    """
+    return candidate.is_frozen and any(
+        not other.is_frozen and _age(other.lag) <= _age(candidate.lag) + EQUAL_LAG_SECONDS
+        for other in others
+    )
+
+
 def _age(lag: float | None) -> float:
-    return math.inf if lag is None else lag
+    return sys.float_info.max if lag is None else lag
 
 
 def _of_kind(candidates: Iterable[Candidate], kind: CandidateKind) -> list[Candidate]:

@@ -1,10 +1,14 @@
-"""Derives the requirements that a backend must meet to serve a call."""
+"""Derives the requirements that a candidate must meet to serve a call."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from typing import Final
 
+import msgspec
+from google.protobuf.message import DecodeError
+
+from proxy.proto.quickwit.metastore_pb2 import ListSplitsRequest
 from proxy.routing.consistency import Consistency, RequestHeaders
 from proxy.routing.freshness import Freshness, lag_seconds
 from proxy.routing.ranking import NO_LIMITS, LagLimits, lowest_limit
@@ -13,24 +17,38 @@ from proxy.rpcs import Rpc
 # Read-your-writes holds as long as the database servers' clocks differ by less than this.
 CLOCK_SKEW_MARGIN_SECONDS: Final = 0.5
 
+# How a `ListSplitsQuery` spells a filter that is not used.
+_UNSET_FILTERS: Final[tuple[object, ...]] = (
+    None,
+    [],
+    "None",
+    "Unbounded",
+    {"start": "Unbounded", "end": "Unbounded"},
+)
+_decode_query: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
 
 @dataclass(frozen=True, slots=True)
 class Requirements:
-    """The conditions that a backend must meet to serve a call.
+    """The conditions that a candidate must meet to serve a call.
 
     Attributes:
         allows_replica: Whether a replica may serve the call.
-        allows_cache: Whether a replica without a database may serve it.
+        allows_cache: Whether a cache may serve it.
+        needs_cache: Whether only a cache may serve it.
+        is_forwarded: Whether another node or client has selected this one, and has other choices.
         limits: The acceptable lag.
         consistency: The requested level, which is passed on to the backend.
-        databases: The names in `proxy.databases` that the call needs, or empty if unknown.
+        databases: The names in `proxy.databases` that the call needs, or None if unknown.
     """
 
     allows_replica: bool = True
     allows_cache: bool = True
+    needs_cache: bool = False
+    is_forwarded: bool = False
     limits: LagLimits = NO_LIMITS
     consistency: Consistency = Consistency.EVENTUAL
-    databases: tuple[str, ...] = ()
+    databases: tuple[str, ...] | None = None
 
     def lag_of(self, freshness: Freshness | None, now: float) -> float | None:
         """Return the lag in seconds to rank data by, or None if it is unknown to this call."""
@@ -59,7 +77,32 @@ def resolve_requirements(rpc: Rpc, headers: RequestHeaders, limits: LagLimits) -
             limits=limits.restricted_to(lowest_limit(headers.max_lag, limits.max_lag)),
             consistency=Consistency.READ_YOUR_WRITES,
         )
-    return Requirements(allows_cache=rpc.is_cacheable, limits=limits.restricted_to(headers.max_lag))
+    if headers.preferred_lag is not None:
+        limits = replace(limits, max_lag=lowest_limit(limits.max_lag, headers.preferred_lag))
+    return Requirements(
+        allows_cache=rpc.is_cacheable,
+        needs_cache=headers.cache_only,
+        limits=limits.restricted_to(headers.max_lag),
+    )
+
+
+def is_cacheable(rpc: Rpc, request: bytes) -> bool:
+    """Predict whether a cache can serve a serialized request, as `to_cache_query` decides."""
+    if rpc.request_type is not ListSplitsRequest:
+        return rpc.is_cacheable
+    try:
+        query = _decode_query(ListSplitsRequest.FromString(request).query_json)
+        if bytes(query.pop("index_uids", b"null")) == b"null":
+            return False
+        filters = {
+            key: msgspec.json.decode(value)
+            for key, value in query.items()
+            if key not in ("time_range", "tags")
+        }
+    except (DecodeError, msgspec.DecodeError, RecursionError):
+        return False
+    is_published = filters.pop("split_states", None) == ["Published"]
+    return is_published and all(value in _UNSET_FILTERS for value in filters.values())
 
 
 def lag_limit_after_write(seconds_since_write: float) -> float:

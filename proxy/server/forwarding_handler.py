@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import aclosing
 from secrets import token_hex
 from typing import Final
 
 from proxy import errors
 from proxy.client import MetastoreClient, ResponseInfo
-from proxy.client.client_call import ClientCall, GetRivals
+from proxy.client.attempt import Attempt
+from proxy.client.client_call import ClientCall
+from proxy.client.executor import BackendCall
 from proxy.config import NodeConfig
 from proxy.roles import Role
 from proxy.routing import consistency
 from proxy.routing.backends import BackendRole
 from proxy.routing.consistency import Consistency
-from proxy.routing.ranking import Candidate
 from proxy.routing.requirements import Requirements
 from proxy.rpcs import Metadata
 from proxy.server.responses import end_to_end_metadata
@@ -44,11 +46,7 @@ class ForwardingHandler:
             config.role is Role.ROUTER and Role.METASTORE.value in config.proxy.router.advertise_as
         )
 
-    def candidates(self, requirements: Requirements) -> list[Candidate]:
-        """Return the current state of the nodes that a read can be forwarded to."""
-        return self._client.candidates(requirements)
-
-    def handle(self, call: ServerCall) -> ResponseMessages:
+    async def handle(self, call: ServerCall) -> ResponseMessages:
         """Forward a call to the node that the client selects."""
         outgoing = self._client.rpc.new_call(
             call.method,
@@ -56,34 +54,31 @@ class ForwardingHandler:
             timeout=_timeout(call),
             metadata=self._outgoing_metadata(call),
         )
-        return self._relay(call, outgoing)
+        attempt = await self._client.executor.execute(outgoing)
+        async with aclosing(self.relay(call, attempt)) as messages:
+            async for message in messages:
+                yield message
 
-    def forward(
-        self, call: ServerCall, requirements: Requirements, get_rivals: GetRivals
-    ) -> ResponseMessages:
-        """Forward a read, but only to nodes that outrank this node's own candidates."""
+    def prepare_read(self, call: ServerCall, requirements: Requirements) -> BackendCall:
+        """Return a read's access to the peers. It does not wait for one to connect."""
         outgoing = ClientCall(
             call.method,
             call.payload,
             requirements,
             timeout=_timeout(call),
             metadata=self._outgoing_metadata(call),
-            get_rivals=get_rivals,
         )
-        return self._relay(call, outgoing)
+        return BackendCall(self._client.executor, outgoing, connect_timeout=0.0)
 
-    async def _relay(self, call: ServerCall, outgoing: ClientCall) -> ResponseMessages:
-        if not call.method.is_streaming:
-            response = await self._client.rpc.call_raw(outgoing)
-            _relay_origin(call, response)
-            yield response.message
-            return
-        async with self._client.rpc.stream_raw(outgoing) as messages:
+    async def relay(self, call: ServerCall, attempt: Attempt) -> ResponseMessages:
+        """Yield the messages of another node's response, and pass on its metadata."""
+        _relay_origin(call, attempt.info)
+        was_complete = attempt.is_complete
+        async with aclosing(self._client.executor.read(attempt)) as messages:
             async for message in messages:
-                if call.messages == 0:
-                    _relay_origin(call, messages.info)
                 yield message
-            _relay_origin(call, messages.info)
+        if not was_complete:
+            _relay_origin(call, attempt.info)
 
     def _outgoing_metadata(self, call: ServerCall) -> Metadata:
         """Return the metadata for the next node, or raise `Unavailable` on a forwarding loop."""
@@ -122,10 +117,8 @@ def _timeout(call: ServerCall) -> float:
     return max(0.0, min(call.time_remaining, MAX_TIMEOUT_SECONDS))
 
 
-def _relay_origin(call: ServerCall, info: ResponseInfo | None) -> None:
+def _relay_origin(call: ServerCall, info: ResponseInfo) -> None:
     """Pass on the other node's metadata, with the route that the client determined."""
-    if info is None:
-        return
     call.served_by = info.served_by
     call.route = info.route
     origin = [

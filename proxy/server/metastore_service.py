@@ -15,7 +15,7 @@ from proxy import errors
 from proxy.config import NodeConfig
 from proxy.errors import Code
 from proxy.routing import consistency
-from proxy.routing.backend_selection import Route
+from proxy.routing.consistency import Route
 from proxy.rpcs import RPCS, SERVICE, Rpc
 from proxy.server.access import WriteGuard
 from proxy.server.byte_budget import ByteBudget, Reservation

@@ -15,14 +15,15 @@ from proxy.cache.events import DifferenceKind, VerifyEvent, VerifyProgress
 from proxy.config import NodeConfig
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.routing.backends import BackendStatus
-from proxy.routing.freshness import oldest
+from proxy.routing.freshness import Freshness, oldest
 from proxy.rpcs import PROXY_SERVICE, Rpc
 from proxy.server.access import WriteGuard
 from proxy.server.caller import CallerInfo
 from proxy.server.cluster_info import ClusterInfo
 from proxy.server.responses import Context, ResponseWriter, StallTimer, abort
 from proxy.server.server_call import ServerCall
-from proxy.state.upstream_state import UpstreamReport
+from proxy.state.upstream_report import UpstreamReport
+from proxy.state.upstream_state import served_data
 
 _VERIFY_CACHE: Final = Rpc("VerifyCache", is_streaming=True)
 _DIFFERENCE_KINDS: Final = {
@@ -105,11 +106,30 @@ class ProxyService:
                 backend.is_serving and backend.has_database for backend in self._get_backends()
             )
             return response
-        self._describe_data(response, upstreams)
+        now = time.monotonic()
+        served = []
+        for upstream in upstreams:
+            freshness, prefers_cache = served_data(upstream, self._config.proxy.max_lag, now)
+            served.append(freshness)
+            state = response.databases.add(
+                name=upstream.name,
+                has_database=upstream.database.is_usable,
+                has_cache=upstream.has_cache,
+            )
+            _set_lag(state, freshness, now)
+            if upstream.cache is not None and upstream.has_cache:
+                state.cache.is_preferred = prefers_cache
+                state.cache.is_syncing = upstream.cache.is_syncing
+                state.cache.is_waiting = upstream.cache.is_waiting
+                _set_lag(state.cache, upstream.cache.freshness, now)
+        states = response.databases
+        response.has_database = all(state.has_database for state in states)
+        response.has_cache = any(state.has_cache for state in states) and all(
+            state.has_cache or state.has_database for state in states
+        )
+        _set_lag(response, oldest(served), now)
         if self._database_set:
             response.database_set = self._database_set
-            for upstream in upstreams:
-                self._describe_data(response.databases.add(name=upstream.name), [upstream])
         else:
             database = upstreams[0].database
             response.has_heartbeat = database.writes_heartbeat
@@ -117,23 +137,6 @@ class ProxyService:
             response.timeline = database.timeline
             response.cluster_identity = database.identity
         return response
-
-    def _describe_data(
-        self,
-        state: pb.GetReplicationResponse | pb.DatabaseState,
-        upstreams: Sequence[UpstreamReport],
-    ) -> None:
-        """Fill in the state of the worst of these databases."""
-        now = time.monotonic()
-        max_lag = self._config.proxy.max_lag
-        state.has_database = all(upstream.database.is_usable for upstream in upstreams)
-        state.has_cache = any(upstream.has_cache for upstream in upstreams) and all(
-            upstream.has_cache or upstream.database.is_usable for upstream in upstreams
-        )
-        freshness = oldest(upstream.served_freshness(max_lag, now) for upstream in upstreams)
-        if freshness is not None:
-            state.lag = freshness.lag(now)
-            state.lag_source = freshness.source.value
 
     async def get_cluster_info(
         self, request: pb.GetClusterInfoRequest, context: Context
@@ -193,6 +196,16 @@ class ProxyService:
             if not name:
                 raise
             raise errors.Unavailable(f"database `{name}`: {error.message}") from error
+
+
+def _set_lag(
+    state: pb.GetReplicationResponse | pb.DatabaseState | pb.CacheState,
+    freshness: Freshness | None,
+    now: float,
+) -> None:
+    if freshness is not None:
+        state.lag = freshness.lag(now)
+        state.lag_source = freshness.source.value
 
 
 def _to_response(event: VerifyEvent) -> pb.VerifyCacheResponse:

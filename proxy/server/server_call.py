@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, field
-from typing import Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Final, Generic, Protocol, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -14,8 +15,9 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from proxy import errors
 from proxy.config import NodeConfig
 from proxy.routing import consistency
-from proxy.routing.backend_selection import Route
+from proxy.routing.consistency import Route
 from proxy.routing.freshness import Freshness, oldest
+from proxy.routing.retries import Failure
 from proxy.rpcs import Metadata, Rpc
 from proxy.server.byte_budget import Reservation
 from proxy.telemetry.calls import CallRecord
@@ -27,7 +29,7 @@ ResponseMessages: TypeAlias = AsyncGenerator[bytes, None]
 T = TypeVar("T")
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class Origin:
     """Describes the data of a response that this node serves itself.
 
@@ -105,8 +107,8 @@ class ServerCall(CallRecord):
         self.payload = b""
         self.request = None
 
-    def start_attempt(self) -> None:
-        """Discard whatever an earlier attempt to serve the call has reported."""
+    def reset_response(self) -> None:
+        """Discard the origin of a response that did not fit in the budget, and was not sent."""
         self.served_by = ""
         self.route = ""
         self.queued_bytes = 0
@@ -127,6 +129,15 @@ class ServerCall(CallRecord):
             metadata.append((consistency.CACHE, "true"))
         self.trailing_metadata = metadata
 
+    def set_failure(self, config: NodeConfig, error: errors.MetastoreError) -> None:
+        """Report that this node failed the call, and its lag if that was the reason."""
+        metadata = [(consistency.SERVED_BY, config.node_id), (consistency.ROLE, config.role.value)]
+        if error.route == Route.STALE:
+            metadata.append((consistency.ROUTE, error.route))
+        if error.lag is not None:
+            metadata.append((consistency.LAG, consistency.format_lag(error.lag)))
+        self.trailing_metadata = metadata
+
 
 class CallHandler(Protocol):
     """Serves metastore calls, for example from the cache, the database or another node."""
@@ -140,26 +151,42 @@ class CallHandler(Protocol):
         """
 
 
-class StartedResponse(NamedTuple, Generic[T]):
-    """A response whose handler has committed to it.
+@dataclass(slots=True)
+class StartedResponse(Generic[T]):
+    """A response from this node's own data, which no other candidate can take over anymore.
 
     Attributes:
-        first: The first message, or None if a stream is empty.
-        rest: The remaining messages. The owner must close this generator.
+        first: The first message, or None if there is none.
+        rest: The remaining messages. The owner must close this generator, or iterate `messages`.
+        error: Set if the response is an error that every candidate would return, such as
+            `NotFound`. It depends on the age of the data like any other response.
     """
 
     first: T | None
     rest: AsyncGenerator[T, None]
+    error: errors.MetastoreError | None
+    origin: Origin
+
+    async def messages(self) -> AsyncGenerator[T, None]:
+        """Yield all messages, or raise `error`."""
+        async with aclosing(self.rest):
+            if self.error is not None:
+                raise self.error
+            if self.first is not None:
+                yield self.first
+                async for message in self.rest:
+                    yield message
 
 
-async def start_response(messages: AsyncGenerator[T, None]) -> StartedResponse[T]:
-    """Wait for a response's first message. If that fails, nothing is left to close."""
-    return StartedResponse(await anext(messages, None), messages)
-
-
-def may_succeed_elsewhere(error: errors.MetastoreError) -> bool:
-    """Return whether an error is the fault of the candidate rather than of the request."""
-    return error.is_retryable or isinstance(error, errors.TooManyRequests)
+def classify_error(error: errors.MetastoreError) -> Failure:
+    """Return whether an error of this node's database is the fault of the request, or why not."""
+    if isinstance(error, errors.TooManyRequests):
+        return Failure.BUSY
+    if isinstance(error, errors.Unsupported):
+        return Failure.UNSUPPORTED
+    if error.route == Route.STALE:
+        return Failure.STALE
+    return Failure.BACKEND if error.is_retryable else Failure.REQUEST
 
 
 def decode_request(rpc: Rpc, payload: bytes) -> Message:

@@ -11,10 +11,21 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from proxy.problems import Problem, ProblemCode
-from proxy.routing.backends import BackendRole, BackendStatus, Eligibility
+from proxy.routing.backends import (
+    NO_PEERS,
+    BackendRole,
+    BackendState,
+    BackendStatus,
+    Eligibility,
+    Peers,
+)
 from proxy.routing.freshness import Freshness, oldest
-from proxy.routing.ranking import Candidate, CandidateKind, LagLimits, best_usable
-from proxy.state.upstream_state import UpstreamReport, UpstreamState, evaluate_upstream
+from proxy.routing.ranking import LagLimits, best_usable
+from proxy.routing.requirements import Requirements
+from proxy.state.cache_status import CacheState
+from proxy.state.candidates import list_candidates
+from proxy.state.upstream_report import UpstreamReport
+from proxy.state.upstream_state import UpstreamState, debounce, evaluate_upstream
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,13 +34,12 @@ class NodeReport:
 
     Attributes:
         upstreams: The node's databases with their caches. A router has none.
-        backends: The nodes that requests can be forwarded to, or None if forwarding is disabled.
-        fallbacks: In-flight reads that fell back to a primary node.
-        fallback_limit: The limit on `fallbacks`, if any.
+        peers: The nodes that requests can be forwarded to, or None if forwarding is disabled.
         warnings: Problems from other components, which never affect readiness.
         is_standalone: Whether forwarding is allowed, but there is no gossip or backend list.
         is_starting: Whether the node has just started, and has not been in service yet.
         is_discovering: Whether it is starting, and expects to find a primary node.
+        has_loaded: Whether the first load of all caches has ended, successfully or not.
         is_rejected: Whether its seeds belong to another cluster, so that no searcher can find it.
         is_draining: Whether the node is shutting down.
         max_lag: The lag in seconds beyond which data is stale, or None for no limit.
@@ -37,13 +47,12 @@ class NodeReport:
     """
 
     upstreams: Sequence[UpstreamReport] = ()
-    backends: Sequence[BackendStatus] | None = None
-    fallbacks: int = 0
-    fallback_limit: int | None = None
+    peers: Peers | None = None
     warnings: Sequence[Problem] = ()
     is_standalone: bool = False
     is_starting: bool = False
     is_discovering: bool = False
+    has_loaded: bool = True
     is_rejected: bool = False
     is_draining: bool = False
     max_lag: float | None = None
@@ -57,6 +66,7 @@ class NodeState:
     Attributes:
         report: The input that this state was evaluated from.
         upstreams: What it can serve from each of its databases.
+        backends: The state of each peer, primaries first.
         is_ready: Whether the node can serve all of its databases, which a rollout waits for.
         is_in_service: Whether it should receive requests, because it can serve at least one.
         has_primary: Whether a backend accepts writes.
@@ -66,6 +76,7 @@ class NodeState:
 
     report: NodeReport = NodeReport()
     upstreams: Sequence[UpstreamState] = ()
+    backends: Sequence[BackendStatus] = ()
     is_ready: bool = False
     is_in_service: bool = False
     has_primary: bool = False
@@ -110,33 +121,83 @@ def evaluate(report: NodeReport, now: float) -> NodeState:
     """Compute a node's state at monotonic time `now`."""
     # A node that cannot forward to its peers leaves service when it is stale, so that callers move
     # to fresher nodes. A standalone node may be the only one.
-    may_be_stale = report.serve_stale and (report.backends is not None or report.is_standalone)
+    may_be_stale = report.serve_stale and (report.peers is not None or report.is_standalone)
     limits = LagLimits.from_settings(report.max_lag, serve_stale=may_be_stale)
     upstreams = [evaluate_upstream(upstream, limits, now) for upstream in report.upstreams]
-    serving = [backend for backend in report.backends or () if backend.is_serving]
-    has_primary = any(_accepts_writes(backend) for backend in serving)
+    backends = (report.peers or NO_PEERS).statuses(report.max_lag, now)
+    has_primary = any(_accepts_writes(backend) for backend in backends)
 
     failure = next((upstream.failure for upstream in upstreams if upstream.failure), None)
     if not upstreams:
-        can_serve = bool(serving)
-        failure = None if serving else _no_backend(report.backends or ())
+        can_serve = has_primary or _can_route_search(report, limits, now)
+        failure = None if can_serve else _no_backend(backends)
     elif report.is_discovering and not has_primary:
         can_serve = all(_is_ready_before_discovery(upstream) for upstream in upstreams)
     else:
-        can_forward = best_usable(_peer_candidates(serving), limits) is not None
-        can_serve = can_forward or all(upstream.can_read for upstream in upstreams)
-    is_member = not report.is_draining and not report.is_rejected
+        can_serve = _can_serve_search(report, limits, now)
+    is_warming_up = _is_warming_up(report)
+    is_available = not report.is_draining and not report.is_rejected and not is_warming_up
     is_settled = not report.is_starting and not report.is_discovering
     can_serve_some = is_settled and any(upstream.can_read for upstream in upstreams)
     return NodeState(
         report=report,
         upstreams=upstreams,
-        is_ready=can_serve and is_member,
-        is_in_service=(can_serve or can_serve_some) and is_member,
+        backends=backends,
+        is_ready=can_serve and is_available,
+        is_in_service=(can_serve or can_serve_some) and is_available,
         has_primary=has_primary,
         failure=failure,
-        problems=tuple(_collect_problems(report, upstreams, failure)),
+        problems=tuple(_collect_problems(report, upstreams, failure, is_warming_up=is_warming_up)),
     )
+
+
+def _can_serve_search(report: NodeReport, limits: LagLimits, now: float) -> bool:
+    """Return whether a search of all databases has a usable candidate other than a peer's cache.
+
+    If a peer's cache counted, a rollout during an outage would replace the last node that has a
+    cache with one that has none.
+    """
+    peers = (report.peers or NO_PEERS).idle()
+    upstreams = [debounce(upstream) for upstream in report.upstreams]
+    databases = tuple(upstream.name for upstream in upstreams)
+    requirements = Requirements(limits=limits, databases=databases)
+    candidates = [
+        candidate
+        for candidate in list_candidates(requirements, upstreams, peers, now)
+        if candidate.is_local or peers.backends[candidate.name].has_database
+    ]
+    return best_usable(candidates, limits, databases) is not None
+
+
+def _can_route_search(report: NodeReport, limits: LagLimits, now: float) -> bool:
+    """Return whether a router has a usable candidate for a search of any one database."""
+    peers = (report.peers or NO_PEERS).idle()
+    names = {database.name for node in peers.backends.values() for database in node.databases}
+    searches = (Requirements(limits=limits, databases=(name,)) for name in names or {""})
+    return any(best_usable(list_candidates(search, (), peers, now), limits) for search in searches)
+
+
+def _is_warming_up(report: NodeReport) -> bool:
+    """Return whether a first load is running, and a warm peer exists or may still be discovered."""
+    if report.has_loaded or report.peers is None or not any(map(_is_loading, report.upstreams)):
+        return False
+    return report.is_starting or any(
+        backend.is_warm and backend.state is BackendState.SERVING and not backend.is_foreign
+        for backend in report.peers.backends.values()
+    )
+
+
+def _is_loading(upstream: UpstreamReport) -> bool:
+    """Return whether a cache is loading or about to, rather than unable to."""
+    cache = upstream.cache
+    if cache is None or cache.state is not CacheState.LOADING:
+        return False
+    problem = upstream.database.problem
+    if problem is not None and problem.code is not ProblemCode.STARTING:
+        return False
+    # A load that has made progress resumes after an interruption.
+    has_failed = cache.problem is not None and cache.problem.code is ProblemCode.CACHE_SYNC_FAILED
+    return cache.split_count > 0 or not has_failed
 
 
 def _is_ready_before_discovery(upstream: UpstreamState) -> bool:
@@ -147,36 +208,41 @@ def _is_ready_before_discovery(upstream: UpstreamState) -> bool:
     return upstream.can_read and problem.code is not ProblemCode.STARTING
 
 
-def _peer_candidates(serving: Sequence[BackendStatus]) -> list[Candidate]:
-    # A peer's cache does not count. If it did, a rollout during an outage would replace the last
-    # node that has a cache with one that has none.
-    return [
-        Candidate(CandidateKind.REPLICA_NODE, backend.lag, is_usable=backend.has_database)
-        for backend in serving
-        if backend.eligibility is not Eligibility.FOREIGN
-    ]
-
-
 def _collect_problems(
-    report: NodeReport, upstreams: Sequence[UpstreamState], failure: Problem | None
+    report: NodeReport,
+    upstreams: Sequence[UpstreamState],
+    failure: Problem | None,
+    *,
+    is_warming_up: bool,
 ) -> Iterator[Problem]:
     if report.is_draining:
         yield Problem(ProblemCode.DRAINING, "the node is shutting down")
     if not upstreams and failure is not None:
         yield failure
+    if is_warming_up:
+        yield _describe_warm_up(report.upstreams)
     for upstream in upstreams:
         yield from upstream.problems
-    if report.fallback_limit and report.fallbacks >= report.fallback_limit:
-        detail = f"{report.fallbacks} of {report.fallback_limit} fallback reads are in flight"
+    peers = report.peers or NO_PEERS
+    if peers.max_fallbacks and peers.fallbacks >= peers.max_fallbacks:
+        detail = f"{peers.fallbacks} of {peers.max_fallbacks} fallback reads are in flight"
         yield Problem(ProblemCode.FALLBACK_LIMIT_REACHED, detail)
     yield from report.warnings
 
 
+def _describe_warm_up(upstreams: Sequence[UpstreamReport]) -> Problem:
+    caches = [upstream.cache for upstream in upstreams if upstream.cache is not None]
+    progress = sum(cache.load_progress for cache in caches) / len(caches)
+    detail = f"the first load of the cache is {progress:.0%} complete"
+    return Problem(ProblemCode.WARMING_UP, detail)
+
+
 def _no_backend(backends: Sequence[BackendStatus]) -> Problem:
-    states = [f"{backend.address} {backend.problem or backend.state.value}" for backend in backends]
+    states = [f"{backend.address} {backend.problem or backend.eligibility}" for backend in backends]
     detail = ", ".join(states) or "none has been discovered"
     return Problem(ProblemCode.NO_BACKEND, f"no backend is serving: {detail}")
 
 
 def _accepts_writes(backend: BackendStatus) -> bool:
-    return backend.role is BackendRole.PRIMARY and backend.eligibility is not Eligibility.STANDBY
+    is_writable = backend.eligibility not in (Eligibility.STANDBY, Eligibility.FOREIGN)
+    return backend.role is BackendRole.PRIMARY and backend.is_serving and is_writable

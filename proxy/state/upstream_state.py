@@ -2,49 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Final
 
 from proxy.problems import Problem, ProblemCode
-from proxy.routing.freshness import Freshness, is_stale, lag_seconds
-from proxy.routing.ranking import Candidate, CandidateKind, LagLimits, best_usable
-from proxy.state.cache_status import CacheStatus
-from proxy.state.database_report import DatabaseReport
+from proxy.routing.backends import NO_PEERS
+from proxy.routing.freshness import Freshness, is_stale
+from proxy.routing.ranking import LOST_DATA, LagLimits, best_usable
+from proxy.routing.requirements import Requirements
+from proxy.state.candidates import list_candidates
+from proxy.state.upstream_report import UpstreamReport
 
-
-@dataclass(frozen=True, slots=True)
-class UpstreamReport:
-    """The reports of one database and of its cache.
-
-    Attributes:
-        database: The monitor's latest report.
-        cache: The state of the cache, or None if it is disabled.
-        name: The key in `proxy.databases`, or empty on a node without that setting.
-    """
-
-    database: DatabaseReport
-    cache: CacheStatus | None = None
-    name: str = ""
-
-    @property
-    def has_cache(self) -> bool:
-        """Whether the cache can serve searches, however stale."""
-        return self.cache is not None and self.cache.is_available
-
-    def candidates(self, now: float, *, is_database_usable: bool) -> list[Candidate]:
-        """Return the candidates for a search at monotonic time `now`."""
-        database_lag = lag_seconds(self.database.freshness, now)
-        candidates = [Candidate(CandidateKind.DATABASE, database_lag, is_database_usable)]
-        if self.cache is not None and self.has_cache:
-            candidates.append(Candidate(CandidateKind.CACHE, self.cache.lag(now)))
-        return candidates
-
-    def served_freshness(self, max_lag: float | None, now: float) -> Freshness | None:
-        """Return the freshness of the data that a search would get, or None if unknown."""
-        candidates = self.candidates(now, is_database_usable=self.database.is_usable)
-        best = best_usable(candidates, LagLimits(max_lag))
-        if self.cache is not None and best is not None and best.kind is CandidateKind.CACHE:
-            return self.cache.freshness
-        return self.database.freshness if self.database.problem is None else None
+_SLOW: Final = Problem(
+    ProblemCode.DATABASE_SLOW, "a read took too long, and was served from a cache instead"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +56,8 @@ class UpstreamState:
     def problems(self) -> list[Problem]:
         """All problems of the database and the cache, the most fundamental first."""
         database = self.report.database
-        problems = [database.problem, self.staleness, *database.warnings]
+        slowness = _SLOW if self.report.is_ejected else None
+        problems = [database.problem, slowness, self.staleness, *database.warnings]
         if (cache := self.report.cache) is not None:
             problems += [cache.problem, *(saved.problem for saved in cache.saved)]
         return [
@@ -95,16 +67,35 @@ class UpstreamState:
 
 def evaluate_upstream(report: UpstreamReport, limits: LagLimits, now: float) -> UpstreamState:
     """Rank a database and its cache at monotonic time `now`."""
-    has_database = report.database.problem is None
-    candidates = report.candidates(now, is_database_usable=has_database)
-    freshness = report.served_freshness(limits.max_lag, now)
-    has_data = has_database or report.has_cache
+    candidates = list_candidates(Requirements(limits=limits), [debounce(report)], NO_PEERS, now)
+    freshness, _ = served_data(report, limits.max_lag, now)
+    has_data = report.database.problem is None or report.has_cache
     return UpstreamState(
         report=report,
         can_read=best_usable(candidates, limits) is not None,
         freshness=freshness,
         staleness=describe_staleness(freshness, limits.max_lag, now) if has_data else None,
     )
+
+
+def debounce(report: UpstreamReport) -> UpstreamReport:
+    """Ignore an ejection, and failed probes until they persist, so that readiness does not flap."""
+    database = replace(report.database, is_probe_failing=False)
+    return replace(report, database=database, is_ejected=False)
+
+
+def served_data(
+    report: UpstreamReport, max_lag: float | None, now: float
+) -> tuple[Freshness | None, bool]:
+    """Return the freshness of the data that a search would get, and whether it is the cache's."""
+    limits = LagLimits(max_lag)
+    best = best_usable(
+        list_candidates(Requirements(limits=limits), [report], NO_PEERS, now), limits
+    )
+    if report.cache is not None and best is not None and best.is_cache:
+        return report.cache.freshness, True
+    is_known = report.database.problem is None and (best is None or best.lag != LOST_DATA)
+    return (report.database.freshness if is_known else None), False
 
 
 def describe_staleness(

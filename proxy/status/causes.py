@@ -46,6 +46,7 @@ _DATABASE_SYMPTOMS: Final = STALENESS | {
     ProblemCode.CACHE_LOADING,
     ProblemCode.CACHE_RECONCILIATION_OVERDUE,
     ProblemCode.CACHE_SYNC_FAILED,
+    ProblemCode.DATABASE_SLOW,
     ProblemCode.HEARTBEAT_FAILED,
     ProblemCode.LOCK_WAIT,
     ProblemCode.NEW_CONNECTIONS_REJECTED,
@@ -118,6 +119,15 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         advice="Find the blocking session in `pg_locks` on the primary database.",
         is_disruptive=True,
         symptoms=STALENESS | {ProblemCode.CACHE_LOADING, ProblemCode.CACHE_SYNC_FAILED},
+    ),
+    ProblemCode.DATABASE_SLOW: Cause(
+        title="PostgreSQL is responding slowly{scope}.",
+        advice=(
+            "Check the database's disk latency and CPU, and look for long queries in "
+            "`pg_stat_activity`."
+        ),
+        is_disruptive=True,
+        symptoms=STALENESS | {ProblemCode.CACHE_RECONCILIATION_OVERDUE},
     ),
     ProblemCode.NEW_CONNECTIONS_REJECTED: Cause(
         title="PostgreSQL is rejecting new connections. Existing ones still work.",
@@ -226,7 +236,13 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         title="{nodes_are} starting.",
         advice="Wait for the database connection and any migrations to complete.",
         is_disruptive=True,
-        symptoms=_DATABASE_SYMPTOMS,
+        symptoms=_DATABASE_SYMPTOMS | {ProblemCode.WARMING_UP},
+    ),
+    ProblemCode.WARMING_UP: Cause(
+        title="{nodes_are} loading the cache, and will take searches afterward.",
+        advice="No action is needed. `/health/readyz` on the node shows the progress.",
+        is_disruptive=True,
+        symptoms=STALENESS | {ProblemCode.CACHE_LOADING},
     ),
     ProblemCode.DRAINING: Cause(
         title="{nodes_are} shutting down.",

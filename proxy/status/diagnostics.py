@@ -41,6 +41,7 @@ RESTART_GRACE_SECONDS: Final = 30.0
 _TRANSIENT: Final = frozenset(
     {
         ProblemCode.STARTING,
+        ProblemCode.WARMING_UP,
         ProblemCode.CACHE_LOADING,
         ProblemCode.LAG_UNKNOWN,
         ProblemCode.NO_BACKEND,

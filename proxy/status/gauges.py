@@ -13,9 +13,10 @@ from proxy.config import NodeConfig
 from proxy.gossip import Membership
 from proxy.postgres import Database
 from proxy.roles import Role
+from proxy.routing.backends import BackendStatus, Peers
 from proxy.routing.freshness import lag_seconds
 from proxy.state.cache_status import CacheStatus
-from proxy.state.node_state import NodeReport, NodeState
+from proxy.state.node_state import NodeState
 from proxy.state.upstream_state import UpstreamState
 from proxy.telemetry.metrics import Metrics, labeled_metric, or_infinity, unlabeled_metric
 from proxy.tls import TlsFiles
@@ -44,8 +45,8 @@ class NodeGauges(Collector):
         now = time.monotonic()
         yield unlabeled_metric("metastore_proxy_ready", state.is_ready)
         # Alerts expect a node with routing metrics to have a primary, unlike a search-only node.
-        if report.backends is not None and not self.config.proxy.search_only:
-            yield from self._routing(report)
+        if report.peers is not None and not self.config.proxy.search_only:
+            yield from self._routing(report.peers, state.backends)
         yield from _merge_by_database(self._per_database(state, now))
         if any(upstream.report.cache is not None for upstream in state.upstreams):
             yield from self._cache_requests()
@@ -67,15 +68,13 @@ class NodeGauges(Collector):
             if report.cache is not None:
                 yield report.name, self._cache(report.cache, now)
 
-    def _routing(self, report: NodeReport) -> Iterator[Metric]:
-        yield unlabeled_metric("metastore_proxy_fallbacks_in_flight", report.fallbacks)
-        yield unlabeled_metric(
-            "metastore_proxy_fallbacks_limit", or_infinity(report.fallback_limit)
-        )
+    def _routing(self, peers: Peers, backends: Sequence[BackendStatus]) -> Iterator[Metric]:
+        yield unlabeled_metric("metastore_proxy_fallbacks_in_flight", peers.fallbacks)
+        yield unlabeled_metric("metastore_proxy_fallbacks_limit", or_infinity(peers.max_fallbacks))
         yield unlabeled_metric(
             "metastore_proxy_max_lag_seconds", or_infinity(self.config.proxy.max_lag)
         )
-        yield from self.metrics.routing.collect(report.backends or ())
+        yield from self.metrics.routing.collect(backends)
 
     def _pool(self, database: Database) -> Iterator[Metric]:
         pool = database.stats()

@@ -8,13 +8,21 @@ from dataclasses import dataclass
 from typing import Final
 
 from proxy.problems import ProblemCode
-from proxy.routing.ranking import Candidate, CandidateKind, LagLimits, best_candidates
+from proxy.routing.backends import Backend, BackendRole, BackendState, Peers
+from proxy.routing.freshness import Freshness, LagSource
+from proxy.routing.ranking import LagLimits, best_candidates
+from proxy.routing.requirements import Requirements
+from proxy.state.candidates import list_candidates
 from proxy.status.model import NodeCondition, NodeKind, NodeStatus, Status
 from proxy.status.text import format_lag
 
 # A primary node with one of these problems is ready, but none of its writes succeed.
 _WRITE_BLOCKERS: Final = frozenset(
     {ProblemCode.DATABASE_READ_ONLY, ProblemCode.SYNCHRONOUS_STANDBY_MISSING}
+)
+_ROLES: Final = {NodeKind.PRIMARY: BackendRole.PRIMARY, NodeKind.REPLICA: BackendRole.REPLICA}
+_SERVING_CONDITIONS: Final = frozenset(
+    {NodeCondition.READY, NodeCondition.STALE, NodeCondition.CACHE_ONLY, NodeCondition.IN_RECOVERY}
 )
 
 
@@ -29,11 +37,15 @@ class Impact:
 def search_impact(status: Status) -> Impact:
     """Describe which nodes the ranking gives searches to."""
     nodes = {node.name: node for node in status.nodes}
-    candidates = [
-        candidate for node in status.nodes if (candidate := _to_candidate(node, status)) is not None
-    ]
+    backends = {
+        name: backend for name, node in nodes.items() if (backend := _to_backend(node)) is not None
+    }
+    limit = None if status.fallbacks is None else status.fallbacks.limit
+    peers = Peers(backends, max_fallbacks=limit).idle()
     limits = LagLimits.from_settings(status.max_lag, serve_stale=status.serve_stale)
-    best = [nodes[candidate.address] for candidate in best_candidates(candidates, limits)]
+    candidates = list_candidates(Requirements(limits=limits), (), peers, now=0.0)
+    ranked = best_candidates(candidates, limits)
+    best = [nodes[candidate.name] for candidate in ranked if candidate.is_usable]
     if not best:
         failing = [
             database
@@ -70,21 +82,26 @@ def write_impact(status: Status) -> Impact:
     return Impact("Writes are failing.", is_failing=True)
 
 
-def _to_candidate(node: NodeStatus, status: Status) -> Candidate | None:
-    """Return a node as a candidate for searches, or None unless it is usable."""
-    if node.kind is NodeKind.REPLICA:
-        if node.condition is NodeCondition.READY:
-            # Gossip rounds the lag up, but the node itself knows that it is fresh.
-            return Candidate(CandidateKind.REPLICA_NODE, 0.0, address=node.name)
-        if node.condition in (NodeCondition.CACHE_ONLY, NodeCondition.STALE):
-            return Candidate(CandidateKind.REPLICA_NODE, node.lag, address=node.name)
-    allows_fallback = status.fallbacks is None or status.fallbacks.limit != 0
-    if node.kind is NodeKind.PRIMARY and node.has_database and allows_fallback:
-        if node.condition is NodeCondition.READY:
-            return Candidate(CandidateKind.PRIMARY_NODE, 0.0, address=node.name)
-        if node.condition is NodeCondition.IN_RECOVERY:
-            return Candidate(CandidateKind.PRIMARY_NODE, node.lag, address=node.name)
-    return None
+def _to_backend(node: NodeStatus) -> Backend | None:
+    """Describe a node that serves its own data as a client would, at monotonic time 0.
+
+    A primary node has no client, and a client does not know its own node. The status page covers
+    the whole cluster, so it starts from what gossip and the client report together.
+    """
+    if node.kind not in _ROLES or node.condition not in _SERVING_CONDITIONS:
+        return None
+    is_replica = node.kind is NodeKind.REPLICA
+    # Gossip rounds the lag up, but a node that is ready knows that it is fresh.
+    lag = 0.0 if node.condition is NodeCondition.READY else node.lag
+    return Backend(
+        node.name,
+        _ROLES[node.kind],
+        state=BackendState.SERVING,
+        has_proxy_service=True,
+        has_database=node.has_database,
+        has_cache=is_replica,
+        freshness=None if lag is None else Freshness(-lag, LagSource.HEARTBEAT),
+    )
 
 
 def _in_condition(nodes: Sequence[NodeStatus], condition: NodeCondition) -> list[NodeStatus]:

@@ -115,8 +115,8 @@ class StatusReporter:
             node for position, node in enumerate(nodes) if position < MAX_NODES or node.is_self
         ]
         fallbacks = None
-        if report.backends is not None:
-            fallbacks = FallbackUsage(report.fallbacks, report.fallback_limit)
+        if report.peers is not None:
+            fallbacks = FallbackUsage(report.peers.fallbacks, report.peers.max_fallbacks)
         cache = next((upstream.cache for upstream in report.upstreams if not upstream.name), None)
         named = [upstream for upstream in state.upstreams if upstream.report.name]
         status = Status(
@@ -186,7 +186,7 @@ class StatusReporter:
         view = self._membership.view
         members = () if view is None else view.members
         nodes = [self._add_observations(self._describe_self(state, now), None, now)]
-        for node, backend in peers.match_peers(members, state.report.backends or (), now):
+        for node, backend in peers.match_peers(members, state.backends, now):
             nodes.append(self._add_observations(node, backend, now))
         self._previous_nodes = {node.name: node for node in nodes}
         kinds = list(NodeKind)

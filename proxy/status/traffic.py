@@ -11,7 +11,7 @@ from urllib.parse import unquote
 
 from proxy.gossip.reports import sanitize_name
 from proxy.problems import Problem, ProblemCode
-from proxy.routing.backend_selection import Route
+from proxy.routing.consistency import Route
 from proxy.status.model import BusyKey, RouteStatus
 from proxy.telemetry.metrics import Metrics
 

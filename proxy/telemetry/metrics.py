@@ -37,8 +37,8 @@ from prometheus_client.registry import Collector
 from proxy import __version__
 from proxy.errors import Code
 from proxy.roles import Role
-from proxy.routing.backend_selection import Route
 from proxy.routing.backends import BackendRole, BackendStatus, Eligibility
+from proxy.routing.consistency import Route
 from proxy.rpcs import RPCS, Rpc
 from proxy.telemetry.calls import ClientObserver
 from proxy.telemetry.top_keys import TopKeys

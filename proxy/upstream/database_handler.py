@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
 from typing import Protocol, TypeVar
@@ -15,12 +15,19 @@ from proxy.postgres.pool import FailFast, never
 from proxy.postgres.query_runner import LagCheck
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.routing import consistency
+from proxy.routing.consistency import Route
 from proxy.routing.freshness import Freshness
 from proxy.routing.ranking import NO_LIMITS
 from proxy.routing.requirements import Requirements, resolve_requirements
+from proxy.routing.retries import AttemptError, Failure
 from proxy.server.admission import DatabaseAdmission
-from proxy.server.server_call import Origin, ResponseMessages, ServerCall
-from proxy.state.database_report import DatabaseReport
+from proxy.server.server_call import (
+    Origin,
+    ResponseMessages,
+    ServerCall,
+    StartedResponse,
+    classify_error,
+)
 from proxy.telemetry.metrics import Metrics
 
 T = TypeVar("T")
@@ -28,10 +35,10 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class DatabaseQuery(Protocol[T_co]):
-    """`Metastore.stream` or `Metastore.read_indexes`, with its positional arguments bound."""
+    """`Metastore.stream` or `Metastore.read_indexes`, with the arguments of one read bound."""
 
     def __call__(
-        self, *, fail_fast: FailFast, lag_check: LagCheck | None
+        self, metastore: Metastore, /, *, fail_fast: FailFast, lag_check: LagCheck | None
     ) -> AsyncGenerator[T_co, None]:
         """Yield the results."""
 
@@ -51,11 +58,6 @@ class DatabaseHandler:
         self._monitor = monitor
         self._admission = DatabaseAdmission(metastore.database, metrics)
 
-    @property
-    def report(self) -> DatabaseReport:
-        """The result of the database's latest probe."""
-        return self._monitor.report
-
     async def handle(self, call: ServerCall) -> ResponseMessages:
         """Serve a call as the primary, within the caller's limits. A replica node rejects it."""
         if call.method.is_read and self._config.role.is_read_only:
@@ -65,54 +67,85 @@ class DatabaseHandler:
             )
         headers = consistency.read_headers(call.method, call.metadata)
         requirements = resolve_requirements(call.method, headers, NO_LIMITS)
-        query = partial(self._metastore.stream, call.method, call.decode_request())
-        origin = Origin()
+        query = partial(Metastore.stream, rpc=call.method, request=call.decode_request())
         try:
-            async with aclosing(self.serve(call, query, requirements, origin)) as messages:
-                async for message in messages:
-                    yield message
-        finally:
-            call.set_origin(self._config, origin)
+            response = await self.start(call, query, requirements)
+        except AttemptError as failed:
+            call.set_failure(self._config, failed.error)
+            raise failed.error from failed.error.__cause__
+        call.set_origin(self._config, response.origin)
+        async with aclosing(response.messages()) as messages:
+            async for message in messages:
+                yield message
 
-    async def serve(
+    async def start(
         self,
         call: ServerCall,
         query: DatabaseQuery[T],
         requirements: Requirements,
-        origin: Origin,
-        *,
         fail_fast: FailFast = never,
-        is_outranked: Callable[[float | None], bool] = lambda _lag: False,
-    ) -> AsyncGenerator[T, None]:
-        """Yield the results of a query.
+    ) -> StartedResponse[T]:
+        """Wait for the first result of a query.
 
         Args:
             call: The call that the query counts toward.
             query: What to read or write.
-            requirements: The acceptable lag.
-            origin: Receives the lag of the connection that was used.
+            requirements: The acceptable lag, which is checked on the connection that is used.
             fail_fast: Returns whether to fail instead of waiting for an unavailable database.
-            is_outranked: Called with the lag of a stale connection. Returns whether to give up.
+
+        Raises:
+            AttemptError: Another candidate may be able to serve the call.
         """
+        origin = Origin()
 
         def accept(freshness: Freshness | None) -> None:
+            nonlocal origin
             lag = requirements.lag_of(freshness, time.monotonic())
-            origin.freshness = freshness
-            origin.is_stale = not requirements.limits.is_fresh(lag)
-            if origin.is_stale and (not requirements.limits.admits(lag) or is_outranked(lag)):
-                raise self.explain_lag(freshness, requirements)
+            if not requirements.limits.admits(lag):
+                raise self.explain_lag(lag, requirements)
+            origin = Origin(freshness, is_stale=not requirements.limits.is_fresh(lag))
 
+        results = self._run(call, query, LagCheck(requirements.limits.max_lag, accept), fail_fast)
+        try:
+            first = await anext(results, None)
+        except errors.MetastoreError as error:
+            if (failure := classify_error(error)) is not Failure.REQUEST:
+                raise AttemptError(failure, error) from None
+            return StartedResponse(None, results, error, origin)
+        return StartedResponse(first, results, None, origin)
+
+    def explain_unusable(self) -> errors.Unavailable:
+        """Return the error for a read that cannot use the database."""
+        problem = self._monitor.report.problem
+        reason = "its latest probe failed" if problem is None else problem.detail
+        return errors.Unavailable(f"node {self._config.node_id} cannot use its database: {reason}")
+
+    def explain_lag(self, lag: float | None, requirements: Requirements) -> errors.Unavailable:
+        """Return the error for data that exceeds the hard limit. It carries the lag."""
+        measured = "unknown" if lag is None else f"{lag:.3f} s"
+        error = errors.Unavailable(
+            f"the lag of node {self._config.node_id} is {measured}, but `proxy.max_lag` or "
+            f"`{consistency.MAX_LAG}` allows {requirements.limits.hard_limit:g} s: try another node"
+        )
+        error.route = Route.STALE.value
+        error.lag = lag
+        return error
+
+    async def _run(
+        self, call: ServerCall, query: DatabaseQuery[T], lag_check: LagCheck, fail_fast: FailFast
+    ) -> AsyncGenerator[T, None]:
         ticket = self._admission.admit(call.method)
         call.contention_checks.append(self._has_pool_waiters)
         try:
-            if not self.report.is_schema_ready:
+            report = self._monitor.report
+            if not report.is_schema_ready:
                 raise self.explain_unusable()
-            lag_check = None
+            connection_check: LagCheck | None = lag_check
             if self._metastore.database.needs_primary:
-                accept(self.report.freshness)
-            else:
-                lag_check = LagCheck(requirements.limits.max_lag, accept)
-            async with aclosing(query(fail_fast=fail_fast, lag_check=lag_check)) as results:
+                lag_check.accept(report.freshness)
+                connection_check = None
+            results = query(self._metastore, fail_fast=fail_fast, lag_check=connection_check)
+            async with aclosing(results):
                 async for result in results:
                     # From here on the caller sets the pace, and must not lock out others.
                     self._admission.release(call.method, ticket)
@@ -120,23 +153,6 @@ class DatabaseHandler:
         finally:
             self._admission.release(call.method, ticket)
             call.contention_checks.remove(self._has_pool_waiters)
-
-    def explain_unusable(self) -> errors.Unavailable:
-        """Return the error for a read that cannot use the database."""
-        problem = self.report.problem
-        reason = "its latest probe failed" if problem is None else problem.detail
-        return errors.Unavailable(f"node {self._config.node_id} cannot use its database: {reason}")
-
-    def explain_lag(
-        self, freshness: Freshness | None, requirements: Requirements
-    ) -> errors.Unavailable:
-        """Return the error for data that is too old."""
-        lag = requirements.lag_of(freshness, time.monotonic())
-        measured = "unknown" if lag is None else f"{lag:.3f} s"
-        return errors.Unavailable(
-            f"the lag of node {self._config.node_id} is {measured}, but `proxy.max_lag` or "
-            f"`{consistency.MAX_LAG}` allows {requirements.limits.max_lag:g} s: try another node"
-        )
 
     def _has_pool_waiters(self) -> bool:
         return self._metastore.database.stats().waiting > 0

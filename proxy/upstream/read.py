@@ -1,199 +1,175 @@
-"""Tries one database's cache and the database itself, in the order of the ranking."""
+"""Runs the attempts of one read on a replica node's own caches and databases."""
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Generic, TypeVar
+
+from google.protobuf.message import Message
 
 from proxy import errors
-from proxy.client.client_call import GetRivals
-from proxy.routing.ranking import Candidate, CandidateKind, LagLimits, best_candidates, best_usable
+from proxy.cache.reader import CacheReader, to_cache_query
+from proxy.config import NodeConfig
+from proxy.metastore import Metastore
+from proxy.postgres.pool import FailFast
+from proxy.routing.backends import NO_PEERS
+from proxy.routing.ranking import LOST_DATA, Candidate, CandidateKind, best_usable
 from proxy.routing.requirements import Requirements
-from proxy.server.server_call import (
-    Origin,
-    ServerCall,
-    StartedResponse,
-    may_succeed_elsewhere,
-    start_response,
-)
-from proxy.upstream.cache_handler import CacheHandler, CacheRead
-from proxy.upstream.database_handler import DatabaseHandler, DatabaseQuery
+from proxy.rpcs import Rpc
+from proxy.server.server_call import Origin, ServerCall, StartedResponse
+from proxy.state.candidates import list_candidates
+from proxy.state.upstream_report import UpstreamReport
+from proxy.upstream.cache_handler import CacheRead
+from proxy.upstream.database_handler import DatabaseQuery
+from proxy.upstream.upstream import Upstream
 
-_STALL_CHECK_INTERVAL_SECONDS: Final = 0.1
+T = TypeVar("T")
 
 
-T_co = TypeVar("T_co", covariant=True)
+@dataclass(slots=True)
+class Operation(Generic[T]):
+    """How to read something from a cache, unless that is impossible, and from a database."""
+
+    cache_read: CacheRead[T] | None
+    query: DatabaseQuery[T]
 
 
-class UpstreamRead(Generic[T_co]):
-    """A `LocalRead` of one database. A candidate that has failed is not tried again.
+def request_operation(config: NodeConfig, rpc: Rpc, request: Message) -> Operation[bytes]:
+    """Return the operation that serves a request.
+
+    Raises:
+        JsonDeserializeError: The request contains a malformed split query.
+        Unsupported: The request has an unknown field or filter.
+    """
+    cache_read = None
+    if config.proxy.cache.enabled and rpc.is_cacheable:
+        query = to_cache_query(request)
+        if query is not None:
+            size = config.grpc.max_message_size
+            cache_read = partial(CacheReader.read, query=query, max_message_size=size)
+    return Operation(cache_read, partial(Metastore.stream, rpc=rpc, request=request))
+
+
+class UpstreamRead:
+    """The part of a `LocalRead` that does not depend on the number of databases.
 
     Attributes:
-        requirements: The acceptable lag.
-        origin: Describes the data of the latest candidate. Final once its response has ended.
-        error: The error of the latest candidate that failed.
+        requirements: The call's requirements, including what its request has shown.
+        current_part: The cache or database that the latest attempt is waiting for.
     """
+
+    current_part: Candidate
 
     def __init__(
         self,
+        config: NodeConfig,
+        needed: Sequence[Upstream],
         call: ServerCall,
         requirements: Requirements,
-        *,
-        cache: CacheHandler | None,
-        cache_read: CacheRead[T_co] | None,
-        database: DatabaseHandler,
-        database_query: DatabaseQuery[T_co],
-        allows_last_resort: Callable[[], bool],
+        operation: Operation[bytes],
     ) -> None:
-        """Prepare a read.
-
-        Args:
-            call: The call that the read belongs to.
-            requirements: The acceptable lag.
-            cache: The cache, or None if it is disabled.
-            cache_read: How to read from it, or None if it cannot serve this read.
-            database: Serves the read by SQL.
-            database_query: How to read from it.
-            allows_last_resort: Returns whether to wait for an unusable database if nothing else
-                is left.
-        """
+        if config.proxy.cache.enabled and operation.cache_read is None:
+            requirements = replace(requirements, allows_cache=False)
         self.requirements = requirements
-        self.origin = Origin()
-        self.error: errors.MetastoreError | None = None
+        self._config = config
+        self._needed = needed
         self._call = call
-        self._cache = cache
-        self._cache_read = cache_read
-        self._database = database
-        self._database_query = database_query
-        self._has_tried_database = False
-        self._allows_last_resort = allows_last_resort
+        self._operation = operation
+        self._tried_caches: set[str] = set()
 
-    def candidates(self) -> list[Candidate]:
-        """Return the current state of the candidates that have not failed."""
-        now = time.monotonic()
-        candidates = []
-        if self._cache is not None and self._cache_read is not None:
-            lag = self.requirements.lag_of(self._cache.freshness, now)
-            candidates.append(Candidate(CandidateKind.CACHE, lag))
-        report = self._database.report
-        if not self._has_tried_database and (report.is_usable or self._allows_last_resort()):
-            lag = self.requirements.lag_of(report.freshness, now)
-            candidates.append(Candidate(CandidateKind.DATABASE, lag, report.is_usable))
-        return candidates
+    def reports(self) -> list[UpstreamReport]:
+        """Return the current state of the databases that the read needs."""
+        return [upstream.report() for upstream in self._needed]
 
-    async def start(self, get_rivals: GetRivals) -> StartedResponse[T_co] | None:
-        """Start a response, or return None once a rival outranks the remaining candidates."""
-        limits = self.requirements.limits
-        while (best := select_local(self.candidates(), get_rivals, limits)) is not None:
-            try:
-                if best.kind is CandidateKind.CACHE:
-                    # A second look at the clock could mark a read that allows no stale response.
-                    self.origin.is_stale = not limits.is_fresh(best.lag)
-                    return await self._start_from_cache()
-                return await self._start_from_database(get_rivals)
-            except errors.MetastoreError as error:
-                if not _is_candidate_failure(best.kind, error):
-                    raise
-                self.error = error
-        return None
+    def record_timeout(self) -> None:
+        """Eject the database that the latest attempt was waiting for."""
+        for upstream in self._needed:
+            if upstream.name == self.current_part.name:
+                upstream.breaker.record_timeout(time.monotonic())
 
     def explain(self) -> errors.MetastoreError:
-        """Return why no candidate could be tried, and report the lag if that is the reason."""
-        freshness = self._database.report.freshness
-        if not self._database.report.is_usable:
-            if self._cache is None or self._cache_read is None:
-                return self._database.explain_unusable()
-            freshness = self._cache.freshness
-        self.origin.freshness = freshness
-        self.origin.is_stale = True
-        return self._database.explain_lag(freshness, self.requirements)
+        """Return what is wrong with the first database that cannot serve the read."""
+        failing = (item for item in self._needed if not can_serve(item, self.requirements))
+        return explain_upstream(next(failing, self._needed[0]), self.requirements)
 
-    def record_outcome(self) -> None:
-        """Count a cache miss if the ranking passed over the cache."""
-        if self._cache is not None and self._cache_read is not None:
-            self._cache.record_outranked()
+    def count_cache_misses(self) -> None:
+        """Count a miss for each cache that the read has not tried."""
+        if not self._call.method.is_stale_tolerant:
+            return
+        for upstream in self._needed:
+            if upstream.cache_handler is not None and upstream.name not in self._tried_caches:
+                upstream.cache_handler.count_miss(self.requirements)
 
-    async def _start_from_cache(self) -> StartedResponse[T_co]:
-        read = self._cache_read
-        self._cache_read = None
-        if self._cache is None or read is None:
-            raise errors.Unavailable("the cache cannot serve the request")
-        return await start_response(self._cache.serve(read, self.origin))
+    async def start_part(
+        self, upstream: Upstream, part: Candidate, operation: Operation[T], fail_fast: FailFast
+    ) -> StartedResponse[T]:
+        """Start an operation on one cache or database.
 
-    async def _start_from_database(self, get_rivals: GetRivals) -> StartedResponse[T_co]:
-        self._has_tried_database = True
-        self.origin.is_cached = False
-        self.origin.is_stale = False
+        Raises:
+            AttemptError: Another candidate may be able to serve the read.
+        """
+        self.current_part = part
+        requirements = self.requirements
+        if part.kind is CandidateKind.CACHE and upstream.cache_handler and operation.cache_read:
+            self._tried_caches.add(upstream.name)
+            is_stale = not requirements.limits.is_fresh(part.lag)
+            return await upstream.cache_handler.start(operation.cache_read, is_stale=is_stale)
 
-        def get_alternatives() -> Sequence[Candidate]:
-            return [*self.candidates(), *get_rivals()]
-
-        def has_alternative() -> bool:
-            alternative = best_usable(get_alternatives(), self.requirements.limits)
-            return alternative is not None or not self._allows_last_resort()
-
-        messages = self._database.serve(
-            self._call,
-            self._database_query,
-            self.requirements,
-            self.origin,
-            fail_fast=has_alternative,
-            is_outranked=partial(self._is_database_outranked, get_alternatives),
-        )
-        try:
-            return await _start_unless_stalled(
-                messages, lambda: not self._database.report.is_usable and has_alternative()
-            )
-        except TimeoutError:
-            raise self._database.explain_unusable() from None
-
-    def _is_database_outranked(self, get_alternatives: GetRivals, lag: float | None) -> bool:
-        """Rank again with the lag of the connection that the read has been given."""
-        candidates = [Candidate(CandidateKind.DATABASE, lag), *get_alternatives()]
-        best = best_usable(candidates, self.requirements.limits)
-        return best is None or best.kind is not CandidateKind.DATABASE
+        requirements = replace(requirements, limits=requirements.limits.for_attempt(part))
+        upstream.breaker.record_start(time.monotonic())
+        handler = upstream.database_handler
+        response = await handler.start(self._call, operation.query, requirements, fail_fast)
+        upstream.breaker.record_success()
+        if part.lag == LOST_DATA:
+            response.origin = Origin(is_stale=True)
+        return response
 
 
-def select_local(
-    candidates: Sequence[Candidate], get_rivals: GetRivals, limits: LagLimits
-) -> Candidate | None:
-    """Return which of `candidates`, given in order of preference, serves a read, if any does."""
-    # Rivals come later in the order, so they need not be examined while local data is fresh.
-    for candidate in candidates:
-        if candidate.is_usable and limits.is_fresh(candidate.lag):
-            return candidate
-    best = best_candidates([*candidates, *get_rivals()], limits) if candidates else []
-    return best[0] if best and best[0].kind <= CandidateKind.DATABASE else None
+class SingleRead(UpstreamRead):
+    """The `LocalRead` of a node without `proxy.databases`."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        upstreams: Sequence[Upstream],
+        call: ServerCall,
+        requirements: Requirements,
+    ) -> None:
+        """Prepare a read. The errors are those of `request_operation`."""
+        operation = request_operation(config, call.method, call.decode_request())
+        super().__init__(config, upstreams, call, requirements, operation)
+
+    async def start(self, candidate: Candidate, fail_fast: FailFast) -> StartedResponse[bytes]:
+        """Wait for the first message of the cache or the database."""
+        return await self.start_part(self._needed[0], candidate, self._operation, fail_fast)
 
 
-def _is_candidate_failure(kind: CandidateKind, error: errors.MetastoreError) -> bool:
-    if kind is CandidateKind.CACHE:
-        # The database would return the same errors, and must not receive the cache's overload.
-        return isinstance(error, errors.Unavailable)
-    return may_succeed_elsewhere(error)
+def can_serve(upstream: Upstream, requirements: Requirements) -> bool:
+    """Return whether a database or its cache is a usable candidate for a read."""
+    candidates = list_candidates(requirements, [upstream.report()], NO_PEERS, time.monotonic())
+    return best_usable(candidates, requirements.limits) is not None
 
 
-async def _start_unless_stalled(
-    messages: AsyncGenerator[T_co, None], has_stalled: Callable[[], bool]
-) -> StartedResponse[T_co]:
-    """Start a response, or raise `TimeoutError` once a periodic check finds it stalled."""
-    loop = asyncio.get_running_loop()
-    timeout = asyncio.timeout(None)
-    timer: asyncio.TimerHandle
+def explain_upstream(upstream: Upstream, requirements: Requirements) -> errors.MetastoreError:
+    """Return why neither a database nor its cache can serve a read."""
+    handler = upstream.database_handler
+    for candidate in list_candidates(requirements, [upstream.report()], NO_PEERS, time.monotonic()):
+        if candidate.is_usable and not requirements.limits.admits(candidate.lag):
+            return name_database(upstream, handler.explain_lag(candidate.lag, requirements))
+    if not upstream.monitor.report.is_usable:
+        return name_database(upstream, handler.explain_unusable())
+    return name_database(upstream, errors.Unavailable("only a cache may serve this read"))
 
-    def check() -> None:
-        nonlocal timer
-        if has_stalled():
-            timeout.reschedule(loop.time())
-        else:
-            timer = loop.call_later(_STALL_CHECK_INTERVAL_SECONDS, check)
 
-    timer = loop.call_later(_STALL_CHECK_INTERVAL_SECONDS, check)
-    try:
-        async with timeout:
-            return await start_response(messages)
-    finally:
-        timer.cancel()
+def name_database(upstream: Upstream, error: errors.MetastoreError) -> errors.MetastoreError:
+    """Turn a retryable error into `Unavailable` that names one of `proxy.databases`."""
+    if not upstream.name or not error.is_retryable:
+        return error
+    reason = error.message if isinstance(error, errors.Unavailable) else str(error)
+    named = errors.Unavailable(f"database `{upstream.name}`: {reason}")
+    named.route = error.route
+    named.lag = error.lag
+    return named

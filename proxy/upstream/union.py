@@ -8,166 +8,166 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
-from functools import partial
-from typing import Any, Final
+from dataclasses import replace
+from typing import Any, Final, cast
 
 import msgspec
 from google.protobuf.message import Message
 
 from proxy import errors
-from proxy.client.client_call import GetRivals
+from proxy.config import NodeConfig
 from proxy.metastore import documents, index_reads
+from proxy.metastore.index_patterns import IndexPatterns
 from proxy.metastore.index_reads import IndexReader
 from proxy.metastore.parquet_splits import decode_list_query
-from proxy.metastore.requests import reject_unknown_fields
+from proxy.metastore.requests import reject_unknown_fields, required_index_uid
 from proxy.metastore.split_query import ListSplitsQuery, decode_query
+from proxy.postgres.pool import FailFast
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.ranking import Candidate
 from proxy.routing.requirements import Requirements
-from proxy.server.server_call import (
-    Origin,
-    ResponseMessages,
-    ServerCall,
-    StartedResponse,
-    start_response,
+from proxy.routing.retries import AttemptError, Failure
+from proxy.server.server_call import Origin, ResponseMessages, ServerCall, StartedResponse
+from proxy.upstream.read import (
+    Operation,
+    UpstreamRead,
+    can_serve,
+    explain_upstream,
+    request_operation,
 )
 from proxy.upstream.union_indexes import UnionIndexReader
-from proxy.upstream.union_parts import OutrankedError, UnionParts, database_failure
+from proxy.upstream.union_parts import UnionParts
+from proxy.upstream.union_scope import needed_for_ids, needed_for_patterns, needed_for_uids
 from proxy.upstream.upstream import Upstream
 
+_INDEX_HANDLERS: Final[dict[str, Callable[[IndexReader, Any], Awaitable[Message]]]] = {
+    "IndexMetadata": index_reads.index_metadata,
+    "IndexesMetadata": index_reads.indexes_metadata,
+    "ListIndexesMetadata": index_reads.list_indexes_metadata,
+}
 
-class Union:
-    """The `LocalData` of a search-only node with `proxy.databases`."""
 
-    def __init__(self, upstreams: Sequence[Upstream]) -> None:
-        self._upstreams = upstreams
+class UnionRead(UpstreamRead):
+    """The `LocalRead` of a search-only node with `proxy.databases`."""
 
-    def handle(self, call: ServerCall) -> ResponseMessages:
-        """Reject a call that needs a primary node, as any of the databases would."""
-        return self._upstreams[0].handle(call)
-
-    def prepare_read(self, call: ServerCall, requirements: Requirements) -> UnionRead:
-        """Return the state of a read, without starting it.
+    def __init__(
+        self,
+        config: NodeConfig,
+        upstreams: Sequence[Upstream],
+        call: ServerCall,
+        requirements: Requirements,
+    ) -> None:
+        """Determine which databases the call needs.
 
         Raises:
             InvalidArgument: Searchers do not use this RPC.
+            MetastoreError: The request is invalid or unsupported.
         """
-        if call.method.name not in _HANDLERS:
-            raise errors.InvalidArgument(
-                f"{call.method.name} is not available on a node with `proxy.databases`, which "
-                "serves only index metadata and splits: send it to the cluster that owns the index"
-            )
-        return UnionRead(self._upstreams, call, requirements)
-
-
-class UnionRead:
-    """A `LocalRead` of several databases. It ranks as low as the worst one that it needs.
-
-    Attributes:
-        error: Why the latest attempt gave up. It names the database.
-    """
-
-    def __init__(
-        self, upstreams: Sequence[Upstream], call: ServerCall, requirements: Requirements
-    ) -> None:
-        self.error: errors.MetastoreError | None = None
-        self._call = call
-        self._new_parts = partial(UnionParts, upstreams, call, requirements)
-        self._parts = self._new_parts(tuple)
-        self._outranked: OutrankedError | None = None
-
-    @property
-    def requirements(self) -> Requirements:
-        """The call's requirements, including the databases that it has turned out to need."""
-        return self._parts.requirements
-
-    @property
-    def origin(self) -> Origin:
-        """The origin of the oldest data that the response depends on."""
-        if self._outranked is not None:
-            return self._outranked.read.origin
-        return Origin.combine(self._parts.origins)
-
-    def candidates(self) -> list[Candidate]:
-        """Return the remaining candidates of the database that made the latest attempt give up."""
-        return [] if self._outranked is None else self._outranked.read.candidates()
-
-    async def start(self, get_rivals: GetRivals) -> StartedResponse[bytes] | None:
-        """Start a response, or return None once a rival outranks one of the needed databases."""
-        request = self._call.decode_request()
+        request = call.decode_request()
+        self._query: ListSplitsQuery | None = None
+        self._index_uids: Sequence[str] | None = None
+        if isinstance(request, pb.ListSplitsRequest):
+            self._query = decode_query(request)
+            self._index_uids = self._query.index_uids
+            needed = needed_for_uids(upstreams, self._index_uids)
+        elif isinstance(request, pb.ListMetricsSplitsRequest | pb.ListSketchSplitsRequest):
+            self._index_uids = [decode_list_query(request).index_uid]
+            needed = needed_for_uids(upstreams, self._index_uids)
+        else:
+            needed = _needed_for_metadata(upstreams, call.method.name, request)
         reject_unknown_fields(request)
-        self._parts = self._new_parts(get_rivals)
-        self._outranked = None
+        self._unreachable: Upstream | None = None
+        if isinstance(request, pb.IndexMetadataRequest) and not request.HasField("index_uid"):
+            # The first match wins, so an unusable database matters only if there is none before it.
+            for position, upstream in enumerate(needed[1:], 1):
+                if not can_serve(upstream, requirements):
+                    self._unreachable = upstream
+                    needed = needed[:position]
+                    break
+        requirements = replace(requirements, databases=tuple(upstream.name for upstream in needed))
+        operation = request_operation(config, call.method, request)
+        super().__init__(config, needed, call, requirements, operation)
+
+    async def start(self, candidate: Candidate, fail_fast: FailFast) -> StartedResponse[bytes]:
+        """Wait for the first message, which has the origin of the oldest data that was read."""
+        choices = [candidate] if len(self._needed) == 1 else candidate.parts
+        plan = dict(zip(self._needed, choices, strict=True))
+        parts = UnionParts(self, self._call, plan, fail_fast)
+        self.current_part = choices[0] if choices else candidate
+        self._tried_caches.update(part.name for part in choices if part.is_cache)
+        if self._call.method.name in _INDEX_HANDLERS:
+            messages = self._read_indexes(parts)
+        elif self._query is not None:
+            messages = self._list_splits(parts, self._query)
+        else:
+            messages = self._list_parquet_splits(parts)
         try:
-            return await start_response(_HANDLERS[self._call.method.name](self._parts, request))
-        except OutrankedError as outranked:
-            self._outranked = outranked.with_traceback(None)
-            self.error = self.explain()
-            return None
+            first = await anext(messages, None)
+        except errors.MetastoreError as error:
+            return StartedResponse(None, messages, error, Origin.combine(parts.origins))
+        return StartedResponse(first, messages, None, Origin.combine(parts.origins))
 
-    def explain(self) -> errors.MetastoreError:
-        """Return a retryable error that names the database which could not serve the call."""
-        if self._outranked is None:
-            return errors.Unavailable("no database can serve the request")
-        read = self._outranked.read
-        return database_failure(self._outranked.upstream, read.error or read.explain())
+    async def _read_indexes(self, parts: UnionParts) -> ResponseMessages:
+        handler = _INDEX_HANDLERS[self._call.method.name]
+        try:
+            response = await handler(UnionIndexReader(parts), self._call.decode_request())
+        except errors.NotFound:
+            if self._unreachable is None:
+                raise
+            error = explain_upstream(self._unreachable, self.requirements)
+            raise AttemptError(Failure.BACKEND, error) from None
+        yield response.SerializeToString()
 
-    def record_outcome(self) -> None:
-        """Do nothing, because each database's read has recorded its own outcome."""
+    async def _list_splits(self, parts: UnionParts, query: ListSplitsQuery) -> ResponseMessages:
+        """Concatenate the splits of the databases with a requested index, one snapshot each."""
+        located = await parts.locate(query.index_uids)
+        if len(located) > 1 and _is_sorted_or_paged(query):
+            names = ", ".join(f"`{upstream.name}`" for upstream in located)
+            raise errors.InvalidArgument(
+                "`sort_by`, `limit`, `offset` and `after_split` require all indexes to be in one "
+                f"database, but they are in {names}: set `index_uids` to the indexes of one of them"
+            )
+        operations = [
+            (upstream, self._operation if uids == query.index_uids else self._restricted_to(uids))
+            for upstream, uids in located.items()
+        ]
+        async with aclosing(parts.concatenate(operations)) as messages:
+            async for message in messages:
+                yield message
+
+    async def _list_parquet_splits(self, parts: UnionParts) -> ResponseMessages:
+        """List the metrics or sketch splits of one index. An unknown index has none."""
+        located = await parts.locate(self._index_uids)
+        responses = parts.concatenate((upstream, self._operation) for upstream in located)
+        yield b"".join([message async for message in responses])
+
+    def _restricted_to(self, index_uids: list[str]) -> Operation[bytes]:
+        request = cast("pb.ListSplitsRequest", self._call.decode_request())
+        fields = msgspec.json.decode(request.query_json, type=dict[str, msgspec.Raw])
+        query_json = documents.encode({**fields, "index_uids": index_uids})
+        restricted = pb.ListSplitsRequest(query_json=query_json)
+        return request_operation(self._config, self._call.method, restricted)
 
 
-async def _read_indexes(
-    handler: Callable[[IndexReader, Any], Awaitable[Message]], parts: UnionParts, request: Message
-) -> ResponseMessages:
-    response = await handler(UnionIndexReader(parts), request)
-    yield response.SerializeToString()
-
-
-async def _list_splits(parts: UnionParts, request: pb.ListSplitsRequest) -> ResponseMessages:
-    """Concatenate the splits of the databases that have a requested index, one snapshot each."""
-    query = decode_query(request)
-    located = await parts.locate(query.index_uids)
-    if len(located) > 1 and _is_sorted_or_paged(query):
-        names = ", ".join(f"`{upstream.name}`" for upstream in located)
+def _needed_for_metadata(
+    upstreams: Sequence[Upstream], rpc_name: str, request: Message
+) -> list[Upstream]:
+    if isinstance(request, pb.ListIndexesMetadataRequest):
+        patterns = IndexPatterns.parse(request.index_id_patterns, "list_indexes_metadata")
+        return needed_for_patterns(upstreams, patterns)
+    if isinstance(request, pb.IndexesMetadataRequest):
+        index_ids = {item.index_id or item.index_uid.index_id for item in request.subrequests}
+        return needed_for_ids(upstreams, index_ids)
+    if not isinstance(request, pb.IndexMetadataRequest):
         raise errors.InvalidArgument(
-            "`sort_by`, `limit`, `offset` and `after_split` require all indexes to be in one "
-            f"database, but they are in {names}: set `index_uids` to the indexes of one of them"
+            f"{rpc_name} is not available on a node with `proxy.databases`, which serves only "
+            "index metadata and splits: send it to the cluster that owns the index"
         )
-    requests = (
-        (upstream, request if uids == query.index_uids else _with_index_uids(request, uids))
-        for upstream, uids in located.items()
-    )
-    async with aclosing(parts.concatenate(requests)) as messages:
-        async for message in messages:
-            yield message
+    if request.HasField("index_uid"):
+        return needed_for_uids(upstreams, [required_index_uid(request)])
+    return needed_for_ids(upstreams, [request.index_id])
 
 
 def _is_sorted_or_paged(query: ListSplitsQuery) -> bool:
     paging = (query.limit, query.offset, query.after_split)
     return query.sort_by != "None" or any(value is not None for value in paging)
-
-
-def _with_index_uids(request: pb.ListSplitsRequest, index_uids: list[str]) -> pb.ListSplitsRequest:
-    fields = msgspec.json.decode(request.query_json, type=dict[str, msgspec.Raw])
-    return pb.ListSplitsRequest(query_json=documents.encode({**fields, "index_uids": index_uids}))
-
-
-async def _list_parquet_splits(
-    parts: UnionParts, request: pb.ListMetricsSplitsRequest | pb.ListSketchSplitsRequest
-) -> ResponseMessages:
-    """List the metrics or sketch splits of one index. An unknown index has none."""
-    message = None
-    for upstream in await parts.locate([decode_list_query(request).index_uid]):
-        message, rest = await parts.start_request(upstream, request)
-        await rest.aclose()
-    yield message or b""
-
-
-_HANDLERS: Final[dict[str, Callable[[UnionParts, Any], ResponseMessages]]] = {
-    "IndexMetadata": partial(_read_indexes, index_reads.index_metadata),
-    "IndexesMetadata": partial(_read_indexes, index_reads.indexes_metadata),
-    "ListIndexesMetadata": partial(_read_indexes, index_reads.list_indexes_metadata),
-    "ListSplits": _list_splits,
-    "ListMetricsSplits": _list_parquet_splits,
-    "ListSketchSplits": _list_parquet_splits,
-}

@@ -8,10 +8,10 @@ from dataclasses import replace
 from functools import partial
 from typing import TypeAlias
 
-from proxy.ids import index_id_of
 from proxy.metastore.index_patterns import IndexPatterns
 from proxy.metastore.index_reads import IndexBatches, IndexOperation, IndexReader, RenderedIndex
 from proxy.upstream.union_parts import UnionParts, duplicate_uid
+from proxy.upstream.union_scope import visible_uids
 from proxy.upstream.upstream import Upstream
 
 _Operations: TypeAlias = Sequence[tuple[Upstream, IndexOperation]]
@@ -28,47 +28,29 @@ class UnionIndexReader:
         self._parts = parts
 
     async def get_by_id(self, index_id: str) -> RenderedIndex | None:
-        """Return the first match in configuration order. Later databases may be unusable."""
-        upstreams = self._parts.require([index_id])
-        while upstreams:
-            upstream = upstreams.pop(0)
-            index = await self._get_one(upstream, partial(_get_many, [index_id], []))
-            if index is not None:
-                for later in upstreams:
-                    if await self._parts.is_known_to_have(later, index.index_uid):
-                        raise duplicate_uid(index.index_uid, upstream, later)
-                return index
-        return None
+        """Return the first match in configuration order."""
+        return await _first(self.get_many([index_id], []))
 
     async def get_by_uid(self, index_uid: str) -> RenderedIndex | None:
         """Return the index from the one database that has it."""
-        for upstream in await self._parts.locate([index_uid]):
-            return await self._get_one(upstream, partial(_get_many, [], [index_uid]))
-        return None
+        return await _first(self.get_many([], [index_uid]))
 
     def get_many(self, index_ids: Sequence[str], index_uids: Sequence[str]) -> IndexBatches:
         """Yield the indexes that have any of these IDs or UIDs, in all databases."""
         operations = []
-        for upstream in self._parts.require([*index_ids, *map(index_id_of, index_uids)]):
+        for upstream in self._parts.parts:
             visible_ids = [name for name in index_ids if upstream.admits(name)]
-            visible_uids = [uid for uid in index_uids if upstream.admits(index_id_of(uid))]
-            operations.append((upstream, partial(_get_many, visible_ids, visible_uids)))
+            operation = partial(_get_many, visible_ids, visible_uids(upstream, index_uids))
+            operations.append((upstream, operation))
         return self._concatenate(operations)
 
     def list_matching(self, patterns: IndexPatterns) -> IndexBatches:
-        """Yield the indexes whose IDs match the patterns. A wildcard needs all databases."""
-        has_wildcard = any("*" in pattern for pattern in patterns.included)
-        upstreams = self._parts.require(None if has_wildcard else patterns.included)
+        """Yield the indexes whose IDs match the patterns."""
         operations = [
             (upstream, partial(_list_matching, replace(patterns, admits=upstream.admits)))
-            for upstream in upstreams
+            for upstream in self._parts.parts
         ]
         return self._concatenate(operations)
-
-    async def _get_one(self, upstream: Upstream, operation: IndexOperation) -> RenderedIndex | None:
-        batches = self._parts.read_indexes(upstream, operation)
-        indexes = [index async for batch in batches for index in batch]
-        return indexes[0] if indexes else None
 
     async def _concatenate(self, operations: _Operations) -> IndexBatches:
         owners: dict[str, Upstream] = {}
@@ -80,6 +62,12 @@ class UnionIndexReader:
                         if owner is not upstream:
                             raise duplicate_uid(index.index_uid, owner, upstream)
                     yield batch
+
+
+async def _first(batches: IndexBatches) -> RenderedIndex | None:
+    # All of them are read, so that a duplicate UID is noticed.
+    indexes = [index async for batch in batches for index in batch]
+    return indexes[0] if indexes else None
 
 
 def _get_many(

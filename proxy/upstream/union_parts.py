@@ -1,79 +1,56 @@
-"""The reads of individual databases that make up one call to their union."""
+"""The reads of individual databases that make up one attempt at a call to their union."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence, Set
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import AsyncExitStack, aclosing
-from dataclasses import replace
+from functools import partial
 from typing import TypeVar
 
-from google.protobuf.message import Message
-
 from proxy import errors
-from proxy.client.client_call import GetRivals
 from proxy.ids import index_id_of
+from proxy.metastore import Metastore
 from proxy.metastore.index_patterns import IndexPatterns
-from proxy.metastore.index_reads import IndexBatch, IndexBatches, IndexOperation, IndexReader
-from proxy.routing.requirements import Requirements
+from proxy.metastore.index_reads import IndexBatches, IndexOperation, IndexReader
+from proxy.postgres.pool import FailFast
+from proxy.routing.ranking import Candidate, CandidateKind
+from proxy.routing.retries import AttemptError, Failure
 from proxy.server.server_call import (
     Origin,
     ResponseMessages,
     ServerCall,
     StartedResponse,
-    may_succeed_elsewhere,
+    classify_error,
 )
-from proxy.upstream.read import UpstreamRead
+from proxy.upstream.read import Operation, UpstreamRead, name_database
+from proxy.upstream.union_scope import visible_uids
 from proxy.upstream.upstream import Upstream
 
 T = TypeVar("T")
 
 
-class OutrankedError(Exception):
-    """A database that a call needs cannot serve it, or another node would serve it better.
-
-    Attributes:
-        upstream: That database.
-        read: Its remaining candidates, and why the others failed.
-    """
-
-    def __init__(self, upstream: Upstream, read: UpstreamRead[object]) -> None:
-        self.upstream = upstream
-        self.read = read
-
-
 class UnionParts:
-    """Ranks each database's cache and the database itself for one attempt at a call.
+    """Reads each database that a call needs from the cache or database that was selected for it.
 
-    A result is never partial, so methods raise `OutrankedError` if a needed database gives up.
+    A result is never partial, so the methods raise `AttemptError` if one of them fails.
 
     Attributes:
-        requirements: The call's requirements, including the databases that it needs once known.
+        parts: The needed databases in the order of the configuration, each with its candidate.
         origins: Where the data of the response has come from so far.
     """
 
     def __init__(
         self,
-        upstreams: Sequence[Upstream],
+        read: UpstreamRead,
         call: ServerCall,
-        requirements: Requirements,
-        get_rivals: GetRivals,
+        parts: Mapping[Upstream, Candidate],
+        fail_fast: FailFast,
     ) -> None:
-        self.requirements = requirements
+        self.parts = parts
         self.origins: list[Origin] = []
-        self._upstreams = upstreams
+        self._read = read
         self._call = call
-        self._get_rivals = get_rivals
-
-    def require(self, index_ids: Collection[str] | None) -> list[Upstream]:
-        """Return and record the databases that may have any of these indexes, or all for None."""
-        needed = [
-            upstream
-            for upstream in self._upstreams
-            if index_ids is None or any(map(upstream.admits, index_ids))
-        ]
-        names = tuple(upstream.name for upstream in needed)
-        self.requirements = replace(self.requirements, databases=names)
-        return needed
+        self._fail_fast = fail_fast
 
     async def locate(self, index_uids: Collection[str] | None) -> dict[Upstream, list[str]]:
         """Return the databases that have any of these visible indexes, or any at all for None.
@@ -81,38 +58,38 @@ class UnionParts:
         Raises:
             FailedPrecondition: Two databases have one of the UIDs.
         """
-        index_ids = None if index_uids is None else set(map(index_id_of, index_uids))
         owners: dict[str, Upstream] = {}
         located: dict[Upstream, list[str]] = {}
-        origins = []
-        for upstream in self.require(index_ids):
-            existing, origin = await self._find_uids(upstream, index_uids, self._get_rivals)
-            origins.append(origin)
-            for uid in existing:
+        for upstream in self.parts:
+            for uid in await self._find_uids(upstream, index_uids):
                 if (owner := owners.setdefault(uid, upstream)) is not upstream:
                     raise duplicate_uid(uid, owner, upstream)
                 located.setdefault(upstream, []).append(uid)
-        # If an index was not found, the response depends on how recent every database is.
-        if index_uids is None or not owners.keys() >= set(index_uids):
-            self.origins += origins
         return located
 
-    async def is_known_to_have(self, upstream: Upstream, index_uid: str) -> bool:
-        """Return whether a database has an index. An unusable one is not waited for."""
-        try:
-            existing, _ = await self._find_uids(upstream, [index_uid], tuple)
-        except OutrankedError:
-            return False
-        return bool(existing)
-
-    def read_indexes(self, upstream: Upstream, operation: IndexOperation) -> IndexBatches:
+    async def read_indexes(self, upstream: Upstream, operation: IndexOperation) -> IndexBatches:
         """Yield the result of an operation on one database, which must omit its hidden indexes."""
-        read = upstream.prepare_index_read(self._call, self.requirements, operation)
-        self.origins.append(read.origin)
-        return self._read_batches(upstream, read, self._get_rivals)
+        response = await self.start(
+            upstream,
+            Operation(
+                lambda reader: operation(reader.indexes),
+                partial(Metastore.read_indexes, operation=operation),
+            ),
+        )
+        try:
+            async with aclosing(response.messages()) as batches:
+                async for batch in batches:
+                    yield batch
+        except errors.MetastoreError as error:
+            if error is response.error or (failure := classify_error(error)) is Failure.REQUEST:
+                raise
+            # The caller has received nothing yet, so another candidate can still serve the call.
+            raise AttemptError(failure, name_database(upstream, error)) from None
 
-    async def concatenate(self, requests: Iterable[tuple[Upstream, Message]]) -> ResponseMessages:
-        """Yield the responses of several databases to requests for the call's RPC, in order.
+    async def concatenate(
+        self, operations: Iterable[tuple[Upstream, Operation[bytes]]]
+    ) -> ResponseMessages:
+        """Yield the responses of several databases, in order.
 
         Raises:
             Unavailable: A database failed after the first message.
@@ -121,11 +98,13 @@ class UnionParts:
             # Start all parts first: a call can move to a peer only before its first message.
             # Every call acquires connections in the order of the databases, so none can deadlock.
             responses = []
-            for upstream, request in requests:
-                first, rest = await self.start_request(upstream, request)
-                await stack.enter_async_context(aclosing(rest))
-                if first is not None:
-                    responses.append((upstream, first, rest))
+            for upstream, operation in operations:
+                response = await self.start(upstream, operation)
+                await stack.enter_async_context(aclosing(response.rest))
+                if response.error is not None:
+                    raise response.error
+                if response.first is not None:
+                    responses.append((upstream, response.first, response.rest))
             while responses:
                 upstream, first, rest = responses.pop(0)
                 self._call.queued_bytes = sum(len(message) for _, message, _ in responses)
@@ -134,77 +113,35 @@ class UnionParts:
                     async for message in rest:
                         yield message
                 except errors.MetastoreError as error:
-                    if may_succeed_elsewhere(error):
-                        raise database_failure(upstream, error) from error
-                    raise
+                    raise name_database(upstream, error) from error.__cause__
 
-    async def start_request(self, upstream: Upstream, request: Message) -> StartedResponse[bytes]:
-        """Start one database's response to a request for the call's RPC."""
-        read = upstream.prepare_read(self._call, self.requirements, request)
-        self.origins.append(read.origin)
-        return await self._start(upstream, read, self._get_rivals)
+    async def start(self, upstream: Upstream, operation: Operation[T]) -> StartedResponse[T]:
+        """Start an operation on one database."""
+        part = self.parts[upstream]
+        try:
+            response = await self._read.start_part(upstream, part, operation, self._fail_fast)
+        except AttemptError as failed:
+            raise AttemptError(failed.failure, name_database(upstream, failed.error)) from None
+        self.origins.append(response.origin)
+        return response
 
-    async def _find_uids(
-        self, upstream: Upstream, index_uids: Collection[str] | None, get_rivals: GetRivals
-    ) -> tuple[list[str], Origin]:
+    async def _find_uids(self, upstream: Upstream, index_uids: Collection[str] | None) -> list[str]:
         """Return those of these UIDs, or of all for None, that a database has and does not hide."""
-        if (cached := upstream.cached_index_uids(self.requirements, get_rivals)) is not None:
-            existing, origin = cached
-            return _visible_uids(upstream, _intersect(existing, index_uids)), origin
+        part = self.parts[upstream]
+        cache = upstream.cache if part.kind is CandidateKind.CACHE else None
+        if cache is not None and (cached := cache.index_uids) is not None:
+            is_stale = not self._read.requirements.limits.is_fresh(part.lag)
+            self.origins.append(Origin(cache.freshness, is_stale, is_cached=True))
+            requested = cached if index_uids is None else index_uids
+            return visible_uids(upstream, [uid for uid in requested if uid in cached])
 
         def find(reader: IndexReader) -> IndexBatches:
             if index_uids is None:
                 return reader.list_matching(IndexPatterns(["*"], admits=upstream.admits))
-            return reader.get_many([], _visible_uids(upstream, index_uids))
+            return reader.get_many([], visible_uids(upstream, index_uids))
 
-        read = upstream.prepare_index_read(self._call, self.requirements, find)
-        batches = self._read_batches(upstream, read, get_rivals)
-        return [index.index_uid async for batch in batches for index in batch], read.origin
-
-    async def _read_batches(
-        self, upstream: Upstream, read: UpstreamRead[IndexBatch], get_rivals: GetRivals
-    ) -> IndexBatches:
-        first, rest = await self._start(upstream, read, get_rivals)
-        if first is None:
-            return
-        try:
-            async with aclosing(rest):
-                yield first
-                async for batch in rest:
-                    yield batch
-        except errors.MetastoreError as error:
-            if not may_succeed_elsewhere(error):
-                raise
-            # The caller has received nothing yet, so a peer can still serve the call.
-            read.error = error
-            raise OutrankedError(upstream, read) from error
-
-    async def _start(
-        self, upstream: Upstream, read: UpstreamRead[T], get_rivals: GetRivals
-    ) -> StartedResponse[T]:
-        try:
-            response = await read.start(get_rivals)
-        finally:
-            read.record_outcome()
-        if response is None:
-            raise OutrankedError(upstream, read)
-        return response
-
-
-def _intersect(existing: Set[str], index_uids: Collection[str] | None) -> Iterable[str]:
-    if index_uids is None:
-        return existing
-    return [uid for uid in index_uids if uid in existing]
-
-
-def _visible_uids(upstream: Upstream, index_uids: Iterable[str]) -> list[str]:
-    return [uid for uid in index_uids if upstream.admits(index_id_of(uid))]
-
-
-def database_failure(upstream: Upstream, error: errors.MetastoreError) -> errors.Unavailable:
-    """Return a retryable error that names the database which has failed with `error`."""
-    reason = error.message if isinstance(error, errors.Unavailable) else str(error)
-    return errors.Unavailable(f"database `{upstream.name}`: {reason}")
+        batches = self.read_indexes(upstream, find)
+        return [index.index_uid async for batch in batches for index in batch]
 
 
 def duplicate_uid(index_uid: str, first: Upstream, second: Upstream) -> errors.FailedPrecondition:

@@ -172,9 +172,9 @@ async def test_raw_call_passes_bytes_and_metadata_through(nodes: Nodes) -> None:
     async with nodes.client(allow_writes=False) as client:
         metadata: Metadata = [("x-request-id", "abc"), ("x-data-bin", b"\0\1")]
         call = client.rpc.new_call(RPCS["IndexMetadata"], b"\xff\0", timeout=5.0, metadata=metadata)
-        response = await client.rpc.call_raw(call)
-    assert response.message == b"\0\xff"
-    assert ("x-early", "1") in response.initial_metadata
+        attempt = await client.executor.execute(call)
+        assert [message async for message in client.executor.read(attempt)] == [b"\0\xff"]
+    assert ("x-early", "1") in attempt.info.initial_metadata
     (sent,) = nodes.fresh.metadata + nodes.lagging.metadata
     assert (sent["x-request-id"], sent["x-data-bin"]) == ("abc", b"\0\1")
 
@@ -275,7 +275,7 @@ async def test_read_path_matches_architecture_page(
 
     def record(frame: FrameType, event: str, _argument: object) -> None:
         file = frame.f_code.co_filename.rpartition("/proxy/")[2]
-        if event == "call" and file.startswith(("client/", "routing/")) and file not in visited:
+        if event == "call" and file not in visited:
             visited.append(file)
 
     async with nodes.client(freshness_interval=60.0) as client:

@@ -85,7 +85,8 @@ async def test_stale_cache_serves_during_a_table_lock(nodes: Nodes) -> None:
 async def test_replica_that_becomes_stale_during_a_call_is_retried(nodes: Nodes) -> None:
     async def reject_limited_reads(_name: str, _request: bytes, context: Any) -> bytes:
         if "x-metastore-max-lag" in dict(context.invocation_metadata()):
-            await abort_with(context, errors.Unavailable("too old"), ("x-metastore-route", "stale"))
+            trailers = [("x-metastore-route", "stale"), ("x-metastore-lag", "5.1")]
+            await abort_with(context, errors.Unavailable("too old"), *trailers)
         return b""
 
     nodes.fresh.unary = reject_limited_reads
@@ -143,6 +144,8 @@ async def test_requirements_are_sent_as_metadata(nodes: Nodes) -> None:
         expected = {"forwarded": "router-1", "max-lag": "3"}
         assert await sent_headers(nodes.fresh, metadata=forwarded) == expected
         # A configured primary may really be a router.
+        await nodes.fresh.stop()
+        assert await sent_headers(nodes.primary) == {"preferred-lag": "5"}
         assert await sent_headers(nodes.primary, max_lag=0.0) == {"max-lag": "0"}
         for level in (Consistency.PRIMARY, "primary"):
             assert await sent_headers(nodes.primary, consistency=level) == {

@@ -13,7 +13,6 @@ import pytest
 from proxy import errors
 from proxy.client import MetastoreClient, ResponseStream
 from proxy.proto.quickwit import metastore_pb2 as pb
-from proxy.rpcs import RPCS
 from tests.client.conftest import Nodes
 from tests.client.fake_node import StreamHandler, abort_with, hang
 from tests.support.waiting import until
@@ -81,7 +80,7 @@ async def test_stream_is_served_by_a_single_replica(client: MetastoreClient, nod
     with pytest.raises(StopAsyncIteration):
         await anext(stream)
     nodes.fresh.stream = sending()
-    empty_stream = client.rpc.stream_raw(client.rpc.new_call(RPCS["ListSplits"], b""))
+    empty_stream = client.rpc.list_splits(pb.ListSplitsRequest())
     assert [message async for message in empty_stream] == []
     assert empty_stream.info is not None
     assert empty_stream.info.served_by == "fresh"

@@ -19,7 +19,6 @@ from proxy.gossip.discovery import MembershipDiscovery
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.circuit_breaker import MAX_BACKOFF_SECONDS
-from proxy.routing.retries import MAX_BACKEND_FAILURES
 from tests.support.cluster import DATABASE, Cluster, create_index_request, scaled
 from tests.support.documents import compact, parquet_query, uid_text, unknown_uid
 from tests.support.load import LoadGenerator
@@ -199,6 +198,6 @@ async def test_database_errors_cause_no_retry_storm_or_flapping(cluster: Cluster
                 # The ejection time doubles until it reaches the maximum backoff.
                 assert 0 < ejections < 8 + (time.monotonic() - started) / (MAX_BACKOFF_SECONDS / 2)
             else:
-                assert attempts < 1.2 * load.calls + 3 * MAX_BACKEND_FAILURES
+                assert attempts < 1.2 * load.calls + 9
                 assert ejections == 0
                 assert load.failures

@@ -1,4 +1,4 @@
-# Backend selection scenarios. The fields are described in test_selection.py.
+# Backend selection scenarios. The fields are described in test_selection_scenarios.py.
 
 # Reads without a lag limit
 - name: eventual read uses any serving replica regardless of lag
@@ -21,11 +21,11 @@
   backends: p1+ r1+ r2+
   failed: [r1]
   expect: [r2 replica]
-- name: last attempt goes to the primary
+- name: every replica is tried before the primary
   backends: p1+ r1+ r2+ r3+
   failed: [r1, r2]
-  expect: [p1 fallback]
-- name: last attempt goes to a replica when the primary is down
+  expect: [r3 replica]
+- name: last replica is tried when the primary is down
   backends: p1- r1+ r2+ r3+
   failed: [r1, r2]
   expect: [r3 replica]
@@ -142,13 +142,13 @@
   backends: p1+ r1+
   max_lag: 1
   lag: {r1: 0.9}
-  rejected: [r1]
+  rejected: {r1: 1.1}
   expect: [p1 fallback]
 - name: replica that has just crossed the limit is still the newest
   backends: p1- r1+ r2+
   max_lag: 1
   lag: {r1: 0.9, r2: 30}
-  rejected: [r1]
+  rejected: {r1: 1.1}
   expect: [r1 stale]
 
 # Failing probes, as during an outage or a table lock
@@ -300,11 +300,11 @@
   backends: p1+ p2+ r1-
   no_database: [p1]
   expect: [p2 fallback]
-- name: retry avoids a primary without a database
+- name: retry moves to a primary without a database as a last resort
   backends: p1! p2+
   no_database: [p1]
   failed: [p2]
-  expect: []
+  expect: [p1 fallback]
 - name: primary without a database is used as a last resort
   backends: p1+ p2-
   no_database: [p1]
@@ -425,11 +425,11 @@
   lag: {r1: 9}
   fallbacks: 2
   expect: []
-- name: ejected replica stays ejected at the fallback limit
+- name: ejected replica is the last resort after the wait at the fallback limit
   backends: p1+ r1+
   ejected: [r1]
   fallbacks: 2
-  expect: []
+  expect: [r1 replica]
 - name: fallback limit does not apply to writes
   backends: p1+ r1+
   rpc: CreateIndex

@@ -8,12 +8,21 @@ import random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from proxy.routing.ranking import Candidate, CandidateKind, LagLimits, best_candidates
+from proxy.routing.ranking import (
+    EQUAL_LAG_SECONDS,
+    LOST_DATA,
+    Candidate,
+    CandidateKind,
+    Condition,
+    LagLimits,
+    best_candidates,
+)
 
 # Whole seconds make ties, and lags exactly at a limit, common.
 SECONDS = st.integers(0, 30).map(float)
+CONDITIONS = st.just(Condition.USABLE) | st.sampled_from(Condition)
 CANDIDATES = st.lists(
-    st.builds(Candidate, st.sampled_from(CandidateKind), st.none() | SECONDS, st.booleans()),
+    st.builds(Candidate, st.sampled_from(CandidateKind), st.none() | SECONDS, CONDITIONS),
     max_size=6,
 )
 LIMITS = st.builds(
@@ -52,7 +61,8 @@ def test_each_step_applies_only_if_the_previous_one_finds_nothing(
     best = best_candidates(candidates, limits)
     fresh = within(candidates, limits.max_lag)
     stale = within(candidates, limits.hard_limit)
-    unusable = [candidate for candidate in candidates if not candidate.is_usable]
+    never_tried = (Condition.USABLE, Condition.FULL)
+    unusable = [candidate for candidate in candidates if candidate.condition not in never_tried]
     if fresh:
         assert best == first_of(fresh)
     elif stale:
@@ -60,7 +70,8 @@ def test_each_step_applies_only_if_the_previous_one_finds_nothing(
     elif unusable:
         assert best
         assert all(candidate in unusable for candidate in best)
-        assert all(candidate.kind <= best[0].kind for candidate in unusable)
+        order = [(candidate.condition, -candidate.kind) for candidate in unusable]
+        assert (best[0].condition, -best[0].kind) == min(order)
     else:
         assert best == []
 
@@ -75,6 +86,7 @@ def test_failures_try_every_acceptable_candidate_once_and_fresh_ones_first(
     while best := best_candidates(remaining, limits):
         tried.append(best[0])
         remaining.remove(best[0])
+    remaining = [candidate for candidate in remaining if candidate.condition is not Condition.FULL]
     assert all(candidate.is_usable and not limits.admits(candidate.lag) for candidate in remaining)
     assert all(limits.admits(candidate.lag) for candidate in tried if candidate.is_usable)
     tiers = [
@@ -107,3 +119,24 @@ def test_two_stale_nodes_never_forward_to_each_other(
     assert not (forwards(first_lag, second_lag) and forwards(second_lag, first_lag))
     if min(first_lag, second_lag) > max_lag >= abs(first_lag - second_lag):
         assert not forwards(first_lag, second_lag)
+
+
+@seeded
+@given(SECONDS, SECONDS, st.sampled_from(list(CandidateKind)[1:]))
+def test_frozen_cache_yields_only_to_a_working_candidate_that_is_no_older(
+    cache_lag: float, other_lag: float, kind: CandidateKind
+) -> None:
+    cache = Candidate(CandidateKind.CACHE, 100 + cache_lag, is_frozen=True)
+    other = Candidate(kind, 100 + other_lag)
+    expected = other if other_lag <= cache_lag + EQUAL_LAG_SECONDS else cache
+    assert best_candidates([cache, other], LagLimits(10.0)) == [expected]
+
+
+@seeded
+@given(st.none() | SECONDS, st.none() | SECONDS)
+def test_database_that_has_lost_data_ranks_below_any_cache(
+    cache_lag: float | None, max_lag: float | None
+) -> None:
+    cache = Candidate(CandidateKind.PEER_CACHE, cache_lag, is_frozen=True)
+    database = Candidate(CandidateKind.DATABASE, LOST_DATA)
+    assert best_candidates([cache, database], LagLimits(max_lag)) == [cache]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.cache.reader import to_cache_query
+from proxy.proto.quickwit.metastore_pb2 import ListSplitsRequest
 from proxy.routing.consistency import NO_HEADERS, Consistency, RequestHeaders
 from proxy.routing.freshness import NO_LAG, Freshness, LagSource
 from proxy.routing.ranking import NO_LIMITS, LagLimits
@@ -11,10 +13,12 @@ from proxy.routing.requirements import (
     CLOCK_SKEW_MARGIN_SECONDS,
     PRIMARY_ONLY,
     Requirements,
+    is_cacheable,
     lag_limit_after_write,
     resolve_requirements,
 )
 from proxy.rpcs import RPCS
+from tests.support.documents import compact, split_query, uid_text, unknown_uid
 
 READ = RPCS["ListSplits"]
 NODE_LIMITS = LagLimits(max_lag=10.0)
@@ -65,3 +69,26 @@ def test_read_just_after_a_write_requires_the_primary() -> None:
     assert not read_your_writes(None).allows_replica
     assert not read_your_writes(lag_limit_after_write(CLOCK_SKEW_MARGIN_SECONDS)).allows_replica
     assert lag_limit_after_write(3.0) == 3.0 - CLOCK_SKEW_MARGIN_SECONDS
+
+
+@pytest.mark.parametrize(
+    "filters",
+    [
+        {},
+        {"time_range": {"start": {"Included": 1}, "end": "Unbounded"}},
+        {"tags": {"Tag": {"is_present": True, "tag": "tenant:1"}}},
+        {"index_uids": None},
+        {"split_states": []},
+        {"split_states": ["Published", "Staged"]},
+        {"limit": 0},
+        {"node_id": "indexer-1"},
+        {"mature": {"Included": 1}},
+        {"sort_by": "IndexUid"},
+        {"delete_opstamp": {"start": "Unbounded", "end": {"Excluded": 1}}},
+    ],
+)
+def test_prediction_of_cacheable_lists_agrees_with_the_cache(filters: dict[str, object]) -> None:
+    search = {"index_uids": [uid_text(unknown_uid("logs"))], "split_states": ["Published"]}
+    request = ListSplitsRequest(query_json=compact(split_query(**{**search, **filters})))
+    prediction = is_cacheable(RPCS["ListSplits"], request.SerializeToString())
+    assert prediction == (to_cache_query(request) is not None)

@@ -10,7 +10,8 @@ from proxy.problems import Problem, ProblemCode
 from proxy.state.cache_status import CacheStatus
 from proxy.state.database_report import DatabaseReport
 from proxy.state.node_state import NodeReport, evaluate
-from proxy.state.upstream_state import UpstreamReport
+from proxy.state.upstream_report import UpstreamReport
+from proxy.state.upstream_state import served_data
 from tests.status.support import (
     NOW,
     UNREACHABLE,
@@ -35,6 +36,9 @@ NO_SCHEMA = DatabaseReport(problem=Problem(ProblemCode.SCHEMA_INCOMPLETE))
 STALE_NODE = report_of(database=LAGGING, max_lag=10.0, backends=[DOWN])
 OUTAGE = report_of(database=UNREACHABLE, max_lag=10.0)
 STALE_CACHE = changed(OUTAGE, cache=available_cache(aged(30)), backends=[DOWN])
+LOADING = report_of(database=FRESH, cache=CacheStatus(), backends=[], has_loaded=False)
+WARM = backend("replica", has_cache=True)
+SYNC_FAILED = Problem(ProblemCode.CACHE_SYNC_FAILED)
 
 # The report, the flags that must be set, and the problem codes.
 CASES = {
@@ -146,6 +150,39 @@ CASES = {
         "ready cache stale",
         "starting data_stale",
     ),
+    "only a primary node, and fallback is disabled": (
+        changed(OUTAGE, backends=[PRIMARY], fallback_limit=0),
+        "primary",
+        "database_unreachable",
+    ),
+    "only a primary node, at the fallback limit": (
+        changed(OUTAGE, backends=[PRIMARY], fallback_limit=1, fallbacks=1),
+        "ready primary",
+        "database_unreachable fallback_limit_reached",
+    ),
+    "first load next to a warm peer": (changed(LOADING, backends=[WARM]), "database", "warming_up"),
+    "first load before discovery": (changed(LOADING, is_starting=True), "database", "warming_up"),
+    "first load next to a cold peer": (changed(LOADING, backends=[REPLICA]), "ready database", ""),
+    "first load next to a draining peer": (
+        changed(LOADING, backends=[backend("replica", "not_serving", has_cache=True)]),
+        "ready database",
+        "",
+    ),
+    "rebuild next to a warm peer": (
+        changed(LOADING, backends=[WARM], has_loaded=True),
+        "ready database",
+        "",
+    ),
+    "first load cannot start": (
+        changed(LOADING, backends=[WARM], cache=CacheStatus(problem=SYNC_FAILED)),
+        "ready database",
+        "cache_sync_failed",
+    ),
+    "first load was interrupted": (
+        changed(LOADING, backends=[WARM], cache=CacheStatus(problem=SYNC_FAILED, split_count=1)),
+        "database",
+        "warming_up cache_sync_failed",
+    ),
     "router": (report_of(backends=[PRIMARY, DOWN]), "ready primary", ""),
     "router to a cache": (report_of(backends=[CACHE_ONLY_PEER]), "ready", ""),
     "router to a primary in recovery": (
@@ -198,4 +235,5 @@ def test_problem_details(report: NodeReport, detail: str) -> None:
 def test_freshness_is_that_of_the_serving_candidate(
     database: DatabaseReport, cache: CacheStatus, lag: float
 ) -> None:
-    assert UpstreamReport(database, cache).served_freshness(10.0, NOW) == aged(lag)
+    freshness, _ = served_data(UpstreamReport(database, cache), 10.0, NOW)
+    assert freshness == aged(lag)

@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
+import math
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 from proxy.config import NodeConfig, ProxySettings
 from proxy.gossip import ClusterView, Membership, MemberStatus, MemberView, view
 from proxy.gossip.reports import MemberReport
 from proxy.problems import Problem, ProblemCode
 from proxy.roles import Role
-from proxy.routing.backends import BackendRole, BackendState, BackendStatus, Eligibility
+from proxy.routing.backends import Backend, BackendRole, BackendState, BackendTraffic, Peers
 from proxy.routing.freshness import Freshness, LagSource
 from proxy.state.cache_status import CacheState, CacheStatus
 from proxy.state.database_report import DatabaseReport
 from proxy.state.node_state import NodeReport, NodeState, evaluate
-from proxy.state.upstream_state import UpstreamReport
+from proxy.state.upstream_report import UpstreamReport
 from proxy.status.http import HttpServer
 from proxy.status.model import NodeStatus, Status
 from proxy.status.reporter import StatusReporter
@@ -45,12 +47,33 @@ def available_cache(freshness: Freshness | None, **fields: Any) -> CacheStatus:
 
 
 def changed(report: NodeReport, **fields: Any) -> NodeReport:
-    """Replace fields of a report, or the `database` and `cache` of its only upstream."""
+    """Replace fields of a report.
+
+    `database` and `cache` apply to its only upstream, and `backends`, `fallbacks` and
+    `fallback_limit` to its peers.
+    """
     upstream_fields = {name: fields.pop(name) for name in ("database", "cache") if name in fields}
     if upstream_fields:
         (upstream,) = report.upstreams or [UpstreamReport(HEALTHY)]
         fields["upstreams"] = [dataclasses.replace(upstream, **upstream_fields)]
+    if fields.keys() & {"backends", "fallbacks", "fallback_limit"}:
+        fields["peers"] = _change_peers(report.peers or Peers(), fields)
     return dataclasses.replace(report, **fields)
+
+
+def _change_peers(peers: Peers, fields: dict[str, Any]) -> Peers | None:
+    if "backends" in fields:
+        if (backends := fields.pop("backends")) is None:
+            return None
+        peers = dataclasses.replace(
+            peers,
+            backends={peer.backend.address: peer.backend for peer in backends},
+            traffic={peer.backend.address: copy.deepcopy(peer.traffic) for peer in backends},
+        )
+    if "fallbacks" in fields:
+        next(iter(peers.traffic.values())).fallbacks = fields.pop("fallbacks")
+    limit = fields.pop("fallback_limit", peers.max_fallbacks)
+    return dataclasses.replace(peers, max_fallbacks=limit)
 
 
 def report_of(**fields: Any) -> NodeReport:
@@ -58,15 +81,37 @@ def report_of(**fields: Any) -> NodeReport:
     return changed(NodeReport(), **fields)
 
 
-def backend(name: str, eligibility: str = "eligible", **fields: Any) -> BackendStatus:
-    """Return a backend, which is a primary if its name starts with `primary`."""
-    role = BackendRole.PRIMARY if name.startswith("primary") else BackendRole.REPLICA
+class Peer(NamedTuple):
+    backend: Backend
+    traffic: BackendTraffic
+
+
+def backend(name: str, eligibility: str = "eligible", *, in_flight: int = 0, **fields: Any) -> Peer:
+    """Return a backend, which is a primary if its name starts with `primary`.
+
+    `lag` is its lag at `NOW`, and the other fields are those of `Backend`.
+    """
+    is_primary = name.startswith("primary")
     states = {state.value: state for state in BackendState}
     state = states.get(eligibility, BackendState.SERVING)
-    fields.setdefault("has_database", state is BackendState.SERVING)
-    if role is BackendRole.PRIMARY:
-        fields.setdefault("lag", 0.0)
-    return BackendStatus(f"{name}:1", role, state, Eligibility(eligibility), node_id=name, **fields)
+    lag = fields.pop("lag", {"too_old": 30.0, "unknown_lag": None}.get(eligibility, 0.0))
+    source = LagSource.ESTIMATE if fields.pop("is_lag_estimate", False) else LagSource.HEARTBEAT
+    is_known = lag is not None and (is_primary or lag or state is BackendState.SERVING)
+    defaults = {
+        "address": f"{name}:1",
+        "state": state,
+        "has_proxy_service": True,
+        "has_database": state is BackendState.SERVING and eligibility != "no_database",
+        "has_cache": eligibility in ("too_old", "unknown_lag"),
+        "freshness": Freshness(NOW - lag, source) if is_known else None,
+        "in_recovery": eligibility == "standby",
+        "is_foreign": eligibility == "foreign",
+    }
+    traffic = BackendTraffic(in_flight)
+    if eligibility == "ejected":
+        traffic.breaker.open_until = math.inf
+    role = BackendRole.PRIMARY if is_primary else BackendRole.REPLICA
+    return Peer(Backend(role=role, node_id=name, **{**defaults, **fields}), traffic)
 
 
 def member(
@@ -113,9 +158,8 @@ class ScriptedNode:
         self.problem_start_times: Mapping[ProblemCode, float] = {}
         self.report = NodeReport(
             upstreams=[UpstreamReport(HEALTHY)] if role.has_database else [],
-            backends=() if self.config.forwards_requests else None,
-            fallback_limit=32,
-            max_lag=self.config.proxy.max_lag if role is Role.READ_REPLICA else None,
+            peers=Peers(max_fallbacks=32) if self.config.forwards_requests else None,
+            max_lag=None if role is Role.METASTORE else self.config.proxy.max_lag,
         )
         self.metrics = Metrics(role)
         self.traffic = TrafficHistory(self.metrics, NOW, forwards=self.config.forwards_requests)
@@ -132,13 +176,23 @@ class ScriptedNode:
         )
 
     def refresh(self) -> NodeState:
-        """Evaluate the scripted report."""
-        state = evaluate(self.report, self.now)
+        """Evaluate the scripted report. The peers keep their lag while the clock advances."""
+        report = self.report
+        if report.peers is not None:
+            backends = {name: self._polled(peer) for name, peer in report.peers.backends.items()}
+            report = changed(report, peers=dataclasses.replace(report.peers, backends=backends))
+        state = evaluate(report, self.now)
         self.problem_start_times = {
             problem.code: self.problem_start_times.get(problem.code, self.now)
             for problem in state.problems
         }
         return state
+
+    def _polled(self, peer: Backend) -> Backend:
+        if peer.freshness is None:
+            return peer
+        freshness = Freshness(peer.freshness.as_of + self.now - NOW, peer.freshness.source)
+        return dataclasses.replace(peer, freshness=freshness)
 
     def update(self, **fields: Any) -> None:
         """Change fields of the node's report. See `changed`."""

@@ -91,7 +91,10 @@ def test_healthy_cluster() -> None:
             "warning foreign_database replica-1",
         ),
         (
-            [backend("primary-1", "not_serving"), replace(STALE, has_database=False)],
+            [
+                backend("primary-1", "not_serving"),
+                backend("replica-2", "too_old", lag=14.2, has_database=False),
+            ],
             "Searches are served from the cache (14 s old).",
             WRITES_FAIL,
             "error database_unreachable replica-2",

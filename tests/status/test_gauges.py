@@ -158,9 +158,9 @@ async def test_attempts_are_counted_by_route_and_backend() -> None:
         (PRIMARY, "fallback", Code.OK),
     ):
         routing.attempt_finished(LIST_SPLITS, target.address, target.role, route=route, code=code)
-    routing.ejected(REPLICA.address, REPLICA.role)
+    routing.ejected(REPLICA.backend.address, REPLICA.role)
 
-    replica = {"backend": REPLICA.address}
+    replica = {"backend": REPLICA.backend.address}
     for status, count in (("success", 2), ("error", 1), ("cancelled", 1)):
         assert await scrape(metrics, BACKEND_REQUESTS, status=status, **replica) == count
     assert await scrape(metrics, "metastore_proxy_backend_ejections_total", **replica) == 1
@@ -171,26 +171,26 @@ async def test_attempts_are_counted_by_route_and_backend() -> None:
 
 async def test_backend_series_start_at_zero_and_are_removed_with_the_backend() -> None:
     node = create_node(Role.ROUTER)
-    assert await scrape(node.metrics, BACKEND_REQUESTS, backend=REPLICA.address) == 0
+    assert await scrape(node.metrics, BACKEND_REQUESTS, backend=REPLICA.backend.address) == 0
     node.update(backends=[PRIMARY])
     # An in-flight request finishes after its backend has left.
     node.metrics.routing.attempt_finished(
-        LIST_SPLITS, REPLICA.address, REPLICA.role, route="replica", code=Code.OK
+        LIST_SPLITS, REPLICA.backend.address, REPLICA.role, route="replica", code=Code.OK
     )
-    assert await scrape(node.metrics, BACKEND_REQUESTS, backend=REPLICA.address) is None
-    assert await scrape(node.metrics, BACKEND_REQUESTS, backend=PRIMARY.address) == 0
+    assert await scrape(node.metrics, BACKEND_REQUESTS, backend=REPLICA.backend.address) is None
+    assert await scrape(node.metrics, BACKEND_REQUESTS, backend=PRIMARY.backend.address) == 0
     node.update(backends=[PRIMARY, REPLICA])
-    assert await scrape(node.metrics, BACKEND_REQUESTS, backend=REPLICA.address) == 0
+    assert await scrape(node.metrics, BACKEND_REQUESTS, backend=REPLICA.backend.address) == 0
 
 
 @pytest.mark.parametrize(
     ("name", "labels", "expected"),
     [
-        ("eligibility", {"backend": REPLICA.address, "reason": "too_old"}, 1),
-        ("eligibility", {"backend": REPLICA.address, "reason": "eligible"}, 0),
-        ("eligibility", {"backend": PRIMARY.address, "reason": "eligible"}, 1),
-        ("lag_seconds", {"backend": REPLICA.address}, 12.5),
-        ("lag_seconds", {"backend": PRIMARY.address}, None),
+        ("eligibility", {"backend": REPLICA.backend.address, "reason": "too_old"}, 1),
+        ("eligibility", {"backend": REPLICA.backend.address, "reason": "eligible"}, 0),
+        ("eligibility", {"backend": PRIMARY.backend.address, "reason": "eligible"}, 1),
+        ("lag_seconds", {"backend": REPLICA.backend.address}, 12.5),
+        ("lag_seconds", {"backend": PRIMARY.backend.address}, None),
     ],
 )
 async def test_backend_gauges(name: str, labels: dict[str, str], expected: float | None) -> None:

@@ -196,7 +196,7 @@ async def test_replica_node_without_a_cache_is_not_ready(
 
         def has_polled_both_peers() -> bool:
             assert not new_node.state.is_ready
-            backends = new_node.state.report.backends or ()
+            backends = new_node.state.backends
             return sum(backend.is_serving and backend.lag is not None for backend in backends) == 2
 
         await until(has_polled_both_peers)

@@ -67,7 +67,7 @@ def test_text_rendering() -> None:
 def test_node_table_keeps_all_details_of_a_node_with_a_long_name() -> None:
     node = ScriptedNode()
     name = "search-metastore-proxy-replica-5d8f7c9b6d-x2x4z"
-    pod = replace(backend(name, lag=0.3, is_lag_estimate=True), address="10.244.113.201:7281")
+    pod = backend(name, lag=0.3, is_lag_estimate=True, address="10.244.113.201:7281")
     node.update(backends=[backend("primary-1"), pod])
     table = render_from_json(node.status_after(5)).split("\n\n")[1].splitlines()
     details = table[table.index(f"  {name}  10.244.113.201:7281") + 1]

@@ -68,7 +68,7 @@ def start_list(channel: grpc.aio.Channel, uids: Sequence[str]) -> SplitStream:
 
 
 def eligibilities(router: Node) -> set[Eligibility]:
-    return {backend.eligibility for backend in router.state.report.backends or ()}
+    return {backend.eligibility for backend in router.state.backends}
 
 
 def connections_in_use(node: Node) -> list[int]:

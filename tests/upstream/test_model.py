@@ -39,6 +39,7 @@ class Case:
     needed: Collection[str]
     expected: Any
     is_cacheable: bool = True
+    possibly_needed: Collection[str] = ()
 
 
 class UnionModel:
@@ -103,9 +104,18 @@ class UnionModel:
     async def _list_indexes(self) -> Case:
         included = self._rng.sample(PATTERNS, self._rng.randint(1, 2))
         patterns = [*included, *random_exclusions(self._rng)]
-        needed = self._needed(None if "*" in "".join(included) else included)
-        expected = sort_by_uid([index for _, index in await self._visible_indexes(patterns)])
-        return Case(lambda reader: reader.list_indexes(*patterns), needed, expected)
+        visible = await self._visible_indexes(patterns)
+        exact_ids = [pattern for pattern in included if "*" not in pattern]
+        needed = {*self._needed(exact_ids), *(name for name, _ in visible)}
+        # A wildcard may match an index that could exist. `test_scope.py` covers which ones do.
+        possibly_needed = self._needed(None if exact_ids != included else exact_ids)
+        expected = sort_by_uid([index for _, index in visible])
+        return Case(
+            lambda reader: reader.list_indexes(*patterns),
+            needed,
+            expected,
+            possibly_needed=possibly_needed,
+        )
 
     async def _splits(self) -> Case:
         uids = self._rng.sample(self._uids, self._rng.randint(0, 4)) or None
@@ -156,10 +166,11 @@ async def check(case: Case, reader: Reader, down: Collection[str], *, has_cache:
         result = await case.read(reader)
     except CallError as error:
         result = NOT_FOUND if error.variant == "NotFound" else error
-    blocking = [name for name in case.needed if name in down]
-    # A cache cannot serve every list, but it can show that its database has none of the indexes.
+    blocking = [name for name in (*case.needed, *case.possibly_needed) if name in down]
     must_succeed = not blocking or (has_cache and case.is_cacheable)
-    if must_succeed or (has_cache and not isinstance(result, CallError)):
+    # A cache cannot serve every list, but it can show that its database has none of the indexes.
+    may_succeed = has_cache or not any(name in down for name in case.needed)
+    if must_succeed or (may_succeed and not isinstance(result, CallError)):
         assert result == case.expected
     else:
         assert isinstance(result, CallError), result

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import grpc
 import pytest
 from msgspec.structs import replace
 
+from proxy import errors
+from proxy.cache.session import SyncSession
 from proxy.config import CacheSettings
+from proxy.node import state_tracker
 from proxy.node.lifecycle import Node
 from proxy.problems import ProblemCode
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.consistency import LAG, SERVED_BY
+from proxy.server.admission import DatabaseAdmission
 from tests.support.cluster import create_index_request
 from tests.support.local import running
 from tests.support.metastore import CallError
@@ -181,3 +187,59 @@ async def test_changing_the_databases_keeps_the_other_caches(indexing_clusters: 
     ):
         assert await reader.search(uid) == expected != []
         await until(lambda: (ProblemCode.CACHE_FILE_UNUSED, "") in problems_of(node))
+
+
+async def test_wildcard_does_not_need_a_database_whose_patterns_cannot_match(
+    indexing_clusters: Clusters,
+) -> None:
+    indexes = {"payments": ["ord*"], "platform": ["logs-*"]}
+    config = union_config(indexing_clusters, indexes, cache=NO_CACHE)
+    async with running_union(config) as (_, reader), indexing_clusters["platform"].outage():
+        assert len(await reader.list_indexes("orde*")) == 1
+        assert len(await reader.list_indexes("*", "-logs*")) == 1
+        with pytest.raises(CallError, match="database `platform`"):
+            await reader.list_indexes("*s")
+
+
+async def test_overloaded_database_is_tried_once_and_keeps_its_error(
+    indexing_clusters: Clusters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = union_config(indexing_clusters, BOTH, cache=NO_CACHE, discovery="gossip")
+    async with running_union(config) as (_, reader):
+        admit = Mock(side_effect=errors.TooManyRequests)
+        monkeypatch.setattr(DatabaseAdmission, "admit", admit)
+        with pytest.raises(CallError) as caught:
+            await reader.list_indexes("*")
+    assert caught.value.variant == "TooManyRequests"
+    assert admit.call_count == 1
+
+
+async def test_new_node_leaves_searches_to_a_warm_peer_until_its_first_load_ends(
+    indexing_clusters: Clusters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_finish = asyncio.Event()
+    recover = SyncSession.recover
+    started = []
+
+    async def load_only_the_first(session: SyncSession) -> None:
+        started.append(session)
+        if len(started) > 1:
+            await may_finish.wait()
+        await recover(session)
+
+    monkeypatch.setattr(state_tracker, "DISCOVERY_TIMEOUT_SECONDS", 0.0)
+    async with running_union(union_config(indexing_clusters, SEPARATE)) as (peer, _):
+        monkeypatch.setattr(SyncSession, "recover", load_only_the_first)
+        config = union_config(indexing_clusters, SEPARATE, peer, node_id="search-2")
+        async with running(config, is_ready=False) as node:
+
+            def progress() -> list[str]:
+                problems = node.state.problems
+                return [item.detail for item in problems if item.code is ProblemCode.WARMING_UP]
+
+            await until(lambda: progress() == ["the first load of the cache is 50% complete"])
+            assert not node.state.is_ready
+            assert not node.state.is_in_service
+            may_finish.set()
+            await until(lambda: node.state.is_ready)
+            assert all(upstream.report().has_cache for upstream in node.components.upstreams)

@@ -80,7 +80,9 @@ class GetReplicationResponse(_message.Message):
     """A hash of the names and `indexes` lists in `proxy.databases`. Empty without that setting."""
     @_builtins.property
     def databases(self) -> _containers.RepeatedCompositeFieldContainer[Global___DatabaseState]:
-        """The state of each of those databases. The fields above describe the worst of them."""
+        """The state of each database. The fields above describe the worst of them. A node without
+        `proxy.databases` lists its only database under an empty name.
+        """
 
     def __init__(
         self,
@@ -120,11 +122,16 @@ class DatabaseState(_message.Message):
     HAS_CACHE_FIELD_NUMBER: _builtins.int
     LAG_FIELD_NUMBER: _builtins.int
     LAG_SOURCE_FIELD_NUMBER: _builtins.int
+    CACHE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     has_database: _builtins.bool
     has_cache: _builtins.bool
     lag: _builtins.float
     lag_source: _builtins.str
+    @_builtins.property
+    def cache(self) -> Global___CacheState:
+        """Set if `has_cache` is."""
+
     def __init__(
         self,
         *,
@@ -133,16 +140,54 @@ class DatabaseState(_message.Message):
         has_cache: _builtins.bool = ...,
         lag: _builtins.float | None = ...,
         lag_source: _builtins.str = ...,
+        cache: Global___CacheState | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "lag", b"lag"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "cache", b"cache", "lag", b"lag"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "has_cache", b"has_cache", "has_database", b"has_database", "lag", b"lag", "lag_source", b"lag_source", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "cache", b"cache", "has_cache", b"has_cache", "has_database", b"has_database", "lag", b"lag", "lag_source", b"lag_source", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lag: _TypeAlias = _typing.Literal["lag"]  # noqa: Y015
     _WhichOneofArgType__lag: _TypeAlias = _typing.Literal["_lag", b"_lag"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__lag) -> _WhichOneofReturnType__lag | None: ...
 
 Global___DatabaseState: _TypeAlias = DatabaseState  # noqa: Y015
+
+@_typing.final
+class CacheState(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LAG_FIELD_NUMBER: _builtins.int
+    LAG_SOURCE_FIELD_NUMBER: _builtins.int
+    IS_PREFERRED_FIELD_NUMBER: _builtins.int
+    IS_SYNCING_FIELD_NUMBER: _builtins.int
+    IS_WAITING_FIELD_NUMBER: _builtins.int
+    lag: _builtins.float
+    """The age of the cached data in seconds, and how it was determined. Absent if unknown."""
+    lag_source: _builtins.str
+    is_preferred: _builtins.bool
+    """Whether the node serves searches from the cache, rather than from its database."""
+    is_syncing: _builtins.bool
+    """Whether sync is connected to the database, and its latest step succeeded."""
+    is_waiting: _builtins.bool
+    """Whether the database lacks data that the cache has, as during a restore."""
+    def __init__(
+        self,
+        *,
+        lag: _builtins.float | None = ...,
+        lag_source: _builtins.str = ...,
+        is_preferred: _builtins.bool = ...,
+        is_syncing: _builtins.bool = ...,
+        is_waiting: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "lag", b"lag"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "is_preferred", b"is_preferred", "is_syncing", b"is_syncing", "is_waiting", b"is_waiting", "lag", b"lag", "lag_source", b"lag_source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__lag: _TypeAlias = _typing.Literal["lag"]  # noqa: Y015
+    _WhichOneofArgType__lag: _TypeAlias = _typing.Literal["_lag", b"_lag"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lag) -> _WhichOneofReturnType__lag | None: ...
+
+Global___CacheState: _TypeAlias = CacheState  # noqa: Y015
 
 @_typing.final
 class GetClusterInfoRequest(_message.Message):

@@ -9,7 +9,8 @@ Only `name`, `backends` and `expect` are required. Times are in seconds.
   condition.
 - `quickwit`: The backends that are Quickwit's own nodes.
 - `rpc`, `consistency`, `allow_replica`, `max_lag`, `serve_stale`: The call and its requirements.
-- `failed`, `rejected`: Backends on which the call has already failed, or that it found stale.
+- `failed`: Backends on which the call has already failed.
+- `rejected`: The lag that each backend reported when it rejected the call as stale.
 - `zone`, `fallbacks`: The client's zone, and its fallback reads in flight out of a limit of 2.
 - `own_cache`: The lag of the cache of the node that forwards the call.
 - `expect`: All outcomes seen over many selections, as `<backend> <route>`.
@@ -23,14 +24,16 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from proxy.routing.backend_selection import BackendSelector
-from proxy.routing.backends import Backend, BackendRole, BackendState, BackendTraffic
+from proxy.client.attempt import route_of
+from proxy.routing.backends import Backend, BackendRole, BackendState, BackendTraffic, Peers
 from proxy.routing.consistency import Consistency, RequestHeaders
 from proxy.routing.freshness import NO_LAG, Freshness, LagSource
-from proxy.routing.ranking import Candidate, CandidateKind, LagLimits
+from proxy.routing.ranking import LagLimits, best_candidates
 from proxy.routing.requirements import Requirements, resolve_requirements
-from proxy.routing.retries import Failure
 from proxy.rpcs import RPCS
+from proxy.state.candidates import list_candidates
+from proxy.state.upstream_report import UpstreamReport
+from tests.status.support import UNREACHABLE, available_cache
 
 NOW = 1000.0
 STATES = {
@@ -97,20 +100,30 @@ def build_requirements(scenario: dict[str, Any]) -> Requirements:
 def test_selection(scenario: dict[str, Any]) -> None:
     backends = [build_backend(word, scenario) for word in scenario["backends"].split()]
     traffic = {backend.address: build_traffic(backend, scenario) for backend in backends}
-    failures = dict.fromkeys(scenario.get("failed", ()), Failure.BACKEND)
-    failures |= dict.fromkeys(scenario.get("rejected", ()), Failure.STALE)
     by_address = {backend.address: backend for backend in backends}
-    selector = BackendSelector(by_address, traffic, NOW, scenario.get("zone"), max_fallbacks=2)
-    rivals = []
+    peers = Peers(by_address, traffic, scenario.get("zone"), max_fallbacks=2)
+    upstreams = []
     if "own_cache" in scenario:
-        rivals.append(Candidate(CandidateKind.CACHE, scenario["own_cache"]))
+        freshness = Freshness(NOW - scenario["own_cache"], LagSource.HEARTBEAT)
+        cache = available_cache(freshness, is_syncing=True)
+        upstreams.append(UpstreamReport(UNREACHABLE, cache))
     requirements = build_requirements(scenario)
 
+    candidates = [
+        candidate
+        for candidate in list_candidates(requirements, upstreams, peers, NOW)
+        if candidate.name not in scenario.get("failed", ())
+    ]
+    for candidate in candidates:
+        if candidate.name in scenario.get("rejected", {}):
+            candidate.lag = scenario["rejected"][candidate.name]
+            candidate.has_rejected = True
+    best = {item.name: item for item in best_candidates(candidates, requirements.limits)}
     outcomes = set()
-    for _ in range(100):
-        selection = selector.select(requirements, failures, rivals)
-        if selection is not None:
-            outcomes.add(f"{selection.backend.address} {selection.route}")
+    if best and "" not in best:
+        for _ in range(100):
+            name = peers.balance(list(best))
+            outcomes.add(f"{name} {route_of(best[name], by_address[name], requirements)}")
     assert outcomes == set(scenario["expect"])
 
 

@@ -8,18 +8,23 @@ import threading
 import time
 from typing import Any, NoReturn
 
+import grpc
 import pytest
 from msgspec.structs import replace
 
+from proxy.cache.session import SyncSession
+from proxy.client import ClientOptions, MetastoreClient
 from proxy.config import parse_postgres_uri
+from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing import consistency
-from proxy.routing.ranking import Candidate
-from proxy.upstream.read import select_local
+from proxy.routing.ranking import Candidate, best_usable
+from proxy.rpcs import RPCS
 from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.cluster import DATABASE, dedicated_cluster
 from tests.support.endpoints import has_lag
 from tests.support.local import address, local_config, running
+from tests.support.plain import PlainClient
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
@@ -73,13 +78,13 @@ async def test_pause_after_the_ranking_does_not_mark_a_response_stale(
     options = {"max_lag": MAX_LAG_SECONDS, "serve_stale": False}
 
     def select_then_pause(*args: Any) -> Candidate | None:
-        best = select_local(*args)
+        best = best_usable(*args)
         time.sleep(MAX_LAG_SECONDS)
         return best
 
     async with running(local_config("replica", Role.READ_REPLICA, database, **options)) as replica:
         await wait_until_cached(address(replica), index_uid, SPLITS)
-        monkeypatch.setattr("proxy.upstream.read.select_local", select_then_pause)
+        monkeypatch.setattr("proxy.dispatch.best_usable", select_then_pause)
         listing = await search(address(replica), index_uid)
     assert not listing.is_stale
     assert float(listing.metadata[consistency.LAG]) >= MAX_LAG_SECONDS
@@ -150,3 +155,56 @@ async def test_cached_reads_continue_while_dns_hangs(
             released.set()
     assert all(listing.is_cached for listing in listings)
     assert {len(listing.split_ids) for listing in listings} == {split_count}
+
+
+async def test_frozen_cache_yields_to_an_equally_old_database(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """While the heartbeat is stopped, the lag does not show that sync has failed."""
+    database = migrated_database
+    config = local_config("primary", Role.METASTORE, database, heartbeat_interval=0.2)
+    async with running(config) as primary:
+        await until(lambda: primary.components.upstreams[0].report().database.writes_heartbeat)
+        index_uid = await create_splits(address(primary), database, "logs", SPLITS)
+    async with running(local_config("replica", Role.READ_REPLICA, database, max_lag=0.5)) as node:
+        await wait_until_cached(address(node), index_uid, SPLITS)
+        await until(lambda: node.state.is_stale)
+
+        async def fail(*_: object) -> NoReturn:
+            raise ConnectionResetError("injected")
+
+        monkeypatch.setattr(SyncSession, "recover", fail)
+        monkeypatch.setattr(SyncSession, "step", fail)
+        await until(lambda: not node.components.upstreams[0].cache.is_syncing)
+        await database.execute("DELETE FROM splits WHERE split_id = 'logs-0'")
+        await database.pair.wait_caught_up()
+        listing = await search(address(node), index_uid)
+    assert len(listing.split_ids) == SPLITS - 1
+    assert listing.is_stale
+
+
+async def test_callers_lag_limit_is_hard_on_every_node(migrated_database: ScratchDatabase) -> None:
+    database = migrated_database
+    config = local_config("primary", Role.METASTORE, database, heartbeat_interval=0.2)
+    async with running(config) as primary:
+        await until(lambda: primary.components.upstreams[0].report().database.writes_heartbeat)
+    await database.pair.wait_caught_up()
+    options = {"max_lag": 0.1, "discovery": "gossip"}
+    async with (
+        running(local_config("replica", Role.READ_REPLICA, database, **options)) as replica,
+        running(local_config("router", Role.ROUTER, None, replica, **options)) as router,
+    ):
+        for node in (replica, router):
+            client_options = ClientOptions(max_lag=0.1, connect_timeout=0.1)
+            async with MetastoreClient(primaries=address(node), options=client_options) as client:
+                await client.wait_until(lambda backends: backends[0].is_serving)
+                assert (await client.list_indexes()).info.route == "stale"
+            async with PlainClient(address(node)) as plain:
+                request = pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
+                call = plain.channel.unary_unary(RPCS["ListIndexesMetadata"].path)
+                with pytest.raises(grpc.aio.AioRpcError):
+                    await call(
+                        request.SerializeToString(),
+                        metadata=[(consistency.MAX_LAG, "0.1")],
+                        timeout=1,
+                    )

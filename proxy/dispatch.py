@@ -1,0 +1,354 @@
+"""The loop that serves a call, in a replica node, a router and the routing client alike.
+
+    candidates = everything that could serve this call: cache, database, peers
+    until one has sent its first message:
+        rank the candidates that have not failed, and try the best
+
+A replica node's gRPC handler (`proxy.upstream.replica_handler`) runs it over the node's own data
+and its peers, and a router or client (`proxy.client.executor`) over its backends. The candidates
+and their ranking come from two pure functions, `list_candidates` and `best_candidates`. See "The
+routing rule" in `docs/architecture.md`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Final, Generic, Protocol, TypeVar, cast
+
+from proxy import errors
+from proxy.routing.backends import NO_PEERS, Peers
+from proxy.routing.ranking import (
+    LOST_DATA,
+    Candidate,
+    CandidateKey,
+    CandidateKind,
+    Condition,
+    best_candidates,
+    best_usable,
+)
+from proxy.routing.requirements import Requirements, is_cacheable
+from proxy.routing.retries import AttemptError, Failure
+from proxy.rpcs import Rpc
+from proxy.state.candidates import list_candidates
+from proxy.state.upstream_report import UpstreamReport
+
+# A read moves to a cache if it has no response after this long. Quickwit gives up after 10 s.
+SLOW_READ_SECONDS: Final = 3.0
+_CHECK_INTERVAL_SECONDS: Final = 0.1
+# The backoff is random, so that calls that were rejected together do not return together.
+_BACKOFF_RANGE_SECONDS: Final = (0.05, 0.2)
+# A replica node that is not serving is not listed at all.
+_STALLED: Final = (Condition.FAILING, Condition.NOT_READY, None)
+
+LocalT_co = TypeVar("LocalT_co", covariant=True)
+PeerT_co = TypeVar("PeerT_co", covariant=True)
+
+
+class LocalRead(Protocol[LocalT_co]):
+    """One read's access to a node's own caches and databases."""
+
+    @property
+    def current_part(self) -> Candidate:
+        """The cache or database that the latest attempt is waiting for, or has failed on."""
+
+    def reports(self) -> Sequence[UpstreamReport]:
+        """Return the current state of the databases that the read needs."""
+
+    async def start(self, candidate: Candidate, fail_fast: Callable[[], bool]) -> LocalT_co:
+        """Wait for a candidate's first message.
+
+        Args:
+            fail_fast: Returns whether to fail instead of waiting for an unreachable database.
+
+        Raises:
+            AttemptError: The attempt failed.
+        """
+
+    def record_timeout(self) -> None:
+        """Open the circuit breaker of `current_part`."""
+
+    def explain(self) -> errors.MetastoreError:
+        """Return why the node's own data cannot serve the read, if no attempt has said so."""
+
+
+class PeerCall(Protocol[PeerT_co]):
+    """One call's access to other nodes. Times are monotonic seconds.
+
+    Attributes:
+        connect_deadline: Until when to wait for a node to connect and become healthy.
+        busy_timeout: How many seconds to wait while the nodes are overloaded.
+    """
+
+    connect_deadline: float
+    busy_timeout: float
+
+    def peers(self) -> Peers:
+        """Return the current state of the nodes. There are none while retries are throttled."""
+
+    async def start(self, candidate: Candidate, requirements: Requirements) -> PeerT_co:
+        """Send the call to a node, and wait for the start of its response.
+
+        Raises:
+            AttemptError: The attempt failed.
+        """
+
+    def record_timeout(self, candidate: Candidate) -> None:
+        """Open a node's circuit breaker."""
+
+    def explain(self) -> errors.MetastoreError:
+        """Return why no node could be tried."""
+
+    def explain_overload(self) -> errors.MetastoreError:
+        """Return the error for a call that has waited in vain for capacity."""
+
+    def finish(self) -> None:
+        """Record the outcome, once the response has started or the call has failed."""
+
+
+class Dispatch(Generic[LocalT_co, PeerT_co]):
+    """One call's attempts. The candidate that responds first serves the whole call."""
+
+    def __init__(
+        self,
+        rpc: Rpc,
+        request: bytes,
+        requirements: Requirements,
+        *,
+        local: LocalRead[LocalT_co] | None = None,
+        prepare_remote: Callable[[], PeerCall[PeerT_co]] | None = None,
+    ) -> None:
+        """Prepare a call to this node's own data, to other nodes or to both.
+
+        Args:
+            request: The serialized request.
+            prepare_remote: Called at most once, and not at all if a fresh cache serves the call.
+        """
+        self._rpc = rpc
+        self._request = request
+        self._requirements = requirements
+        self._local = local
+        self._prepare_remote = prepare_remote
+        self._remote: PeerCall[PeerT_co] | None = None
+        self._databases = None if local is None else requirements.databases
+        self._failures: dict[CandidateKey, Failure] = {}
+        # The lags that candidates have reported when they rejected the call as stale.
+        self._rejected_lags: dict[CandidateKey, float | None] = {}
+        self._local_error: errors.MetastoreError | None = None
+        self._peer_error: errors.MetastoreError | None = None
+        self._busy_deadline: float | None = None
+
+    async def run(self) -> LocalT_co | PeerT_co:
+        """Return the first response that starts.
+
+        Raises:
+            MetastoreError: The request is at fault, a write has failed or no candidate is left.
+        """
+        try:
+            while True:
+                candidate = self._fresh_cache() or await self._select()
+                try:
+                    if candidate.kind is CandidateKind.CACHE or not self._rpc.is_read:
+                        return await self._start(candidate)
+                    return await self._start_and_watch(candidate)
+                except AttemptError as failed:
+                    self._record_failure(self._part_of(candidate), failed.failure, failed.error)
+        finally:
+            if self._remote is not None:
+                self._remote.finish()
+
+    # Selecting a candidate
+
+    def _fresh_cache(self) -> Candidate | None:
+        """Return the cache if it is fresh. Nothing outranks it, so the peers are not examined."""
+        if self._local is None:
+            return None
+        best = self._best_usable(self._remaining(self._list(self._requirements, NO_PEERS)))
+        if best is None or best.kind is not CandidateKind.CACHE:
+            return None
+        return best if self._requirements.limits.is_fresh(best.lag) else None
+
+    async def _select(self) -> Candidate:
+        """Return the best candidate. Before a last resort, wait briefly for a better one."""
+        self._open_remote()
+        while True:
+            requirements = self._requirements
+            peers = self._peers()
+            candidates = self._remaining(self._list(requirements, peers))
+            best = best_candidates(candidates, requirements.limits, self._databases)
+            if not (best and best[0].is_usable) and await self._wait(candidates, best):
+                continue
+            if not best:
+                raise self._explain()
+            if best[0].is_local:
+                return best[0]
+            address = peers.balance([candidate.name for candidate in best])
+            return next(candidate for candidate in best if candidate.name == address)
+
+    def _open_remote(self) -> None:
+        """Prepare the call for other nodes, and find out whether their caches can serve it."""
+        if self._remote is not None or self._prepare_remote is None:
+            return
+        self._remote = self._prepare_remote()
+        if self._requirements.allows_cache and not is_cacheable(self._rpc, self._request):
+            self._requirements = replace(self._requirements, allows_cache=False)
+
+    def _peers(self) -> Peers:
+        return NO_PEERS if self._remote is None else self._remote.peers()
+
+    def _list(self, requirements: Requirements, peers: Peers) -> list[Candidate]:
+        upstreams = () if self._local is None else self._local.reports()
+        return list_candidates(requirements, upstreams, peers, time.monotonic())
+
+    def _remaining(self, candidates: list[Candidate]) -> list[Candidate]:
+        """Apply what the call's earlier attempts have shown."""
+        if not self._failures and not self._rejected_lags:
+            return candidates
+        for candidate in candidates:
+            if candidate.key in self._rejected_lags:
+                candidate.has_rejected = True
+                if candidate.lag != LOST_DATA:
+                    candidate.lag = self._rejected_lags[candidate.key]
+        return [candidate for candidate in candidates if candidate.key not in self._failures]
+
+    def _best_usable(self, candidates: Sequence[Candidate]) -> Candidate | None:
+        return best_usable(candidates, self._requirements.limits, self._databases)
+
+    async def _wait(self, candidates: Sequence[Candidate], best: Sequence[Candidate]) -> bool:
+        """Back off if a node may soon have capacity or connect, and return whether it did."""
+        if self._remote is None:
+            return False
+        now = time.monotonic()
+        backoff = random.uniform(*_BACKOFF_RANGE_SECONDS)
+        busy = [
+            (kind, name)
+            for (kind, name), failure in self._failures.items()
+            if failure is Failure.BUSY and kind > CandidateKind.DATABASE
+        ]
+        if busy or any(candidate.condition is Condition.FULL for candidate in candidates):
+            if self._busy_deadline is None:
+                self._busy_deadline = now + self._remote.busy_timeout
+            if now + backoff > self._busy_deadline:
+                self._peer_error = self._remote.explain_overload()
+                return False
+            await asyncio.sleep(backoff)
+            for key in busy:
+                del self._failures[key]
+            return True
+
+        has_failed = bool(self._failures or self._rejected_lags)
+        may_improve = best[0].condition is Condition.NOT_READY if best else not has_failed
+        if not may_improve or now >= self._remote.connect_deadline:
+            return False
+        await asyncio.sleep(min(backoff, self._remote.connect_deadline - now))
+        return True
+
+    def _explain(self) -> errors.MetastoreError:
+        """Return the error of a call without candidates. This node's own trouble comes first."""
+        if (error := self._local_error or self._peer_error) is not None:
+            return error
+        side = self._local or self._remote
+        return errors.Unavailable("nothing can serve the call") if side is None else side.explain()
+
+    # Trying it
+
+    async def _start(self, candidate: Candidate) -> LocalT_co | PeerT_co:
+        if self._remote is not None and not candidate.is_local:
+            return await self._remote.start(candidate, self._requirements)
+        local = cast("LocalRead[LocalT_co]", self._local)
+        return await local.start(candidate, self._should_fail_fast)
+
+    async def _start_and_watch(self, candidate: Candidate) -> LocalT_co | PeerT_co:
+        """Start a read, and check periodically whether to abandon the attempt."""
+        loop = asyncio.get_running_loop()
+        slow_at = loop.time() + SLOW_READ_SECONDS
+        timeout = asyncio.timeout(None)
+        reason: AttemptError | None = None
+        timer: asyncio.TimerHandle
+
+        def check() -> None:
+            nonlocal reason, timer
+            is_slow = loop.time() >= slow_at
+            reason = self._reason_to_abandon(self._part_of(candidate), is_slow=is_slow)
+            if reason is None:
+                timer = loop.call_later(_CHECK_INTERVAL_SECONDS, check)
+            else:
+                timeout.reschedule(loop.time())
+
+        timer = loop.call_later(_CHECK_INTERVAL_SECONDS, check)
+        try:
+            async with timeout:
+                return await self._start(candidate)
+        except TimeoutError:
+            if reason is None:
+                raise
+            raise reason from None
+        finally:
+            timer.cancel()
+
+    def _reason_to_abandon(self, part: Candidate, *, is_slow: bool) -> AttemptError | None:
+        """Decide whether to give up on an attempt that has not sent its first message."""
+        if part.kind is CandidateKind.CACHE:
+            return None
+        peers = self._peers()
+        candidates = self._remaining(self._list(self._requirements, peers))
+        others = [other for other in candidates if other.key != part.key]
+        # An ejection or the fallback limit keeps new calls away, but does not affect running ones.
+        conditions = {
+            item.key: item.condition for item in self._list(self._requirements, peers.idle())
+        }
+        condition = conditions.get(part.key)
+        has_alternative = self._best_usable(others) is not None
+        if self._local is not None and part.is_local:
+            if condition is None or (condition is Condition.FAILING and has_alternative):
+                return AttemptError(Failure.CONNECTION, self._local.explain())
+        elif part.name in peers.backends and condition in _STALLED and has_alternative:
+            message = f"{part.name} is unresponsive, or cannot use its database"
+            return AttemptError(Failure.CONNECTION, errors.Unavailable(message))
+
+        if is_slow and self._best_usable([other for other in others if other.is_cache]):
+            subject = "the database" if part.is_local else part.name
+            message = f"{subject} did not respond within {SLOW_READ_SECONDS:g} s"
+            return AttemptError(Failure.SLOW, errors.Unavailable(message))
+        return None
+
+    def _should_fail_fast(self) -> bool:
+        """Return whether there is a better course than to wait for an unreachable database."""
+        if self._local is None or self._requirements.is_forwarded:
+            return True
+        candidates = self._remaining(self._list(self._requirements, self._peers()))
+        key = self._local.current_part.key
+        return self._best_usable([other for other in candidates if other.key != key]) is not None
+
+    def _part_of(self, candidate: Candidate) -> Candidate:
+        """Return what an attempt is waiting for: a peer, or one cache or database of this node."""
+        return self._local.current_part if self._local and candidate.is_local else candidate
+
+    def _record_failure(
+        self, part: Candidate, failure: Failure, error: errors.MetastoreError
+    ) -> None:
+        """Take a failed candidate out of the ranking, or raise its error if that is final."""
+        if failure is Failure.UNSENT:
+            # The request never left this process, so even a write can be sent again.
+            return
+        if failure in (Failure.REQUEST, Failure.DEADLINE) or not self._rpc.is_read:
+            raise error from error.__cause__
+        if part.is_local:
+            self._local_error = error
+        else:
+            self._peer_error = error
+
+        if failure is Failure.STALE and not part.has_rejected:
+            self._rejected_lags[part.key] = error.lag
+            return
+        self._failures[part.key] = failure
+        if failure is Failure.SLOW:
+            # An expensive query would be just as slow on another database.
+            self._requirements = replace(self._requirements, needs_cache=True)
+            if self._local is not None and part.is_local:
+                self._local.record_timeout()
+            elif self._remote is not None:
+                self._remote.record_timeout(part)

@@ -1,0 +1,106 @@
+"""Serves a replica node's calls from its own data or from its peers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import aclosing
+from dataclasses import replace
+from functools import partial
+from typing import cast
+
+from proxy import errors
+from proxy.client.attempt import Attempt
+from proxy.config import NodeConfig
+from proxy.dispatch import Dispatch
+from proxy.routing import consistency
+from proxy.routing.ranking import LagLimits
+from proxy.routing.requirements import Requirements, resolve_requirements
+from proxy.server.forwarding_handler import ForwardingHandler
+from proxy.server.server_call import ResponseMessages, ServerCall, StartedResponse
+from proxy.state.node_state import NodeState
+from proxy.upstream.read import SingleRead
+from proxy.upstream.union import UnionRead
+from proxy.upstream.upstream import Upstream
+
+
+class ReplicaHandler:
+    """The `CallHandler` of a replica node. `proxy.dispatch` decides who serves each read.
+
+    Writes are rejected, and a call that was forwarded here is not forwarded again.
+    """
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        upstreams: Sequence[Upstream],
+        forwarding: ForwardingHandler | None,
+        get_state: Callable[[], NodeState],
+    ) -> None:
+        self._config = config
+        self._upstreams = upstreams
+        self._forwarding = forwarding
+        self._get_state = get_state
+        settings = config.proxy
+        self._read_type = UnionRead if settings.databases else SingleRead
+        self._limits = LagLimits.from_settings(settings.max_lag, serve_stale=settings.serve_stale)
+
+    def handle(self, call: ServerCall) -> ResponseMessages:
+        """Return the response messages of the best candidate."""
+        rpc = call.method
+        headers = consistency.read_headers(rpc, call.metadata)
+        requirements = resolve_requirements(rpc, headers, self._limits)
+        is_forwarded = call.is_forwarded
+        forwarding = None if is_forwarded else self._forwarding
+        if not requirements.allows_replica:
+            if rpc.is_read and forwarding is not None and self._get_state().has_primary:
+                return forwarding.handle(call)
+            # Without a primary node, other reads are served here unless the caller insists on one.
+            forwarding = None
+            headers = replace(headers, allow_replica=True)
+            requirements = resolve_requirements(rpc, headers, self._limits)
+            if not requirements.allows_replica:
+                return self._upstreams[0].handle(call)
+        if is_forwarded:
+            requirements = replace(requirements, is_forwarded=True)
+        return self._serve(call, requirements, forwarding)
+
+    async def _serve(
+        self, call: ServerCall, requirements: Requirements, forwarding: ForwardingHandler | None
+    ) -> ResponseMessages:
+        call.reset_response()
+        try:
+            response = await self._dispatch(call, requirements, forwarding)
+        except errors.MetastoreError as error:
+            call.set_failure(self._config, error)
+            raise
+        if isinstance(response, StartedResponse):
+            call.set_origin(self._config, response.origin)
+            messages = response.messages()
+        else:
+            messages = cast("ForwardingHandler", forwarding).relay(call, response)
+        async with aclosing(messages):
+            async for message in messages:
+                yield message
+
+    async def _dispatch(
+        self, call: ServerCall, requirements: Requirements, forwarding: ForwardingHandler | None
+    ) -> StartedResponse[bytes] | Attempt:
+        remote = (
+            None if forwarding is None else partial(forwarding.prepare_read, call, requirements)
+        )
+        new_dispatch: Callable[..., Dispatch[StartedResponse[bytes], Attempt]]
+        new_dispatch = partial(Dispatch, call.method, call.payload, prepare_remote=remote)
+        try:
+            read = self._read_type(self._config, self._upstreams, call, requirements)
+        except errors.Unsupported as rejection:
+            # A peer with a newer version may understand the request.
+            try:
+                return await new_dispatch(requirements).run()
+            except errors.MetastoreError as error:
+                if error.is_retryable:
+                    raise rejection from None
+                raise
+        try:
+            return await new_dispatch(read.requirements, local=read).run()
+        finally:
+            read.count_cache_misses()
