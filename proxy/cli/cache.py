@@ -85,10 +85,9 @@ def save_cache(destination: str, config_file: str | None, database: str, *, live
             export_to_path(source, Path(destination), display.update)
         indexes = source.indexes()
     split_count = sum(index.split_count for index in indexes)
-    click.echo(
-        f"Saved {len(indexes):,} indexes and {split_count:,} splits, {describe_age(source)}.",
-        err=True,
-    )
+    noun = "index" if len(indexes) == 1 else "indexes"
+    summary = f"Saved {len(indexes):,} {noun} and {split_count:,} splits, {describe_age(source)}."
+    click.echo(summary, err=True)
     if source.header.backup.unreadable_tables:
         reason = source.header.backup.describe_unreadable()
         click.echo(f"warning: this is not a complete backup: {reason}", err=True)

@@ -415,7 +415,8 @@ def demo(exit_after_tour: bool) -> int:
     """Run a failover demo on embedded PostgreSQL.
 
     Starts a primary database, a standby and four nodes, then kills nodes and databases while reads
-    continue. The cluster keeps running until you press Ctrl-C, and all its files are then removed.
+    continue. Finally, it destroys the databases and restores them from a cache. The cluster keeps
+    running until you press Ctrl-C, and all its files are then removed.
 
     \b
     Examples:

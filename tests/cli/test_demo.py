@@ -109,6 +109,8 @@ async def test_demo_fails_over_and_cleans_up() -> None:
         first, second, primary, failed = read_counts(tour.output, event)
         assert first + second > 0
         assert (primary, failed) == (0, 0)
+    assert "Restored 1 of 1 indexes: 1,000 splits added" in tour.output
+    assert "both replica nodes list 1,001 splits\n" in tour.output
     assert re.search(r"\ndemo ok: \d{2,} reads, 0 failed\n$", tour.output)
 
 

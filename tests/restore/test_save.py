@@ -86,7 +86,7 @@ async def test_standard_output(scenario: Scenario) -> None:
         out, err = await process.communicate()
         assert sorted(scenario.original.file.parent.iterdir()) == before
     assert process.returncode == 0, err
-    assert b"Saved 1 indexes and 1 splits, last synced" in err
+    assert b"Saved 1 index and 1 splits, last synced" in err
     scenario.path.write_bytes(out)
     assert split_count(scenario.path) == 1
 

@@ -1,9 +1,10 @@
-"""The guided demo: reads keep succeeding while nodes and databases are killed."""
+"""The guided demo: reads keep succeeding while nodes and databases are killed or destroyed."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import signal
 import sys
 from collections import Counter
@@ -15,10 +16,11 @@ from typing import Any, Final
 import click
 
 from proxy.cli.demo.postgres import PostgresPair
-from proxy.cli.demo.processes import NodeProcess, ProcessError
+from proxy.cli.demo.processes import ChildProcess, NodeProcess, ProcessError, free_port
 from proxy.client import MetastoreClient, MetastoreError, NotFound
 from proxy.ids import new_ulid
 from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.roles import Role
 from proxy.routing.consistency import CACHE
 
@@ -65,9 +67,9 @@ async def run_tour(*, leave_running: bool) -> int:
         click.echo(f"3. Create the index {INDEX} and publish {SPLIT_COUNT:,} splits")
         async with MetastoreClient(cluster.router.address, allow_writes=True) as metastore:
             await metastore.primary()
-            await _publish(metastore)
-            await _wait_for_splits(metastore)
-            click.echo(f"   both replica nodes list {SPLIT_COUNT:,} splits")
+            uid = await _create_index(metastore)
+            await _publish(metastore, uid, range(SPLIT_COUNT))
+            await _wait_for_splits(metastore, SPLIT_COUNT)
         click.echo("4. Read continuously through the router while killing nodes and databases\n")
         client = MetastoreClient(primaries=[cluster.router.address])
         load = ReadLoad(
@@ -76,10 +78,16 @@ async def run_tour(*, leave_running: bool) -> int:
         stack.callback(asyncio.create_task(load.run(), name="reads").cancel)
         await _kill_replicas(cluster, load)
         await _kill_databases(cluster, pair, load)
+        click.echo(
+            "\n5. Destroy both databases, and restore them from a cache while reads continue"
+        )
+        await _destroy_and_restore(cluster, pair)
+        click.echo("6. Give the new database the old address, and publish another split")
+        await _take_over(cluster, pair)
+        async with MetastoreClient(cluster.router.address, allow_writes=True) as metastore:
+            await _publish_when_possible(metastore, uid)
+            await _wait_for_splits(metastore, SPLIT_COUNT + 1)
         if leave_running:
-            click.echo("\n5. Start PostgreSQL again, so that you can explore the cluster")
-            for server in pair.servers:
-                await server.start()
             _print_next_steps(cluster)
             await _wait_for_user()
     for failure in load.failures[:3]:
@@ -93,6 +101,7 @@ class DemoCluster:
     """A primary node, two replica nodes and a router that discover each other through gossip."""
 
     def __init__(self, pair: PostgresPair) -> None:
+        self.primary_port = pair.primary.port
         variables = {
             "QW_CLUSTER_ID": "demo",
             "QW_METASTORE_URI": pair.primary.uri(DATABASE),
@@ -187,6 +196,44 @@ async def _kill_databases(cluster: DemoCluster, pair: PostgresPair, load: ReadLo
     click.echo("\n   PostgreSQL is still down. Both nodes reopened their caches and kept serving.")
 
 
+async def _destroy_and_restore(cluster: DemoCluster, pair: PostgresPair) -> None:
+    """Follow `docs/recovery.md` up to a restored database at another address."""
+    for server in pair.servers:
+        await asyncio.to_thread(shutil.rmtree, server.data)
+    await _run_command(
+        pair.directory,
+        "cache save backup.sqlite",
+        QW_DATA_DIR=str(cluster.replicas[0].data_dir),
+        QW_METASTORE_READ_REPLICA_URI=pair.standby.uri(DATABASE),
+    )
+    pair.primary.port = free_port()
+    await pair.initialize()
+    await pair.primary.start()
+    await pair.primary.run("createdb", DATABASE, **pair.libpq_environment)
+    await _run_command(
+        pair.directory, "restore backup.sqlite --yes", QW_METASTORE_URI=pair.primary.uri(DATABASE)
+    )
+
+
+async def _take_over(cluster: DemoCluster, pair: PostgresPair) -> None:
+    await pair.primary.abort()
+    pair.primary.port = cluster.primary_port
+    await pair.primary.start()
+    await pair.clone(pair.standby)
+    await pair.standby.start()
+
+
+async def _run_command(directory: Path, arguments: str, **variables: str) -> None:
+    """Show a command, run it in `directory`, and show the last line of its output."""
+    click.echo(f"   $ metastore-proxy {arguments}")
+    words = [directory / word if word.endswith(".sqlite") else word for word in arguments.split()]
+    process = ChildProcess("command", directory)
+    process.launch([sys.executable, "-m", "proxy", *words], variables)
+    if await process.wait(STEP_TIMEOUT_SECONDS):
+        raise ProcessError(f"the command failed: {process.log_tail(1)}")
+    click.echo(f"   {process.log_tail(1)}")
+
+
 def _print_next_steps(cluster: DemoCluster) -> None:
     program = Path(sys.executable).with_name("metastore-proxy")
     click.echo(f"""
@@ -212,12 +259,27 @@ async def _wait_for_user() -> None:
             return
 
 
-async def _publish(metastore: MetastoreClient) -> None:
-    """Create the index and its splits, as Quickwit's control plane and indexers do."""
+async def _create_index(metastore: MetastoreClient) -> IndexUid:
     config = json.dumps(_INDEX_CONFIG)
     created = await metastore.rpc.create_index(pb.CreateIndexRequest(index_config_json=config))
-    uid = created.message.index_uid
-    splits = [_split_metadata(number) for number in range(SPLIT_COUNT)]
+    return created.message.index_uid
+
+
+async def _publish_when_possible(metastore: MetastoreClient, uid: IndexUid) -> None:
+    """Publish one more split, once the primary node has reconnected."""
+    async with asyncio.timeout(STEP_TIMEOUT_SECONDS):
+        while True:
+            with suppress(MetastoreError):
+                # This write is safe to retry.
+                await metastore.rpc.get_cluster_identity(pb.GetClusterIdentityRequest())
+                break
+            await asyncio.sleep(0.1)
+    await _publish(metastore, uid, [SPLIT_COUNT])
+
+
+async def _publish(metastore: MetastoreClient, uid: IndexUid, numbers: Sequence[int]) -> None:
+    """Stage and publish splits, as Quickwit's indexers do."""
+    splits = [_split_metadata(number) for number in numbers]
     splits_json = json.dumps(splits)
     await metastore.rpc.stage_splits(
         pb.StageSplitsRequest(index_uid=uid, split_metadata_list_serialized_json=splits_json)
@@ -228,16 +290,17 @@ async def _publish(metastore: MetastoreClient) -> None:
     )
 
 
-async def _wait_for_splits(metastore: MetastoreClient) -> None:
-    """Wait until both replica nodes list all splits."""
+async def _wait_for_splits(metastore: MetastoreClient, count: int) -> None:
+    """Wait until both replica nodes list this many splits."""
     complete: set[str] = set()
     async with asyncio.timeout(STEP_TIMEOUT_SECONDS):
         while not complete >= {"replica-1", "replica-2"}:
             with suppress(NotFound):
                 splits = metastore.list_splits(INDEX, states=["Published"])
-                if len([split async for split in splits]) == SPLIT_COUNT and splits.info:
+                if len([split async for split in splits]) == count and splits.info:
                     complete.add(splits.info.served_by)
             await asyncio.sleep(0.1)
+    click.echo(f"   both replica nodes list {count:,} splits")
 
 
 def _split_metadata(number: int) -> dict[str, Any]:
