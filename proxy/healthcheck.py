@@ -29,14 +29,14 @@ def main() -> int:
     `--config` argument of the container's main process or by `QW_CONFIG`.
     """
     arguments = _main_arguments()
-    if arguments[:1] == ["heartbeat"]:
-        sys.stdout.write("a heartbeat writer has no port to check\n")
-        return 0
     try:
         config = load_config(config_path(_config_argument(arguments)), is_node=False)
     except ConfigError as error:
         sys.stdout.write(f"{error}\n")
         return 1
+    if arguments[:1] == ["heartbeat"] and not config.health_listen_port:
+        sys.stdout.write("set `health.listen_port` to check a heartbeat writer\n")
+        return 0
     port = config.health_listen_port or config.rest_listen_port
     address = join_address(config.local_address, port)
     try:

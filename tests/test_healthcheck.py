@@ -59,3 +59,5 @@ async def test_port_and_tls_come_from_the_config_file(
 
     command_line.write_text("python\0/bin/metastore-proxy\0heartbeat\0")
     assert main() == 0
+    monkeypatch.setenv("QW_HEALTH_LISTEN_PORT", "1")
+    assert main() == 1

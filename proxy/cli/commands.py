@@ -138,7 +138,8 @@ def heartbeat(config_file: str | None) -> int:
 
     Primary nodes do this themselves. Use this command if you keep Quickwit's own metastore nodes.
     Run two processes: one writes, and the other takes over if it stops. The command uses
-    `metastore_uri`, opens no port, and needs only SELECT, INSERT and UPDATE on the `kv` table.
+    `metastore_uri`, and needs only SELECT, INSERT and UPDATE on the `kv` table. If
+    `health.listen_port` is set, /health/readyz on that port reports whether it can write.
 
     \b
     Examples:

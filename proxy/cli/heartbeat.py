@@ -6,13 +6,17 @@ import asyncio
 import logging
 import signal
 import time
-from contextlib import closing, suppress
+from contextlib import AsyncExitStack, closing, suppress
+
+from aiohttp import web
 
 from proxy import errors
-from proxy.config import ConfigError, config_path, load_config
+from proxy.config import ConfigError, NodeConfig, config_path, load_config
 from proxy.postgres import Database
-from proxy.postgres.heartbeat import HeartbeatWriter
+from proxy.postgres.heartbeat import Heartbeat, HeartbeatWriter
+from proxy.problems import Problem, ProblemCode
 from proxy.replication.publisher import HeartbeatPublisher
+from proxy.status.http import handle_livez, listen, readiness_response
 from proxy.telemetry.logs import configure_logs
 
 log = logging.getLogger(__name__)
@@ -25,41 +29,80 @@ async def write_heartbeats(config_file: str | None) -> int:
     if interval is None:
         raise ConfigError("`proxy.heartbeat_interval` disables the heartbeat: set it to `1s`")
     configure_logs(config.proxy.log_format, config.proxy.log_level, config.secrets)
-    database = Database(config.database_uri, config.pool, read_only=False, needs_primary=True)
-    writer = HeartbeatWriter(config.node_id, cluster_id="", generation=time.time_ns())
-    with closing(HeartbeatPublisher(database, writer, interval=interval)) as publisher:
-        task = asyncio.create_task(_beat_periodically(database, publisher, interval))
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-        with suppress(asyncio.CancelledError):
-            await task
+    for warning in config.warnings:
+        log.warning(warning)
+    task = asyncio.create_task(_HeartbeatProcess(config, interval).run())
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+    with suppress(asyncio.CancelledError):
+        await task
     return 0
 
 
-async def _beat_periodically(
-    database: Database, publisher: HeartbeatPublisher, interval: float
-) -> None:
-    logged_message = None
-    while True:
-        level = logging.INFO
-        fields = {}
-        try:
-            if len(database.uri.hosts) > 1:
-                # An old primary may keep accepting writes after a promotion. If new logins fail,
-                # the open connection may still work.
-                with suppress(errors.Connection):
-                    await database.connector.check_login(reselect=True)
-            other = await publisher.beat()
-        except errors.MetastoreError as error:
-            level = logging.WARNING
-            message = "heartbeat write failed"
-            fields = {"reason": str(error)}
-        else:
-            message = "writing the heartbeat"
-            if other is not None:
-                message = "standing by while another process writes the heartbeat"
-                fields = {"writer": other.writer.node_id}
-        if (message, fields) != logged_message:
-            logged_message = (message, fields)
-            log.log(level, message, extra=fields)
-        await asyncio.sleep(interval)
+class _HeartbeatProcess:
+    """Ready while it writes the heartbeat, or shows that it could, so that a rollout can wait."""
+
+    def __init__(self, config: NodeConfig, interval: float) -> None:
+        self._config = config
+        self._interval = interval
+        self._database = Database(
+            config.database_uri, config.pool, read_only=False, needs_primary=True
+        )
+        writer = HeartbeatWriter(config.node_id, cluster_id="", generation=time.time_ns())
+        self._publisher = HeartbeatPublisher(self._database, writer, interval=interval)
+        self._problems = [Problem(ProblemCode.STARTING, "connecting to the database")]
+
+    async def run(self) -> None:
+        config = self._config
+        async with AsyncExitStack() as stack:
+            stack.enter_context(closing(self._publisher))
+            if (port := config.health_listen_port) is not None:
+                routes = [
+                    web.get("/health/livez", handle_livez),
+                    web.get("/health/readyz", self._handle_readyz),
+                ]
+                await stack.enter_async_context(
+                    listen(config.listen_address, port, "health.listen_port", routes)
+                )
+            await self._beat_periodically()
+
+    async def _handle_readyz(self, request: web.Request) -> web.Response:
+        problems = self._problems
+        return readiness_response(request, problems, self._config, is_ready=not problems)
+
+    async def _beat_periodically(self) -> None:
+        logged_writer = None
+        while True:
+            try:
+                other = await self._beat()
+            except errors.MetastoreError as error:
+                log.warning("heartbeat write failed", extra={"reason": str(error)})
+                self._problems = [Problem(ProblemCode.HEARTBEAT_FAILED, str(error))]
+            else:
+                writer = None if other is None else other.writer.node_id
+                if self._problems or writer != logged_writer:
+                    _log_writer(writer)
+                logged_writer = writer
+                self._problems = []
+            await asyncio.sleep(self._interval)
+
+    async def _beat(self) -> Heartbeat | None:
+        if len(self._database.uri.hosts) > 1:
+            # An old primary may keep accepting writes after a promotion. If new logins fail,
+            # the open connection may still work.
+            with suppress(errors.Connection):
+                await self._database.connector.check_login(reselect=True)
+        other = await self._publisher.beat()
+        if other is not None:
+            await self._publisher.check_write_access()
+        return other
+
+
+def _log_writer(other_node_id: str | None) -> None:
+    if other_node_id is None:
+        log.info("writing the heartbeat")
+    else:
+        log.info(
+            "standing by while another process writes the heartbeat",
+            extra={"writer": other_node_id},
+        )

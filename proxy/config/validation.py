@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Final
 
 from proxy.config.model import DATABASE_URI_KEYS, NodeConfig
 from proxy.config.values import ConfigError
 from proxy.roles import Role
+
+# When a heartbeat writer stops, another takes up to this many intervals to replace it.
+HEARTBEAT_TAKEOVER_INTERVALS: Final = 3
 
 
 @dataclass(frozen=True)
@@ -132,6 +136,12 @@ def collect_warnings(config: NodeConfig) -> Iterator[str]:
         yield (
             "`proxy.drain_timeout` should exceed `proxy.shutdown_delay`, or in-flight requests "
             "have no time to finish"
+        )
+    longest_gap = HEARTBEAT_TAKEOVER_INTERVALS * (proxy.heartbeat_interval or 0)
+    if config.role is Role.METASTORE and proxy.max_lag is not None and longest_gap > proxy.max_lag:
+        yield (
+            "`proxy.heartbeat_interval` should be at most a third of `proxy.max_lag`, or replica "
+            "nodes treat current data as stale"
         )
     if config.role.is_read_only and proxy.forward and tls is not None and not tls.ca_path:
         yield (

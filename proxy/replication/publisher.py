@@ -47,6 +47,15 @@ class HeartbeatPublisher:
             await self._write(connection, row.value)
         return None
 
+    async def check_write_access(self) -> None:
+        """Show that this process could take over, by running a write that replaces no heartbeat.
+
+        Raises:
+            MetastoreError: The database is unreachable or rejected the write.
+        """
+        async with self._connection.acquire() as connection:
+            await self._write(connection, expected=None)
+
     def close(self) -> None:
         """Close the database connection."""
         self._connection.close()

@@ -13,7 +13,8 @@ import html
 import logging
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import cache
 from http import HTTPStatus
 from importlib import resources
@@ -25,6 +26,7 @@ from aiohttp.http_exceptions import HttpProcessingError, LineTooLong
 
 from proxy import errors
 from proxy.config import NodeConfig
+from proxy.problems import Problem
 from proxy.redaction import redact
 from proxy.state.node_state import NodeState
 from proxy.status.model import Status
@@ -91,7 +93,7 @@ class HttpServer:
         self._get_status = get_status
         self._metrics = metrics
         self._tls = tls
-        self._runners: list[web.AppRunner] = []
+        self._listeners = AsyncExitStack()
         self._scrape_lock = asyncio.Lock()
 
     async def open(self) -> None:
@@ -100,10 +102,10 @@ class HttpServer:
         Raises:
             Io: A port cannot be bound.
         """
-        if self._runners:
+        if self.port:
             return
         health_routes = [
-            web.get("/health/livez", self._handle_livez),
+            web.get("/health/livez", handle_livez),
             web.get("/health/readyz", self._handle_readyz),
         ]
         routes = [
@@ -115,61 +117,22 @@ class HttpServer:
         ]
         config = self._config
         context = None if self._tls is None else self._tls.ssl_context()
-        self.port = await self._listen("rest.listen_port", config.rest_listen_port, routes, context)
+        host = config.listen_address
+        self.port = await self._listeners.enter_async_context(
+            listen(host, config.rest_listen_port, "rest.listen_port", routes, context)
+        )
         if config.health_listen_port is not None:
-            await self._listen("health.listen_port", config.health_listen_port, health_routes, None)
+            await self._listeners.enter_async_context(
+                listen(host, config.health_listen_port, "health.listen_port", health_routes)
+            )
 
     async def close(self) -> None:
         """Stop listening. Idempotent."""
-        while self._runners:
-            await self._runners.pop().cleanup()
-
-    async def _listen(
-        self, config_key: str, port: int, routes: list[web.RouteDef], tls: ssl.SSLContext | None
-    ) -> int:
-        host = self._config.listen_address
-        try:
-            listener = socket.create_server(
-                (host, port),
-                family=socket.AF_INET6 if ":" in host else socket.AF_INET,
-                # Like the gRPC port, `::` accepts IPv4 as well.
-                dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),
-            )
-        except OSError as error:
-            raise errors.Io(
-                f"cannot listen on {host}:{port} for HTTP ({error.strerror}): check that "
-                f"`{config_key}` is free and that `listen_address` belongs to this host"
-            ) from error
-        app = web.Application()
-        app.add_routes(routes)
-        runner = web.AppRunner(
-            app,
-            logger=log,
-            access_log=None,
-            auto_decompress=False,
-            handler_cancellation=True,
-            max_field_size=MAX_HEADER_BYTES,
-            keepalive_timeout=IDLE_TIMEOUT_SECONDS,
-            shutdown_timeout=1.0,
-        )
-        self._runners.append(runner)
-        await runner.setup()
-        await web.SockSite(runner, listener, ssl_context=tls).start()
-        return int(listener.getsockname()[1])
-
-    async def _handle_livez(self, _request: web.Request) -> web.Response:
-        return web.json_response(data=True)
+        await self._listeners.aclose()
 
     async def _handle_readyz(self, request: web.Request) -> web.Response:
         state = self._get_state()
-        if state.is_ready and "verbose" not in request.query:
-            return web.json_response(data=True)
-        problems = [
-            {"code": problem.code, "detail": redact(problem.detail, self._config.secrets)}
-            for problem in state.problems
-        ]
-        status = HTTPStatus.OK if state.is_ready else HTTPStatus.SERVICE_UNAVAILABLE
-        return web.json_response({"ready": state.is_ready, "problems": problems}, status=status)
+        return readiness_response(request, state.problems, self._config, is_ready=state.is_ready)
 
     async def _handle_metrics(self, request: web.Request) -> web.Response:
         # Concurrent scrapes would each hold a copy of all samples and compete for the GIL.
@@ -190,6 +153,71 @@ class HttpServer:
     async def _handle_text(self, _request: web.Request) -> web.Response:
         text = f"{render_text(self._get_status())}\n"
         return _response(text.encode(), "text/plain; charset=utf-8")
+
+
+@asynccontextmanager
+async def listen(
+    host: str,
+    port: int,
+    config_key: str,
+    routes: list[web.RouteDef],
+    tls: ssl.SSLContext | None = None,
+) -> AsyncIterator[int]:
+    """Serve `routes` during the block, and yield the bound port.
+
+    Raises:
+        Io: The port cannot be bound. The message names `config_key`.
+    """
+    try:
+        listener = socket.create_server(
+            (host, port),
+            family=socket.AF_INET6 if ":" in host else socket.AF_INET,
+            # Like the gRPC port, `::` accepts IPv4 as well.
+            dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),
+        )
+    except OSError as error:
+        raise errors.Io(
+            f"cannot listen on {host}:{port} for HTTP ({error.strerror}): check that "
+            f"`{config_key}` is free and that `listen_address` belongs to this host"
+        ) from error
+    app = web.Application()
+    app.add_routes(routes)
+    runner = web.AppRunner(
+        app,
+        logger=log,
+        access_log=None,
+        auto_decompress=False,
+        handler_cancellation=True,
+        max_field_size=MAX_HEADER_BYTES,
+        keepalive_timeout=IDLE_TIMEOUT_SECONDS,
+        shutdown_timeout=1.0,
+    )
+    with listener:
+        await runner.setup()
+        try:
+            await web.SockSite(runner, listener, ssl_context=tls).start()
+            yield listener.getsockname()[1]
+        finally:
+            await runner.cleanup()
+
+
+async def handle_livez(_request: web.Request) -> web.Response:
+    """Serve `/health/livez`."""
+    return web.json_response(data=True)
+
+
+def readiness_response(
+    request: web.Request, problems: Iterable[Problem], config: NodeConfig, *, is_ready: bool
+) -> web.Response:
+    """Build the response to `/health/readyz`, without the secrets in `config`."""
+    if is_ready and "verbose" not in request.query:
+        return web.json_response(data=True)
+    listed = [
+        {"code": problem.code, "detail": redact(problem.detail, config.secrets)}
+        for problem in problems
+    ]
+    status = HTTPStatus.OK if is_ready else HTTPStatus.SERVICE_UNAVAILABLE
+    return web.json_response({"ready": is_ready, "problems": listed}, status=status)
 
 
 def _response(body: bytes, content_type: str) -> web.Response:

@@ -128,6 +128,7 @@ def test_role_requirements(problems: Problems, services: str, text: str, expecte
     ("service", "setting", "warning"),
     [
         (PRIMARY, "proxy: {shutdown_delay: 30s}", "should exceed `proxy.shutdown_delay`"),
+        (PRIMARY, "proxy: {heartbeat_interval: 4s}", "at most a third of `proxy.max_lag`"),
         (REPLICA, TLS, "`grpc.tls.ca_path` is not set"),
         (PRIMARY, "metastore_uri: postgresql://h/d?foo=1", "query parameter `foo` is ignored"),
         (PRIMARY, "metastore_read_replica_uri: s3://bucket", "(not used by this role)"),

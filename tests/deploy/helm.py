@@ -74,3 +74,14 @@ def main_container(workload: Manifest) -> Manifest:
     """Return a workload's only regular container."""
     (container,) = pod_spec(workload)["containers"]
     return container
+
+
+def config_file(pod: Manifest) -> str:
+    """Return the file at `QW_CONFIG` in a pod or pod template, as the kubelet would create it."""
+    (container,) = pod["spec"]["containers"]
+    (path,) = (Path(entry["value"]) for entry in container["env"] if entry["name"] == "QW_CONFIG")
+    mounts = {Path(mount["mountPath"]): mount["name"] for mount in container["volumeMounts"]}
+    (volume,) = (entry for entry in pod["spec"]["volumes"] if entry["name"] == mounts[path.parent])
+    (item,) = (item for item in volume["downwardAPI"]["items"] if item["path"] == path.name)
+    key = item["fieldRef"]["fieldPath"].removeprefix("metadata.annotations['").removesuffix("']")
+    return pod["metadata"]["annotations"][key]

@@ -13,11 +13,12 @@ import kubernetes_validate
 import pytest
 from ruamel.yaml import YAML
 
-from proxy.config import NodeConfig, load_config
+from proxy.config import NodeConfig, ProxySettings, load_config
 from tests.deploy import values_schema
 from tests.deploy.helm import (
     Manifest,
     Values,
+    config_file,
     find_manifest,
     helm,
     main_container,
@@ -88,7 +89,7 @@ ALL_FEATURES = {
     "podSecurityContext": {"runAsUser": None},
 }
 
-ROLE_KINDS = ["ConfigMap", "Deployment", "PodDisruptionBudget", "Service"]
+ROLE_KINDS = ["Deployment", "PodDisruptionBudget", "Service"]
 DEFAULT_KINDS = [*ROLE_KINDS, "ServiceAccount"]
 # The values that enable each feature, and the kinds of resources that it adds.
 FEATURES: dict[str, tuple[Values, list[str]]] = {
@@ -103,7 +104,7 @@ FEATURES: dict[str, tuple[Values, list[str]]] = {
     "all": (
         ALL_FEATURES,
         ROLE_KINDS * 2
-        + ["NetworkPolicy"] * 3
+        + ["NetworkPolicy"] * 4
         + ["HorizontalPodAutoscaler"] * 2
         + ["Job", "PodMonitor", "PrometheusRule"]
         + ["Deployment", "PodDisruptionBudget"]
@@ -132,14 +133,14 @@ def workloads(manifests: list[Manifest]) -> list[Manifest]:
 
 def node_config(values: Values, component: str = "read-replica") -> NodeConfig:
     """Load a component's rendered config file the way its node does."""
-    config_map = find_manifest(render(values), "ConfigMap", component)
-    service = SERVICE_BY_COMPONENT[component]
+    deployment = find_manifest(render(values), "Deployment", component)
+    service = "metastore" if component == "heartbeat" else SERVICE_BY_COMPONENT[component]
     environ = {}
     if component != "router":
         environ[f"QW_{service.upper()}_URI"] = "postgresql://postgres/quickwit"
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "node.yaml"
-        path.write_text(config_map["data"]["node.yaml"])
+        path.write_text(config_file(deployment["spec"]["template"]))
         return load_config(path, environ=environ, services=[service])
 
 
@@ -221,12 +222,78 @@ def test_malformed_value_is_rejected(key: str, value: str) -> None:
         ("extraVolumeMounts[0].name=tls", "add it to extraVolumes"),
         ("terminationGracePeriodSeconds=null", "terminationGracePeriodSeconds"),
         ("extraEnv[0].name=QW_REST_LISTEN_PORT", "extraEnv"),
+        (
+            "extraVolumeMounts[0].name=a,extraVolumeMounts[0].mountPath=/quickwit/qwdata/",
+            "choose another mountPath",
+        ),
+        (
+            "readReplica.resources.limits.ephemeral-storage=4G",
+            "limits.ephemeral-storage must be at least readReplica.cache.size",
+        ),
+        ("readReplica.resources.requests.memory=1G", "exceeds readReplica.resources.limits.memory"),
+        ("readReplica.resources.limits.cpu=0.2", "readReplica.resources.requests.cpu exceeds"),
+        (
+            "heartbeat.enabled=true,heartbeat.resources.limits.memory=256m",
+            "heartbeat.resources.requests.memory exceeds",
+        ),
+        ("readReplica.resources.limits.memory=1GB", "limits.memory must be a Kubernetes quantity"),
+        ("config.proxy.heartbeat_interval=3s 500ms", "at most a third of config.proxy.max_lag"),
+        ("heartbeat.enabled=true,config.proxy.max_lag=2s", "config.proxy.heartbeat_interval must"),
+        ("metastore.enabled=true,config.proxy.max_lag=2s", "config.proxy.heartbeat_interval must"),
+        ("heartbeat.enabled=true,config.proxy.heartbeat_interval=none", "disables the heartbeat"),
+        ("heartbeat.enabled=true,config.proxy.heartbeat_interval=0", "disables the heartbeat"),
+        ("config.proxy.probe_interval=0.5 minutes", "config.proxy.probe_interval must be below"),
+        ("config.proxy.freshness_interval=10s", "config.proxy.freshness_interval must be below"),
+        ("config.proxy.shutdown_delay=25s", "terminationGracePeriodSeconds must exceed"),
     ],
 )
-def test_values_with_which_pods_would_not_start_are_rejected(settings: str, message: str) -> None:
+def test_values_that_cannot_work_are_rejected(settings: str, message: str) -> None:
     result = helm("template", CHART, f"--set={settings}")
     assert result.returncode != 0
     assert message in result.stderr
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"readReplica": {"resources": {"limits": {"ephemeral-storage": "4096Mi", "cpu": 0.25}}}},
+        {"readReplica": {"resources": {"limits": {"memory": 10**9, "cpu": None}}}},
+        {"readReplica": {"resources": None}},
+        {
+            "readReplica": {
+                "cache": {"persistence": {"enabled": True}},
+                "resources": {"limits": {"ephemeral-storage": "100Mi"}},
+            }
+        },
+        {"config": {"proxy": {"heartbeat_interval": "20000ms", "max_lag": "1min"}}},
+        {"config": {"proxy": {"heartbeat_interval": "1h", "max_lag": "none"}}},
+        {"config": {"proxy": {"heartbeat_interval": "none"}}, "metastore": {"enabled": True}},
+        # Another release may write the heartbeat more often.
+        {"config": {"proxy": {"max_lag": "2s", "heartbeat_interval": None}}},
+    ],
+)
+def test_values_at_the_limits_are_accepted(values: Values) -> None:
+    assert render(values)
+
+
+def test_validation_assumes_the_defaults_of_a_node() -> None:
+    defaults = ProxySettings()
+    template = (CHART / "templates" / "validation.yaml").read_text()
+    for key in ("heartbeat_interval", "max_lag", "shutdown_delay"):
+        assert f'"{key}" {1000 * getattr(defaults, key):.0f} ' in template
+
+
+@pytest.mark.parametrize("is_persistent", [False, True])
+def test_config_belongs_to_the_revision(is_persistent: bool) -> None:
+    """A pod of the old revision that starts during a failed upgrade must get the old config."""
+    values = {**ALL_FEATURES, "readReplica": {"cache": {"persistence": {"enabled": is_persistent}}}}
+    upgraded = render({**values, "cluster": {"id": "typo"}})
+    changed = [manifest for manifest in upgraded if manifest not in render(values)]
+    assert changed == [workload for workload in workloads(upgraded) if workload["kind"] != "Job"]
+    for workload in changed:
+        assert 'cluster_id: "typo"' in config_file(workload["spec"]["template"])
+    # The kubelet can fail to remount a subPath when it restarts a container.
+    assert "subPath" not in json.dumps(upgraded)
 
 
 def test_chart_directory_is_self_contained(tmp_path: Path) -> None:
@@ -309,12 +376,13 @@ def test_persistent_cache_uses_stateful_set() -> None:
     assert autoscaler["spec"]["scaleTargetRef"]["kind"] == "StatefulSet"
 
 
-def test_rollouts_and_evictions_wait_for_ready_replacement() -> None:
-    manifests = render()
-    deployment = find_manifest(manifests, "Deployment")
+@pytest.mark.parametrize("component", ["read-replica", "heartbeat"])
+def test_rollouts_and_evictions_wait_for_ready_replacement(component: str) -> None:
+    manifests = render({"heartbeat": {"enabled": True}})
+    deployment = find_manifest(manifests, "Deployment", component)
     assert deployment["spec"]["strategy"]["rollingUpdate"]["maxUnavailable"] == 0
     assert main_container(deployment)["readinessProbe"]["httpGet"]["path"] == "/health/readyz"
-    budget = find_manifest(manifests, "PodDisruptionBudget")
+    budget = find_manifest(manifests, "PodDisruptionBudget", component)
     assert budget["spec"]["maxUnavailable"] < deployment["spec"]["replicas"]
 
 
@@ -483,7 +551,7 @@ def test_release_never_stores_an_autoscaled_replica_count() -> None:
 def test_databases_keep_their_order_and_secrets(tmp_path: Path) -> None:
     values = {"readReplica": {"databases": DATABASES}, "router": {"enabled": True}}
     manifests = render(values)
-    config = find_manifest(manifests, "ConfigMap", "read-replica")["data"]["node.yaml"]
+    config = config_file(find_manifest(manifests, "Deployment", "read-replica")["spec"]["template"])
     proxy = YAML(typ="safe").load(config)["proxy"]
     assert proxy["search_only"]
     assert list(proxy["databases"].items()) == [
@@ -519,7 +587,13 @@ def test_heartbeat_writers_are_a_pair_that_is_not_scraped() -> None:
     (deployment,) = workloads(manifests)
     assert deployment["spec"]["replicas"] == 2
     assert main_container(deployment)["args"] == ["heartbeat"]
-    assert not deployment["spec"]["template"]["metadata"]["annotations"]
+    assert "prometheus.io/scrape" not in deployment["spec"]["template"]["metadata"]["annotations"]
+
+
+def test_heartbeat_writers_use_the_node_config() -> None:
+    proxy = {"heartbeat_interval": "250ms", "log_level": "debug", "search_only": True}
+    config = node_config({"heartbeat": {"enabled": True}, "config": {"proxy": proxy}}, "heartbeat")
+    assert (config.proxy.heartbeat_interval, config.proxy.log_level) == (0.25, "debug")
 
 
 def test_nodes_are_scraped_exactly_once() -> None:
@@ -583,10 +657,28 @@ def test_pod_and_service_options() -> None:
     assert "maxUnavailable" not in budget
 
 
+def render_test_pod(values: Values) -> Manifest:
+    """Render the pod that `helm test` runs."""
+    template = "--show-only=templates/tests/status.yaml"
+    result = helm("template", CHART, template, "--values=-", stdin=json.dumps(values))
+    return YAML(typ="safe").load(result.stdout)
+
+
+def test_helm_test_fits_on_a_full_cluster_and_needs_no_database(tmp_path: Path) -> None:
+    limits = {"cpu": "2", "ephemeral-storage": "5Gi"}
+    replica = {"databases": DATABASES, "resources": {"requests": {"cpu": "2"}, "limits": limits}}
+    pod = render_test_pod({"readReplica": replica, "config": ALL_FEATURES["config"]})
+    assert pod["spec"]["containers"][0]["resources"] == {
+        "requests": {"cpu": "10m", "memory": "64Mi"},
+        "limits": {"cpu": "2", "memory": "512Mi"},
+    }
+    file = tmp_path / "node.yaml"
+    file.write_text(config_file(pod))
+    assert load_config(file, environ={}, is_node=False).rest_tls is not None
+
+
 def test_helm_test_queries_the_status_through_the_network_policy() -> None:
-    values = json.dumps({**ALL_FEATURES, "sidecars": [SIDECAR]})
-    result = helm("template", CHART, "-s=templates/tests/status.yaml", "--values=-", stdin=values)
-    pod = YAML(typ="safe").load(result.stdout)
+    pod = render_test_pod({**ALL_FEATURES, "sidecars": [SIDECAR]})
     validate([pod])
     assert pod["spec"]["containers"][0]["args"][0] == "status"
     assert pod["metadata"]["labels"]["app.kubernetes.io/name"] == "metastore-proxy"
@@ -599,6 +691,31 @@ def test_documented_values_are_accepted() -> None:
     assert examples
     for example in examples:
         validate(render(YAML(typ="safe").load(example)))
+
+
+def test_search_only_values_never_replace_those_of_the_user() -> None:
+    """Helm replaces lists, such as the one with the credentials for object storage."""
+    recipe = YAML(typ="safe").load(CHART.parent / "quickwit" / "search-only.yaml")
+    assert "extraEnv" not in json.dumps(recipe)
+    # Unlike `searcher.extraEnv`, this list also reaches the pod behind `quickwit-metastore`.
+    (seeds,) = recipe["environment"]
+    assert seeds["name"] == "QW_PEER_SEEDS"
+    assert tuple(seeds["value"].split(",")) == node_config({}).peer_seeds
+
+    examples = blocks(ROOT / "docs" / "kubernetes.md")
+    commands = [block.text for block in examples if "search-only.yaml" in block.text]
+    assert commands
+    for command in commands:
+        assert command.index("search-only.yaml") < command.rindex("storage.yaml")
+
+
+def test_documented_commands_use_valid_values() -> None:
+    page = (ROOT / "docs" / "kubernetes.md").read_text().replace("\\\n", "")
+    commands = re.findall(r"^helm (?:install|upgrade) metastore-proxy .*--set (\S+)", page, re.M)
+    assert commands
+    for settings in commands:
+        result = helm("template", CHART, f"--set={settings}")
+        assert result.returncode == 0, result.stderr
 
 
 def test_password_can_come_from_separate_secret() -> None:

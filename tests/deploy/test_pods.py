@@ -10,7 +10,7 @@ from proxy.client import MetastoreClient, NotFound
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.consistency import CACHE
 from tests.deploy.containers import Container, ContainerHost
-from tests.deploy.helm import Manifest, find_manifest, main_container, render
+from tests.deploy.helm import Manifest, config_file, find_manifest, main_container, render
 from tests.deploy.roles import OWNER, READ_ONLY, READ_WRITE, provisioned_database
 from tests.support.cluster import create_index_request
 from tests.support.plain import PlainClient
@@ -20,6 +20,7 @@ from tests.support.waiting import until
 VALUES = {
     "metastore": {"enabled": True, "migration": {"enabled": True}},
     "router": {"enabled": True},
+    "heartbeat": {"enabled": True},
     # There are no Service endpoints to wait for, and any request can be slow on a busy machine.
     "config": {"proxy": {"shutdown_delay": "100ms", "slow_query_threshold": "0s"}},
 }
@@ -51,7 +52,6 @@ class FakeKubelet:
         environment = {entry["name"]: self._resolve(entry, name) for entry in container["env"]}
         mounts = {mount["name"]: mount["mountPath"] for mount in container.get("volumeMounts", [])}
         if "config" in mounts:
-            assert environment["QW_CONFIG"] == mounts["config"]
             environment["QW_CONFIG"] = str(self._write_config(component, mounts))
         return self.host.start(name, container["args"], environment)
 
@@ -78,7 +78,8 @@ class FakeKubelet:
         return fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
 
     def _write_config(self, component: str, mounts: dict[str, str]) -> Path:
-        config = find_manifest(self.manifests, "ConfigMap", component)["data"]["node.yaml"]
+        deployment = find_manifest(self.manifests, "Deployment", component)
+        config = config_file(deployment["spec"]["template"])
         if self.seed_address is None:
             self.seed_address = self.host.next_address()
         for service in SEED_SERVICES:
@@ -121,6 +122,7 @@ async def test_rendered_pods_form_working_cluster(pg: PostgresPair, tmp_path: Pa
         secret = {
             "owner-uri": f"{database.uris_for(OWNER)[0]}\n",
             "primary-uri": f"{database.uris_for(READ_WRITE)[0]}\n",
+            "heartbeat-uri": f"{database.uris_for(READ_WRITE)[0]}\n",
             "replica-uri": f"{database.uris_for(READ_ONLY)[1]}\n",
         }
         kubelet = FakeKubelet(ContainerHost(tmp_path), manifests, secret)
@@ -131,7 +133,9 @@ async def test_rendered_pods_form_working_cluster(pg: PostgresPair, tmp_path: Pa
         primary = kubelet.start("Deployment", "metastore")
         replica = kubelet.start("Deployment", "read-replica")
         router = kubelet.start("Deployment", "router")
+        heartbeat = kubelet.start("Deployment", "heartbeat")
         await kubelet.check_probes("metastore", primary)
+        await kubelet.check_probes("heartbeat", heartbeat)
         await kubelet.check_probes("read-replica", replica)
         await kubelet.check_probes("router", router)
 
@@ -144,4 +148,4 @@ async def test_rendered_pods_form_working_cluster(pg: PostgresPair, tmp_path: Pa
 
         # Stop the router first, because it logs a warning when it loses its backends.
         await terminate(router)
-        await terminate(primary, replica)
+        await terminate(primary, replica, heartbeat)

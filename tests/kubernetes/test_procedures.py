@@ -187,6 +187,38 @@ def test_wrong_cluster_id_fails_the_upgrade(main: Installation) -> None:
     assert main.proxy.pods("read-replica") == old_pods
 
 
+def test_old_pods_can_be_replaced_during_a_failed_upgrade(main: Installation) -> None:
+    def ready_pods() -> set[str]:
+        return {name for name, is_ready in main.proxy.pods("read-replica").items() if is_ready}
+
+    old_pods = ready_pods()
+    with main.phase("old pods deleted during a failed upgrade, and rollback"):
+        with pytest.raises(CommandError):
+            main.proxy.upgrade({"cluster": {"id": "typo"}}, timeout=STALLED_ROLLOUT_SECONDS)
+        for pod in old_pods:
+            main.namespace.kubectl("delete", "pod", pod)
+            wait_until(lambda: len(ready_pods()) == len(old_pods), "its replacement is ready")
+        replacements = ready_pods()
+        assert replacements.isdisjoint(old_pods)
+        main.proxy.rollback()
+    assert main.proxy.pods("read-replica") == dict.fromkeys(replacements, True)
+    wait_until_healthy(main)
+
+
+def test_broken_heartbeat_writer_fails_the_upgrade(main: Installation) -> None:
+    old_pods = main.proxy.pods("heartbeat")
+    standby = {"heartbeat": {"database": {"uriSecret": {"key": "replica-uri"}}}}
+    with main.phase("heartbeat writer with a standby's URI, and rollback"):
+        with pytest.raises(CommandError):
+            main.proxy.upgrade(standby, timeout=STALLED_ROLLOUT_SECONDS)
+        pods = main.proxy.pods("heartbeat")
+        (new_pod,) = pods.keys() - old_pods.keys()
+        assert pods == old_pods | {new_pod: False}
+        assert is_healthy(main)
+        main.proxy.rollback()
+    assert main.proxy.pods("heartbeat") == old_pods
+
+
 def test_wrong_seeds_do_not_isolate_new_pods(main: Installation) -> None:
     with main.phase("wrong seeds"):
         main.proxy.upgrade({"cluster": {"peerSeeds": ["typo"]}})
@@ -258,7 +290,13 @@ def test_search_cluster_over_two_databases(
     if run("helm", "version", "--short").startswith("v4"):
         search.quickwit.flags.append("--server-side=false")
     del search.quickwit.values["config"]["metastore_uri"]
-    search.quickwit.upgrade()
+    # These stand in for storage credentials, which must survive next to the additional seed.
+    variables = search.quickwit.values.pop("environment")
+    search.quickwit.upgrade({name: {"extraEnv": variables} for name in ("searcher", "metastore")})
+    for workload in ("statefulset/quickwit-searcher", "deployment/quickwit-metastore"):
+        assert search.namespace.execute(workload, "printenv", "NO_COLOR").strip() == "1"
+        seeds = search.namespace.execute(workload, "printenv", "QW_PEER_SEEDS")
+        assert "metastore-proxy-read-replica" in seeds
     search.start_load(MAIN_DOCUMENTS + SECOND_DOCUMENTS)
     search.namespace.helm("test", search.proxy.name)
 
@@ -275,9 +313,7 @@ def test_search_cluster_over_two_databases(
     with search.phase("search cluster: all searchers restart together", may_fail=True):
         search.namespace.kubectl("delete", "pods", *search.quickwit.pods("searcher"))
         search.namespace.wait_for_rollouts()
-    seeds = search.namespace.execute("quickwit-searcher-0", "printenv", "QW_PEER_SEEDS")
-    assert "metastore-proxy-read-replica" in seeds
     # The duplicate variable must survive an upgrade that changes the environment.
-    environment = [*search.quickwit.values["environment"], {"name": "ADDED", "value": "1"}]
-    search.quickwit.upgrade({"environment": environment})
+    variables = [*variables, {"name": "ADDED", "value": "1"}]
+    search.quickwit.upgrade({"searcher": {"extraEnv": variables}})
     assert search.namespace.execute("quickwit-searcher-0", "printenv", "QW_PEER_SEEDS") == seeds

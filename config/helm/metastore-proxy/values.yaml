@@ -137,8 +137,8 @@ router:
   tolerations: []
   affinity: {}
 
-# The node config for all roles; see docs/configuration.md. The chart sets the cluster ID, addresses,
-# ports, database URIs and cache size limit, so those keys are not accepted here.
+# The config of all nodes and heartbeat writers; see docs/configuration.md. The chart sets the cluster
+# ID, addresses, ports, database URIs and cache size limit, so those keys are not accepted here.
 config:
   # Mount path of the cache volume.
   data_dir: /quickwit/qwdata

@@ -1,4 +1,6 @@
 # Values for Quickwit's chart in a search-only cluster.
+#
+# Pass this file before your own. Helm replaces lists instead of merging them, and the last file wins.
 indexer: {enabled: false}
 control_plane: {enabled: false}
 janitor: {enabled: false}
@@ -6,10 +8,10 @@ janitor: {enabled: false}
 # more searcher, so give it a searcher's resources. If you use no Ingress, set `replicaCount: 0` instead.
 metastore:
   args: [run, --service, searcher]
-searcher:
-  extraEnv:
-    # If all searchers restart together, their own Service still resolves to the old pods, and they
-    # would find no peers for up to a minute. The names assume releases `quickwit` and `metastore-proxy`.
-    #
-    # The chart sets this variable too. The last value wins, but Helm 4 needs --server-side=false.
-    - {name: QW_PEER_SEEDS, value: "quickwit-headless,metastore-proxy-read-replica"}
+# Applies to all pods. If your own values set `environment`, add this entry to them.
+environment:
+  # If all searchers restart together, their own Service still resolves to the old pods, and they
+  # would find no peers for up to a minute. The names assume releases `quickwit` and `metastore-proxy`.
+  #
+  # The chart sets this variable too. The last value wins, but Helm 4 needs --server-side=false.
+  - {name: QW_PEER_SEEDS, value: "quickwit-headless,metastore-proxy-read-replica"}

@@ -11,7 +11,7 @@
 
 {{/*
 Selector labels. Takes the `.root` context and an optional `.component`. Pods that are not nodes have
-a name of their own, which keeps them out of the PodMonitor and the network policies.
+a name of their own, which keeps them out of the PodMonitor and denies them access to the nodes.
 */}}
 {{- define "metastore-proxy.selector" -}}
 app.kubernetes.io/name: metastore-proxy{{ if has .component (list "heartbeat" "migration") }}-{{ .component }}{{ end }}
@@ -189,18 +189,38 @@ spec:
 {{- end }}
 {{- end -}}
 
-{{/* 90% of a Kubernetes quantity, in bytes. The rest is headroom for file system overhead. */}}
+{{/* A Kubernetes quantity as a number of bytes or CPUs. Takes the `.value` and, for errors, its `.path`. */}}
+{{- define "metastore-proxy.quantity" -}}
+{{- $factors := dict "" 1 "n" 1e-9 "u" 1e-6 "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "E" 1e18 }}
+{{- $factors = merge $factors (dict "Ki" 0x1p10 "Mi" 0x1p20 "Gi" 0x1p30 "Ti" 0x1p40 "Pi" 0x1p50 "Ei" 0x1p60) }}
+{{- $number := regexFind "^[+]?[0-9.]+([eE][+-]?[0-9]+)?" (toString .value) }}
+{{- $unit := trimPrefix $number (toString .value) }}
+{{- if not (and $number (hasKey $factors $unit)) }}
+{{- fail (printf "%s must be a Kubernetes quantity, such as 250m or 512Mi" .path) }}
+{{- end }}
+{{- mulf $number (get $factors $unit) }}
+{{- end -}}
+
+{{/* A duration from the node config, such as `1min 30s`, in milliseconds. `none` is 0. */}}
+{{- define "metastore-proxy.milliseconds" -}}
+{{- $factors := dict "ms" 1 "s" 1e3 "m" 60e3 "h" 3600e3 "d" 86400e3 }}
+{{- $total := 0 }}
+{{- range regexFindAll "[0-9.]+[a-z]+" (nospace (toString .)) -1 }}
+{{- $total = addf $total (mulf (regexFind "[0-9.]+" .) (get $factors (regexFind "ms|[smhd]" .))) }}
+{{- end }}
+{{- int64 $total }}
+{{- end -}}
+
+{{/* 90% of `readReplica.cache.size`, in bytes. The rest is headroom for file system overhead. */}}
 {{- define "metastore-proxy.cacheMaxSize" -}}
-{{- $bytesPerUnit := dict "M" 1e6 "G" 1e9 "T" 1e12 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
-{{- $unit := regexFind "[A-Za-z]+$" . }}
-{{- mulf (trimSuffix $unit .) (get $bytesPerUnit $unit) 0.9 | int64 }}
+{{- mulf (include "metastore-proxy.quantity" (dict "value" .)) 0.9 | int64 }}
 {{- end -}}
 
 {{- define "metastore-proxy.clusterId" -}}
 {{- .Values.cluster.id | default (printf "%s-quickwit" .Release.Namespace) -}}
 {{- end -}}
 
-{{/* A node's config file. Takes the `.root` context, the `.component` and its `.role` values. */}}
+{{/* A pod's config file. Takes the `.root` context, the `.component` and its `.role` values. */}}
 {{- define "metastore-proxy.config" -}}
 {{- $config := deepCopy .root.Values.config }}
 {{- $proxy := $config.proxy }}
@@ -242,6 +262,50 @@ proxy:
       {{- end }}
     {{- end }}
   {{- end }}
+{{- end -}}
+
+{{/*
+The config file is a pod annotation, so that it belongs to one revision. With a ConfigMap, a pod of the
+old revision that restarted during a failed upgrade would get the new config, and a rollback would not
+replace it. Takes the same arguments as `metastore-proxy.config`.
+*/}}
+{{- define "metastore-proxy.configAnnotation" -}}
+metastore-proxy/config: {{ include "metastore-proxy.config" . | toJson }}
+{{- end -}}
+
+{{- define "metastore-proxy.configVolume" -}}
+- name: config
+  downwardAPI:
+    items:
+      - path: node.yaml
+        fieldRef: {fieldPath: "metadata.annotations['metastore-proxy/config']"}
+{{- end -}}
+
+{{- define "metastore-proxy.configDirectory" -}}
+/etc/metastore-proxy
+{{- end -}}
+
+{{- define "metastore-proxy.configMount" -}}
+- {name: config, mountPath: {{ include "metastore-proxy.configDirectory" . }}, readOnly: true}
+{{- end -}}
+
+{{- define "metastore-proxy.configEnv" -}}
+- name: QW_CONFIG
+  value: {{ include "metastore-proxy.configDirectory" . }}/node.yaml
+{{- end -}}
+
+{{- define "metastore-proxy.probes" -}}
+startupProbe:
+  httpGet: {path: /health/livez, port: health}
+  periodSeconds: 1
+  failureThreshold: 60
+livenessProbe:
+  httpGet: {path: /health/livez, port: health}
+  timeoutSeconds: 5
+readinessProbe:
+  httpGet: {path: /health/readyz, port: health}
+  periodSeconds: 2
+  timeoutSeconds: 2
 {{- end -}}
 
 {{/*

@@ -37,3 +37,16 @@ spec:
     {{- end }}
 {{- end }}
 {{- end }}
+{{- if and $policy.enabled .Values.heartbeat.enabled }}
+---
+# Only the kubelet connects to heartbeat writers, and network policies do not apply to it.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "metastore-proxy.metadata" (dict "root" . "component" "heartbeat") | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "metastore-proxy.selector" (dict "root" . "component" "heartbeat") | nindent 6 }}
+  policyTypes: [Ingress]
+{{- end }}

@@ -6,20 +6,11 @@
 {{- $persistent := (($role.cache).persistence).enabled | default false }}
 {{- $kind := ternary "StatefulSet" "Deployment" $persistent }}
 {{- $context := dict "root" $ "role" $role "component" $component "persistent" $persistent }}
-{{- $config := include "metastore-proxy.config" $context }}
-{{- $podAnnotations := dict "checksum/config" (sha256sum $config) }}
+{{- $podAnnotations := include "metastore-proxy.configAnnotation" $context | fromYaml }}
 {{- if and $.Values.monitoring.scrapeAnnotations (not $.Values.monitoring.podMonitor) }}
 {{- $scheme := ternary "http" "https" (empty ($.Values.config.rest).tls) }}
 {{- $podAnnotations = merge $podAnnotations (dict "prometheus.io/scrape" "true" "prometheus.io/port" "7280" "prometheus.io/scheme" $scheme) }}
 {{- end }}
----
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  {{- include "metastore-proxy.metadata" $context | nindent 2 }}
-data:
-  node.yaml: |
-    {{- $config | nindent 4 }}
 ---
 apiVersion: v1
 kind: Service
@@ -97,17 +88,7 @@ spec:
             - {name: grpc, containerPort: 7281}
             - {name: gossip, containerPort: 7282, protocol: UDP}
             - {name: health, containerPort: 7283}
-          startupProbe:
-            httpGet: {path: /health/livez, port: health}
-            periodSeconds: 1
-            failureThreshold: 60
-          livenessProbe:
-            httpGet: {path: /health/livez, port: health}
-            timeoutSeconds: 5
-          readinessProbe:
-            httpGet: {path: /health/readyz, port: health}
-            periodSeconds: 2
-            timeoutSeconds: 2
+          {{- include "metastore-proxy.probes" $ | nindent 10 }}
           {{- $resources := deepCopy ($role.resources | default dict) }}
           {{- if and $role.cache (not $persistent) }}
           {{- $resources = merge $resources (dict "requests" (dict "ephemeral-storage" $role.cache.size)) }}
@@ -115,7 +96,7 @@ spec:
           resources:
             {{- toYaml $resources | nindent 12 }}
           volumeMounts:
-            - {name: config, mountPath: /quickwit/node.yaml, subPath: node.yaml, readOnly: true}
+            {{- include "metastore-proxy.configMount" $ | nindent 12 }}
             {{- if $role.cache }}
             - {name: cache, mountPath: {{ quote $.Values.config.data_dir }}}
             {{- end }}
@@ -123,8 +104,7 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
       volumes:
-        - name: config
-          configMap: {name: {{ $name }}-{{ $component }}}
+        {{- include "metastore-proxy.configVolume" $ | nindent 8 }}
         {{- if and $role.cache (not $persistent) }}
         - name: cache
           emptyDir: {sizeLimit: {{ $role.cache.size }}}
@@ -154,8 +134,7 @@ spec:
 
 {{- /* A node's environment entries. Takes the `.root` context, the `.service` and its `.role` values. */}}
 {{- define "metastore-proxy.nodeEnv" -}}
-- name: QW_CONFIG
-  value: /quickwit/node.yaml
+{{ include "metastore-proxy.configEnv" . }}
 - name: QW_ENABLED_SERVICES
   value: {{ .service }}
 - name: QW_NODE_ID

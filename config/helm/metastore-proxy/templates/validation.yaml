@@ -1,4 +1,4 @@
-{{- /* Rejects combinations of values with which pods would not start. values.schema.json checks single values. */}}
+{{- /* Rejects combinations of values with which pods would not start or not work. values.schema.json checks single values. */}}
 {{- $values := .Values }}
 {{- $config := $values.config }}
 {{- $proxy := $config.proxy }}
@@ -25,13 +25,69 @@
 {{- range $values.extraVolumes }}
 {{- $volumes = append $volumes .name }}
 {{- end }}
+{{- $chartMounts := list (include "metastore-proxy.configDirectory" .) (clean $config.data_dir) }}
 {{- range $values.extraVolumeMounts }}
+{{- if has (clean (toString .mountPath)) $chartMounts }}
+{{- fail (printf "extraVolumeMounts: the chart mounts its own volume at %s: choose another mountPath" .mountPath) }}
+{{- end }}
 {{- if not (has .name $volumes) }}
 {{- fail (printf "extraVolumeMounts refers to the volume %q: add it to extraVolumes" .name) }}
 {{- end }}
 {{- end }}
 {{- if and $values.router.service.loadBalancerSourceRanges (ne $values.router.service.type "LoadBalancer") }}
 {{- fail "router.service.loadBalancerSourceRanges requires router.service.type LoadBalancer" }}
+{{- end }}
+
+{{- /* Resources */}}
+{{- range $name := list "readReplica" "heartbeat" "metastore" "router" }}
+{{- $role := get $values $name }}
+{{- if $role.enabled }}
+{{- $amounts := dict "requests" dict "limits" dict }}
+{{- range $kind, $parsed := $amounts }}
+{{- range $resource, $value := get ($role.resources | default dict) $kind | default dict }}
+{{- if not (kindIs "invalid" $value) }}
+{{- $path := printf "%s.resources.%s.%s" $name $kind $resource }}
+{{- $_ := set $parsed $resource (include "metastore-proxy.quantity" (dict "value" $value "path" $path) | float64) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- range $resource, $limit := $amounts.limits }}
+{{- if gt (get $amounts.requests $resource | float64) $limit }}
+{{- fail (printf "%[1]s.resources.requests.%[2]s exceeds %[1]s.resources.limits.%[2]s: lower the request, or raise the limit" $name $resource) }}
+{{- end }}
+{{- end }}
+{{- if and $role.cache (not $role.cache.persistence.enabled) (hasKey $amounts.limits "ephemeral-storage") }}
+{{- if lt (get $amounts.limits "ephemeral-storage") (include "metastore-proxy.quantity" (dict "value" $role.cache.size) | float64) }}
+{{- fail "readReplica.resources.limits.ephemeral-storage must be at least readReplica.cache.size, or pods would be evicted: raise the limit, or lower the size" }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* Intervals. The defaults are those of proxy/config/model.py. */}}
+{{- $milliseconds := dict "heartbeat_interval" 1000 "max_lag" 10000 "probe_interval" 0 "freshness_interval" 0 "shutdown_delay" 200 }}
+{{- range $key := keys $milliseconds }}
+{{- if not (kindIs "invalid" (index $proxy $key)) }}
+{{- $_ := set $milliseconds $key (include "metastore-proxy.milliseconds" (index $proxy $key) | int) }}
+{{- end }}
+{{- end }}
+{{- if and $values.heartbeat.enabled (not $milliseconds.heartbeat_interval) }}
+{{- fail "config.proxy.heartbeat_interval disables the heartbeat: set it to 1s, or unset heartbeat.enabled" }}
+{{- end }}
+{{- with $maxLag := $milliseconds.max_lag }}
+{{- /* When a heartbeat writer stops, another takes up to three intervals to replace it. */}}
+{{- $hasHeartbeat := or $values.heartbeat.enabled $values.metastore.enabled $proxy.heartbeat_interval }}
+{{- if and $hasHeartbeat (gt (mul 3 $milliseconds.heartbeat_interval) $maxLag) }}
+{{- fail "config.proxy.heartbeat_interval must be at most a third of config.proxy.max_lag, or current data would count as stale: lower the interval, or raise the limit" }}
+{{- end }}
+{{- range $key := list "probe_interval" "freshness_interval" }}
+{{- if ge (get $milliseconds $key) $maxLag }}
+{{- fail (printf "config.proxy.%s must be below config.proxy.max_lag, or current data would count as stale: lower the interval, or raise the limit" $key) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if ge $milliseconds.shutdown_delay (mul 1000 (sub $values.terminationGracePeriodSeconds 5)) }}
+{{- fail "terminationGracePeriodSeconds must exceed config.proxy.shutdown_delay by more than 5 seconds, or requests would have no time to finish" }}
 {{- end }}
 
 {{- /* Search-only clusters */}}

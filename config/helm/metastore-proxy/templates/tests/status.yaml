@@ -6,7 +6,8 @@
 apiVersion: v1
 kind: Pod
 metadata:
-  {{- $annotations := include "metastore-proxy.merge" (list $hook $.Values.podAnnotations) | fromYaml }}
+  {{- $config := include "metastore-proxy.configAnnotation" (dict "root" $ "role" (omit $role "databases") "component" $target) | fromYaml }}
+  {{- $annotations := include "metastore-proxy.merge" (list $hook $config $.Values.podAnnotations) | fromYaml }}
   {{- include "metastore-proxy.metadata" (dict "root" $ "component" "test" "labels" $.Values.podLabels "annotations" $annotations) | nindent 2 }}
 spec:
   {{- /* The test needs no database, so it has no sidecars, which `helm test --logs` cannot handle. */}}
@@ -24,23 +25,20 @@ spec:
         - for _ in $(seq 45); do getent hosts {{ $service }} >/dev/null && break; sleep 1; done; exec metastore-proxy "$@"
         - sh
       args: [status, --node, "{{ $service }}:7281"]
-      {{- /* The config file supplies the TLS settings. Its database variables only need to be defined. */}}
+      {{- /* The config file supplies the TLS settings. */}}
       env:
-        {{- $env := list (dict "name" "QW_CONFIG" "value" "/quickwit/node.yaml") }}
-        {{- range $position, $_ := $role.databases }}
-        {{- $env = append $env (dict "name" (printf "DATABASE_URI_%d" $position) "value" "postgresql://unused") }}
-        {{- end }}
-        {{- include "metastore-proxy.env" (dict "root" $ "env" (toYaml $env)) | nindent 8 }}
+        {{- include "metastore-proxy.env" (dict "root" $ "env" (include "metastore-proxy.configEnv" $)) | nindent 8 }}
       resources:
-        {{- toYaml ($role.resources | default dict) | nindent 8 }}
+        requests: {cpu: 10m, memory: 64Mi}
+        {{- /* A resource quota may require limits. */}}
+        limits: {{ pick (($role.resources).limits | default dict) "cpu" "memory" | toJson }}
       volumeMounts:
-        - {name: config, mountPath: /quickwit/node.yaml, subPath: node.yaml, readOnly: true}
+        {{- include "metastore-proxy.configMount" $ | nindent 8 }}
         {{- with $.Values.extraVolumeMounts }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
   volumes:
-    - name: config
-      configMap: {name: {{ $service }}}
+    {{- include "metastore-proxy.configVolume" $ | nindent 4 }}
     {{- with $.Values.extraVolumes }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
