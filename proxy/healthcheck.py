@@ -16,6 +16,7 @@ from typing import Final
 
 from proxy.addresses import join_address
 from proxy.config import ConfigError, NodeConfig, config_path, load_config
+from proxy.tls import create_context
 
 _TIMEOUT_SECONDS: Final = 3.0
 # The command line of the container's main process.
@@ -75,7 +76,7 @@ def _connect(address: str, config: NodeConfig) -> HTTPConnection:
     if tls is None or config.health_listen_port:
         return HTTPConnection(address, timeout=_TIMEOUT_SECONDS)
     # The node is local and the request holds no secret, so its certificate is not verified.
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = create_context()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     if tls.verify_client_cert:

@@ -292,7 +292,7 @@ class TlsFiles:
         return content
 
     def _server_context(self) -> ssl.SSLContext:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context = create_context(is_server=True)
         settings = self.settings
         key = self._describe("key_path")
         cert = self._describe("cert_path")
@@ -313,9 +313,19 @@ class TlsFiles:
             raise TlsError(f"cannot load the `{self.section}` files: {reason}") from None
         if settings.verify_client_cert:
             context.verify_mode = ssl.CERT_REQUIRED
-            # Match gRPC, which treats every certificate in `ca_path` as a trust anchor.
-            context.verify_flags |= ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN
         return context
+
+
+def create_context(*, is_server: bool = False) -> ssl.SSLContext:
+    """Return a context that verifies certificates alike on every Python version, and has no CAs.
+
+    Since Python 3.13, `ssl.create_default_context` enforces RFC 5280 strictly. It rejects
+    certificates that libpq, curl and gRPC accept, such as those of a CA without a key usage.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    # Match gRPC and curl, which trust a configured CA even if it is not a root.
+    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
 
 
 @lru_cache(maxsize=256)

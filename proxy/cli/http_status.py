@@ -12,7 +12,7 @@ import msgspec
 from proxy.addresses import Target
 from proxy.config import NodeConfig
 from proxy.status.model import Status
-from proxy.tls import TlsFiles, TlsSettings
+from proxy.tls import TlsFiles, TlsSettings, create_context
 
 TIMEOUT_SECONDS: Final = 5.0
 WRONG_NODE_HINT: Final = (
@@ -50,8 +50,10 @@ def decode_status(document: bytes | str) -> Status:
 
 
 def _client_context(tls: TlsSettings) -> ssl.SSLContext:
+    context = create_context()
     try:
-        context = ssl.create_default_context(cafile=tls.ca_path or None)
+        if tls.ca_path:
+            context.load_verify_locations(tls.ca_path)
         if tls.verify_client_cert:
             context.load_cert_chain(tls.cert_path, tls.key_path)
     except OSError:

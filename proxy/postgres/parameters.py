@@ -18,6 +18,7 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 from proxy.config import PostgresUri
+from proxy.tls import create_context
 
 DEFAULT_PORT: Final = 5432
 # The name that Quickwit uses. Read-only pools use another, so that writers can be recognized.
@@ -125,7 +126,8 @@ def _build_context(
     _file_contents: tuple[bytes, ...],
 ) -> ssl.SSLContext:
     """Build a context once per version of the files. Loading the system's CAs takes about 0.1 s."""
-    context = ssl.create_default_context()
+    context = create_context()
+    context.load_default_certs()
     if crl is not None:
         context.load_verify_locations(crl)
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN

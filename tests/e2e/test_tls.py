@@ -98,7 +98,8 @@ async def test_database_connections_use_tls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Requires a system PostgreSQL, because the embedded build lacks TLS support."""
-    authority = CertificateAuthority(tmp_path)
+    # Python 3.13 rejects such a CA by default, but libpq accepts it.
+    authority = CertificateAuthority(tmp_path, has_key_usage=False)
     async with PostgresPair(binaries=find_postgresql()) as pair:
         server = pair.primary
         install_certificate(server, authority.issue("server"))

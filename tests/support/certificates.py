@@ -7,6 +7,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
 from proxy.tls import TlsSettings
 
@@ -26,11 +28,13 @@ class CertificateAuthority:
         ca: Path of the root certificate that peers must trust.
     """
 
-    def __init__(self, directory: Path, name: str = "ca") -> None:
+    def __init__(self, directory: Path, name: str = "ca", *, has_key_usage: bool = True) -> None:
         self._directory = directory
         self._authority = trustme.CA(organization_name=name)
         self.ca = directory / f"{name}.pem"
         self._authority.cert_pem.write_to_path(str(self.ca))
+        if not has_key_usage:
+            self.ca.write_bytes(_without_key_usage(self._authority))
 
     def issue(
         self, name: str, *identities: str, not_after: datetime | None = None
@@ -51,6 +55,24 @@ class CertificateAuthority:
         replace_file(issued.cert, b"".join(blob.bytes() for blob in certificate.cert_chain_pems))
         replace_file(issued.key, certificate.private_key_pem.bytes())
         return issued
+
+
+def _without_key_usage(authority: trustme.CA) -> bytes:
+    """Reissue a root certificate as `openssl req -x509` would, which RFC 5280 does not allow."""
+    original = x509.load_pem_x509_certificate(authority.cert_pem.bytes())
+    builder = x509.CertificateBuilder(
+        issuer_name=original.issuer,
+        subject_name=original.subject,
+        public_key=original.public_key(),
+        serial_number=original.serial_number,
+        not_valid_before=original.not_valid_before_utc,
+        not_valid_after=original.not_valid_after_utc,
+        extensions=[
+            extension for extension in original.extensions if extension.oid != x509.KeyUsage.oid
+        ],
+    )
+    key = serialization.load_pem_private_key(authority.private_key_pem.bytes(), None)
+    return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
 def replace_file(path: Path, content: bytes) -> None:
