@@ -48,6 +48,7 @@ class ProblemCode(StrEnum):
     LOGIN_REJECTED = auto()
     PRIVILEGES_MISSING = auto()
     SCHEMA_INCOMPLETE = auto()
+    SCHEMA_TOO_OLD = auto()
 
     # Database, while it still serves requests
     DATABASE_CERTIFICATE_UNVERIFIED = auto()
@@ -78,6 +79,7 @@ class ProblemCode(StrEnum):
     CACHE_SYNC_FAILED = auto()
     CACHE_TOO_LARGE = auto()
     CACHE_DIRECTORY_UNUSABLE = auto()
+    CACHE_FILE_SYSTEM_UNSUPPORTED = auto()
     CACHE_FILE_LOCKED = auto()
     CACHE_STORAGE_FAILED = auto()
     CACHE_REBUILD_PENDING = auto()

@@ -15,7 +15,13 @@ from proxy import errors
 from proxy.cache.clock import Clock
 from proxy.cache.contents import CacheContents
 from proxy.cache.events import VerifyEvent
-from proxy.cache.failures import CacheFullError, FileLockedError, StorageError, UnusableFileError
+from proxy.cache.failures import (
+    CacheFullError,
+    FileLockedError,
+    SharedMemoryError,
+    StorageError,
+    UnusableFileError,
+)
 from proxy.cache.file import CacheFile, cache_path, claim_file, compute_fingerprint
 from proxy.cache.lineage import Action, Decision, Lineage
 from proxy.cache.options import CacheOptions
@@ -45,6 +51,7 @@ _OVERDUE: Final = Problem(
 _STORAGE_PROBLEMS: Final = (
     ProblemCode.CACHE_DIRECTORY_UNUSABLE,
     ProblemCode.CACHE_FILE_LOCKED,
+    ProblemCode.CACHE_FILE_SYSTEM_UNSUPPORTED,
     ProblemCode.CACHE_STORAGE_FAILED,
     ProblemCode.CACHE_TOO_LARGE,
 )
@@ -208,6 +215,9 @@ class Cache:
                 self._report(Problem(ProblemCode.CACHE_FILE_LOCKED, str(error)))
                 await asyncio.sleep(self._options.retry_interval)
                 continue
+            except SharedMemoryError as error:
+                detail = f"in `data_dir` ({data_dir}), {error}"
+                self._report(Problem(ProblemCode.CACHE_FILE_SYSTEM_UNSUPPORTED, detail))
             except (OSError, sqlite3.Error, StorageError) as error:
                 detail = (
                     f"`data_dir` ({data_dir}) must be a writable directory with free space: {error}"

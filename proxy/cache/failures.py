@@ -21,6 +21,10 @@ class StorageError(Exception):
     """An operation failed, but there is no sign that the file is damaged. It can be retried."""
 
 
+class SharedMemoryError(StorageError):
+    """The file system cannot map a file into shared memory, which SQLite's WAL index requires."""
+
+
 class FileLockedError(Exception):
     """Another process is using the cache file."""
 
@@ -58,7 +62,10 @@ def classify(error: sqlite3.Error) -> StorageError | UnusableFileError:
     code = result_code(error)
     if code == sqlite3.SQLITE_FULL:
         return CacheFullError("the volume that holds `data_dir` is full")
-    is_truncated = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_IOERR_SHORT_READ
+    extended_code = getattr(error, "sqlite_errorcode", None)
+    if extended_code == sqlite3.SQLITE_IOERR_SHMMAP:
+        return SharedMemoryError("files cannot be mapped into shared memory")
+    is_truncated = extended_code == sqlite3.SQLITE_IOERR_SHORT_READ
     if code in _DAMAGE_CODES or is_truncated or str(error).startswith(_DAMAGE_MESSAGES):
         return DamagedFileError(error)
     return StorageError(str(error))

@@ -26,6 +26,9 @@ _BASE: Final = re.compile(
     r"(?P<hosts>[^@/]*)(/(?P<dbname>[^@]*))?",
     re.DOTALL | re.IGNORECASE,
 )
+_POSTGRES_SCHEME: Final = re.compile(r"(postgres|postgresql|pg)://", re.IGNORECASE)
+# Quickwit's storage schemes. It takes anything that starts like a path as a local directory.
+_FILE_BACKED: Final = re.compile(r"(azure|file|gs|ram|s3)://|[./~]|[\w-]+(/|$)", re.IGNORECASE)
 # A host is a name, a bracketed IPv6 address or a percent-encoded socket directory.
 _HOST_AND_PORT: Final = re.compile(r"(?:^|,)(\[[^]]*\]|[^:,]*):?([^,]*)")
 # Either libpq's `options` or Quickwit's `options[<setting>]`.
@@ -179,8 +182,7 @@ def parse_postgres_uri(text: str) -> PostgresUri:
     base, _, query = text.strip().partition("?")
     match = _BASE.fullmatch(base)
     if match is None:
-        example = "`postgresql://user@host:5432/database`"
-        raise ConfigError(f"must be a PostgreSQL URI, such as {example}; {_ENCODING_HINT}")
+        raise ConfigError(_describe_unrecognized(base))
     try:
         # Environment variables can contain bytes that are not UTF-8.
         text.encode()
@@ -203,6 +205,16 @@ def parse_postgres_uri(text: str) -> PostgresUri:
         parameters=tuple(sorted(parameters.items())),
         warnings=tuple(warnings),
     )
+
+
+def _describe_unrecognized(text: str) -> str:
+    """Explain why a text is not a PostgreSQL URI, without quoting it."""
+    message = "must be a PostgreSQL URI, such as `postgresql://user@host:5432/database`"
+    if _POSTGRES_SCHEME.match(text):
+        return f"{message}; {_ENCODING_HINT}"
+    if _FILE_BACKED.match(text):
+        return f"{message}; Quickwit's file-backed metastore is not supported"
+    return message
 
 
 def _parse_base(match: re.Match[str]) -> dict[str, str]:

@@ -30,10 +30,12 @@ from proxy.postgres.dedicated import DedicatedConnection
 from proxy.postgres.errors import DRIVER_ERRORS
 from proxy.postgres.schema import (
     SYNC_INDEXES,
+    UPGRADE_FROM_0_8_MESSAGE,
     IndexState,
     Migration,
     MigrationState,
     find_conflict,
+    is_from_quickwit_0_8,
     known_migrations,
     read_index_state,
     read_migration_states,
@@ -45,16 +47,11 @@ from proxy.postgres.schema import (
 RUN_FAILED_MESSAGE: Final = "failed to run PostgreSQL migrations"
 LOCK_KEY_FACTOR: Final = 0x3D32AD9E
 DEFERRED_LOCK_KEYS: Final = (424242, 1789)
-LAST_QUICKWIT_0_8_MIGRATION: Final = 16
 
 LOCK_POLL_INTERVAL_SECONDS: Final = 0.5
 LOCK_QUERY_TIMEOUT_SECONDS: Final = 10.0
 PROGRESS_INTERVAL_SECONDS: Final = 0.5
 
-_UPGRADE_REQUIRED: Final = (
-    "the schema belongs to Quickwit 0.8 or older, whose nodes cannot write or start once it is "
-    "upgraded: back up the database, then run `metastore-proxy migrate --upgrade-from-0.8`"
-)
 _OWNER_HINT: Final = (
     "or run `metastore-proxy migrate` as the owner of the tables, and start this node with "
     "`QW_POSTGRES_SKIP_MIGRATIONS=true`"
@@ -242,9 +239,8 @@ async def _find_pending(
         raise errors.Internal(RUN_FAILED_MESSAGE, conflict)
     recorded = {status.version for status in statuses if status.state is not MigrationState.MISSING}
     pending = tuple(migration for migration in migrations if migration.version not in recorded)
-    is_0_8_schema = bool(recorded) and max(recorded) <= LAST_QUICKWIT_0_8_MIGRATION
-    if pending and is_0_8_schema and not from_0_8:
-        raise errors.Internal(RUN_FAILED_MESSAGE, _UPGRADE_REQUIRED)
+    if pending and is_from_quickwit_0_8(statuses) and not from_0_8:
+        raise errors.Internal(RUN_FAILED_MESSAGE, UPGRADE_FROM_0_8_MESSAGE)
     return pending
 
 

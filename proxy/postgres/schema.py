@@ -31,6 +31,12 @@ from proxy.problems import Problem, ProblemCode
 MIGRATIONS_TABLE: Final = "_sqlx_migrations"
 # Quickwit's wording.
 CHECK_FAILED_MESSAGE: Final = "failed to validate PostgreSQL migrations"
+LAST_QUICKWIT_0_8_MIGRATION: Final = 16
+UPGRADE_FROM_0_8_MESSAGE: Final = (
+    "the schema belongs to Quickwit 0.8 or older, and migrating it would break that cluster, whose "
+    "nodes could no longer write or start. To upgrade the cluster to Quickwit 0.9, back up the "
+    "database, then run `metastore-proxy migrate --upgrade-from-0.8`"
+)
 
 # The statement that creates each index, by name.
 SYNC_INDEXES: Final = {
@@ -143,6 +149,8 @@ class SchemaStatus:
             detail = conflict
         elif self.is_empty:
             detail = f"the schema was never created: {_MIGRATE_HINT}"
+        elif is_from_quickwit_0_8(self.migrations):
+            return Problem(ProblemCode.SCHEMA_TOO_OLD, UPGRADE_FROM_0_8_MESSAGE)
         elif missing:
             detail = f"missing required migration {', '.join(missing)}: {_MIGRATE_HINT}"
         else:
@@ -251,6 +259,12 @@ async def read_migration_states(
         is_required = migration is not None and not migration.is_deferred
         statuses.append(MigrationStatus(version, description, state, is_required))
     return statuses
+
+
+def is_from_quickwit_0_8(statuses: Sequence[MigrationStatus]) -> bool:
+    """Return whether a schema exists, and has no migration that Quickwit 0.8 does not know."""
+    recorded = [status.version for status in statuses if status.state is not MigrationState.MISSING]
+    return bool(recorded) and max(recorded) <= LAST_QUICKWIT_0_8_MIGRATION
 
 
 def find_conflict(migrations: Iterable[MigrationStatus]) -> str | None:

@@ -38,11 +38,13 @@ DATABASE_FAILURES: Final = frozenset(
         ProblemCode.LOGIN_REJECTED,
         ProblemCode.PRIVILEGES_MISSING,
         ProblemCode.SCHEMA_INCOMPLETE,
+        ProblemCode.SCHEMA_TOO_OLD,
     }
 )
 # Problems of a node that searchers cannot find.
 ISOLATION: Final = frozenset({ProblemCode.NO_PEERS, ProblemCode.NO_QUICKWIT})
 _DATABASE_SYMPTOMS: Final = STALENESS | {
+    ProblemCode.CACHE_BACKUP_INCOMPLETE,
     ProblemCode.CACHE_LOADING,
     ProblemCode.CACHE_RECONCILIATION_OVERDUE,
     ProblemCode.CACHE_SYNC_FAILED,
@@ -91,6 +93,16 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ProblemCode.SCHEMA_INCOMPLETE: Cause(
         title="The database schema is missing or incomplete.",
         advice="Run `metastore-proxy migrate --check` against the primary database.",
+        severity=Severity.ERROR,
+        is_disruptive=True,
+        symptoms=_DATABASE_SYMPTOMS,
+    ),
+    ProblemCode.SCHEMA_TOO_OLD: Cause(
+        title="The database belongs to Quickwit 0.8 or older, which is not supported.",
+        advice=(
+            "Do not migrate it while that cluster is in use, because this would break the cluster. "
+            "Upgrade the cluster to Quickwit 0.9, or remove the database from this node's config."
+        ),
         severity=Severity.ERROR,
         is_disruptive=True,
         symptoms=_DATABASE_SYMPTOMS,
@@ -359,6 +371,13 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ProblemCode.CACHE_DIRECTORY_UNUSABLE: Cause(
         title="The cache directory is unusable, so searches depend on PostgreSQL.",
         advice="Set `data_dir` to a writable directory with enough free space.",
+    ),
+    ProblemCode.CACHE_FILE_SYSTEM_UNSUPPORTED: Cause(
+        title="The cache cannot use its file system, so searches depend on PostgreSQL.",
+        advice=(
+            "Move `data_dir` to a local disk or a block volume. The cache needs shared memory "
+            "maps, which some FUSE and network file systems do not support."
+        ),
     ),
     ProblemCode.CACHE_FILE_LOCKED: Cause(
         title="Another process is using the cache file, so searches depend on PostgreSQL.",

@@ -7,8 +7,7 @@ import pytest
 from proxy.errors import Internal
 from proxy.node.lifecycle import Node
 from proxy.postgres import migrations
-from proxy.postgres.migrations import LAST_QUICKWIT_0_8_MIGRATION
-from proxy.postgres.schema import known_migrations
+from proxy.postgres.schema import LAST_QUICKWIT_0_8_MIGRATION, known_migrations
 from proxy.roles import Role
 from tests.cli.conftest import Run
 from tests.postgres.support import database_at

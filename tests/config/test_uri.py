@@ -49,6 +49,29 @@ def test_malformed_uri_is_rejected_without_quoting_the_password(text: str, expec
     assert not re.search("12|ss@", str(caught.value))
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "s3://bucket/indexes#polling_interval=30s",
+        "azure://container/indexes",
+        "gs://bucket",
+        "file:///quickwit/qwdata/indexes",
+        "/quickwit/qwdata/indexes",
+        "./qwdata",
+        "qwdata/indexes",
+    ],
+)
+def test_file_backed_metastore_is_named_as_the_problem(text: str) -> None:
+    with pytest.raises(ConfigError, match="file-backed metastore is not supported") as caught:
+        parse_postgres_uri(text)
+    assert "percent-encode" not in str(caught.value)
+
+
+def test_another_database_gets_no_irrelevant_advice() -> None:
+    with pytest.raises(ConfigError, match=r"must be a PostgreSQL URI, such as `\S+`$"):
+        parse_postgres_uri("mysql://user:password@host/database")
+
+
 @given(
     user=st.text(st.characters(codec="utf-8", exclude_characters=":/?%\0"), min_size=1),
     password=st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=1),
