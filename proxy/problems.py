@@ -49,6 +49,7 @@ class ProblemCode(StrEnum):
     PRIVILEGES_MISSING = auto()
     SCHEMA_INCOMPLETE = auto()
     SCHEMA_TOO_OLD = auto()
+    TIMELINE_SUPERSEDED = auto()
 
     # Database, while it still serves requests
     DATABASE_CERTIFICATE_UNVERIFIED = auto()

@@ -387,7 +387,7 @@ class Cache:
         return source
 
     async def _run_session(self, source: SyncSource, contents: CacheContents) -> None:
-        """Sync until an error occurs or the connection lags and a fresher one has been opened."""
+        """Sync until an error occurs or a connection to another server takes over."""
         try:
             cursor = await source.current_cursor(self._options.overlap)
             self._session = SyncSession(
@@ -407,13 +407,26 @@ class Cache:
                     await session.step()
                     self._backoff_seconds = 0.0
                     self._is_rebuilding = False
-                    self._replacement = await self._replacer.find_replacement(source.connection)
+                    self._replacement = await self._find_other_server(source)
                     if self._replacement is not None:
-                        log.info("moving cache sync to a server with less lag")
+                        log.info("moving cache sync to another server")
                         return
                     await asyncio.sleep(next_poll_at - self._clock.monotonic())
         finally:
             self._session = None
+            # This may no longer be the connection that the session started with.
+            source.connection.terminate()
+
+    async def _find_other_server(self, source: SyncSource) -> TrackedConnection | None:
+        """Renew the source's connection if it is due, and return one that needs a new session."""
+        renewed = await self._replacer.renew(source.connection)
+        if renewed is None:
+            return await self._replacer.find_replacement(source.connection)
+        if renewed.incarnation != source.incarnation:
+            return renewed
+        source.connection.terminate()
+        source.connection = renewed
+        return None
 
     async def _back_off(self) -> None:
         """Retry the first failure immediately, and wait exponentially longer after further ones."""

@@ -64,7 +64,10 @@ class _HeartbeatProcess:
                 await stack.enter_async_context(
                     listen(config.listen_address, port, "health.listen_port", routes)
                 )
-            await self._beat_periodically()
+            async with asyncio.TaskGroup() as tasks:
+                # A failed login is not a problem as long as the open connection still works.
+                tasks.create_task(self._database.connector.follow_uri(lambda _error: None))
+                await self._beat_periodically()
 
     async def _handle_readyz(self, request: web.Request) -> web.Response:
         problems = self._problems
@@ -87,11 +90,6 @@ class _HeartbeatProcess:
             await asyncio.sleep(self._interval)
 
     async def _beat(self) -> Heartbeat | None:
-        if len(self._database.uri.hosts) > 1:
-            # An old primary may keep accepting writes after a promotion. If new logins fail,
-            # the open connection may still work.
-            with suppress(errors.Connection):
-                await self._database.connector.check_login(reselect=True)
         other = await self._publisher.beat()
         if other is not None:
             await self._publisher.check_write_access()

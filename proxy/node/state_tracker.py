@@ -32,7 +32,12 @@ REFRESH_INTERVAL_SECONDS: Final = 0.5
 
 # A starting node is not in an outage: it will shortly be able to serve, and callers should wait.
 _OUTAGES: Final = frozenset(
-    {ProblemCode.DATABASE_UNREACHABLE, ProblemCode.LOGIN_REJECTED, ProblemCode.PRIVILEGES_MISSING}
+    {
+        ProblemCode.DATABASE_UNREACHABLE,
+        ProblemCode.LOGIN_REJECTED,
+        ProblemCode.PRIVILEGES_MISSING,
+        ProblemCode.TIMELINE_SUPERSEDED,
+    }
 )
 
 

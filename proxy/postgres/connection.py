@@ -10,10 +10,12 @@ from typing import Any, Final, TypeAlias
 
 import asyncpg
 
-from proxy.postgres.errors import FUNCTION_UNAVAILABLE
+from proxy.postgres.errors import FUNCTION_UNSUPPORTED
 from proxy.routing.freshness import Freshness
 
 Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record]"
+# Each entry is a server's incarnation, and a query that it cannot run.
+UnsupportedQueries: TypeAlias = set[tuple[str, str]]
 
 # With these options, the kernel closes a connection about 8 s after the peer stops responding.
 _TCP_OPTIONS: Final = {
@@ -31,8 +33,9 @@ class TrackedConnection(asyncpg.Connection):
     updated through methods.
 
     Attributes:
+        identity: The `ServerInfo.identity` of its server, when that was last read.
+        incarnation: The `ServerInfo.incarnation` of that server.
         opened_at: When the connection was opened.
-        lifetime_started_at: The time from which `max_lifetime` is measured.
         acquired_at: When the current user acquired the connection, or None if there is no user.
         idle_since: When the connection was returned, or None unless it is idle in the pool.
         freshness: The result of the connection's latest lag measurement, or None if unknown.
@@ -43,33 +46,45 @@ class TrackedConnection(asyncpg.Connection):
         self, protocol: Any, transport: asyncio.Transport, *args: Any, **kwargs: Any
     ) -> None:
         super().__init__(protocol, transport, *args, **kwargs)
+        self.identity = ""
+        self.incarnation = ""
         self.opened_at = time.monotonic()
-        self.lifetime_started_at = self.opened_at
         self.acquired_at: float | None = None
         self.idle_since: float | None = None
         self.freshness: Freshness | None = None
         self.measured_at = -math.inf
-        self._rejected_queries: set[str] = set()
+        self._lifetime = math.inf
+        self._lifetime_started_at = self.opened_at
+        self._denied_queries: set[str] = set()
+        self._unsupported_queries: UnsupportedQueries = set()
         if not transport.is_closing():
             _enable_tcp_timeouts(transport.get_extra_info("socket"))
+
+    @property
+    def has_expired(self) -> bool:
+        """Whether the connection has reached its lifetime, so that its owner should renew it."""
+        return time.monotonic() - self._lifetime_started_at > self._lifetime
 
     async def fetch_if_allowed(self, sql: str) -> asyncpg.Record | None:
         """Run a one-row query that calls functions which managed services may restrict.
 
         Every rejection adds an error to the server's log, so a rejected query is never sent again
-        on this connection. In a transaction, this must precede any work that has to be kept.
+        to this server, or on this connection if a GRANT could fix it. In a transaction, this must
+        precede any work that has to be kept.
 
         Returns:
             The row, or None if the server rejects the query.
         """
-        if sql in self._rejected_queries:
+        if sql in self._denied_queries or (self.incarnation, sql) in self._unsupported_queries:
             return None
         try:
             return await self.fetchrow(sql)
-        except FUNCTION_UNAVAILABLE:
-            self._rejected_queries.add(sql)
-            await self.restart_failed_transaction()
-            return None
+        except asyncpg.InsufficientPrivilegeError:
+            self._denied_queries.add(sql)
+        except FUNCTION_UNSUPPORTED:
+            self._unsupported_queries.add((self.incarnation, sql))
+        await self.restart_failed_transaction()
+        return None
 
     async def restart_failed_transaction(self) -> None:
         """Replace the open read-only transaction, if any, on the same session of a pooler."""
@@ -82,9 +97,26 @@ class TrackedConnection(asyncpg.Connection):
         self.freshness = freshness
         self.measured_at = time.monotonic()
 
+    def record_incarnation(self, incarnation: str) -> None:
+        """Remember which server the connection leads to."""
+        self.incarnation = incarnation
+
+    def record_identity(self, identity: str) -> None:
+        """Remember which database the connection leads to."""
+        self.identity = identity
+
+    def share_unsupported_queries(self, queries: UnsupportedQueries) -> None:
+        """Use the same record of unsupported queries as other connections."""
+        self._unsupported_queries = queries
+
+    def limit_lifetime(self, seconds: float) -> None:
+        """Make the connection expire after a number of seconds."""
+        self._lifetime = seconds
+        self.restart_lifetime()
+
     def restart_lifetime(self) -> None:
         """Postpone the connection's replacement by a full lifetime."""
-        self.lifetime_started_at = time.monotonic()
+        self._lifetime_started_at = time.monotonic()
 
     def mark_acquired(self) -> None:
         """Record that the pool has handed out the connection."""

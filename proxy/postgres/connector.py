@@ -1,10 +1,15 @@
-"""Opening connections, and tracking which server each one leads to."""
+"""Opening connections, and keeping all of them on the database that the URI leads to.
+
+See "The replacement rule" in `docs/architecture.md`.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import random
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
@@ -12,8 +17,8 @@ from typing import Final
 import asyncpg
 
 from proxy import errors
-from proxy.config import PostgresUri
-from proxy.postgres.connection import Connection, TrackedConnection
+from proxy.config import PoolSettings, PostgresUri
+from proxy.postgres.connection import Connection, TrackedConnection, UnsupportedQueries
 from proxy.postgres.errors import (
     DRIVER_ERRORS,
     LOGIN_REJECTED,
@@ -21,14 +26,18 @@ from proxy.postgres.errors import (
     TEMPORARILY_UNAVAILABLE,
     explain,
 )
+from proxy.postgres.lag import LagMeter
 from proxy.postgres.parameters import APPLICATION_NAME, connect_arguments, session_settings
 from proxy.postgres.queries import read_query
-from proxy.postgres.server_selection import DatabaseServer, ServerSelector
+from proxy.postgres.server_selection import DatabaseServer, ServerSelector, SupersededServerError
 from proxy.redaction import redact, redact_words
 
-# Minimum interval between login attempts while the server rejects them.
+# Minimum interval between login attempts while the server rejects them, or is superseded.
 LOGIN_BACKOFF_SECONDS: Final = 1.0
 CLOSE_TIMEOUT_SECONDS: Final = 2.0
+# How often a new connection checks where the URI leads, with one host and with several.
+FOLLOW_INTERVAL_SECONDS: Final = 5.0
+MULTI_HOST_FOLLOW_INTERVAL_SECONDS: Final = 1.8
 
 log = logging.getLogger(__name__)
 
@@ -42,16 +51,26 @@ class Connector:
     """
 
     def __init__(
-        self, uri: PostgresUri, *, read_only: bool, needs_primary: bool, timeout: float
+        self,
+        uri: PostgresUri,
+        settings: PoolSettings,
+        meter: LagMeter,
+        *,
+        read_only: bool,
+        needs_primary: bool,
     ) -> None:
-        self.selector = ServerSelector(uri, needs_primary=needs_primary, timeout=timeout)
+        self.selector = ServerSelector(
+            uri, meter, needs_primary=needs_primary, timeout=settings.acquire_timeout
+        )
         self.unavailable_at = 0.0
         self._uri = uri
+        self._max_lifetime = settings.max_lifetime
         self._read_only = read_only
         self._needs_primary = needs_primary
         self._last_error: Exception | None = None
         self._last_error_at = 0.0
         self._connections: dict[TrackedConnection, DatabaseServer] = {}
+        self._unsupported_queries: UnsupportedQueries = set()
 
     @property
     def open_connections(self) -> dict[TrackedConnection, DatabaseServer]:
@@ -77,15 +96,17 @@ class Connector:
         command_timeout: float | None = None,
         reselect: bool = False,
     ) -> TrackedConnection:
-        """Open a connection. Driver errors propagate.
+        """Open a connection, and close those that it supersedes. Driver errors propagate.
 
         Args:
             application_name: The session's name in `pg_stat_activity`.
             command_timeout: Default client-side timeout for statements, in seconds.
-            reselect: Compare all hosts, and close existing connections if another host is better.
+            reselect: Compare all hosts even if the current one is still usable.
         """
         is_backing_off = time.monotonic() - self._last_error_at < LOGIN_BACKOFF_SECONDS
-        if is_backing_off and isinstance(self._last_error, LOGIN_REJECTED):
+        if is_backing_off and isinstance(
+            self._last_error, (*LOGIN_REJECTED, SupersededServerError)
+        ):
             raise self._last_error.with_traceback(None)
         dial = partial(self._dial, application_name, command_timeout)
         try:
@@ -96,13 +117,35 @@ class Connector:
             if server.info.backend_pid != connection.get_server_pid():
                 await self._verify_settings(connection)
         except DRIVER_ERRORS as error:
+            # A host that was not selected may still have shown a newer timeline.
+            self._close_superseded(None)
             self._last_error = error
             self._last_error_at = time.monotonic()
             if isinstance(error, TEMPORARILY_UNAVAILABLE):
                 self.unavailable_at = self._last_error_at
             raise
         self._last_error = None
+        if self._max_lifetime is not None:
+            connection.limit_lifetime(self._max_lifetime)
         return connection
+
+    async def follow_uri(self, on_result: Callable[[errors.Connection | None], None]) -> None:
+        """Keep opening new connections to notice that the URI leads elsewhere. Never returns.
+
+        Args:
+            on_result: Called after each attempt, with its error if it failed.
+        """
+        is_multi_host = len(self._uri.hosts) > 1
+        interval = MULTI_HOST_FOLLOW_INTERVAL_SECONDS if is_multi_host else FOLLOW_INTERVAL_SECONDS
+        while True:
+            # Jitter keeps a round-robin balancer from always assigning the same server.
+            await asyncio.sleep(interval * random.uniform(0.8, 1.0))
+            try:
+                await self.check_login(reselect=True)
+            except errors.Connection as error:
+                on_result(error)
+            else:
+                on_result(None)
 
     async def check_login(self, *, reselect: bool = False) -> None:
         """Open a connection and close it again.
@@ -141,6 +184,7 @@ class Connector:
         except KeyError:
             # Raised by `getpass.getuser` for a UID without a name, which is common in containers.
             raise ConnectionRefusedError("the URI has no user, and PGUSER is not set") from None
+        connection.share_unsupported_queries(self._unsupported_queries)
         return connection
 
     async def _verify_settings(self, connection: Connection) -> None:
@@ -167,18 +211,30 @@ class Connector:
             connection.terminate()
             raise ConnectionRefusedError(f"a proxy dropped the settings {dropped}: {POOLER_HINT}")
 
-    def _close_superseded(self, selected: DatabaseServer) -> None:
-        """Close the connections that a new connection to `selected` has shown to be obsolete."""
-        is_writable = self._needs_primary and not selected.info.is_read_only
+    def _close_superseded(self, selected: DatabaseServer | None) -> None:
+        """Close the connections that an attempt, which selected this server, has made obsolete."""
+        is_writable = self._needs_primary and selected and not selected.info.is_read_only
         for connection, server in self.open_connections.items():
-            is_old_primary = self._needs_primary and server.info.timeline < selected.info.timeline
-            if server.host_index != selected.host_index or is_old_primary:
+            is_replaced = selected is not None and _replaces(selected, server)
+            if is_replaced or self.selector.timelines.is_superseded(server.info):
                 # Running statements fail, which is better than acknowledging writes that get lost.
                 log.warning("closing a connection to a database server that has been replaced")
                 connection.terminate()
             elif is_writable and server.info.is_read_only and connection.acquired_at is None:
                 # A session keeps the `ALTER DATABASE` settings that it started with.
                 connection.terminate()
+
+
+def _replaces(new: DatabaseServer, old: DatabaseServer) -> bool:
+    """Return whether one process cannot use both servers. It can use a primary and its standbys."""
+    if new.host_index != old.host_index:
+        return True
+    if new.info.incarnation == old.info.incarnation:
+        return False
+    is_other_system = len({new.info.system_id, old.info.system_id} - {None}) > 1
+    # A clone of a disk has the same system identifier and timeline as the original.
+    are_both_primaries = not new.info.in_recovery and not old.info.in_recovery
+    return is_other_system or are_both_primaries
 
 
 async def close_quietly(connection: Connection) -> None:

@@ -48,7 +48,7 @@ class Database:
         self.needs_primary = needs_primary
         self.meter = meter or LagMeter(max_lag=None)
         self.connector = Connector(
-            uri, read_only=read_only, needs_primary=needs_primary, timeout=settings.acquire_timeout
+            uri, settings, self.meter, read_only=read_only, needs_primary=needs_primary
         )
         # Behind a pooler, every transaction can reach another server, and is measured by itself.
         has_fixed_servers = read_only and not uri.is_pooled
@@ -88,6 +88,9 @@ class Database:
         self, application_name: str = APPLICATION_NAME, *, command_timeout: float | None = None
     ) -> TrackedConnection:
         """Open a connection outside the pool, which need not be open. The caller must close it.
+
+        It is closed early if its server is superseded. A caller that keeps it for long should renew
+        it with a `ConnectionReplacer`.
 
         Args:
             application_name: The session's name in `pg_stat_activity`.

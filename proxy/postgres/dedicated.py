@@ -16,7 +16,7 @@ from proxy.postgres.replacement import ConnectionReplacer
 
 
 class DedicatedConnection:
-    """A connection outside the pool that is opened on first use and reopened after a failure.
+    """A connection outside the pool that is opened on first use, and reopened as needed.
 
     While the server is up but not accepting new connections, an idle pooled one is used instead.
     """
@@ -46,6 +46,8 @@ class DedicatedConnection:
             selector = self._database.connector.selector
             timeout = selector.response_timeout
             try:
+                if self._connection is not None:
+                    self._switch_to(await self._replacer.renew(self._connection))
                 if not self.is_open:
                     await self._reconnect(timeout)
                 if self._connection is not None:
@@ -66,16 +68,18 @@ class DedicatedConnection:
         async with self.acquire() as connection:
             if connection is not self._connection:
                 return
-            replacement = await self._replacer.find_replacement(connection)
-            if replacement is not None:
-                self.close()
-                self._connection = replacement
+            self._switch_to(await self._replacer.find_replacement(connection))
 
     def close(self) -> None:
         """Close the connection. Idempotent."""
         if self._connection is not None:
             self._connection.terminate()
             self._connection = None
+
+    def _switch_to(self, replacement: TrackedConnection | None) -> None:
+        if replacement is not None:
+            self.close()
+            self._connection = replacement
 
     async def _connect(self) -> TrackedConnection:
         timeout = self._database.connector.selector.response_timeout

@@ -51,10 +51,9 @@ TEMPORARILY_UNAVAILABLE: Final = (
     asyncpg.OperatorInterventionError,
     asyncpg.TooManyConnectionsError,
 )
-# A system function is disabled or restricted, as is common on managed services.
-FUNCTION_UNAVAILABLE: Final = (
+# A system function is disabled, as is common on managed services.
+FUNCTION_UNSUPPORTED: Final = (
     asyncpg.FeatureNotSupportedError,
-    asyncpg.InsufficientPrivilegeError,
     asyncpg.ObjectNotInPrerequisiteStateError,
     asyncpg.UndefinedFunctionError,
 )

@@ -22,6 +22,8 @@ from proxy.postgres.server_info import read_server_info
 from proxy.routing.freshness import Freshness, LagSource
 from proxy.routing.primary_database import PrimaryDatabase
 
+# The value of `LagMeter.lag_threshold` if there is no `proxy.max_lag`.
+DEFAULT_THRESHOLD_SECONDS: Final = 5.0
 # With synchronized clocks, a new heartbeat's timestamp is this close to the server's time.
 PLAUSIBLE_AGE_SECONDS: Final = 5.0
 # Clock skew is forgotten after a run of plausible heartbeats that is at least this long.
@@ -54,6 +56,7 @@ class LagMeter:
 
     Attributes:
         max_lag: The lag in seconds beyond which data is stale, or None for no limit.
+        lag_threshold: The lag at which a connection is replaced, before its data becomes stale.
     """
 
     def __init__(
@@ -66,15 +69,16 @@ class LagMeter:
             get_primary: Returns what the cluster's primary nodes report about their database.
         """
         self.max_lag = max_lag
+        self.lag_threshold = DEFAULT_THRESHOLD_SECONDS if max_lag is None else max_lag / 2
         self._get_primary = get_primary
         # Both are keyed by the server's incarnation.
         self._skews: defaultdict[str, ClockSkew] = defaultdict(ClockSkew)
         self._estimates: defaultdict[str, StandbyEstimate] = defaultdict(StandbyEstimate)
 
     @property
-    def expects_heartbeat(self) -> bool:
-        """Whether a live primary node reports writing a heartbeat."""
-        return self._get_primary().has_heartbeat
+    def primary(self) -> PrimaryDatabase:
+        """What the cluster's live primary nodes report about their database."""
+        return self._get_primary()
 
     async def read(self, connection: TrackedConnection) -> LagReading:
         """Measure a connection, and record the result in its `freshness`. Driver errors propagate.
@@ -84,10 +88,11 @@ class LagMeter:
         requested_at = time.monotonic()
         row = await _read_heartbeat_if_allowed(connection)
         heartbeat = row.heartbeat
-        is_wrong_database = _is_wrong_database(heartbeat, self._get_primary())
+        primary = self.primary
+        is_wrong_database = _is_wrong_database(heartbeat, connection.identity, primary)
         skew = self._skews[row.incarnation]
         freshness: Freshness | None
-        if is_wrong_database or (heartbeat is None and self.expects_heartbeat):
+        if is_wrong_database or (heartbeat is None and primary.has_heartbeat):
             freshness = None
         elif heartbeat is not None:
             age = row.clock - heartbeat.at
@@ -120,10 +125,15 @@ async def _read_heartbeat_if_allowed(connection: TrackedConnection) -> Heartbeat
     return HeartbeatRow(None, time.time(), server.in_recovery, server.incarnation)
 
 
-def _is_wrong_database(heartbeat: Heartbeat | None, primary: PrimaryDatabase) -> bool:
+def _is_wrong_database(
+    heartbeat: Heartbeat | None, identity: str, primary: PrimaryDatabase
+) -> bool:
     if heartbeat is None:
         return False
-    return primary.is_other(heartbeat.identity) or primary.supersedes(heartbeat.timeline)
+    if primary.is_other(heartbeat.identity):
+        # After a restore or an upgrade, the right database starts with its predecessor's heartbeat.
+        return identity != primary.identity
+    return primary.supersedes(heartbeat.timeline)
 
 
 class _Sighting(NamedTuple):

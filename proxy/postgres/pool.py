@@ -342,10 +342,7 @@ class ConnectionPool:
 
     async def _is_expired(self, connection: TrackedConnection) -> bool:
         """Return whether a connection has exceeded `max_lifetime` and can be replaced."""
-        lifetime = self.settings.max_lifetime
-        if lifetime is None or time.monotonic() - connection.lifetime_started_at <= lifetime:
-            return False
-        if self._connector.is_login_rejected:
+        if not connection.has_expired or self._connector.is_login_rejected:
             return False
         connection.restart_lifetime()
         try:

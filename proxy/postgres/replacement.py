@@ -1,4 +1,4 @@
-"""Replaces a lagging connection with one that sees a later heartbeat.
+"""Replaces a connection that lags, or that has reached its lifetime.
 
 Behind a load-balanced address, another connection may reach a standby that is further ahead.
 """
@@ -16,10 +16,8 @@ from proxy import errors
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.errors import DRIVER_ERRORS
 from proxy.postgres.lag import LagMeter
+from proxy.postgres.server_selection import CONNECT_TIMEOUT_SECONDS
 
-# A connection is replaced at half of `proxy.max_lag`, before its data becomes stale. This value
-# applies if there is no limit.
-DEFAULT_THRESHOLD_SECONDS: Final = 5.0
 CONNECTIONS_PER_ATTEMPT: Final = 3
 ATTEMPT_TIMEOUT_SECONDS: Final = 1.0
 INITIAL_BACKOFF_SECONDS: Final = 0.25
@@ -27,16 +25,32 @@ MAX_BACKOFF_SECONDS: Final = 15.0
 
 
 class ConnectionReplacer:
-    """Looks for fresher connections on behalf of one pool or background task, with backoff."""
+    """Opens replacement connections on behalf of one pool or background task."""
 
     def __init__(
         self, meter: LagMeter, connect: Callable[[], Awaitable[TrackedConnection]]
     ) -> None:
         self._meter = meter
         self._connect = connect
-        self._threshold = DEFAULT_THRESHOLD_SECONDS if meter.max_lag is None else meter.max_lag / 2
+        self._threshold = meter.lag_threshold
         self._backoff = INITIAL_BACKOFF_SECONDS
         self._next_attempt_at = 0.0
+
+    async def renew(self, current: TrackedConnection) -> TrackedConnection | None:
+        """Return a new connection if `current` has expired. The caller then closes `current`.
+
+        If no connection can be opened, or the new one lags more, `current` gets another lifetime.
+        """
+        if not current.has_expired:
+            return None
+        current.restart_lifetime()
+        candidate = await self._open_measured(CONNECT_TIMEOUT_SECONDS)
+        if candidate is None or candidate.incarnation == current.incarnation:
+            return candidate
+        if not current.is_closed() and self._is_fresher(current, candidate):
+            candidate.terminate()
+            return None
+        return candidate
 
     async def find_replacement(self, current: TrackedConnection) -> TrackedConnection | None:
         """Return a new, clearly fresher connection if `current` lags and an attempt is due.
@@ -55,7 +69,7 @@ class ConnectionReplacer:
         self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
 
         for _ in range(CONNECTIONS_PER_ATTEMPT):
-            candidate = await self._open_measured()
+            candidate = await self._open_measured(ATTEMPT_TIMEOUT_SECONDS)
             if candidate is None:
                 return None
             is_accepted = False
@@ -74,12 +88,12 @@ class ConnectionReplacer:
     def _is_lagging(self, connection: TrackedConnection, now: float) -> bool:
         if connection.freshness is None:
             # Without a heartbeat, another connection would not know its lag either.
-            return self._meter.expects_heartbeat
+            return self._meter.primary.has_heartbeat
         return connection.freshness.lag(now) > self._threshold
 
-    async def _open_measured(self) -> TrackedConnection | None:
+    async def _open_measured(self, timeout: float) -> TrackedConnection | None:
         with suppress(errors.Connection, *DRIVER_ERRORS):
-            async with asyncio.timeout(ATTEMPT_TIMEOUT_SECONDS):
+            async with asyncio.timeout(timeout):
                 connection = await self._connect()
                 try:
                     await self._meter.read(connection)

@@ -37,14 +37,16 @@ class ServerInfo:
 
 
 async def read_server_info(connection: TrackedConnection) -> ServerInfo:
-    """Query the server behind a connection. Driver errors propagate."""
+    """Query the server behind a connection, which remembers it. Driver errors propagate."""
     (row,) = await connection.fetch(read_query(__package__, "server/info"))
+    connection.record_incarnation(row["incarnation"])
     identity = await connection.fetch_if_allowed(read_query(__package__, "server/identity"))
+    connection.record_identity("" if identity is None else identity["identity"])
     timeline = None
     if not row["in_recovery"]:
         timeline = await connection.fetch_if_allowed(read_query(__package__, "server/timeline"))
     return ServerInfo(
         **row,
-        identity="" if identity is None else identity["identity"],
+        identity=connection.identity,
         timeline=0 if timeline is None else timeline["timeline"],
     )

@@ -1,4 +1,4 @@
-"""Choosing among the hosts of a database URI.
+"""Choosing among the servers that a database URI leads to.
 
 After a promotion, two servers may accept writes. The one on the higher timeline is the primary, and
 anything written to the other will be lost. asyncpg's `target_session_attrs` cannot tell them apart.
@@ -7,25 +7,32 @@ anything written to the other will be lost. asyncpg's `target_session_attrs` can
 from __future__ import annotations
 
 import asyncio
-import logging
+import math
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
 
+import asyncpg
+
 from proxy.addresses import join_address
 from proxy.config import PostgresUri
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.errors import DRIVER_ERRORS, LOGIN_REJECTED, describe
+from proxy.postgres.heartbeat import Heartbeat
+from proxy.postgres.lag import LagMeter
 from proxy.postgres.parameters import DEFAULT_PORT
+from proxy.postgres.queries import read_query
 from proxy.postgres.server_info import ServerInfo, read_server_info
+from proxy.postgres.timelines import Timelines
+from proxy.routing.freshness import Freshness
 
 CONNECT_TIMEOUT_SECONDS: Final = 5.0
 # A server counts as unresponsive once it is this much slower than expected.
 RESPONSE_MARGIN_SECONDS: Final = 1.0
-
-log = logging.getLogger(__name__)
+# One address can lead to both sides of a failover, so a superseded server is not the last word.
+ATTEMPTS_PER_ADDRESS: Final = 3
 
 # Opens a connection to a URI that has a single host.
 Dial: TypeAlias = Callable[[PostgresUri], Awaitable[TrackedConnection]]
@@ -39,85 +46,121 @@ class DatabaseServer:
     Attributes:
         host_index: Its index in the URI's host list.
         info: Its state when the connection was opened.
+        freshness: How current its data was then, or None if unknown or not measured.
     """
 
     host_index: int
     info: ServerInfo
+    freshness: Freshness | None = None
 
 
 class NoSuitableServerError(ConnectionRefusedError):
     """None of the reachable servers has the required role.
 
     Attributes:
-        reason: The cause, without the suggested fix.
+        reason: The cause.
+        fix: What the operator should do.
     """
 
     def __init__(self, reason: str, fix: str) -> None:
         super().__init__(f"{reason}: {fix}")
         self.reason = reason
+        self.fix = fix
 
 
-def select_server(
-    servers: Sequence[DatabaseServer],
-    current: DatabaseServer | None,
-    *,
-    needs_primary: bool,
-    needs_standby: bool,
+class SupersededServerError(NoSuitableServerError):
+    """The reachable servers are on an older timeline than one that this process has seen."""
+
+
+def reject_superseded(
+    servers: Sequence[DatabaseServer], timelines: Timelines
+) -> list[DatabaseServer]:
+    """Return the servers that are not on an older timeline of their system.
+
+    Raises:
+        SupersededServerError: None is left.
+    """
+    remaining = [server for server in servers if not timelines.is_superseded(server.info)]
+    if not remaining:
+        info = servers[0].info
+        raise SupersededServerError(
+            f"the server is on timeline {timelines.of_server(info)}, which was superseded by "
+            f"timeline {timelines.newest(info)}",
+            "stop or rewind it if it was left behind by a failover, or restart this process if it "
+            "was restored on purpose",
+        )
+    return remaining
+
+
+def select_primary(
+    servers: Sequence[DatabaseServer], current_index: int | None, timelines: Timelines
 ) -> DatabaseServer:
-    """Choose the server to use.
+    """Choose the server to write to.
 
     Args:
         servers: The reachable servers.
-        current: The server in use, which is kept unless another one is better.
-        needs_primary: Require a primary whose timeline is not below that of `current`. Otherwise,
-            a standby is preferred.
-        needs_standby: Do not fall back to a primary.
+        current_index: The host in use, which is kept unless another one is better.
+        timelines: Includes the timelines of `servers`.
 
     Raises:
         NoSuitableServerError: No server qualifies.
     """
-    current_index = None if current is None else current.host_index
-    ranked = sorted(
-        servers, key=lambda server: (server.host_index != current_index, server.host_index)
-    )
-    if needs_primary:
-        return _select_primary(ranked, current)
-    for server in ranked:
-        if server.info.in_recovery:
-            return server
-    if needs_standby:
-        raise NoSuitableServerError(
-            "no host in the URI is a standby", "add one, or change `target_session_attrs`"
-        )
-    return ranked[0]
-
-
-def _select_primary(
-    ranked: Sequence[DatabaseServer], current: DatabaseServer | None
-) -> DatabaseServer:
-    primaries = [server for server in ranked if not server.info.in_recovery]
+    primaries = [server for server in servers if not server.info.in_recovery]
     if not primaries:
         raise NoSuitableServerError(
             "the server is a standby in recovery",
             "point `metastore_uri` at the primary, or wait for the promotion",
         )
-    if _span_multiple_clusters(*primaries, current):
+    if len({server.info.system_id for server in primaries} - {None}) > 1:
         raise NoSuitableServerError(
             "the hosts in the URI belong to different clusters", "list one primary and its standbys"
         )
-    best = max(primaries, key=lambda server: server.info.timeline)
-    if current is not None and best.info.timeline < current.info.timeline:
-        raise NoSuitableServerError(
-            f"the writable server is on timeline {best.info.timeline}, which was superseded "
-            f"by timeline {current.info.timeline}",
-            "rewind it, or wait for the new primary",
-        )
-    return best
+    return min(
+        reject_superseded(primaries, timelines),
+        key=lambda server: (server.host_index != current_index, server.host_index),
+    )
 
 
-def _span_multiple_clusters(*servers: DatabaseServer | None) -> bool:
-    system_ids = {server.info.system_id for server in servers if server is not None}
-    return len(system_ids - {None}) > 1
+def select_reader(
+    servers: Sequence[DatabaseServer],
+    current_index: int | None,
+    timelines: Timelines,
+    *,
+    needs_standby: bool,
+    lag_threshold: float,
+) -> DatabaseServer:
+    """Choose the server to read from: one that keeps up with the others, preferably a standby.
+
+    The first three arguments and the errors are as for `select_primary`.
+
+    Args:
+        needs_standby: Do not fall back to a primary.
+        lag_threshold: The current server is left if another one is this many seconds ahead.
+    """
+    if needs_standby:
+        servers = [server for server in servers if server.info.in_recovery]
+        if not servers:
+            raise NoSuitableServerError(
+                "no host in the URI is a standby", "add one, or change `target_session_attrs`"
+            )
+    servers = reject_superseded(servers, timelines)
+    has_heartbeat = any(server.freshness and not server.freshness.is_estimate for server in servers)
+
+    def as_of(server: DatabaseServer) -> float:
+        freshness = server.freshness
+        if freshness is None or (freshness.is_estimate and has_heartbeat):
+            return -math.inf
+        return freshness.as_of
+
+    newest = max(map(as_of, servers))
+
+    def rank(server: DatabaseServer) -> tuple[bool, bool, bool, int]:
+        is_current = server.host_index == current_index
+        # A stricter limit for the others keeps the choice from alternating.
+        is_behind = as_of(server) < newest - (lag_threshold if is_current else lag_threshold / 2)
+        return is_behind, not server.info.in_recovery, not is_current, server.host_index
+
+    return min(servers, key=rank)
 
 
 class ServerSelector:
@@ -126,10 +169,15 @@ class ServerSelector:
     Attributes:
         response_timeout: Seconds after which a server counts as unresponsive. It adapts to the
             duration of the last connection attempt, which takes about ten round trips.
+        timelines: What all connection attempts have found, including the discarded ones.
     """
 
-    def __init__(self, uri: PostgresUri, *, needs_primary: bool, timeout: float) -> None:
+    def __init__(
+        self, uri: PostgresUri, meter: LagMeter, *, needs_primary: bool, timeout: float
+    ) -> None:
         self.response_timeout = CONNECT_TIMEOUT_SECONDS
+        self.timelines = Timelines()
+        self._meter = meter
         self._current: DatabaseServer | None = None
         self._needs_primary = needs_primary
         self._needs_standby = uri.session_attrs in ("standby", "read-only")
@@ -149,7 +197,11 @@ class ServerSelector:
             dial: Opens a connection to one host.
             reselect: Compare all hosts even if the current server is still usable.
         """
-        if self._is_multi_host and self._current is not None and not reselect:
+        if not self._is_multi_host:
+            for _ in range(ATTEMPTS_PER_ADDRESS - 1):
+                with suppress(SupersededServerError):
+                    return await self._connect_to_best([0], dial)
+        elif self._current is not None and not reselect:
             with suppress(*DRIVER_ERRORS):
                 async with asyncio.timeout(self.response_timeout):
                     return await self._connect_to_best([self._current.host_index], dial)
@@ -190,10 +242,25 @@ class ServerSelector:
         async with asyncio.timeout(self._connect_timeout):
             connection = await dial(self._host_uris[host_index])
             try:
-                return DatabaseServer(host_index, await read_server_info(connection)), connection
+                info = await read_server_info(connection)
+                heartbeat = None
+                if info.in_recovery or (self._is_multi_host and not self._needs_primary):
+                    heartbeat = await self._measure(connection)
             except BaseException:
                 connection.terminate()
                 raise
+        self.timelines.record(info, heartbeat)
+        return DatabaseServer(host_index, info, connection.freshness), connection
+
+    async def _measure(self, connection: TrackedConnection) -> Heartbeat | None:
+        """Measure a connection's lag if possible, and return the heartbeat that it sees."""
+        heartbeat = None
+        await connection.execute(read_query(__package__, "server/begin_measurement"))
+        # The connection's user measures it again, and reports any error.
+        with suppress(asyncpg.PostgresError):
+            heartbeat = (await self._meter.read(connection)).heartbeat
+        await connection.execute("ROLLBACK")
+        return heartbeat
 
     def _select(self, attempts: Mapping[int, _ConnectTask]) -> DatabaseServer:
         servers = []
@@ -208,34 +275,39 @@ class ServerSelector:
         if not servers:
             raise self._combine(failures) if self._is_multi_host else failures[0]
 
-        current = self._current
-        if not self._is_multi_host and _span_multiple_clusters(*servers, current):
-            # With a single host, the server must have been restored or upgraded in place.
-            log.warning("the database server's system identifier has changed")
-            current = None
+        current_index = None if self._current is None else self._current.host_index
         try:
-            return select_server(
+            if self._needs_primary:
+                return select_primary(servers, current_index, self.timelines)
+            return select_reader(
                 servers,
-                current,
-                needs_primary=self._needs_primary,
+                current_index,
+                self.timelines,
                 needs_standby=self._needs_standby,
+                lag_threshold=self._meter.lag_threshold,
             )
         except NoSuitableServerError as error:
             if not failures:
                 raise
-            # Omit the suggested fix: the right server is probably one of the unreachable ones.
-            raise self._combine(failures, f"among the reachable hosts, {error.reason}") from None
+            raise self._combine(failures, error) from None
 
-    def _combine(self, failures: Mapping[int, BaseException], *notes: str) -> Exception:
-        """Merge the errors of several hosts into one."""
+    def _combine(
+        self, failures: Mapping[int, BaseException], unsuitable: NoSuitableServerError | None = None
+    ) -> Exception:
+        """Merge the errors of several hosts, and the reason for not using the others, into one."""
         reasons = [
             f"{self._address(index)}: {describe(error)}" for index, error in failures.items()
         ]
-        message = "; ".join([*reasons, *notes])
+        if unsuitable is not None:
+            reasons.append(f"among the reachable hosts, {unsuitable.reason}")
+        message = "; ".join(reasons)
         current_failure = None if self._current is None else failures.get(self._current.host_index)
         if isinstance(current_failure, LOGIN_REJECTED):
             # Preserve the type, so that the pool keeps its open connections to this server.
             return type(current_failure)(message)
+        if isinstance(unsuitable, SupersededServerError):
+            return SupersededServerError(message, unsuitable.fix)
+        # Omit the suggested fix: the right server is probably one of the unreachable ones.
         return ConnectionRefusedError(message)
 
     def _address(self, host_index: int) -> str:

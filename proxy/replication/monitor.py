@@ -12,7 +12,7 @@ import random
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import replace
 from typing import Final
 
@@ -28,6 +28,7 @@ from proxy.postgres.health import SchemaHealth, read_tables
 from proxy.postgres.heartbeat import Heartbeat, HeartbeatWriter
 from proxy.postgres.migrator import Migrator
 from proxy.postgres.schema import MigrationState, SchemaStatus
+from proxy.postgres.server_selection import SupersededServerError
 from proxy.problems import Problem, ProblemCode
 from proxy.replication.probe import ServerSample, sample_server
 from proxy.replication.publisher import HeartbeatPublisher
@@ -39,9 +40,6 @@ from proxy.telemetry.metrics import Metrics
 # Consecutive failed probes after which the failure is reported as a problem.
 FAILURE_THRESHOLD: Final = 3
 STARTUP_RETRY_INTERVAL_SECONDS: Final = 0.75
-LOGIN_CHECK_INTERVAL_SECONDS: Final = 30.0
-# How often to look for a better server if the URI has several hosts.
-RESELECT_INTERVAL_SECONDS: Final = 1.8
 
 _CERTIFICATE_UNVERIFIED: Final = (
     "the database's certificate is not verified: set `sslmode=verify-full` in the URI, and "
@@ -128,9 +126,7 @@ class DatabaseMonitor:
         with closing(self._connection):
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._probe_loop())
-                tasks.create_task(self._login_check_loop())
-                if len(self._database.uri.hosts) > 1:
-                    tasks.create_task(self._reselect_loop())
+                tasks.create_task(self._database.connector.follow_uri(self._record_login))
                 if self._database.needs_primary and config.proxy.heartbeat_interval is not None:
                     tasks.create_task(self._heartbeat_loop(writer, config.proxy.heartbeat_interval))
                 if migrator is not None:
@@ -191,6 +187,9 @@ class DatabaseMonitor:
         return True
 
     def _record(self, sample: ServerSample) -> None:
+        if self._sample is not None and sample.server.identity != self._sample.server.identity:
+            self._was_standby = False
+            self._schema.invalidate()
         self._sample = sample
         if sample.server.in_recovery:
             self._was_standby = True
@@ -200,25 +199,17 @@ class DatabaseMonitor:
         if reading.heartbeat is not None and reading.freshness is not None:
             self._on_heartbeat(reading.heartbeat, reading.freshness.lag(time.monotonic()))
 
-    async def _login_check_loop(self) -> None:
-        """Warn about rejected logins before the node loses the connections that it still has."""
-        while True:
-            await asyncio.sleep(LOGIN_CHECK_INTERVAL_SECONDS)
-            detail = None
-            try:
-                await self._database.connector.check_login()
-            except errors.Connection as error:
-                if self.report.is_usable:
-                    detail = f"the database rejects new connections: {error.message}"
+    def _record_login(self, error: errors.Connection | None) -> None:
+        """Warn about failing logins before the node loses the connections that it still has."""
+        self._set_warning(ProblemCode.NEW_CONNECTIONS_REJECTED, None)
+        self._set_warning(ProblemCode.TIMELINE_SUPERSEDED, None)
+        if error is None or not self.report.is_usable:
+            return
+        if isinstance(error.__cause__, SupersededServerError):
+            self._set_warning(ProblemCode.TIMELINE_SUPERSEDED, error.message)
+        else:
+            detail = f"the database rejects new connections: {error.message}"
             self._set_warning(ProblemCode.NEW_CONNECTIONS_REJECTED, detail)
-
-    async def _reselect_loop(self) -> None:
-        """Follow a promotion, or move a replica node back to a standby."""
-        while True:
-            await _sleep_with_jitter(RESELECT_INTERVAL_SECONDS)
-            if not self.report.is_standby or self.report.is_probe_failing:
-                with suppress(errors.Connection):
-                    await self._database.connector.check_login(reselect=True)
 
     async def _heartbeat_loop(self, writer: HeartbeatWriter, interval: float) -> None:
         with closing(HeartbeatPublisher(self._database, writer, interval=interval)) as publisher:
@@ -308,6 +299,8 @@ def _log_new_problems(previous: DatabaseReport, report: DatabaseReport) -> None:
 def _connection_problem(error: errors.MetastoreError) -> Problem:
     if isinstance(error.__cause__, LOGIN_REJECTED):
         return Problem(ProblemCode.LOGIN_REJECTED, str(error))
+    if isinstance(error.__cause__, SupersededServerError):
+        return Problem(ProblemCode.TIMELINE_SUPERSEDED, str(error))
     return Problem(ProblemCode.DATABASE_UNREACHABLE, str(error))
 
 

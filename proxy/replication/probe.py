@@ -44,12 +44,14 @@ class ServerSample:
 
     Attributes:
         server: Its role and identity.
+        identity: The identity of the data's primary database, not a logical subscriber's own.
         reading: The lag of the probe's connection.
         freshness: The freshness to report, which differs from the reading's on a primary node.
         warnings: Problems that do not keep the database from serving.
     """
 
     server: ServerInfo
+    identity: str
     reading: LagReading
     freshness: Freshness | None
     warnings: tuple[Problem, ...]
@@ -59,14 +61,6 @@ class ServerSample:
         """The monotonic time at which the heartbeat was written, or None if there is none."""
         measured = self.reading.freshness
         return None if measured is None or measured.is_estimate else measured.as_of
-
-    @property
-    def identity(self) -> str:
-        """The identity of the data's primary database, not a logical subscriber's own."""
-        heartbeat = self.reading.heartbeat
-        if heartbeat is None or self.freshness is NO_LAG:
-            return self.server.identity
-        return heartbeat.identity or self.server.identity
 
 
 async def sample_server(database: Database, connection: TrackedConnection) -> ServerSample:
@@ -81,7 +75,11 @@ async def sample_server(database: Database, connection: TrackedConnection) -> Se
         warnings.append(_STANDBY_MISSING)
     is_writable_primary = database.needs_primary and not server.is_read_only
     freshness = NO_LAG if is_writable_primary else reading.freshness
-    return ServerSample(server, reading, freshness, tuple(warnings))
+    identity = server.identity
+    is_primary_database = database.needs_primary or identity == database.meter.primary.identity
+    if reading.heartbeat is not None and not (identity and is_primary_database):
+        identity = reading.heartbeat.identity or identity
+    return ServerSample(server, identity, reading, freshness, tuple(warnings))
 
 
 def _find_warnings(

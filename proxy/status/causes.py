@@ -39,6 +39,7 @@ DATABASE_FAILURES: Final = frozenset(
         ProblemCode.PRIVILEGES_MISSING,
         ProblemCode.SCHEMA_INCOMPLETE,
         ProblemCode.SCHEMA_TOO_OLD,
+        ProblemCode.TIMELINE_SUPERSEDED,
     }
 )
 # Problems of a node that searchers cannot find.
@@ -72,6 +73,17 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ProblemCode.DATABASE_UNREACHABLE: Cause(
         title="PostgreSQL has been unreachable{scope} since {since}.",
         advice="Check that the server is running and reachable. Nodes reconnect automatically.",
+        severity=Severity.ERROR,
+        is_disruptive=True,
+        symptoms=_DATABASE_SYMPTOMS,
+    ),
+    ProblemCode.TIMELINE_SUPERSEDED: Cause(
+        title="PostgreSQL has been on an older timeline than before{scope} since {since}.",
+        advice=(
+            "Nodes reject it, because it may be a former primary. If it is, stop or rewind it. If "
+            "you restored it on purpose, restart these nodes and any heartbeat writers to accept "
+            "it."
+        ),
         severity=Severity.ERROR,
         is_disruptive=True,
         symptoms=_DATABASE_SYMPTOMS,

@@ -113,3 +113,23 @@ async def test_lost_privileges_fail_status_and_only_a_cache_keeps_a_node_ready(
         assert await asyncio.gather(status_exit_code(primary), status_exit_code(replica)) == [1, 1]
         await replica.wait_ready()
         assert CACHE in await search(replica)
+
+
+async def test_removing_the_primary_nodes_and_the_heartbeat_is_not_a_problem(
+    pg: PostgresPair, migrated_database: ScratchDatabase, tmp_path: Path
+) -> None:
+    async with cluster_with_postgres(pg, tmp_path) as cluster:
+        primary = cluster.add("primary", Role.METASTORE, migrated_database.primary_uri)
+        replica = cluster.add("replica", Role.READ_REPLICA, migrated_database.standby_uri)
+        await cluster.start()
+        await wait_for_fresh_cache(replica)
+        await wait_for_text(replica, "/status.json", primary.address)
+        await primary.terminate()
+        await migrated_database.execute("DELETE FROM kv")
+
+        async def is_estimated() -> bool:
+            metadata = await search(replica)
+            return CACHE in metadata and metadata.get(LAG_SOURCE) == "estimate"
+
+        await until(is_estimated, replica.log_tail)
+        assert "different database" not in replica.log_path.read_text()

@@ -100,6 +100,20 @@ async def test_missing_heartbeat_is_not_a_different_database(
         assert (await measure(uri, PrimaryDatabase())).freshness.is_estimate
 
 
+async def test_restored_heartbeat_does_not_make_the_right_database_a_different_one(
+    migrated_database: ScratchDatabase,
+) -> None:
+    uri = migrated_database.primary_uri
+    await write_heartbeat(migrated_database, 60.0)
+    primary = PrimaryDatabase((await measure(uri)).heartbeat.identity, timeline=2)
+    await migrated_database.execute(
+        """UPDATE kv SET value = (value::jsonb || '{"identity": "1/1"}')::text"""
+    )
+    reading = await measure(uri, primary)
+    assert not reading.is_wrong_database
+    assert reading.freshness.lag(time.monotonic()) > 60
+
+
 async def test_wrong_database_has_unknown_lag(migrated_database: ScratchDatabase) -> None:
     uri = migrated_database.primary_uri
     await write_heartbeat(migrated_database)

@@ -9,28 +9,56 @@ import asyncpg
 import pytest
 
 from proxy import errors
+from proxy.cli.demo.processes import free_port
 from proxy.postgres import QueryRunner
-from proxy.postgres.server_selection import DatabaseServer, NoSuitableServerError, select_server
+from proxy.postgres.heartbeat import Heartbeat
+from proxy.postgres.server_selection import (
+    DatabaseServer,
+    NoSuitableServerError,
+    select_primary,
+    select_reader,
+)
+from proxy.postgres.timelines import Timelines
 from proxy.problems import ProblemCode
 from proxy.roles import Role
+from proxy.routing.freshness import Freshness, LagSource
 from tests.postgres.support import PRIMARY_SERVER, Network, database_at, opened
-from tests.replication.support import monitoring, wait_for_problem
-from tests.support.processes import PostgresPair
+from tests.replication.support import WRITER, monitoring, wait_for_problem
+from tests.support.processes import PostgresPair, PostgresServer
 from tests.support.waiting import until
 
 IN_RECOVERY = "SELECT pg_is_in_recovery()"
 
 
-def server(host: int, timeline: int, system: str = "1", *, standby: bool = False) -> DatabaseServer:
-    identity = f"{system}/5" if system else ""
-    position = replace(PRIMARY_SERVER, in_recovery=standby, timeline=timeline, identity=identity)
-    return DatabaseServer(host, position)
+def server(
+    host: int, timeline: int, system: str = "1", *, standby: bool = False, lag: float | None = 0.0
+) -> DatabaseServer:
+    info = replace(
+        PRIMARY_SERVER,
+        in_recovery=standby,
+        timeline=timeline,
+        identity=f"{system}/5" if system else "",
+        incarnation=f"{host}/{timeline}/{system}",
+    )
+    return DatabaseServer(host, info, None if lag is None else Freshness(-lag, LagSource.HEARTBEAT))
+
+
+def history(
+    reachable: list[DatabaseServer], current: DatabaseServer | None
+) -> tuple[int | None, Timelines]:
+    """Return the current host and the timelines, after connecting to all of these servers."""
+    timelines = Timelines()
+    for seen in reachable if current is None else [current, *reachable]:
+        timelines.record(seen.info)
+    return None if current is None else current.host_index, timelines
 
 
 OLD_PRIMARY = server(0, 1)
 NEW_PRIMARY = server(1, 2)
 STANDBY = server(2, 2, standby=True)
 SECOND_STANDBY = server(3, 2, standby=True)
+STALLED = server(2, 2, standby=True, lag=6.0)
+CATCHING_UP = server(2, 2, standby=True, lag=4.0)
 
 
 @pytest.mark.parametrize(
@@ -38,27 +66,27 @@ SECOND_STANDBY = server(3, 2, standby=True)
     [
         ([OLD_PRIMARY, NEW_PRIMARY], None, NEW_PRIMARY),
         ([NEW_PRIMARY, OLD_PRIMARY], OLD_PRIMARY, NEW_PRIMARY),
-        ([STANDBY, OLD_PRIMARY], None, OLD_PRIMARY),
+        ([server(2, 1, standby=True), OLD_PRIMARY], None, OLD_PRIMARY),
         # In a tie, the current server is kept.
         ([server(0, 2), NEW_PRIMARY], NEW_PRIMARY, NEW_PRIMARY),
         ([STANDBY], NEW_PRIMARY, "is a standby in recovery: point `metastore_uri` at the primary"),
         ([OLD_PRIMARY], NEW_PRIMARY, "on timeline 1, which was superseded by timeline 2"),
+        ([STANDBY, OLD_PRIMARY], None, "on timeline 1, which was superseded by timeline 2"),
         ([OLD_PRIMARY, server(1, 9, "other")], None, "belong to different clusters"),
-        ([server(1, 9, "other")], OLD_PRIMARY, "belong to different clusters"),
+        # An upgrade starts a new system on timeline 1. A standby may still run the old one.
+        ([server(1, 1, "other"), STANDBY], NEW_PRIMARY, server(1, 1, "other")),
         # An unknown system identifier is not a mismatch.
-        ([server(0, 2, "")], NEW_PRIMARY, server(0, 2, "")),
+        ([server(0, 2, ""), NEW_PRIMARY], NEW_PRIMARY, NEW_PRIMARY),
     ],
 )
 def test_primary_on_the_highest_timeline_is_selected(
     reachable: list[DatabaseServer], current: DatabaseServer | None, expected: DatabaseServer | str
 ) -> None:
     if isinstance(expected, DatabaseServer):
-        assert (
-            select_server(reachable, current, needs_primary=True, needs_standby=False) == expected
-        )
+        assert select_primary(reachable, *history(reachable, current)) == expected
         return
     with pytest.raises(NoSuitableServerError, match=expected):
-        select_server(reachable, current, needs_primary=True, needs_standby=False)
+        select_primary(reachable, *history(reachable, current))
 
 
 @pytest.mark.parametrize(
@@ -67,18 +95,40 @@ def test_primary_on_the_highest_timeline_is_selected(
         ([NEW_PRIMARY, STANDBY, SECOND_STANDBY], None, STANDBY),
         ([NEW_PRIMARY, STANDBY, SECOND_STANDBY], SECOND_STANDBY, SECOND_STANDBY),
         ([NEW_PRIMARY, STANDBY], NEW_PRIMARY, STANDBY),
-        ([NEW_PRIMARY, OLD_PRIMARY], NEW_PRIMARY, NEW_PRIMARY),
+        ([NEW_PRIMARY, OLD_PRIMARY], OLD_PRIMARY, NEW_PRIMARY),
+        ([NEW_PRIMARY, server(2, 1, standby=True)], None, NEW_PRIMARY),
+        ([NEW_PRIMARY, STALLED, SECOND_STANDBY], STALLED, SECOND_STANDBY),
+        ([server(2, 2, standby=True, lag=None), SECOND_STANDBY], STANDBY, SECOND_STANDBY),
+        ([NEW_PRIMARY, STALLED], STALLED, NEW_PRIMARY),
+        # A lag near the threshold causes no move in either direction.
+        ([NEW_PRIMARY, CATCHING_UP], CATCHING_UP, CATCHING_UP),
+        ([NEW_PRIMARY, CATCHING_UP], NEW_PRIMARY, NEW_PRIMARY),
+        # The heartbeat has stopped.
+        ([server(1, 2, lag=6.0), STALLED], STALLED, STALLED),
     ],
 )
-def test_replica_prefers_a_standby_and_keeps_it(
+def test_replica_prefers_a_standby_that_keeps_up(
     reachable: list[DatabaseServer], current: DatabaseServer | None, expected: DatabaseServer
 ) -> None:
-    assert select_server(reachable, current, needs_primary=False, needs_standby=False) == expected
+    selected = select_reader(
+        reachable, *history(reachable, current), needs_standby=False, lag_threshold=5.0
+    )
+    assert selected == expected
 
 
 def test_replica_can_require_a_standby() -> None:
     with pytest.raises(NoSuitableServerError, match="no host in the URI is a standby"):
-        select_server([NEW_PRIMARY], None, needs_primary=False, needs_standby=True)
+        select_reader([NEW_PRIMARY], None, Timelines(), needs_standby=True, lag_threshold=5.0)
+
+
+@pytest.mark.parametrize(("identity", "timeline"), [("1/5", 7), ("restored/5", 0)])
+def test_standby_takes_its_timeline_only_from_its_own_heartbeat(
+    identity: str, timeline: int
+) -> None:
+    standby = server(0, 0, standby=True).info
+    timelines = Timelines()
+    timelines.record(standby, Heartbeat(0.0, 7, WRITER, identity))
+    assert timelines.of_server(standby) == timelines.newest(standby) == timeline
 
 
 def multi_host_uri(pair: PostgresPair) -> str:
@@ -170,3 +220,62 @@ async def test_promotion_closes_a_connection_whose_settings_are_being_verified(
         for connection in connections:
             connection.terminate()
         assert [connected.info.timeline for connected in connections.values()] == [2]
+
+
+async def test_writes_resume_on_the_only_reachable_host_after_an_upgrade(
+    dedicated_pair: PostgresPair,
+) -> None:
+    """`pg_upgrade` assigns a new system identifier, and starts over on timeline 1."""
+    pair = dedicated_pair
+    await pair.promote()
+    await pair.primary.stop()
+    server = pair.standby
+    async with monitoring(Role.METASTORE, multi_host_uri(pair)) as (database, monitor):
+        old = monitor.report
+        await server.stop()
+        await wait_for_problem(monitor, ProblemCode.DATABASE_UNREACHABLE)
+        await upgrade(server)
+        await server.start()
+        await until(lambda: monitor.report.is_usable, lambda: monitor.report)
+        await QueryRunner(database, writes=True).execute("INSERT INTO kv VALUES ('a', 'b')")
+        assert (old.timeline, monitor.report.timeline) == (2, 1)
+        assert monitor.report.identity != old.identity
+
+
+async def upgrade(server: PostgresServer) -> None:
+    """Replace a stopped server's data directory with the result of `pg_upgrade`."""
+    old_data = server.data
+    server.data = old_data.with_name("upgraded")
+    options = ["--username=postgres", "--encoding=UTF8", "--locale=C", "--no-sync"]
+    await server.run("initdb", "-D", server.data, *options)
+    await server.run(
+        "/bin/sh",
+        "-c",
+        'cd "$PGDATANEW/.." && exec "$PGBINOLD/pg_upgrade" --link --no-sync',
+        PGBINOLD=str(server.pair.binaries),
+        PGDATAOLD=str(old_data),
+        PGDATANEW=str(server.data),
+        PGPORTOLD=str(free_port()),
+        PGPORTNEW=str(free_port()),
+        PGUSER="postgres",
+        PGPASSWORD=server.pair.password,
+    )
+
+
+async def test_connections_follow_an_address_that_moves_to_a_clone(
+    dedicated_pair: PostgresPair,
+) -> None:
+    """The clone of a disk has the system identifier and the timeline of the original."""
+    clone = dedicated_pair.standby
+    await clone.stop()
+    (clone.data / "standby.signal").unlink()
+    await clone.start()
+    async with (
+        Network(dedicated_pair.primary_uri()).run() as address,
+        opened(address.uri, needs_primary=True) as database,
+    ):
+        outside_pool = await database.connect()
+        address.targets = [Network.target(clone.uri())]
+        await database.connector.check_login()
+        assert outside_pool.is_closed()
+        assert await QueryRunner(database).fetchval("SHOW port") == str(clone.port)

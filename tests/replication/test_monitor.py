@@ -100,7 +100,7 @@ async def test_open_connections_keep_serving_while_logins_are_rejected(
     monkeypatch: pytest.MonkeyPatch,
     change: str,
 ) -> None:
-    monkeypatch.setattr("proxy.replication.monitor.LOGIN_CHECK_INTERVAL_SECONDS", 0.3)
+    monkeypatch.setattr("proxy.postgres.connector.FOLLOW_INTERVAL_SECONDS", 0.3)
     monkeypatch.setattr("proxy.postgres.health.SCHEMA_CHECK_INTERVAL_SECONDS", 0.3)
     uri, _ = migrated_database.uris_for(readonly_user)
     pool = PoolSettings(max_connections=3, max_lifetime=0.5)

@@ -25,7 +25,7 @@ groups:
       - record: metastore_proxy:database_unavailable
         expr: |
           group by (namespace, job, instance, database) (
-            metastore_proxy_problem{problem=~"database_unreachable|login_rejected|privileges_missing|schema_incomplete|schema_too_old"}
+            metastore_proxy_problem{problem=~"database_unreachable|login_rejected|privileges_missing|schema_incomplete|schema_too_old|timeline_superseded"}
           )
 
       # Present while a node is unreachable or not ready. One that has never been scraped is recognized
