@@ -23,6 +23,20 @@ async def restore(server: PostgresServer, database: str, path: Path, *options: s
     await server.run("pg_restore", f"--dbname={server.uri(database)}", *options, path)
 
 
+async def recover(server: PostgresServer, wal_directory: Path, restore_point: str) -> None:
+    """Start a new clone, replay WAL up to a restore point, and wait until it is promoted."""
+    (server.data / "standby.signal").rename(server.data / "recovery.signal")
+    (server.data / "postgresql.auto.conf").write_text(
+        f"restore_command = 'cp {wal_directory}/%f %p'\n"
+        f"recovery_target_name = '{restore_point}'\n"
+        "recovery_target_action = promote\n"
+    )
+    await server.start()
+    await server.wait_until("SELECT NOT pg_is_in_recovery()")
+    # Standbys that are cloned from this server must not inherit the target.
+    await server.execute("ALTER SYSTEM RESET ALL")
+
+
 async def copy_directory(source: Path, target: Path) -> None:
     """Copy a data directory, preserving ownership."""
     await asyncio.to_thread(subprocess.run, ["cp", "-a", str(source), str(target)], check=True)

@@ -1,7 +1,8 @@
 """Fault injection on real node processes, checking every response against the write history.
 
 The test injects each fault once, and then random faults until `METASTORE_PROXY_FAULT_SECONDS` have
-passed. `METASTORE_PROXY_TEST_SEED` selects the faults and writes.
+passed. `METASTORE_PROXY_TEST_SEED` selects the faults and writes. To inject only some faults, list
+their names in `METASTORE_PROXY_FAULTS`, separated by commas.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ import random
 import shutil
 import sqlite3
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, closing, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -27,18 +28,22 @@ from proxy.postgres import migrations
 from proxy.postgres.errors import DRIVER_ERRORS
 from proxy.postgres.heartbeat import HEARTBEAT_KEY
 from proxy.roles import Role
+from tests.cache.replacement import dump, recover, restore, saved_splits
 from tests.cache.support import MIB, MetastoreWriter
 from tests.cache.workload import RecordedIndex, RecordingReader
 from tests.postgres.support import Network
 from tests.support.cluster import DATABASE, Cluster, dedicated_cluster
 from tests.support.documents import uid_text
 from tests.support.endpoints import read_metric
+from tests.support.postgres import create_schema
+from tests.support.processes import PostgresServer
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.faults
 
 SEED = int(os.environ.get("METASTORE_PROXY_TEST_SEED", "1"))
 DURATION_SECONDS = float(os.environ.get("METASTORE_PROXY_FAULT_SECONDS", "0"))
+FAULT_NAMES = os.environ.get("METASTORE_PROXY_FAULTS")
 # Longer than the poller's overlap.
 LONG_FAULT_SECONDS = 13
 RECOVERY_TIMEOUT_SECONDS = 60
@@ -92,6 +97,8 @@ class FaultScenario:
         self.quiet_index: RecordedIndex
         # The two newest are written continuously. The oldest has been deleted.
         self.busy_indexes: list[RecordedIndex] = []
+        # The number of splits that a cache has dropped, and saved, because the database lost them.
+        self.saved_split_count = 0
         self._write_lock = asyncio.Lock()
         self._numbers = itertools.count()
 
@@ -116,8 +123,7 @@ class FaultScenario:
             await fault(seconds)
             await self._wait_until_fresh()
             stop_writing.set()
-        for index in self.indexes():
-            await index.reload()
+        await self._reload(self.indexes())
         for reader in self.readers:
             reader.check()
 
@@ -140,6 +146,78 @@ class FaultScenario:
             lambda: "\n".join(reader.node.log_tail() for reader in self.readers),
             timeout=RECOVERY_TIMEOUT_SECONDS,
         )
+
+    def _published_splits(self, indexes: list[RecordedIndex]) -> set[tuple[str, str]]:
+        return {
+            (uid_text(index.uid), split_id)
+            for index in indexes
+            for split_id in index.history.state.published
+        }
+
+    @asynccontextmanager
+    async def _losing_commits(self) -> AsyncIterator[None]:
+        """Pause writes while the block replaces the database, and check what the caches saved."""
+        indexes = self.indexes()
+        async with self._write_lock:
+            await self._reload(indexes)
+            before = self._published_splits(indexes)
+            cached = {
+                reader: {
+                    (uid, split_id) for uid, ids in reader.cached_splits.items() for split_id in ids
+                }
+                for reader in self.readers
+            }
+            yield
+            await self._reload(indexes)
+            lost = before - self._published_splits(indexes)
+        # The caches wait until the database has moved on.
+        await self.quiet_index.publish()
+        await self._wait_until_fresh()
+        for reader in self.readers:
+            dropped = lost & cached[reader]
+            self.saved_split_count += len(dropped)
+            for path in reader.node.data_dir.glob("*/saved/*.sqlite"):
+                dropped -= saved_splits(path)
+                path.unlink()
+            assert not dropped, f"not saved: {sorted(dropped)}\n{reader.node.log_tail()}"
+
+    async def _reload(self, indexes: list[RecordedIndex]) -> None:
+        for index in indexes:
+            await index.reload()
+
+    async def _write_after_backup(self, seconds: float) -> None:
+        """Make sure that every cache has splits that the backup lacks."""
+        await self.quiet_index.merge()
+        await self.quiet_index.update_metadata()
+        await asyncio.sleep(seconds)
+        await self._wait_until_fresh()
+
+    async def _stop_standbys(self) -> None:
+        for standby in self.pair.standbys:
+            await standby.kill()
+        # Keep the standbys' addresses unreachable until their replacements are running.
+        for network in self.networks[1:]:
+            network.targets = [(HOST, free_port())]
+
+    async def _switch_to(self, new_primary: PostgresServer) -> None:
+        """Give the primary's address to another server, and clone new standbys from it."""
+        self.networks[0].targets = [Network.target(new_primary.uri())]
+        await new_primary.execute(
+            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots"
+        )
+        for server in self.pair.servers:
+            if server is not new_primary:
+                shutil.rmtree(server.data)
+        self.pair.servers = [new_primary]
+        for _ in range(2):
+            standby = self.pair.server_class(f"clone{next(self._numbers)}", self.pair)
+            self.pair.servers.append(standby)
+            await self.pair.clone(standby)
+            await standby.start()
+        await self.pair.cascade(standby)
+        targets = [Network.target(standby.uri()) for standby in self.pair.standbys]
+        self.networks[1].targets = targets[:1]
+        self.networks[2].targets = targets
 
     # Faults
 
@@ -245,34 +323,56 @@ class FaultScenario:
 
     async def fail_over(self, seconds: float) -> None:
         """Promote a standby that lacks the latest commits, and clone new standbys from it."""
-        old_primary, new_primary, cascading = self.pair.servers
-        await new_primary.kill()
-        await cascading.kill()
-        # Keep the standbys' addresses unreachable until their replacements are running.
-        for network in self.networks[1:]:
-            network.targets = [(HOST, free_port())]
+        old_primary, new_primary, _ = self.pair.servers
+        await self._stop_standbys()
         await self.quiet_index.merge()
         await self.quiet_index.update_metadata()
         await asyncio.sleep(seconds)
-        async with self._write_lock:
+        async with self._losing_commits():
             await old_primary.kill()
             await new_primary.start()
             await self.pair.promote()
-            self.networks[0].targets = [Network.target(new_primary.uri())]
+            await self._switch_to(new_primary)
+
+    async def restore_dump(self, seconds: float) -> None:
+        """Restore an old dump over the tables, in place."""
+        path = await dump(self.pair.primary, DATABASE)
+        await self._write_after_backup(seconds)
+        async with self._losing_commits():
             for index in self.indexes():
-                await index.reload()
-        await new_primary.execute(f"SELECT pg_drop_replication_slot('{cascading.name}')")
-        self.pair.servers = [new_primary]
-        for old_server in (old_primary, cascading):
-            shutil.rmtree(old_server.data)
-            standby = self.pair.server_class(f"clone{next(self._numbers)}", self.pair)
-            self.pair.servers.append(standby)
-            await self.pair.clone(standby)
-            await standby.start()
-        await self.pair.cascade(standby)
-        targets = [Network.target(standby.uri()) for standby in self.pair.standbys]
-        self.networks[1].targets = targets[:1]
-        self.networks[2].targets = targets
+                index.expect_absence()
+            await restore(self.pair.primary, DATABASE, path, "--clean")
+
+    async def recover_to_point_in_time(self, seconds: float) -> None:
+        """Replace all servers with a base backup that is recovered to a restore point."""
+        old_primary = self.pair.primary
+        name = f"recovered{next(self._numbers)}"
+        recovered = self.pair.server_class(name, self.pair)
+        await self.pair.clone(recovered)
+        await self.quiet_index.publish()
+        await old_primary.execute(f"SELECT pg_create_restore_point('{name}')")
+        await self._write_after_backup(seconds)
+        async with self._losing_commits():
+            await self._stop_standbys()
+            await old_primary.kill()
+            self.pair.servers.append(recovered)
+            await recover(recovered, old_primary.data / "pg_wal", restore_point=name)
+            await self._switch_to(recovered)
+
+    async def recreate_empty(self, seconds: float) -> None:
+        """Replace the database with an empty one, in which writers start over."""
+        await self._write_after_backup(0)
+        async with self._losing_commits():
+            for index in self.indexes():
+                index.expect_absence()
+            await self.pair.drop_database(DATABASE)
+            await self.pair.create_database(DATABASE)
+            await asyncio.sleep(seconds)
+            await create_schema(self.pair.primary.uri(DATABASE))
+            await self._reload(self.indexes())
+            await migrations.apply_deferred(self.writer.primary.database)
+            self.quiet_index = await self.create_index()
+            self.busy_indexes = [await self.create_index() for _ in range(2)]
 
     async def toggle_heartbeat(self, seconds: float) -> None:
         """Switch between a cluster with one of our primary nodes and one without."""
@@ -296,7 +396,12 @@ async def inject_faults(scenario: FaultScenario) -> None:
         scenario.interrupt_first_load,
         scenario.crash_server,
         scenario.fail_over,
+        scenario.restore_dump,
+        scenario.recover_to_point_in_time,
+        scenario.recreate_empty,
     ]
+    if FAULT_NAMES:
+        faults = [getattr(scenario, name) for name in FAULT_NAMES.split(",")]
     deadline = time.monotonic() + DURATION_SECONDS
     for fault in faults:
         await scenario.run_round(fault, 0.5, kill_node=False)
@@ -331,6 +436,8 @@ async def test_every_response_meets_the_guarantees() -> None:
             for task in reads:
                 task.cancel()
 
+        print(f"{scenario.saved_split_count} lost splits were saved")  # noqa: T201
+        assert scenario.saved_split_count > 0 or FAULT_NAMES
         for reader in scenario.readers:
             reader.check()
             print(f"{reader.response_count} responses, {reader.cached_response_count} cached")  # noqa: T201

@@ -123,6 +123,10 @@ class RecordedIndex:
         """Delete the index."""
         await self._record(Write(SearchView()), self._call("DeleteIndex"))
 
+    def expect_absence(self) -> None:
+        """Allow responses without the index, as while the database is being restored."""
+        self.history.writes.append(Write(SearchView()))
+
     async def reload(self) -> None:
         """Record the actual state, after a failure that may have lost commits."""
         primary = self._writer.primary
@@ -164,6 +168,7 @@ class RecordingReader:
         is_measured: Whether that response's lag came from a heartbeat.
         checks_estimates: Whether an estimated lag must be an upper bound, like a measured one.
         reconciled_as_of: A finished reconciliation has covered all writes before this time.
+        cached_splits: The IDs in the latest cached response for each index, by UID.
     """
 
     def __init__(self, node: NodeProcess) -> None:
@@ -172,6 +177,7 @@ class RecordingReader:
         self.is_measured = False
         self.checks_estimates = True
         self.reconciled_as_of = -math.inf
+        self.cached_splits: dict[str, list[str]] = {}
         self.response_count = 0
         self.cached_response_count = 0
         self._pending_checks: list[Callable[[], None]] = []
@@ -213,7 +219,7 @@ class RecordingReader:
         self, channel: grpc.aio.Channel, index: RecordedIndex, limit: int | None = None
     ) -> None:
         reconciled_as_of = self.reconciled_as_of
-        messages, as_of = await self._call(
+        messages, as_of, is_cached = await self._call(
             channel, "ListSplits", list_request(index.uid, limit=limit)
         )
         split_ids = [
@@ -221,21 +227,23 @@ class RecordingReader:
             for message in messages
             for split in json.loads(message.splits_serialized_json)
         ]
+        if is_cached:
+            self.cached_splits[uid_text(index.uid)] = split_ids
         self._pending_checks.append(
             partial(index.history.check_splits, split_ids, as_of, min(as_of, reconciled_as_of))
         )
 
     async def _read_metadata(self, channel: grpc.aio.Channel, index: RecordedIndex) -> None:
         request = pb.ListIndexesMetadataRequest(index_id_patterns=[index.uid.index_id])
-        (message,), as_of = await self._call(channel, "ListIndexesMetadata", request)
+        (message,), as_of, _ = await self._call(channel, "ListIndexesMetadata", request)
         documents = decompress_indexes(message)
         revision = revision_of(documents[0]["index_config"]) if documents else None
         self._pending_checks.append(partial(index.history.check_revision, revision, as_of))
 
     async def _call(
         self, channel: grpc.aio.Channel, rpc_name: str, request: Message
-    ) -> tuple[list[Message], float]:
-        """Return a response's messages, and the time up to which it claims to be complete."""
+    ) -> tuple[list[Message], float, bool]:
+        """Return the messages, the time up to which they are complete, and whether from a cache."""
         rpc = RPCS[rpc_name]
         method = channel.unary_stream(rpc.path, response_deserializer=rpc.response_type.FromString)
         sent_at = time.monotonic()
@@ -251,4 +259,4 @@ class RecordingReader:
             self.is_measured = not is_estimate
         if is_estimate and not self.checks_estimates:
             as_of = -math.inf
-        return messages, as_of
+        return messages, as_of, CACHE in trailers
