@@ -131,6 +131,10 @@ class Cache:
         problem = self._problem
         contents = self._contents
         session = self._session
+        saved = self._saved_files.status
+        size_bytes = sum(file.size_bytes for file in saved)
+        if contents is not None:
+            size_bytes += contents.store.size_bytes
         is_held = problem is not None and problem.code is ProblemCode.CACHE_WAITING
         if contents is not None and contents.defect is not None and not is_held:
             problem = Problem(ProblemCode.CACHE_REBUILD_PENDING, str(contents.defect))
@@ -140,13 +144,13 @@ class Cache:
                 state=CacheState.UNAVAILABLE if has_storage_problem else CacheState.LOADING,
                 problem=problem or _LOADING,
                 split_count=contents.store.split_count if contents else 0,
-                size_bytes=contents.store.size_bytes if contents else 0,
+                size_bytes=size_bytes,
                 max_size_bytes=self._options.size_limit.max_bytes,
                 load_progress=session.load_progress if session else 0.0,
                 repaired_rows=self._repaired_rows,
                 is_syncing=self.is_syncing,
                 is_waiting=self.is_waiting,
-                saved=self._saved_files.status,
+                saved=saved,
             )
         store = contents.store
         is_overdue = session is not None and session.is_reconciliation_overdue
@@ -161,14 +165,14 @@ class Cache:
             freshness=contents.freshness,
             index_count=len(store.index_versions),
             split_count=store.split_count,
-            size_bytes=store.size_bytes,
+            size_bytes=size_bytes,
             max_size_bytes=self._options.size_limit.max_bytes,
             load_progress=1.0,
             last_reconciliation=store.header.last_reconciliation if store.header else None,
             repaired_rows=self._repaired_rows,
             is_syncing=self.is_syncing,
             is_waiting=self.is_waiting,
-            saved=self._saved_files.status,
+            saved=saved,
         )
 
     async def verify(self) -> AsyncGenerator[VerifyEvent, None]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
@@ -23,6 +24,8 @@ from proxy.state.cache_status import DataLoss, SavedCache
 
 # The time between checks, as a multiple of `CacheOptions.retry_interval`.
 CHECK_INTERVAL_FACTOR: Final = 10
+# A new file is reported once it has been checked, so that the report is complete, or after this long.
+REPORT_DELAY_SECONDS: Final = 3.0
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +35,9 @@ class _SavedFile:
     """A saved file, and the result of its latest check."""
 
     path: Path
+    size_bytes: int
     inventory: Inventory
+    report_at: float
     header: FileHeader | None = None
     comparison: Comparison | None = None
     loss: DataLoss | None = None
@@ -43,9 +48,6 @@ class SavedFiles:
 
     They are checked over a connection of their own, so that neither a long check delays sync, nor
     a cache that has no room to sync prevents the check.
-
-    Attributes:
-        status: The files as of the latest check, oldest first.
     """
 
     def __init__(
@@ -64,7 +66,6 @@ class SavedFiles:
             is_followed: Returns whether a lineage is the one that the node uses. While an address
                 leads to two databases, finding the contents in the other one does not count.
         """
-        self.status: tuple[SavedCache, ...] = ()
         self._cache_path = cache_path
         self._options = options
         self._clock = clock
@@ -72,6 +73,15 @@ class SavedFiles:
         self._is_followed = is_followed
         self._files: dict[Path, _SavedFile] = {}
         self._has_new_file = asyncio.Event()
+
+    @property
+    def status(self) -> tuple[SavedCache, ...]:
+        """The files, oldest first."""
+        if not self._files:
+            return ()
+        now = self._clock.now()
+        files = self._files.values()
+        return tuple(_describe(file, now) for file in files if now.monotonic >= file.report_at)
 
     def refresh(self) -> None:
         """Count new files toward the size limit, and forget those that have been deleted."""
@@ -81,8 +91,10 @@ class SavedFiles:
             self._options.size_limit.release(path)
         for path in paths:
             if path not in self._files:
-                self._options.size_limit.reserve(path, path.stat().st_size)
-                self._files[path] = _SavedFile(path, Inventory(path))
+                size_bytes = path.stat().st_size
+                report_at = self._clock.monotonic() + REPORT_DELAY_SECONDS
+                self._options.size_limit.reserve(path, size_bytes)
+                self._files[path] = _SavedFile(path, size_bytes, Inventory(path), report_at)
                 self._has_new_file.set()
 
     async def run(self) -> None:
@@ -94,13 +106,9 @@ class SavedFiles:
                 with suppress(OSError):
                     self.refresh()
                 self._has_new_file.clear()
-                files = list(self._files.values())
-                for file in files:
+                for file in list(self._files.values()):
                     delay += await self._check(file) / RECONCILE_CPU_SHARE
-                now = self._clock.now()
-                self.status = tuple(
-                    _describe(file, now) for file in files if file.path in self._files
-                )
+                    file.report_at = -math.inf
                 with suppress(TimeoutError):
                     async with asyncio.timeout(delay):
                         await self._has_new_file.wait()
@@ -118,14 +126,15 @@ class SavedFiles:
             async with self._connect() as source:
                 comparison = await file.inventory.compare(source, file.header.latest_change)
                 cpu_seconds = source.cpu_seconds
-                if comparison.is_being_restored:
+                if comparison.is_being_restored or comparison.is_cache_damaged:
                     return cpu_seconds
+                is_followed = self._is_followed(await source.read_lineage())
                 # Garbage collection keeps removing splits, so only a recovery is worth a recount.
-                if file.loss == DataLoss() or _has_recovered_some(file.comparison, comparison):
+                has_recovered_some = _has_recovered_some(file.comparison, comparison)
+                if has_recovered_some or (is_followed and file.loss == DataLoss()):
                     file.loss = await file.inventory.measure_loss(source, comparison)
                 file.comparison = comparison
-                is_recovered = file.loss == DataLoss() and not comparison.is_cache_damaged
-                if is_recovered and self._is_followed(await source.read_lineage()):
+                if is_followed and file.loss == DataLoss():
                     log.info(
                         "deleting a saved cache, because the database has all of its contents",
                         extra={"path": str(file.path)},
@@ -149,4 +158,4 @@ def _has_recovered_some(before: Comparison | None, after: Comparison) -> bool:
 
 def _describe(file: _SavedFile, now: Instant) -> SavedCache:
     age = None if file.header is None else now.seconds_since(file.header.synced_at)
-    return SavedCache(str(file.path), age, file.loss)
+    return SavedCache(str(file.path), file.size_bytes, age, file.loss)

@@ -46,6 +46,7 @@ class SavedCache(msgspec.Struct, frozen=True):
     """
 
     path: str
+    size_bytes: int
     age: float | None
     loss: DataLoss | None
 
@@ -68,7 +69,7 @@ class CacheStatus(msgspec.Struct, frozen=True):
     Attributes:
         problem: Why the cache is not available or cannot sync, or None if it is healthy.
         freshness: How recent the contents are, or None if unknown.
-        size_bytes: Total size of the cache's files.
+        size_bytes: Total size of the cache's files, including saved ones.
         max_size_bytes: Limit on `size_bytes`, or None for no limit.
         load_progress: Fraction of the initial load that is done, from 0 to 1.
         last_reconciliation: Unix time of the last completed reconciliation, if any.

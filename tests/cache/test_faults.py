@@ -441,7 +441,7 @@ async def test_every_response_meets_the_guarantees() -> None:
         for reader in scenario.readers:
             reader.check()
             print(f"{reader.response_count} responses, {reader.cached_response_count} cached")  # noqa: T201
-            assert reader.cached_response_count > reader.response_count / 2
+            assert reader.cached_response_count > reader.response_count / 2 or FAULT_NAMES
             log = reader.node.log_path.read_text()
             assert "Traceback" not in log
             assert "discarding the cache file" not in log

@@ -276,6 +276,7 @@ async def test_cache_loads_when_a_saved_file_stops_crowding_it_out(harness: Cach
         await harness.publish_copies(new_uid, 90, tags=["x" * 20_000])
         await until_problem(cache, ProblemCode.CACHE_TOO_LARGE)
         (path,) = list_saved_files(harness.file)
+        await until(lambda: cache.status.size_bytes == path.stat().st_size)
         path.unlink()
         await until_listed(cache, new_uid, set(numbered(90)))
 
