@@ -24,7 +24,7 @@ from proxy.state.cache_status import DataLoss, SavedCache
 
 # The time between checks, as a multiple of `CacheOptions.retry_interval`.
 CHECK_INTERVAL_FACTOR: Final = 10
-# A new file is reported once it has been checked, so that the report is complete, or after this long.
+# A new file is reported after its first check, which adds the counts, or else after this long.
 REPORT_DELAY_SECONDS: Final = 3.0
 
 log = logging.getLogger(__name__)

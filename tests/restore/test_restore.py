@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from proxy.cache.file import list_saved_files
 from proxy.postgres import QueryRunner
 from proxy.postgres.heartbeat import HEARTBEAT_KEY
 from proxy.proto.quickwit.common_pb2 import IndexUid
@@ -358,6 +359,37 @@ async def test_cache_of_the_target_finds_restored_splits(
         await until_listed(cache, uid, {"merged", "new", "newest"})
         await scenario.restore("--yes", "--force")
         await until_listed(cache, uid, {"kept", "merged", "new", "newest"})
+
+
+@pytest.mark.parametrize("is_ahead_by_publish", [False, True])
+async def test_waiting_cache_resumes_after_a_restore(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch, *, is_ahead_by_publish: bool
+) -> None:
+    original = scenario.original
+    uid = await original.create_index()
+    await original.publish(uid, "a")
+    async with original.synced_cache() as cache:
+        await scenario.save_live_cache()
+        await original.set_commit_timeout(uid, 99)
+        if is_ahead_by_publish:
+            await original.publish(uid, "b")
+        await original.sync(cache)
+        await original.execute("TRUNCATE indexes CASCADE")
+        await until(lambda: cache.is_waiting)
+        monkeypatch.setenv(
+            "QW_METASTORE_URI", original.pair.primary_uri(original.primary.database.uri.database)
+        )
+        await scenario.restore("--yes")
+        if is_ahead_by_publish:
+            await original.publish(uid, "c")
+            (saved,) = await until(lambda: cache.status.saved)
+            scenario.path = Path(saved.path)
+            await scenario.restore("--yes", "--force")
+            await until_listed(cache, uid, {"a", "b", "c"})
+            await until(lambda: not cache.status.saved)
+        await original.sync(cache)
+        assert not cache.is_waiting
+        assert not list_saved_files(original.file)
 
 
 def edit(sql: str) -> Callable[[Path], None]:
