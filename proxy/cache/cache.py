@@ -48,6 +48,7 @@ _LOADING: Final = Problem(ProblemCode.CACHE_LOADING, "the cache is loading")
 _OVERDUE: Final = Problem(
     ProblemCode.CACHE_RECONCILIATION_OVERDUE, "reconciliation is taking much longer than expected"
 )
+_SLOW: Final = Problem(ProblemCode.DATABASE_SLOW, "cache sync reads splits very slowly")
 _STORAGE_PROBLEMS: Final = (
     ProblemCode.CACHE_DIRECTORY_UNUSABLE,
     ProblemCode.CACHE_FILE_LOCKED,
@@ -154,6 +155,8 @@ class Cache:
             )
         store = contents.store
         is_overdue = session is not None and session.is_reconciliation_overdue
+        if problem is None and session is not None and session.is_database_slow:
+            problem = _SLOW
         if problem is None and is_overdue:
             problem = _OVERDUE
         if problem is None and store.header and store.header.backup.unreadable_tables:

@@ -41,6 +41,11 @@ class RangeScan:
         """Whether any range remains to be compared."""
         return self._next_range is not None
 
+    @property
+    def is_database_slow(self) -> bool:
+        """Whether even a fraction of the usual range size has recently exceeded the timeout."""
+        return self._size < self._max_size // SHRINK_FACTOR
+
     async def start(self, index_uids: Iterable[str], start: str = "") -> None:
         """Begin a scan of these indexes, at split ID `start` of the first one in sort order."""
         self._index_uids = list(index_uids)

@@ -118,6 +118,11 @@ class SyncSession:
         return self._clock.monotonic() > due_at
 
     @property
+    def is_database_slow(self) -> bool:
+        """Whether reconciliation has found that the database reads splits very slowly."""
+        return self._scan.is_database_slow
+
+    @property
     def is_syncing(self) -> bool:
         """Whether `recover` has succeeded, and the current step is not waiting for a table lock."""
         return self._lineage is not None and not self._source.is_blocked

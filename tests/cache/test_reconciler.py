@@ -153,13 +153,16 @@ async def test_reconciliation_does_not_starve_polls_when_the_database_slows_down
         await until(lambda: cache.status.index_count == 2)
         started_at = time.time()
         lags = []
+        problems = set()
 
         def has_reconciled() -> bool:
+            problems.add(cache.status.problem and cache.status.problem.code)
             lags.append(cache.status.lag(time.monotonic()))
             return cache.status.last_reconciliation > started_at
 
         await until(has_reconciled, timeout=90)
         assert max(lags) < 4
+        assert ProblemCode.DATABASE_SLOW in problems
 
         await harness.execute("DELETE FROM indexes WHERE index_id = 'slow'")
         await harness.execute("DELETE FROM real_splits WHERE split_id = '002999'")

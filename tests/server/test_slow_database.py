@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -12,24 +14,28 @@ import pytest
 from msgspec.structs import replace
 
 from proxy import dispatch
-from proxy.cache.session import SyncSession
+from proxy.cache.contents import CacheContents
+from proxy.cache.file import FileHeader
 from proxy.config import parse_postgres_uri
 from proxy.node.lifecycle import Node
 from proxy.problems import ProblemCode
 from proxy.roles import Role
 from proxy.routing import consistency
+from proxy.routing.freshness import Freshness, LagSource
 from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.local import address, local_config, running
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until
 
 SPLITS = 10
-MAX_LAG_SECONDS = 2.0
 SLOW_READ_SECONDS = 0.3
 # Reading a split waits while a test holds this lock. The probe reads none, and stays healthy.
 _SLOW_POLICY = """
 ALTER TABLE splits ENABLE ROW LEVEL SECURITY;
-CREATE POLICY slow ON splits USING (pg_advisory_xact_lock_shared(1)::text = '');
+CREATE POLICY slow ON splits USING (
+    current_setting('application_name') = 'metastore-proxy-cache'
+    OR pg_advisory_xact_lock_shared(1)::text = ''
+);
 """
 
 
@@ -74,13 +80,17 @@ async def cluster(
     config = local_config("primary", Role.METASTORE, database, heartbeat_interval=0.2)
     async with running(config) as primary:
         index_uid = await create_splits(address(primary), database, "logs", SPLITS)
-        config = local_config(
-            "replica", Role.READ_REPLICA, database, primary, max_lag=MAX_LAG_SECONDS, **settings
-        )
+        config = local_config("replica", Role.READ_REPLICA, database, primary, **settings)
         uri = parse_postgres_uri(database.uris_for(readonly_user)[1])
         async with running(replace(config, metastore_read_replica_uri=uri)) as replica:
             await wait_until_cached(address(replica), index_uid, SPLITS)
-            monkeypatch.setattr(SyncSession, "step", lambda _: asyncio.Event().wait())
+            publish = CacheContents.publish
+
+            async def publish_as_old(contents: CacheContents, header: FileHeader) -> None:
+                freshness = Freshness(time.monotonic() - 60, LagSource.HEARTBEAT)
+                await publish(contents, dataclasses.replace(header, freshness=freshness))
+
+            monkeypatch.setattr(CacheContents, "publish", publish_as_old)
 
             async def uses_standby() -> bool:
                 listing = await search(address(replica), index_uid)
@@ -130,9 +140,7 @@ async def test_slow_read_waits_if_the_cache_cannot_serve_it(cluster: SlowCluster
 
 
 async def test_router_moves_a_slow_read_to_the_cache_of_the_same_node(cluster: SlowCluster) -> None:
-    config = local_config(
-        "router", Role.ROUTER, None, cluster.primary, max_lag=MAX_LAG_SECONDS, discovery="gossip"
-    )
+    config = local_config("router", Role.ROUTER, None, cluster.primary, discovery="gossip")
     async with running(config) as router:
 
         async def uses_replica() -> bool:

@@ -55,7 +55,7 @@ def create_node(role: Role) -> ScriptedNode:
     node = ScriptedNode(role, max_lag=None)
     node.set_members(member("replica-1"), member("replica-2", MemberStatus.DEAD))
     if role is not Role.METASTORE:
-        node.update(backends=[PRIMARY, REPLICA])
+        node.update(backends=[PRIMARY, REPLICA], max_lag=10.0 if role is Role.ROUTER else None)
     if role is Role.READ_REPLICA:
         report = DatabaseReport(
             freshness=aged(0.25), is_promoted=True, migration_counts={"applied": 27, "pending": 1}
@@ -151,14 +151,14 @@ async def test_attempts_are_counted_by_route_and_backend() -> None:
     metrics = create_node(Role.ROUTER).metrics
     routing = metrics.routing
     for target, route, code in (
-        (REPLICA, "replica", Code.OK),
-        (REPLICA, "replica", Code.UNAVAILABLE),
-        (REPLICA, "replica", Code.CANCELLED),
-        (REPLICA, "stale", Code.OK),
-        (PRIMARY, "fallback", Code.OK),
+        (REPLICA.backend, "replica", Code.OK),
+        (REPLICA.backend, "replica", Code.UNAVAILABLE),
+        (REPLICA.backend, "replica", Code.CANCELLED),
+        (REPLICA.backend, "stale", Code.OK),
+        (PRIMARY.backend, "fallback", Code.OK),
     ):
         routing.attempt_finished(LIST_SPLITS, target.address, target.role, route=route, code=code)
-    routing.ejected(REPLICA.backend.address, REPLICA.role)
+    routing.ejected(REPLICA.backend.address, REPLICA.backend.role)
 
     replica = {"backend": REPLICA.backend.address}
     for status, count in (("success", 2), ("error", 1), ("cancelled", 1)):
@@ -175,7 +175,7 @@ async def test_backend_series_start_at_zero_and_are_removed_with_the_backend() -
     node.update(backends=[PRIMARY])
     # An in-flight request finishes after its backend has left.
     node.metrics.routing.attempt_finished(
-        LIST_SPLITS, REPLICA.backend.address, REPLICA.role, route="replica", code=Code.OK
+        LIST_SPLITS, REPLICA.backend.address, REPLICA.backend.role, route="replica", code=Code.OK
     )
     assert await scrape(node.metrics, BACKEND_REQUESTS, backend=REPLICA.backend.address) is None
     assert await scrape(node.metrics, BACKEND_REQUESTS, backend=PRIMARY.backend.address) == 0
