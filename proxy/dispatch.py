@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final, Generic, Protocol, TypeVar, cast
@@ -33,16 +34,16 @@ from proxy.routing.ranking import (
 from proxy.routing.requirements import Requirements, is_cacheable
 from proxy.routing.retries import AttemptError, Failure
 from proxy.rpcs import Rpc
-from proxy.state.candidates import list_candidates
+from proxy.state.candidates import is_stalled, list_candidates
 from proxy.state.upstream_report import UpstreamReport
 
 # A read moves to a cache if it has no response after this long. Quickwit gives up after 10 s.
 SLOW_READ_SECONDS: Final = 3.0
+# A request that causes errors must not run on every node of a large cluster.
+MAX_ERRORS_PER_KIND: Final = 3
 _CHECK_INTERVAL_SECONDS: Final = 0.1
 # The backoff is random, so that calls that were rejected together do not return together.
 _BACKOFF_RANGE_SECONDS: Final = (0.05, 0.2)
-# A replica node that is not serving is not listed at all.
-_STALLED: Final = (Condition.FAILING, Condition.NOT_READY, None)
 
 LocalT_co = TypeVar("LocalT_co", covariant=True)
 PeerT_co = TypeVar("PeerT_co", covariant=True)
@@ -103,7 +104,7 @@ class PeerCall(Protocol[PeerT_co]):
         """Return why no node could be tried."""
 
     def explain_overload(self) -> errors.MetastoreError:
-        """Return the error for a call that has waited in vain for capacity."""
+        """Return the error for a call whose wait for capacity has timed out."""
 
     def finish(self) -> None:
         """Record the outcome, once the response has started or the call has failed."""
@@ -119,12 +120,14 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         requirements: Requirements,
         *,
         local: LocalRead[LocalT_co] | None = None,
+        local_error: errors.MetastoreError | None = None,
         prepare_remote: Callable[[], PeerCall[PeerT_co]] | None = None,
     ) -> None:
         """Prepare a call to this node's own data, to other nodes or to both.
 
         Args:
             request: The serialized request.
+            local_error: Why a node that has data passes no `local`.
             prepare_remote: Called at most once, and not at all if a fresh cache serves the call.
         """
         self._rpc = rpc
@@ -137,7 +140,9 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         self._failures: dict[CandidateKey, Failure] = {}
         # The lags that candidates have reported when they rejected the call as stale.
         self._rejected_lags: dict[CandidateKey, float | None] = {}
-        self._local_error: errors.MetastoreError | None = None
+        # The database or peer that was abandoned as slow, if any.
+        self._slow: Candidate | None = None
+        self._local_error = local_error
         self._peer_error: errors.MetastoreError | None = None
         self._busy_deadline: float | None = None
 
@@ -175,10 +180,11 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         """Return the best candidate. Before a last resort, wait briefly for a better one."""
         self._open_remote()
         while True:
-            requirements = self._requirements
             peers = self._peers()
-            candidates = self._remaining(self._list(requirements, peers))
-            best = best_candidates(candidates, requirements.limits, self._databases)
+            candidates = self._remaining(self._list(self._requirements, peers))
+            if self._slow is not None and self._best_usable(_caches(candidates, self._slow)):
+                candidates = _caches(candidates, self._slow)
+            best = best_candidates(candidates, self._requirements.limits, self._databases)
             if not (best and best[0].is_usable) and await self._wait(candidates, best):
                 continue
             if not best:
@@ -212,7 +218,15 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
                 candidate.has_rejected = True
                 if candidate.lag != LOST_DATA:
                     candidate.lag = self._rejected_lags[candidate.key]
-        return [candidate for candidate in candidates if candidate.key not in self._failures]
+        error_counts = Counter(
+            kind for (kind, _), failure in self._failures.items() if failure is Failure.BACKEND
+        )
+        return [
+            candidate
+            for candidate in candidates
+            if candidate.key not in self._failures
+            and (candidate.is_local or error_counts[candidate.kind] < MAX_ERRORS_PER_KIND)
+        ]
 
     def _best_usable(self, candidates: Sequence[Candidate]) -> Candidate | None:
         return best_usable(candidates, self._requirements.limits, self._databases)
@@ -247,7 +261,7 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         return True
 
     def _explain(self) -> errors.MetastoreError:
-        """Return the error of a call without candidates. This node's own trouble comes first."""
+        """Return the error of a call without candidates. A local error takes precedence."""
         if (error := self._local_error or self._peer_error) is not None:
             return error
         side = self._local or self._remote
@@ -257,7 +271,10 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
 
     async def _start(self, candidate: Candidate) -> LocalT_co | PeerT_co:
         if self._remote is not None and not candidate.is_local:
-            return await self._remote.start(candidate, self._requirements)
+            requirements = self._requirements
+            if self._slow is not None and candidate.is_cache:
+                requirements = replace(requirements, needs_cache=True)
+            return await self._remote.start(candidate, requirements)
         local = cast("LocalRead[LocalT_co]", self._local)
         return await local.start(candidate, self._should_fail_fast)
 
@@ -296,27 +313,24 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         peers = self._peers()
         candidates = self._remaining(self._list(self._requirements, peers))
         others = [other for other in candidates if other.key != part.key]
-        # An ejection or the fallback limit keeps new calls away, but does not affect running ones.
-        conditions = {
-            item.key: item.condition for item in self._list(self._requirements, peers.idle())
-        }
-        condition = conditions.get(part.key)
         has_alternative = self._best_usable(others) is not None
         if self._local is not None and part.is_local:
-            if condition is None or (condition is Condition.FAILING and has_alternative):
+            # A database that is no longer listed is not even a last resort.
+            current = next((other for other in candidates if other.key == part.key), None)
+            if current is None or (current.condition is Condition.FAILING and has_alternative):
                 return AttemptError(Failure.CONNECTION, self._local.explain())
-        elif part.name in peers.backends and condition in _STALLED and has_alternative:
+        elif has_alternative and is_stalled(peers.backends.get(part.name), self._requirements):
             message = f"{part.name} is unresponsive, or cannot use its database"
             return AttemptError(Failure.CONNECTION, errors.Unavailable(message))
 
-        if is_slow and self._best_usable([other for other in others if other.is_cache]):
+        if is_slow and self._slow is None and self._best_usable(_caches(candidates, part)):
             subject = "the database" if part.is_local else part.name
             message = f"{subject} did not respond within {SLOW_READ_SECONDS:g} s"
             return AttemptError(Failure.SLOW, errors.Unavailable(message))
         return None
 
     def _should_fail_fast(self) -> bool:
-        """Return whether there is a better course than to wait for an unreachable database."""
+        """Return whether to fail the attempt instead of waiting for an unreachable database."""
         if self._local is None or self._requirements.is_forwarded:
             return True
         candidates = self._remaining(self._list(self._requirements, self._peers()))
@@ -330,7 +344,7 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
     def _record_failure(
         self, part: Candidate, failure: Failure, error: errors.MetastoreError
     ) -> None:
-        """Take a failed candidate out of the ranking, or raise its error if that is final."""
+        """Record a failed attempt for the next ranking, or raise its error if that is final."""
         if failure is Failure.UNSENT:
             # The request never left this process, so even a write can be sent again.
             return
@@ -343,12 +357,26 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
 
         if failure is Failure.STALE and not part.has_rejected:
             self._rejected_lags[part.key] = error.lag
-            return
-        self._failures[part.key] = failure
-        if failure is Failure.SLOW:
-            # An expensive query would be just as slow on another database.
-            self._requirements = replace(self._requirements, needs_cache=True)
+        elif failure is not Failure.SLOW:
+            self._failures[part.key] = failure
+        else:
+            self._slow = part
             if self._local is not None and part.is_local:
                 self._local.record_timeout()
             elif self._remote is not None:
                 self._remote.record_timeout(part)
+
+
+def _caches(candidates: Sequence[Candidate], slow: Candidate) -> list[Candidate]:
+    """Return the candidates that a slow read may move to.
+
+    An expensive query would be just as slow on another database, and a read that is slow in one
+    peer's cache would be in the next. This node's other databases keep their parts of the read.
+    """
+    if slow.is_cache:
+        return [other for other in candidates if other.kind is CandidateKind.CACHE]
+    return [
+        other
+        for other in candidates
+        if other.is_cache or (slow.is_local and other.is_local and other.name != slow.name)
+    ]

@@ -38,8 +38,11 @@ class TopologyMonitor:
     """
 
     def __init__(self, discovery: Discovery, options: ClientOptions, tls: TlsFiles | None) -> None:
+        # A replica node does not discover itself.
+        is_replica_node = options.database_set is not None
         self.topology = Topology(
-            database_set=options.database_set, expects_replicas=discovery.has_replicas
+            database_set=options.database_set,
+            expects_replicas=discovery.has_replicas or is_replica_node,
         )
         self.discovery = discovery
         self.is_open = False

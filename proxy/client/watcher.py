@@ -237,14 +237,16 @@ def with_jitter(interval: float) -> float:
 
 
 def _parse_database(state: pb.DatabaseState, requested_at: float) -> BackendDatabase:
+    # Version 0.4 does not describe its cache, and cannot be asked to use nothing else.
+    is_opaque = state.has_cache and not state.HasField("cache")
     return BackendDatabase(
         state.name,
         has_database=state.has_database,
         has_cache=state.has_cache,
         freshness=_parse_freshness(state, requested_at),
-        prefers_cache=state.cache.is_preferred,
+        prefers_cache=state.cache.is_preferred or is_opaque,
         cache_freshness=_parse_freshness(state.cache, requested_at),
-        is_cache_syncing=state.cache.is_syncing,
+        is_cache_syncing=state.cache.is_syncing or is_opaque,
         is_cache_waiting=state.cache.is_waiting,
     )
 

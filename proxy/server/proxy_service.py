@@ -118,6 +118,7 @@ class ProxyService:
             )
             _set_lag(state, freshness, now)
             if upstream.cache is not None and upstream.has_cache:
+                state.cache.SetInParent()
                 state.cache.is_preferred = prefers_cache
                 state.cache.is_syncing = upstream.cache.is_syncing
                 state.cache.is_waiting = upstream.cache.is_waiting

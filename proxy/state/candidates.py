@@ -42,14 +42,23 @@ def list_candidates(
     return candidates
 
 
+def is_stalled(backend: Backend | None, requirements: Requirements) -> bool:
+    """Return whether a read that is running on a node is unlikely to finish.
+
+    Draining, removal, an ejection and the fallback limit only keep new calls away.
+    """
+    if backend is None:
+        return False
+    needed = backend.restricted_to(requirements.databases)
+    return backend.problem is not None or not _has_data(needed, requirements)
+
+
 def _local_candidates(
     upstream: UpstreamReport, requirements: Requirements, waiting: Mapping[str, str], now: float
 ) -> Iterator[Candidate]:
     name = upstream.name
     cache = upstream.cache
-    has_cache = False
     if cache is not None and cache.is_available and requirements.allows_cache:
-        has_cache = True
         is_frozen = not cache.is_syncing
         yield Candidate(
             CandidateKind.CACHE, cache.lag(now), name=name, is_cache=True, is_frozen=is_frozen
@@ -64,7 +73,7 @@ def _local_candidates(
         if requirements.is_forwarded or (is_one_of_several and database.problem is not None):
             return
         condition = Condition.FAILING
-    elif upstream.is_ejected and has_cache:
+    elif upstream.is_ejected and requirements.allows_cache:
         condition = Condition.EJECTED
     if name not in waiting:
         lag = requirements.lag_of(database.freshness, now)
@@ -134,8 +143,7 @@ def _peer_condition(
         return Condition.FULL
     if backend.state is not BackendState.SERVING:
         return Condition.NOT_READY
-    has_data = backend.has_database or (backend.has_cache and requirements.allows_cache)
-    if not has_data and backend.role is not BackendRole.ROUTER:
+    if not _has_data(backend, requirements):
         return Condition.FAILING
     if len(backend.databases) > 1 and requirements.databases is None:
         # The call may not need the node's worst database, so the node is still a last resort. It
@@ -146,6 +154,11 @@ def _peer_condition(
     if not peers.traffic[backend.address].breaker.allows_call(now):
         return Condition.EJECTED
     return Condition.USABLE
+
+
+def _has_data(backend: Backend, requirements: Requirements) -> bool:
+    has_cache = backend.has_cache and requirements.allows_cache
+    return backend.has_database or has_cache or backend.role is BackendRole.ROUTER
 
 
 def _may_try(candidate: Candidate, backend: Backend, requirements: Requirements) -> bool:

@@ -94,12 +94,7 @@ class ReplicaHandler:
             read = self._read_type(self._config, self._upstreams, call, requirements)
         except errors.Unsupported as rejection:
             # A peer with a newer version may understand the request.
-            try:
-                return await new_dispatch(requirements).run()
-            except errors.MetastoreError as error:
-                if error.is_retryable:
-                    raise rejection from None
-                raise
+            return await new_dispatch(requirements, local_error=rejection).run()
         try:
             return await new_dispatch(read.requirements, local=read).run()
         finally:

@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 import pytest
 
-from proxy import errors
+from proxy import dispatch, errors
 from proxy.client import ClientOptions, MetastoreClient, watcher
 from proxy.errors import MetastoreError
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -20,6 +20,7 @@ from tests.client.conftest import Nodes
 from tests.client.fake_node import (
     FakeNode,
     Gate,
+    ReplicationHandler,
     UnaryHandler,
     abort_with,
     aborting,
@@ -315,3 +316,63 @@ async def test_primary_is_tried_when_three_replicas_fail(nodes: Nodes) -> None:
         async with MetastoreClient(primaries=[nodes.primary.address], replicas=addresses) as client:
             for _ in range(20):
                 assert (await client.rpc.index_metadata(REQUEST)).served_by == "primary"
+
+
+async def test_request_that_fails_everywhere_is_not_tried_on_every_replica(nodes: Nodes) -> None:
+    async with FakeNode("third") as third, FakeNode("fourth") as fourth:
+        replicas = (*nodes.replicas, third, fourth)
+        for node in (*replicas, nodes.primary):
+            node.unary = failing(errors.Db("statement timeout"))
+        addresses = [node.address for node in replicas]
+        async with MetastoreClient(primaries=[nodes.primary.address], replicas=addresses) as client:
+            await client.wait_until(lambda backends: all(item.is_serving for item in backends))
+            with pytest.raises(errors.Db):
+                await client.rpc.index_metadata(REQUEST)
+        assert sum(node.calls.total() for node in replicas) == dispatch.MAX_ERRORS_PER_KIND
+        assert nodes.primary.calls.total() == 1
+
+
+# Slow nodes
+
+
+def reporting_cache(lag: float) -> ReplicationHandler:
+    """Describe a replica node that serves from its cache."""
+    state = {"has_database": True, "has_cache": True, "lag": lag, "lag_source": "heartbeat"}
+    cache = {"lag": lag, "lag_source": "heartbeat", "is_preferred": True, "is_syncing": True}
+    return reporting(lag, has_cache=True, databases=[{**state, "cache": cache}])
+
+
+async def respond_slowly(*_: object) -> bytes:
+    await asyncio.sleep(0.5)
+    return b""
+
+
+async def test_slow_read_does_not_move_from_one_cache_to_the_next(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatch, "SLOW_READ_SECONDS", 0.1)
+    for node in nodes.replicas:
+        node.replication = reporting_cache(0.0)
+        node.unary = respond_slowly
+    async with nodes.client() as client:
+        await client.rpc.index_metadata(REQUEST)
+    assert sum(node.calls.total() for node in nodes.all) == 1
+    assert nodes.observer.ejected.call_count == 0
+
+
+@pytest.mark.parametrize(
+    ("cache", "served_by"),
+    [(empty_response, "fresh"), (failing(errors.Unavailable("damaged")), "primary")],
+    ids=["cache serves", "cache fails"],
+)
+async def test_slow_read_moves_from_the_primary_to_a_stale_cache(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, cache: UnaryHandler, served_by: str
+) -> None:
+    monkeypatch.setattr(dispatch, "SLOW_READ_SECONDS", 0.1)
+    await nodes.lagging.stop()
+    nodes.fresh.replication = reporting_cache(60.0)
+    nodes.fresh.unary = cache
+    nodes.primary.unary = respond_slowly
+    async with nodes.client(max_lag=10.0) as client:
+        assert (await client.rpc.index_metadata(REQUEST)).served_by == served_by
+    assert nodes.fresh.metadata[-1]["x-metastore-cache-only"] == "true"

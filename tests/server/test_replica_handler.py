@@ -13,8 +13,10 @@ import pytest
 from msgspec.structs import replace
 
 from proxy.cache.session import SyncSession
+from proxy.cli.demo.processes import free_port
 from proxy.client import ClientOptions, MetastoreClient
 from proxy.config import parse_postgres_uri
+from proxy.node import state_tracker
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing import consistency
@@ -208,3 +210,20 @@ async def test_callers_lag_limit_is_hard_on_every_node(migrated_database: Scratc
                         metadata=[(consistency.MAX_LAG, "0.1")],
                         timeout=1,
                     )
+
+
+async def test_node_that_may_not_fall_back_to_its_only_candidate_is_not_ready(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(state_tracker, "DISCOVERY_TIMEOUT_SECONDS", 0.0)
+    unreachable = parse_postgres_uri(f"postgresql://user@127.0.0.1:{free_port()}/quickwit")
+    async with running(local_config("primary", Role.METASTORE, migrated_database)) as primary:
+        for limit in (0, 1):
+            config = local_config(
+                f"replica-{limit}", Role.READ_REPLICA, None, primary, fallback_concurrency=limit
+            )
+            config = replace(config, metastore_read_replica_uri=unreachable)
+            async with running(config, is_ready=False) as node:
+                await until(lambda: any(peer.has_database for peer in node.state.backends))
+                await until(lambda: node.state.has_primary)
+                assert node.state.is_ready == (limit > 0)

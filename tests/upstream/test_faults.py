@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
+from unittest.mock import Mock
 
 import grpc
 import pytest
 from msgspec.structs import replace
 
+from proxy import dispatch
 from proxy.config import CacheSettings, PoolSettings
 from proxy.node.lifecycle import Node
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import Eligibility
 from proxy.routing.consistency import ROUTE
+from proxy.routing.freshness import Freshness, LagSource
 from proxy.rpcs import RPCS
 from proxy.server import metastore_service
+from proxy.state.cache_status import CacheState
 from proxy.upstream import Upstream
 from tests.server.support import SplitStream, create_splits, read_listing, unbuffered_channel
 from tests.support.documents import compact, split_query, uid_text, unknown_uid
@@ -210,3 +216,21 @@ async def test_strict_router_passes_on_calls_that_need_no_stale_database(
             await until(is_served)
             with pytest.raises(CallError, match="database `platform`"):
                 await reader.list_indexes("traces")
+
+
+async def test_slow_database_moves_to_its_cache_although_another_database_has_none(
+    indexing_clusters: Clusters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatch, "SLOW_READ_SECONDS", 0.1)
+    async with running_union(union_config(indexing_clusters, SEPARATE)) as (node, reader):
+        payments, platform = node.components.upstreams
+        for upstream, changes in (
+            (payments, {"freshness": Freshness(time.monotonic() - 60, LagSource.HEARTBEAT)}),
+            (platform, {"state": CacheState.UNAVAILABLE}),
+        ):
+            cache = replace(upstream.report().cache, **changes)
+            report = dataclasses.replace(upstream.report(), cache=cache)
+            monkeypatch.setattr(upstream, "report", Mock(return_value=report))
+        monkeypatch.setattr(payments.database_handler, "start", lambda *_: asyncio.Event().wait())
+        assert len(await reader.list_indexes("*")) == 2
+        assert reader.trailers[ROUTE] == "stale"
