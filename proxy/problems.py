@@ -78,6 +78,7 @@ class ProblemCode(StrEnum):
     CACHE_FILE_UNUSED = auto()
     CACHE_LOADING = auto()
     CACHE_SYNC_FAILED = auto()
+    CACHE_NEARLY_FULL = auto()
     CACHE_TOO_LARGE = auto()
     CACHE_DIRECTORY_UNUSABLE = auto()
     CACHE_FILE_SYSTEM_UNSUPPORTED = auto()

@@ -5,9 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+from proxy.problems import Problem, ProblemCode
+
 MAX_WAL_BYTES: Final = 32 * 1024 * 1024
 # Write-ahead logs are kept within this fraction of the limit.
 _WAL_FRACTION: Final = 1 / 8
+# This comes well before 90%, above which a cache could no longer be rebuilt.
+WARNING_FRACTION: Final = 0.8
 
 
 class SizeLimit:
@@ -30,6 +34,14 @@ class SizeLimit:
         """The space that all files have reserved, which may exceed the limit."""
         # Each cache has its own writer thread, which must not resize the dictionary mid-iteration.
         return sum(self._reserved_bytes.copy().values())
+
+    @property
+    def warning(self) -> Problem | None:
+        """The problem to report if the files are close to the limit."""
+        if self.reserved_bytes <= self.max_bytes * WARNING_FRACTION:
+            return None
+        detail = f"over {WARNING_FRACTION:.0%} of `proxy.cache.max_size` ({self.max_bytes:,} bytes)"
+        return Problem(ProblemCode.CACHE_NEARLY_FULL, f"{detail} is in use")
 
     def reserve(self, path: Path, size_bytes: int) -> None:
         """Set the space that a file needs, including its write-ahead log."""

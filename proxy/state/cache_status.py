@@ -71,6 +71,7 @@ class CacheStatus(msgspec.Struct, frozen=True):
         freshness: How recent the contents are, or None if unknown.
         size_bytes: Total size of the cache's files, including saved ones.
         max_size_bytes: Limit on `size_bytes`, or None for no limit.
+        size_warning: Set if the node's caches are close to that limit.
         load_progress: Fraction of the initial load that is done, from 0 to 1.
         last_reconciliation: Unix time of the last completed reconciliation, if any.
         repaired_rows: Rows corrected by reconciliation or verification since the node started,
@@ -88,6 +89,7 @@ class CacheStatus(msgspec.Struct, frozen=True):
     split_count: int = 0
     size_bytes: int = 0
     max_size_bytes: int | None = None
+    size_warning: Problem | None = None
     load_progress: float = 0.0
     last_reconciliation: float | None = None
     repaired_rows: int = 0

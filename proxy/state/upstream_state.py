@@ -59,7 +59,8 @@ class UpstreamState:
         slowness = _SLOW if self.report.is_ejected else None
         problems = [database.problem, slowness, self.staleness, *database.warnings]
         if (cache := self.report.cache) is not None:
-            problems += [cache.problem, *(saved.problem for saved in cache.saved)]
+            problems += [cache.problem, cache.size_warning]
+            problems += [saved.problem for saved in cache.saved]
         return [
             problem.of_database(self.report.name) for problem in problems if problem is not None
         ]

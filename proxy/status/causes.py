@@ -407,6 +407,10 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         title="The cache exceeds its size limit, so searches depend on PostgreSQL.",
         advice="Raise `proxy.cache.max_size`, and enlarge the volume if necessary.",
     ),
+    ProblemCode.CACHE_NEARLY_FULL: Cause(
+        title="The cache is close to its size limit, beyond which searches depend on PostgreSQL.",
+        advice="Raise `proxy.cache.max_size`, and enlarge the volume if necessary.",
+    ),
     ProblemCode.CACHE_SYNC_FAILED: Cause(
         title="Cache sync is failing.",
         advice="See the affected node's log for the error. Sync is retried automatically.",

@@ -300,6 +300,23 @@ async def test_cache_that_does_not_fit_is_not_reloaded_until_the_data_shrinks(
         await until_listed(cache, uid, {"a"})
 
 
+async def test_growing_cache_warns_while_it_could_still_be_rebuilt(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    async with harness.synced_cache(size_limit=SizeLimit(2 * MIB)) as cache:
+        split_ids = iter(numbered(100))
+        while cache.status.size_warning is None:
+            await harness.publish(uid, next(split_ids), tags=["x" * 50_000])
+            await harness.sync(cache)
+        assert cache.status.size_warning.code is ProblemCode.CACHE_NEARLY_FULL
+        assert cache.status.split_count > 20
+        await harness.assert_matches_database(cache, uid)
+    harness.file.unlink()
+    async with harness.synced_cache(size_limit=SizeLimit(2 * MIB)) as cache:
+        await harness.assert_matches_database(cache, uid)
+    async with harness.synced_cache(size_limit=SizeLimit(4 * MIB)) as cache:
+        assert cache.status.size_warning is None
+
+
 async def test_wal_stays_small_while_a_list_is_stalled(harness: CacheHarness) -> None:
     harness.options.size_limit.max_wal_bytes = MIB // 4
     uid = await harness.create_index()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import random
 import sqlite3
+import time
+import tracemalloc
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, closing
 from pathlib import Path
@@ -12,12 +14,26 @@ from pathlib import Path
 import pytest
 
 from proxy.cache import Cache, split_queries
-from proxy.cache.reader import to_cache_query
+from proxy.cache.reader import CacheReader, to_cache_query
+from proxy.postgres import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.cache.support import CacheHarness, list_request, numbered, response
 from tests.cache.test_model import TAGS, TIMES, random_split
-from tests.support.documents import Document, compact, split_query, tag, uid_text
+from tests.support.documents import Document, compact, split_query, tag, uid_text, unknown_uid
 from tests.support.waiting import until
+
+# ?1: the index UID. ?2, ?3: the range of document IDs.
+FILL_INDEX = """
+    WITH RECURSIVE ids (id) AS (SELECT ?2 UNION ALL SELECT id + 1 FROM ids WHERE id < ?3)
+    INSERT INTO splits (
+        index_uid, split_id, version, max_duration, range_start, range_end, document_id,
+        document_size
+    )
+    SELECT ?1, id, 1, 1, id / 3, id / 3, id, 2 FROM ids
+"""
+FILL_DOCUMENTS = """
+    INSERT INTO documents (document_id, document) SELECT document_id, CAST('{}' AS BLOB) FROM splits
+"""
 
 
 async def one_by_one(cache: Cache, request: pb.ListSplitsRequest) -> AsyncGenerator[Document, None]:
@@ -34,6 +50,45 @@ async def one_by_one(cache: Cache, request: pb.ListSplitsRequest) -> AsyncGenera
 def count_rows(path: Path, table: str) -> int:
     with closing(sqlite3.connect(path)) as connection:
         return connection.execute(f"SELECT count(*) FROM {table}").fetchone()[0]
+
+
+async def test_first_message_and_memory_do_not_grow_with_the_list(tmp_path: Path) -> None:
+    path = tmp_path / "cache.sqlite"
+    short_uid = unknown_uid("short")
+    long_uid = unknown_uid("long")
+    with closing(sqlite3.connect(path)) as connection, connection:
+        connection.executescript(read_query("proxy.cache", "schema"))
+        connection.execute(FILL_INDEX, (uid_text(short_uid), 1, 40_000))
+        connection.execute(FILL_INDEX, (uid_text(long_uid), 40_001, 360_000))
+        connection.execute(FILL_DOCUMENTS)
+    reader = CacheReader(path, lambda error: pytest.fail(str(error)))
+
+    def read(request: pb.ListSplitsRequest) -> AsyncGenerator[bytes, None]:
+        query = to_cache_query(request)
+        assert query is not None
+        return reader.read(query, max_message_size=2000)
+
+    async def first_message_cpu_seconds(request: pb.ListSplitsRequest) -> float:
+        started = time.process_time()
+        async with aclosing(read(request)) as messages:
+            await anext(messages)
+        return time.process_time() - started
+
+    async def measure(request: pb.ListSplitsRequest, count: int) -> tuple[float, int]:
+        seconds = min([await first_message_cpu_seconds(request) for _ in range(5)])
+        tracemalloc.start()
+        try:
+            assert sum([message.count(b"{}") async for message in read(request)]) == count
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        return seconds, peak_bytes
+
+    short_seconds, short_bytes = await measure(list_request(short_uid), 40_000)
+    long_seconds, long_bytes = await measure(list_request(long_uid), 320_000)
+    await reader.close()
+    assert long_seconds < 3 * short_seconds
+    assert long_bytes < 1.5 * short_bytes
 
 
 @pytest.mark.parametrize("page_rows", [1, 7])

@@ -129,6 +129,30 @@ tests:
               description: "Replica nodes forward searches or serve them from their cache. Nodes: replica-1"
               runbook_url: config/prometheus/RUNBOOK.md#metastoreproxydatabaseunavailable
 
+  - name: A node whose caches are nearly full counts once, unless that is brief
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_problem{job="a", instance="replica-1", database="payments", problem="cache_nearly_full"}
+        values: 1x20
+      - series: metastore_proxy_problem{job="a", instance="replica-1", database="platform", problem="cache_nearly_full"}
+        values: 1x20
+      - series: metastore_proxy_problem{job="b", instance="replica-1", problem="cache_nearly_full"}
+        values: 1x5 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyCacheNearlyFull", severity="warning"}', value: 1}
+    alert_rule_test:
+      - alertname: MetastoreProxyCacheNearlyFull
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: a, severity: warning}
+            exp_annotations:
+              summary: The cache is close to its size limit on 1 node(s)
+              description: Raise the limit. A node that reaches it deletes its cache, and queries PostgreSQL for every search.
+              runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycachenearlyfull
+
   - name: Nodes without a cache are named in one alert
     interval: 1m
     input_series:

@@ -156,6 +156,19 @@ groups:
             Nodes:{{ range printf "metastore_proxy_cache_available{namespace=%q, job=%q, database=%q} == 0" $labels.namespace $labels.job $labels.database | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycacheunavailable
 
+      # All caches of a node share one limit.
+      - alert: MetastoreProxyCacheNearlyFull
+        expr: |
+          count by (namespace, job) (
+            max by (namespace, job, instance) (metastore_proxy_problem{problem="cache_nearly_full"})
+          )
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cache is close to its size limit on {{ $value }} node(s)"
+          description: Raise the limit. A node that reaches it deletes its cache, and queries PostgreSQL for every search.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycachenearlyfull
+
       # A database outage also makes nodes unready, so only unreachable nodes count during one.
       - alert: MetastoreProxyNodeUnavailable
         expr: |
