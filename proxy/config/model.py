@@ -332,7 +332,8 @@ class NodeConfig(Struct, frozen=True):
         grpc_listen_port: Port of the metastore gRPC service.
         gossip_listen_port: UDP port for gossip.
         health_listen_port: Additional port that serves only health checks, always without TLS.
-        gossip_interval: Time between gossip rounds.
+        gossip_interval: Time between gossip rounds. A replica node also sends each searcher eight
+            heartbeats per interval, up to eight per second.
         gossip_protocol_version: 0, or 1 if every node in the cluster supports it.
         peer_seeds: Gossip addresses of nodes to contact when joining the cluster.
         metastore_uri: URI of the primary database. Required on primary nodes.

@@ -15,9 +15,9 @@ import socket
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import closing, suppress
 from random import Random
 from typing import Final, TypeAlias
 
@@ -26,11 +26,18 @@ from proxy.addresses import Target, join_address, parse_seed
 from proxy.config import NodeConfig
 from proxy.gossip.advertised_address import SeedAddresses, watch_seeds
 from proxy.gossip.members import MemberSnapshot
-from proxy.gossip.protocol import Datagram, GossipProtocol, format_endpoint
+from proxy.gossip.protocol import GossipProtocol
 from proxy.gossip.settings import GossipSettings
 from proxy.gossip.throttle import ReceiveThrottle
 from proxy.gossip.view import FIXED_KEYS, ClusterView
-from proxy.gossip.wire import MAX_DATAGRAM_BYTES, Endpoint, IpAddress, MemberId
+from proxy.gossip.wire import (
+    MAX_DATAGRAM_BYTES,
+    Datagram,
+    Endpoint,
+    IpAddress,
+    MemberId,
+    format_endpoint,
+)
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +54,34 @@ _STARTUP_TICKS: Final = 10
 _STALL_INTERVALS: Final = 2.0
 _CLOSE_TIMEOUT_SECONDS: Final = 5.0
 _MAX_PEERS_LOGGED: Final = 1_000
+
+
+class _HeartbeatSockets:
+    """One socket per searcher, which is never read.
+
+    On the gossip socket, the replies could crowd out gossip, because a busy event loop makes the
+    thread wait for the GIL after every system call. On a shared socket, datagrams that wait for
+    the ARP reply of a crashed host could fill the send buffer, and cut off all other searchers.
+    """
+
+    def __init__(self, listen: IpAddress) -> None:
+        self._listen = listen
+        self._sockets: dict[Endpoint, socket.socket] = {}
+
+    def get(self, searcher: Endpoint) -> socket.socket:
+        """Return the socket for a searcher, or raise `OSError` if it cannot be opened."""
+        if searcher not in self._sockets:
+            self._sockets[searcher] = _open_socket(self._listen, 0, receive_buffer_bytes=0)
+        return self._sockets[searcher]
+
+    def retain(self, searchers: Collection[Endpoint]) -> None:
+        """Close the sockets of all other searchers."""
+        for searcher in self._sockets.keys() - searchers:
+            self._sockets.pop(searcher).close()
+
+    def close(self) -> None:
+        """Close all sockets."""
+        self.retain(())
 
 
 class GossipAgent:
@@ -83,6 +118,7 @@ class GossipAgent:
         node_id = config.node_id
         self._interval = config.gossip_interval
         self._socket = _bind(listen, config.gossip_listen_port)
+        self._heartbeat_sockets = _HeartbeatSockets(listen)
         self._has_ipv6 = listen.version == 6
         self.port = self._socket.getsockname()[1]
         settings = GossipSettings(config.cluster_id, self._interval, config.gossip_protocol_version)
@@ -108,6 +144,7 @@ class GossipAgent:
         self._last_received = -math.inf
         self._last_tick = -math.inf
         self._next_tick = -math.inf
+        self._next_heartbeats = math.inf
         self._startup_ticks_left = _STARTUP_TICKS
         self._seed_addresses: SeedAddresses = {}
         self._reached_seeds: set[Target] = set()
@@ -239,13 +276,15 @@ class GossipAgent:
         poller = select.poll()
         poller.register(self._socket, select.POLLIN)
         poller.register(self._wakeup_reader, select.POLLIN)
-        with self._socket, self._wakeup_reader:
+        with self._socket, self._wakeup_reader, closing(self._heartbeat_sockets):
             while True:
                 try:
                     while self._pending_calls:
                         self._pending_calls.popleft()()
                     if time.monotonic() >= self._next_tick:
                         self._tick()
+                    if time.monotonic() >= self._next_heartbeats:
+                        self._send_searcher_heartbeats()
                     for descriptor in self._wait_until_readable(poller):
                         if descriptor == self._socket.fileno():
                             self._receive()
@@ -259,12 +298,12 @@ class GossipAgent:
     def _wait_until_readable(self, poller: select.poll) -> list[int]:
         """Wait for input or the next round. While throttled, datagrams are left in the socket."""
         now = time.monotonic()
+        deadline = min(self._next_tick, self._next_heartbeats)
         if now < self._throttle.resume_at:
             poller.modify(self._socket, 0)
-            deadline = min(self._next_tick, self._throttle.resume_at)
+            deadline = min(deadline, self._throttle.resume_at)
         else:
             poller.modify(self._socket, select.POLLIN)
-            deadline = self._next_tick
         return [descriptor for descriptor, _ in poller.poll(1_000 * max(0.0, deadline - now))]
 
     def _write_keys(self, keys: Mapping[str, str], node_id: str) -> None:
@@ -283,6 +322,8 @@ class GossipAgent:
         self._send(
             self._protocol.tick(now, self._seed_endpoints, was_stalled=was_stalled or is_flooded)
         )
+        if self._protocol.sends_searcher_heartbeats and self._next_heartbeats == math.inf:
+            self._next_heartbeats = now
         self._publish_view()
         if self._startup_ticks_left and self._seed_endpoints:
             self._startup_ticks_left -= 1
@@ -305,10 +346,19 @@ class GossipAgent:
         self._publish_view()
         self._throttle.charge(time.thread_time() - cpu_start, now)
 
-    def _send(self, datagrams: Sequence[Datagram]) -> None:
+    def _send_searcher_heartbeats(self) -> None:
+        # As in `_tick`, an exception must not disrupt the schedule.
+        self._next_heartbeats = time.monotonic() + self._interval
+        datagrams, interval = self._protocol.searcher_heartbeats()
+        self._heartbeat_sockets.retain({datagram.to for datagram in datagrams})
+        self._send(datagrams, are_heartbeats=True)
+        self._next_heartbeats = time.monotonic() + interval
+
+    def _send(self, datagrams: Sequence[Datagram], *, are_heartbeats: bool = False) -> None:
         for peer, data in datagrams:
             try:
-                self._socket.sendto(data, self._socket_address(peer))
+                udp_socket = self._heartbeat_sockets.get(peer) if are_heartbeats else self._socket
+                udp_socket.sendto(data, self._socket_address(peer))
             except OSError as error:
                 self._protocol.counters["send_errors"] += 1
                 if peer not in self._send_errors and len(self._send_errors) < _MAX_PEERS_LOGGED:
@@ -346,19 +396,26 @@ class GossipAgent:
 
 
 def _bind(ip: IpAddress, port: int) -> socket.socket:
-    family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
-    udp_socket = socket.socket(family, socket.SOCK_DGRAM)
     try:
-        if family == socket.AF_INET6:
-            udp_socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        udp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
-        udp_socket.setblocking(False)
-        udp_socket.bind((str(ip), port))
+        return _open_socket(ip, port, receive_buffer_bytes=_RECEIVE_BUFFER_BYTES)
     except OSError as error:
-        udp_socket.close()
         raise errors.Io(
             f"cannot listen on {join_address(str(ip), port)} (UDP) for gossip ({error.strerror}): "
             "check that `gossip_listen_port` is free and that `listen_address` belongs to this "
             "host, or set `proxy.gossip: false` to run without a cluster"
         ) from error
+
+
+def _open_socket(ip: IpAddress, port: int, *, receive_buffer_bytes: int) -> socket.socket:
+    family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
+    udp_socket = socket.socket(family, socket.SOCK_DGRAM)
+    try:
+        if family == socket.AF_INET6:
+            udp_socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        udp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer_bytes)
+        udp_socket.setblocking(False)
+        udp_socket.bind((str(ip), port))
+    except OSError:
+        udp_socket.close()
+        raise
     return udp_socket

@@ -17,11 +17,11 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from enum import Enum, auto
 from random import Random
-from typing import Final, NamedTuple
+from typing import Final
 
-from proxy.addresses import join_address
 from proxy.gossip.members import Member, MemberSnapshot, MemberTable
 from proxy.gossip.messages import MessageKind, NodeDelta, decode, write_digest, write_header
+from proxy.gossip.searcher_heartbeats import HeartbeatRound, SearcherHeartbeats
 from proxy.gossip.settings import GossipSettings
 from proxy.gossip.state import DeltaOutcome, build_delta
 from proxy.gossip.view import ClusterView
@@ -29,10 +29,12 @@ from proxy.gossip.wire import (
     MAX_DATAGRAM_BYTES,
     UNKNOWN_MEMBER,
     BlockCodec,
+    Datagram,
     Digest,
     Endpoint,
     MalformedDatagramError,
     MemberId,
+    format_endpoint,
     write_string,
 )
 
@@ -58,19 +60,13 @@ class _PeerWarning(Enum):
     LOOPBACK_ADDRESS = auto()
 
 
-class Datagram(NamedTuple):
-    """An outgoing datagram of at most `MAX_DATAGRAM_BYTES`."""
-
-    to: Endpoint
-    data: bytes
-
-
 class GossipProtocol:
     """Consumes datagrams and ticks, and produces datagrams and cluster views.
 
     Not thread-safe. `now` is always in monotonic seconds. `counters` tracks these events:
 
-    - `received`, `sent`: All datagrams.
+    - `received`, `sent`: All datagrams, except for `searcher_heartbeats`.
+    - `searcher_heartbeats`: Heartbeats sent directly to searchers.
     - `malformed`: Datagrams that could not be decoded.
     - `wrong_cluster`: SYNs from another cluster that this node rejected.
     - `bad_cluster`: SYNs from this node that another cluster rejected.
@@ -98,6 +94,7 @@ class GossipProtocol:
         self.counters: Counter[str] = Counter()
         self.members = MemberTable(self_id, settings, self.counters, now=now)
         self._me = self.members.me
+        self._searcher_heartbeats = SearcherHeartbeats(self._me, settings)
         self._rng = rng
         self._codec = BlockCodec()
         self._view = ClusterView(settings.cluster_id, ())
@@ -139,8 +136,21 @@ class GossipProtocol:
         if self._warnings:
             # Rebuilding the view expires old warnings.
             self.members.is_dirty = True
+        self._searcher_heartbeats.update(self.view(now))
         self.counters["sent"] += len(peers)
         return [Datagram(peer, syns[_is_local(peer)]) for peer in peers]
+
+    @property
+    def sends_searcher_heartbeats(self) -> bool:
+        """Whether `searcher_heartbeats` must be called from now on."""
+        return self._searcher_heartbeats.has_started
+
+    def searcher_heartbeats(self) -> HeartbeatRound:
+        """Return a heartbeat for each searcher. Their replies can be ignored."""
+        members = self._shared_members(is_local=self._me.is_loopback)
+        heartbeats = self._searcher_heartbeats.next_round(members)
+        self.counters["searcher_heartbeats"] += len(heartbeats.datagrams)
+        return heartbeats
 
     def receive(self, now: float, data: bytes, source: Endpoint) -> list[Datagram]:
         """Process a datagram and return the reply, if any. Never raises."""
@@ -150,7 +160,9 @@ class GossipProtocol:
         except MalformedDatagramError:
             self.counters["malformed"] += 1
             return []
-        self._increment_heartbeats()
+        # Gossip should not carry a higher heartbeat than searchers already have. See `next_round`.
+        if not self.sends_searcher_heartbeats:
+            self._increment_heartbeats()
         version = message.protocol_version
         is_local = _is_local(source)
         match message.kind:
@@ -163,14 +175,14 @@ class GossipProtocol:
                 )
                 reply = write_header(MessageKind.BAD_CLUSTER, version)
             case MessageKind.SYN:
-                self._record_heartbeats(message.digest, now, is_local)
+                self._record_digest(message.digest, now, source)
                 reply = write_header(MessageKind.SYN_ACK, version)
                 reply += self._write_digest(version, is_local)
                 reply += self._write_delta(
                     message.digest, MAX_DATAGRAM_BYTES - len(reply), is_local
                 )
             case MessageKind.SYN_ACK:
-                self._record_heartbeats(message.digest, now, is_local)
+                self._record_digest(message.digest, now, source)
                 self._apply(message.delta, message.digest, now, source)
                 reply = write_header(MessageKind.ACK, version)
                 reply += self._write_delta(
@@ -276,8 +288,9 @@ class GossipProtocol:
         states = [(member.id.raw, member.state) for member in self._shared_members(is_local)]
         return build_delta(states, digest, budget, rng=self._rng, codec=self._codec)
 
-    def _record_heartbeats(self, digest: Digest, now: float, is_local: bool) -> None:
-        for node_id in self.members.record_heartbeats(digest, now, is_local=is_local):
+    def _record_digest(self, digest: Digest, now: float, source: Endpoint) -> None:
+        self._searcher_heartbeats.record_digest(source, digest)
+        for node_id in self.members.record_heartbeats(digest, now, is_local=_is_local(source)):
             self._record_warning(_PeerWarning.LOOPBACK_ADDRESS, node_id, now)
 
     def _apply(
@@ -371,8 +384,3 @@ class GossipProtocol:
 def _is_local(endpoint: Endpoint) -> bool:
     """Return whether an endpoint has a loopback address."""
     return endpoint[0].removeprefix("::ffff:").startswith("127.") or endpoint[0] == "::1"
-
-
-def format_endpoint(endpoint: Endpoint) -> str:
-    """Format an endpoint as `ip:port`, showing IPv4-mapped addresses as IPv4."""
-    return join_address(endpoint[0].removeprefix("::ffff:"), endpoint[1])

@@ -14,7 +14,7 @@ import math
 import struct
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import zstandard
 
@@ -62,6 +62,18 @@ _BLOCK_HEADER: Final = struct.Struct("<BH")
 
 class MalformedDatagramError(ValueError):
     """A datagram violates the protocol or exceeds a limit."""
+
+
+class Datagram(NamedTuple):
+    """An outgoing datagram of at most `MAX_DATAGRAM_BYTES`."""
+
+    to: Endpoint
+    data: bytes
+
+
+def format_endpoint(endpoint: Endpoint) -> str:
+    """Format an endpoint as `ip:port`, showing IPv4-mapped addresses as IPv4."""
+    return join_address(endpoint[0].removeprefix("::ffff:"), endpoint[1])
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,9 +14,9 @@ from itertools import count
 from random import Random
 
 from proxy.gossip.messages import DELETED, SET, KeyRecord, NodeDelta
-from proxy.gossip.protocol import Datagram, GossipProtocol
+from proxy.gossip.protocol import GossipProtocol
 from proxy.gossip.settings import GossipSettings
-from proxy.gossip.wire import Endpoint, MemberId
+from proxy.gossip.wire import Datagram, Endpoint, MemberId
 
 KEYS = [f"key-{number}" for number in range(6)]
 
@@ -57,6 +57,9 @@ class SimulatedNode:
 
 class Simulation:
     """A cluster of nodes and the network between them."""
+
+    max_delay_seconds = 0.4
+    duplicate_probability = 0.1
 
     def __init__(self, seed: int, size: int, settings: GossipSettings, loss: float = 0.3) -> None:
         self.rng = Random(seed)
@@ -102,11 +105,15 @@ class Simulation:
         self.nodes[number] = node
         self.generations[member_id] = node
         self.partition_of.setdefault(member_id.endpoint, 0)
-        node.write("enabled_services", "metastore_read_replica", self.now)
+        node.write("enabled_services", self.services(number), self.now)
         node.write("grpc_advertise_addr", f"{member_id.ip}:7281", self.now)
         node.write("readiness", "READY", self.now)
         self.schedule(self.rng.random() * self.settings.interval, lambda: self.tick(node))
         return node
+
+    def services(self, number: int) -> str:
+        """Return the services that a node advertises."""
+        return "metastore_read_replica"
 
     def kill(self, number: int) -> SimulatedNode:
         node = self.nodes.pop(number)
@@ -137,11 +144,12 @@ class Simulation:
         source = sender.id.endpoint
         rng = self.rng
         for to, data in datagrams:
-            copies = 2 if rng.random() < 0.1 else 1
+            copies = 2 if rng.random() < self.duplicate_probability else 1
             for _ in range(copies):
                 is_lost = rng.random() < self.loss
                 if not is_lost and self.partition_of[source] == self.partition_of.get(to):
-                    self.schedule(rng.random() * 0.4, partial(self.deliver, source, to, data))
+                    delay = rng.random() * self.max_delay_seconds
+                    self.schedule(delay, partial(self.deliver, source, to, data))
 
     def deliver(self, source: Endpoint, to: Endpoint, data: bytes) -> None:
         """Deliver a datagram and send the reply."""

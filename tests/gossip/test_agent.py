@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from proxy import errors
-from proxy.gossip.protocol import Datagram, GossipProtocol
+from proxy.gossip.protocol import GossipProtocol
 from proxy.gossip.view import ClusterView
+from proxy.gossip.wire import Datagram
 from tests.gossip.support import agent, get, live, running
 from tests.support.waiting import until
 

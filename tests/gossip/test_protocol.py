@@ -128,7 +128,7 @@ def test_member_status_transitions() -> None:
     # A member that was never seen alive is unknown, so a starting node reports no deaths.
     assert status(1.0) == (MemberStatus.UNKNOWN, 1.0)
     make_live(node, PEER, now=2.0, first=2)
-    assert status(4.5) == (MemberStatus.READY, 4.5)
+    assert status(4.5) == (MemberStatus.READY, 4.0)
     # `since` is the time of the last heartbeat, not the time of detection.
     assert status(30.0) == (MemberStatus.DEAD, 4.0)
     node.tick(50.0)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import statistics
+import time
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import cycle, islice
 from typing import Final
 
 import pytest
@@ -16,12 +18,15 @@ from tests.quickwit.workload import Workload, search_numbers, searches_at_fixed_
 from tests.support.cluster import DATABASE, Cluster
 from tests.support.endpoints import read_metric
 from tests.support.processes import NodeProcess
+from tests.support.quickwit import QuickwitProcess
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.quickwit
 
 # Long enough to exceed `proxy.max_lag` and for Quickwit's own readiness checks to fail.
 OUTAGE_SECONDS: Final = 60
+# A searcher detects a crash more slowly until it has received this many heartbeats from the node.
+DETECTOR_WINDOW_SAMPLES: Final = 1000
 
 
 async def test_replica_nodes_next_to_quickwit_metastore(
@@ -77,6 +82,61 @@ async def test_searches_stay_fast_when_quickwit_metastore_loses_its_database(
     assert percentile < 1
 
 
+async def test_crash_of_one_replica_node_fails_no_search(
+    cluster: Cluster, quickwit: QuickwitLauncher, report: Reporter
+) -> None:
+    """A searcher checks liveness once per second, so a crash can still fail an unlucky search."""
+    defaults = {"gossip_interval_ms": 1000}
+    cluster.add_metastore(**defaults)
+    replicas = [cluster.add_replica(**defaults), cluster.add_replica(**defaults)]
+    await cluster.start()
+    indexer = await quickwit.start_indexer(cluster, **defaults)
+    searcher = await quickwit.start_searcher(cluster, **defaults)
+    async with Workload(indexer, searcher, report).running():
+        await wait_for_cache_hits(replicas)
+
+    failures = []
+    for victim in islice(cycle(replicas), 5):
+        async with searches_at_fixed_rate(searcher, per_second=10) as steady:
+            await wait_for_heartbeats(victim, DETECTOR_WINDOW_SAMPLES)
+            await wait_for_cache_hits(replicas)
+        assert not steady.failures
+        async with searches_at_fixed_rate(searcher, per_second=10) as phase:
+            victim.kill()
+            seconds = await wait_until_dead(searcher, victim)
+            await until(lambda: len(phase.seconds) >= 80)
+        report(f"{victim.node_id} was evicted after {seconds:.1f} s: {phase}")
+        failures.append(phase.failures)
+        victim.start()
+        await victim.wait_ready()
+    assert failures.count([]) >= 4, failures
+
+
+async def test_pause_of_the_last_replica_node_fails_no_search(
+    cluster: Cluster, quickwit: QuickwitLauncher, report: Reporter
+) -> None:
+    """The searcher evicts the node, and its calls wait until the node is back."""
+    defaults = {"gossip_interval_ms": 1000}
+    cluster.add_metastore(proxy={"searcher_fallback": False}, **defaults)
+    crashed = cluster.add_replica(**defaults)
+    last = cluster.add_replica(**defaults)
+    await cluster.start()
+    indexer = await quickwit.start_indexer(cluster, **defaults)
+    searcher = await quickwit.start_searcher(cluster, **defaults)
+    async with Workload(indexer, searcher, report).running():
+        await wait_for_cache_hits([crashed, last])
+    crashed.kill()
+    await wait_for_heartbeats(last, DETECTOR_WINDOW_SAMPLES // 2)
+
+    async with searches_at_fixed_rate(searcher, per_second=10) as phase:
+        last.freeze()
+        await wait_until_dead(searcher, last)
+        last.thaw()
+        await until(lambda: len(phase.seconds) >= 80)
+    report(str(phase))
+    assert not phase.failures
+
+
 async def test_proxy_nodes_only(
     cluster: Cluster, quickwit: QuickwitLauncher, report: Reporter
 ) -> None:
@@ -120,6 +180,28 @@ async def wait_for_cache_hits(replicas: Iterable[NodeProcess]) -> None:
     """Wait until Quickwit's requests have been served from each node's cache."""
     for replica in replicas:
         await until(partial(read_metric, replica, "metastore_proxy_cache_hits_total"), timeout=60)
+
+
+async def wait_for_heartbeats(replica: NodeProcess, count: int) -> None:
+    """Wait until a node has sent this many heartbeats to the only searcher."""
+
+    async def has_sent() -> bool:
+        metric = "metastore_proxy_gossip_events_total"
+        return await read_metric(replica, metric, event="searcher_heartbeats") >= count
+
+    await until(has_sent, timeout=count / 4)
+
+
+async def wait_until_dead(searcher: QuickwitProcess, node: NodeProcess) -> float:
+    """Return the seconds until a searcher no longer considers a node ready."""
+    started = time.monotonic()
+
+    async def is_dead() -> bool:
+        members = await searcher.request("GET", "/api/v1/cluster")
+        return node.node_id not in {member["node_id"] for member in members["ready_nodes"]}
+
+    await until(is_dead)
+    return time.monotonic() - started
 
 
 async def restart_in_turn(nodes: Iterable[NodeProcess], workload: Workload) -> None:

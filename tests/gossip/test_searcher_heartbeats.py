@@ -1,0 +1,143 @@
+"""The heartbeats that replica nodes send directly to searchers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from statistics import median
+
+import pytest
+
+from proxy.gossip import searcher_heartbeats
+from proxy.gossip.messages import decode
+from proxy.gossip.protocol import GossipProtocol
+from proxy.gossip.view import FORGET_AFTER_SECONDS
+from proxy.gossip.wire import MemberId
+from tests.gossip.search_cluster import WARM_UP_SECONDS, SearchCluster, chitchat_failure_detector
+from tests.gossip.support import (
+    CODEC,
+    KEYS,
+    ME,
+    OTHER,
+    PEER,
+    SOURCE,
+    ack,
+    encode,
+    live,
+    make_live,
+    member_id,
+    node_delta,
+    protocol,
+    running,
+    send,
+    syn,
+)
+from tests.support.waiting import until
+
+REPLICA = KEYS | {"enabled_services": "metastore_read_replica"}
+SEARCHER = KEYS | {"enabled_services": "indexer,searcher"}
+
+
+def join(node: GossipProtocol, members: Mapping[MemberId, Mapping[str, str]]) -> None:
+    """Make members live, and then let each of them gossip with the node."""
+    digest = {member.raw: (1, 0, 0) for member in members}
+    send(node, syn(digest))
+    send(node, ack(*(node_delta(member, keys) for member, keys in members.items())))
+    for heartbeat in (2, 3):
+        send(node, syn(dict.fromkeys(digest, (heartbeat, 0, 0))), now=heartbeat)
+    node.tick(3.0)
+    for member in members:
+        node.receive(3.0, encode(syn(digest)), member.endpoint)
+
+
+@pytest.mark.parametrize(
+    ("own_keys", "peer_keys", "expected"),
+    [
+        pytest.param(REPLICA, REPLICA, True, id="two replica nodes"),
+        pytest.param(REPLICA, KEYS, False, id="the only replica node"),
+        pytest.param(REPLICA, REPLICA | {"readiness": "NOT_READY"}, False, id="the only ready one"),
+        pytest.param(KEYS, REPLICA, False, id="primary node"),
+    ],
+)
+def test_heartbeats_start_once_searchers_have_another_replica_node(
+    own_keys: dict[str, str], peer_keys: dict[str, str], expected: bool
+) -> None:
+    node = protocol(keys=own_keys)
+    join(node, {PEER: peer_keys, OTHER: SEARCHER})
+    assert node.sends_searcher_heartbeats == expected
+
+
+def test_heartbeats_go_only_to_searchers_and_outlast_a_false_suspicion() -> None:
+    node = protocol(keys=REPLICA)
+    join(node, {PEER: REPLICA, OTHER: SEARCHER, member_id("primary", host=4): KEYS})
+    node.tick(FORGET_AFTER_SECONDS)
+    assert live(node.view(FORGET_AFTER_SECONDS)) == {"me"}
+    assert [datagram.to for datagram in node.searcher_heartbeats().datagrams] == [OTHER.endpoint]
+    node.tick(2 * FORGET_AFTER_SECONDS)
+    assert node.searcher_heartbeats().datagrams == []
+
+
+@pytest.mark.parametrize("version", [0, 1])
+def test_heartbeat_says_nothing_about_others_and_gets_an_empty_reply(version: int) -> None:
+    node = protocol(keys=REPLICA, protocol_version=version, member_grace=10)
+    searcher = protocol(OTHER, SEARCHER)
+    long_dead = member_id("long-dead", host=5)
+    make_live(searcher, long_dead)
+    send(searcher, ack(node_delta(long_dead, KEYS)))
+    join(node, {PEER: REPLICA, OTHER: SEARCHER})
+    node.receive(3.0, encode(syn({long_dead.raw: (3, 0, 3)})), OTHER.endpoint)
+    node.tick(4.0)
+    node.tick(14.0)
+    assert node.members.get(long_dead.raw) is None
+
+    ((_, data),) = node.searcher_heartbeats().datagrams
+    digest = decode(data, CODEC).digest
+    assert [raw for raw, (heartbeat, _, _) in digest.items() if heartbeat] == [ME.raw]
+    ((_, reply),) = searcher.receive(14.0, data, SOURCE)
+    assert decode(reply, CODEC).delta == []
+
+
+@pytest.mark.parametrize(("searchers", "others"), [(90, 0), (30, 250)])
+def test_traffic_is_limited(searchers: int, others: int) -> None:
+    node = protocol(keys=REPLICA)
+    members = {
+        member_id(f"searcher-{host}", host=host): SEARCHER for host in range(2, searchers + 2)
+    }
+    members |= {member_id(f"replica-{number:030}", host=0): REPLICA for number in range(others + 1)}
+    join(node, members)
+    datagrams, interval = node.searcher_heartbeats()
+    assert len(datagrams) == searchers
+    assert len(datagrams) / interval <= searcher_heartbeats.MAX_DATAGRAMS_PER_SECOND + 1
+    size = sum(len(datagram.data) for datagram in datagrams)
+    assert size / interval <= searcher_heartbeats.MAX_BYTES_PER_SECOND + 1
+
+
+@pytest.mark.parametrize(("gossip_interval", "expected"), [(0.1, 0.125), (1, 0.125), (2, 0.25)])
+def test_longer_gossip_interval_slows_heartbeats(gossip_interval: float, expected: float) -> None:
+    node = protocol(keys=REPLICA, interval=gossip_interval)
+    assert node.searcher_heartbeats().interval == expected
+
+
+@pytest.mark.slow
+@pytest.mark.background
+def test_searchers_detect_a_crash_before_their_retries_end_and_keep_the_last_node() -> None:
+    """A searcher's third attempt starts after 2.25 s on average."""
+    with chitchat_failure_detector():
+        cluster = SearchCluster(size=12, searchers=6)
+        cluster.advance(WARM_UP_SECONDS)
+        seconds = cluster.crash(1)
+        cluster.advance(60)
+    assert min(seconds) > 0.8
+    assert median(seconds) < 2
+    assert max(seconds) < 2.5
+    assert cluster.false_evictions == 0
+
+
+async def test_agent_sends_heartbeats() -> None:
+    async with (
+        running("a", keys=REPLICA) as a,
+        running("b", a, keys=REPLICA),
+        running("searcher", a, keys=SEARCHER) as searcher,
+    ):
+        await until(lambda: a.counters["searcher_heartbeats"] >= 8)
+        assert a.counters["send_errors"] == a.counters["loop_errors"] == 0
+        assert searcher.counters["malformed"] == 0
