@@ -15,6 +15,8 @@ from tests.bench import (
     cache_serving,
     cache_sync,
     charts,
+    crash_detection,
+    large_deployment,
     large_splits,
     scaling,
     several_databases,
@@ -24,7 +26,7 @@ from tests.bench.environment import Settings, open_environment
 from tests.bench.report import Report, console
 from tests.support.quickwit import MISSING_BINARY_MESSAGE, find_quickwit
 
-SUITES: Final = {
+DEFAULT_SUITES: Final = {
     "sql-path": sql_path.run,
     "cache-serving": cache_serving.run,
     "large-splits": large_splits.run,
@@ -32,6 +34,10 @@ SUITES: Final = {
     "cache-sync": cache_sync.run,
     "cache-budget": cache_budget.run,
     "several-databases": several_databases.run,
+}
+SUITES: Final = DEFAULT_SUITES | {
+    "large-deployment": large_deployment.run,
+    "crash-detection": crash_detection.run,
 }
 
 
@@ -45,22 +51,36 @@ SUITES: Final = {
     help="Splits in the largest database.",
 )
 @click.option(
+    "--large-splits",
+    type=click.IntRange(min=50_000),
+    default=7_000_000,
+    help="Splits in the large index of large-deployment.",
+)
+@click.option(
+    "--large-indexes",
+    type=click.IntRange(min=1000),
+    default=50_000,
+    help="Indexes in large-deployment.",
+)
+@click.option(
     "--output",
     type=click.Path(file_okay=False, path_type=Path),
     default="docs/benchmarks",
     help="Directory for results and charts.",
 )
-def main(suites: Sequence[str], rounds: int, splits: int, output: Path) -> None:
-    """Run the given benchmark suites (default: all), and fail if a target is missed.
+def main(suites: Sequence[str], output: Path, **sizes: int) -> None:
+    """Run the given benchmark suites, and fail if a target is missed.
+
+    By default, all suites run except for large-deployment and crash-detection.
 
     Requires Linux and an otherwise idle machine. Quickwit's own node is included if QUICKWIT_BIN
     is set or `quickwit` is on PATH.
     """
-    settings = Settings(rounds, splits, find_quickwit())
+    settings = Settings(quickwit=find_quickwit(), **sizes)
     if settings.quickwit is None:
         console.print(f"{MISSING_BINARY_MESSAGE}. Continuing without it.")
     output.mkdir(parents=True, exist_ok=True)
-    missed = asyncio.run(run_suites(suites or list(SUITES), settings, output))
+    missed = asyncio.run(run_suites(suites or list(DEFAULT_SUITES), settings, output))
     console.print(f"\nResults are in {output}. Missed targets: {'; '.join(missed) or 'none'}")
     sys.exit(1 if missed else 0)
 

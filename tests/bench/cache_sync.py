@@ -53,8 +53,8 @@ class Writer:
     async def running(self) -> AsyncIterator[None]:
         """Write until the block exits."""
         async with asyncio.TaskGroup() as tasks:
-            splits = tasks.create_task(_at_rate(self._publish, PUBLISHES_PER_SECOND))
-            indexes = tasks.create_task(_at_rate(self._create_index, INDEX_CHANGES_PER_SECOND))
+            splits = tasks.create_task(at_rate(self._publish, PUBLISHES_PER_SECOND))
+            indexes = tasks.create_task(at_rate(self._create_index, INDEX_CHANGES_PER_SECOND))
             yield
             splits.cancel()
             indexes.cancel()
@@ -83,7 +83,9 @@ class Writer:
             await asyncio.sleep(VISIBILITY_CHECK_INTERVAL_SECONDS)
 
 
-async def _at_rate(write: Callable[[], Awaitable[None]], per_second: float) -> None:
+async def at_rate(write: Callable[[], Awaitable[None]], per_second: float) -> None:
+    """Start writes at a fixed rate until canceled."""
+
     async def attempt() -> None:
         # Writes fail while PostgreSQL restarts.
         with suppress(grpc.aio.AioRpcError):

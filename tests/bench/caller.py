@@ -23,7 +23,7 @@ CHANNEL_OPTIONS: Final = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 100),
 )
-TIMEOUT_SECONDS: Final = 120
+TIMEOUT_SECONDS: Final = 1200
 
 
 class Caller:
@@ -74,14 +74,18 @@ class Caller:
             return None
         return float(trailers.get(consistency.LAG, "inf"))
 
-    async def publish(self, index_uid: str, splits: Sequence[Document]) -> None:
-        """Stage and publish splits."""
+    async def publish(
+        self, index_uid: str, splits: Sequence[Document], replaced: Sequence[str] = ()
+    ) -> None:
+        """Stage and publish splits, optionally in place of others."""
         uid = uid_message(index_uid)
         stage = pb.StageSplitsRequest(
             index_uid=uid, split_metadata_list_serialized_json=compact(splits)
         )
         split_ids = [split["split_id"] for split in splits]
-        publish = pb.PublishSplitsRequest(index_uid=uid, staged_split_ids=split_ids)
+        publish = pb.PublishSplitsRequest(
+            index_uid=uid, staged_split_ids=split_ids, replaced_split_ids=replaced
+        )
         await self.unary(Request.encode("StageSplits", stage))
         await self.unary(Request.encode("PublishSplits", publish))
 

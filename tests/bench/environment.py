@@ -58,6 +58,8 @@ class Settings:
     rounds: int
     splits: int
     quickwit: Path | None
+    large_splits: int
+    large_indexes: int
 
 
 class Deployment:
@@ -104,11 +106,11 @@ class Deployment:
         }
         return self.cluster.add(name, Role.READ_REPLICA, proxy=settings)
 
-    async def start_quickwit(self, binary: Path) -> QuickwitProcess:
-        """Start Quickwit's own metastore node."""
-        name, uri = await self._create_user()
+    async def start_quickwit(self, binary: Path, uri: str = "") -> QuickwitProcess:
+        """Start Quickwit's own metastore node, by default with a user of its own."""
+        name, own_uri = await self._create_user()
         node = QuickwitProcess(
-            binary, self.cluster, name, ["metastore"], metastore_uri=uri, peer_seeds=[]
+            binary, self.cluster, name, ["metastore"], metastore_uri=uri or own_uri, peer_seeds=[]
         )
         self.other_processes.append(node)
         node.start()
