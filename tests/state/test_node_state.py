@@ -39,10 +39,19 @@ STALE_CACHE = changed(OUTAGE, cache=available_cache(aged(30)), backends=[DOWN])
 LOADING = report_of(database=FRESH, cache=CacheStatus(), backends=[], has_loaded=False)
 WARM = backend("replica", has_cache=True)
 SYNC_FAILED = Problem(ProblemCode.CACHE_SYNC_FAILED)
+NEARLY_FULL = Problem(ProblemCode.CACHE_NEARLY_FULL)
 
 # The report, the flags that must be set, and the problem codes.
 CASES = {
     "healthy": (report_of(database=FRESH), "ready database", ""),
+    "nearly full cache with another problem": (
+        report_of(
+            database=FRESH,
+            cache=CacheStatus(problem=SYNC_FAILED, size_warning=NEARLY_FULL),
+        ),
+        "ready database",
+        "cache_sync_failed cache_nearly_full",
+    ),
     "draining": (report_of(database=FRESH, is_draining=True), "database", "draining"),
     "outage": (OUTAGE, "", "database_unreachable"),
     "no schema": (report_of(database=NO_SCHEMA), "", "schema_incomplete"),
