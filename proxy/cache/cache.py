@@ -123,8 +123,10 @@ class Cache:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the database lacks, or may lack, indexes or splits that the cache has."""
-        return self._contents is not None and self._contents.is_waiting
+        """Whether the database lacks, or may lack, indexes or splits that `reader` has."""
+        # Peers rank their databases by this too, which helps only if this cache can serve instead.
+        contents = self._contents
+        return contents is not None and contents.reader is not None and contents.is_waiting
 
     @property
     def status(self) -> CacheStatus:
@@ -150,7 +152,6 @@ class Cache:
                 load_progress=session.load_progress if session else 0.0,
                 repaired_rows=self._repaired_rows,
                 is_syncing=self.is_syncing,
-                is_waiting=self.is_waiting,
                 saved=saved,
             )
         store = contents.store
@@ -345,6 +346,7 @@ class Cache:
             outlook = "Sync resumes when the database is restored, or receives newer data"
         detail = f"{decision.reason}. {outlook}. To discard the cache, delete {self._path}"
         self._report(Problem(ProblemCode.CACHE_WAITING, detail))
+        self._backoff_seconds = 0.0
         await asyncio.sleep(max(self._options.retry_interval, cpu_seconds / INDEX_POLL_CPU_SHARE))
 
     def _is_followed(self, lineage: Lineage) -> bool:

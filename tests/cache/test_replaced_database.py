@@ -35,7 +35,7 @@ from tests.cache.support import (
     until_listed,
 )
 from tests.cache.test_file import DOWNGRADE, run_sql
-from tests.cache.test_recovery import until_problem, zero_root_page
+from tests.cache.test_recovery import outage, until_problem, zero_root_page
 from tests.postgres.support import Network
 from tests.support.local import address, local_config, running
 from tests.support.pairs import TemplatePair
@@ -223,18 +223,28 @@ async def test_lost_publish_of_a_split_that_is_not_the_newest_is_noticed(
         await until_waiting(cache, "lacks the newest splits")
 
 
-async def test_deleting_the_file_discards_a_waiting_cache_immediately(
-    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_deleting_the_file_discards_a_waiting_cache(harness: CacheHarness) -> None:
     uid = await harness.create_index()
     await harness.publish(uid, "a")
     async with harness.synced_cache() as cache:
         await harness.execute("TRUNCATE splits")
         await until_waiting(cache, "lacks the newest splits")
-        monkeypatch.setattr(cache, "_backoff_seconds", cache_module.MAX_BACKOFF_SECONDS)
         harness.file.unlink()
         await until(lambda: cache.is_syncing)
         await assert_follows(harness, cache, uid, set())
+
+
+async def test_rebuild_does_not_wait_for_the_backoff_of_earlier_failures(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    uid = await harness.create_index()
+    await harness.publish(uid, "a")
+    async with harness.synced_cache() as cache:
+        async with outage(harness):
+            await until_waiting(cache, "does not exist")
+            monkeypatch.setattr(cache, "_backoff_seconds", cache_module.MAX_BACKOFF_SECONDS)
+            harness.file.unlink()
+        await assert_follows(harness, cache, uid, {"a"})
 
 
 @pytest.mark.parametrize("defect", ["format", "damage", "size", "age", "search_only"])
@@ -256,7 +266,8 @@ async def test_file_that_cannot_be_used_is_still_saved(
         size_limit=SizeLimit(MIB if defect == "size" else 100 * MIB),
         redact_secrets=defect == "search_only",
     ) as cache:
-        await until_waiting(cache, "Sync resumes")
+        await until_problem(cache, ProblemCode.CACHE_WAITING)
+        assert cache.is_waiting == (defect not in ("age", "search_only"))
         assert DISCARDED not in caplog.text
         await harness.publish(uid, "new")
         await until(lambda: cache.status.saved)
@@ -313,7 +324,7 @@ async def test_node_serves_its_cache_and_reports_the_loss(
     await harness.execute("CREATE SCHEMA public")
     await harness.pair.wait_caught_up()
     config = replace(
-        local_config("replica", Role.READ_REPLICA, migrated_database),
+        local_config("replica", Role.READ_REPLICA, migrated_database, max_lag=1.0),
         data_dir=str(harness.options.data_dir),
     )
     rpc = RPCS["ListSplits"]
@@ -339,6 +350,10 @@ async def test_node_serves_its_cache_and_reports_the_loss(
         await assert_serves_cache()
         await create_schema(harness.pair.primary_uri(migrated_database.name))
         await until(lambda: diagnostic(ProblemCode.CACHE_WAITING))
+        # By lag alone, the empty database would now be preferred.
+        (upstream,) = node.components.upstreams
+        await until(lambda: upstream.report().database.is_usable)
+        await until(lambda: upstream.cache.status.lag(time.monotonic()) > 2)
         await assert_serves_cache()
 
         async with writing_to(harness.pair.primary, migrated_database.name) as writer:
