@@ -169,7 +169,7 @@ def best_candidates(
     if databases is not None and len(databases) != 1:
         candidates = _combine_databases(candidates, limits, databases)
 
-    usable = [candidate for candidate in candidates if candidate.is_usable]
+    usable = [candidate for candidate in candidates if candidate.condition is Condition.USABLE]
     if fresh := [candidate for candidate in usable if limits.is_fresh(candidate.lag)]:
         return _of_kind(fresh, min(candidate.kind for candidate in fresh))
 

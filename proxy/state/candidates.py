@@ -84,6 +84,8 @@ def _local_candidates(
 
 def _current_backends(peers: Peers, requirements: Requirements) -> list[Backend]:
     """Return the connected backends of this cluster, except primaries on a superseded timeline."""
+    if not peers.backends:
+        return []
     backends = [
         backend
         for backend in peers.backends.values()
