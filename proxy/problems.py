@@ -62,12 +62,17 @@ class ProblemCode(StrEnum):
     SCHEMA_NEWER = auto()
     SYNC_INDEX_MISSING = auto()
 
+    # Several databases
+    DUPLICATE_INDEX_UID = auto()
+    NO_MATCHING_INDEX = auto()
+
     # Replication
     CLOCK_SKEW = auto()
     DATA_STALE = auto()
     DATABASE_DIVERGED = auto()
     DATABASE_IDENTITY_UNAVAILABLE = auto()
     HEARTBEAT_FAILED = auto()
+    HEARTBEAT_STOPPED = auto()
     LAG_UNKNOWN = auto()
     STANDBY_PROMOTED = auto()
     SYNCHRONOUS_STANDBY_MISSING = auto()

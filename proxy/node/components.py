@@ -26,6 +26,7 @@ from proxy.status.traffic import TrafficHistory
 from proxy.telemetry.metrics import Metrics
 from proxy.tls import TlsFiles, TlsServer
 from proxy.upstream import Upstream
+from proxy.upstream.union_check import UnionCheck
 
 ChangeCallback: TypeAlias = Callable[[], None]
 
@@ -42,6 +43,7 @@ class Components:
     client: MetastoreClient | None
     upstreams: Sequence[Upstream]
     unused_files: UnusedFileFinder | None
+    union_check: UnionCheck | None
 
     @property
     def tls_files(self) -> dict[str, TlsFiles]:
@@ -97,16 +99,19 @@ def create_components(config: NodeConfig, on_change: ChangeCallback) -> Componen
         for name, settings in config.databases.items()
     ]
     unused_files = None
+    union_check = None
     if config.proxy.databases:
         uris = [upstream.database.uri for upstream in upstreams]
         unused_files = UnusedFileFinder(cache_options.data_dir, uris)
+        union_check = UnionCheck(upstreams)
     return Components(
         metrics=metrics,
-        traffic=TrafficHistory(metrics, time.monotonic(), forwards=config.forwards_requests),
+        traffic=TrafficHistory(metrics, time.monotonic(), config),
         membership=membership,
         grpc_tls=grpc_tls,
         rest_tls=rest_tls,
         client=client,
         upstreams=upstreams,
         unused_files=unused_files,
+        union_check=union_check,
     )

@@ -113,6 +113,8 @@ class StateTracker:
             warnings.append(components.traffic.problem)
         if components.unused_files is not None and components.unused_files.problem is not None:
             warnings.append(components.unused_files.problem)
+        if components.union_check is not None:
+            warnings += components.union_check.problems
         is_starting = not self.has_been_ready and now < self._discovery_deadline
         upstreams = self.get_upstream_reports()
         caches = [upstream.cache for upstream in upstreams if upstream.cache is not None]

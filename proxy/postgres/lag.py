@@ -99,16 +99,17 @@ class LagMeter:
             skew.observe(heartbeat.at, age, requested_at)
             freshness = Freshness(requested_at - age - skew.seconds, LagSource.HEARTBEAT)
         elif row.in_recovery:
-            freshness = await self._estimate_standby(connection, row.incarnation, requested_at)
+            freshness = await self.estimate_standby(connection, row.incarnation, requested_at)
         else:
             freshness = Freshness(requested_at, LagSource.ESTIMATE)
         connection.record_freshness(freshness)
         clock_skew = 0.0 if heartbeat is None else skew.seconds
         return LagReading(freshness, row.incarnation, heartbeat, is_wrong_database, clock_skew)
 
-    async def _estimate_standby(
+    async def estimate_standby(
         self, connection: TrackedConnection, incarnation: str, requested_at: float
     ) -> Freshness | None:
+        """Return how current a standby is by its own account, or None if it does not say."""
         row = await connection.fetch_if_allowed(read_query(__package__, "lag/standby"))
         if row is None:
             return None

@@ -32,6 +32,7 @@ from proxy.postgres.server_selection import SupersededServerError
 from proxy.problems import Problem, ProblemCode
 from proxy.replication.probe import ServerSample, sample_server
 from proxy.replication.publisher import HeartbeatPublisher
+from proxy.replication.stopped_heartbeat import StoppedHeartbeatDetector
 from proxy.roles import Role
 from proxy.routing.freshness import is_stale
 from proxy.state.database_report import DatabaseReport
@@ -48,6 +49,7 @@ _CERTIFICATE_UNVERIFIED: Final = (
 _PROMOTED: Final = (
     "this node's standby was promoted, so reads now go to a primary: point the node at a standby"
 )
+_HEARTBEAT_STOPPED: Final = "the heartbeat has stopped, although the database appears to be current"
 _TABLES_LOCKED: Final = Problem(
     ProblemCode.LOCK_WAIT, "another session holds an exclusive lock on the metastore's tables"
 )
@@ -94,6 +96,7 @@ class DatabaseMonitor:
         self._on_heartbeat = on_heartbeat
         self._connection = DedicatedConnection(database, "metastore-proxy-monitor")
         self._schema = SchemaHealth(database, needs_sync_indexes=config.proxy.cache.enabled)
+        self._stopped_heartbeat = StoppedHeartbeatDetector(database.meter)
         self._problem: Problem | None = Problem(ProblemCode.STARTING, "waiting for the database")
         self._warnings: dict[ProblemCode, Problem] = {}
         self._sample: ServerSample | None = None
@@ -178,7 +181,12 @@ class DatabaseMonitor:
     async def _probe(self, connection: TrackedConnection) -> bool:
         """Examine the server, the schema and the tables. Return False if a lock prevents it."""
         try:
-            self._record(await sample_server(self._database, connection))
+            sample = await sample_server(self._database, connection)
+            self._record(sample)
+            if self._config.role is Role.READ_REPLICA:
+                has_stopped = await self._stopped_heartbeat.check(connection, sample)
+                detail = _HEARTBEAT_STOPPED if has_stopped else None
+                self._set_warning(ProblemCode.HEARTBEAT_STOPPED, detail)
             await self._schema.check(connection)
             if self._schema.problem is None:
                 await read_tables(connection)

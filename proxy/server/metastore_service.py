@@ -241,9 +241,11 @@ class MetastoreService:
             metrics.record_pool_wait(call.pool_wait)
         if call.database_time:
             metrics.record_database_time(call.method, call.database_time)
-        # Stale responses from other nodes are counted by the client that forwarded the call.
-        if call.route == Route.STALE and code is Code.OK and not call.served_by:
-            metrics.stale_response(call.method)
+        # Responses from other nodes are counted by the client that forwarded the call.
+        if code is Code.OK and not call.served_by:
+            metrics.local_response()
+            if call.route == Route.STALE:
+                metrics.stale_response(call.method)
 
         if seconds > self._slow_threshold:
             log.warning("slow request", extra=_log_fields(call, context, code, seconds))

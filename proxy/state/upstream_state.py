@@ -57,8 +57,14 @@ class UpstreamState:
         """All problems of the database and the cache, the most fundamental first."""
         database = self.report.database
         slowness = _SLOW if self.report.is_ejected else None
-        problems = [database.problem, slowness, self.staleness, *database.warnings]
-        if (cache := self.report.cache) is not None:
+        cache = self.report.cache
+        warnings = list(database.warnings)
+        is_frozen = cache is not None and cache.is_available and not cache.is_syncing
+        if is_frozen or not self.has_database:
+            # The data is falling behind for real, which this warning would explain away.
+            warnings = [item for item in warnings if item.code is not ProblemCode.HEARTBEAT_STOPPED]
+        problems = [database.problem, slowness, self.staleness, *warnings]
+        if cache is not None:
             problems += [cache.problem, cache.size_warning]
             problems += [saved.problem for saved in cache.saved]
         return [

@@ -311,6 +311,19 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         title="Some requests are failing.",
         advice="See the affected node's log for the errors.",
     ),
+    # Several databases
+    ProblemCode.DUPLICATE_INDEX_UID: Cause(
+        title="Two databases have the same index UID, so every search of that index fails.",
+        advice=(
+            "Exclude the index from the `indexes` list of one of them in `proxy.databases`. The "
+            "affected node's status page names the index."
+        ),
+        severity=Severity.ERROR,
+    ),
+    ProblemCode.NO_MATCHING_INDEX: Cause(
+        title="An `indexes` list matches no index, so its database is not searched.",
+        advice="Correct the list in `proxy.databases`, unless its indexes are yet to be created.",
+    ),
     # Replication
     ProblemCode.DATABASE_DIVERGED: Cause(
         title="A replica node's database is not following the primary database.",
@@ -339,13 +352,24 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         title="Heartbeat writes are failing, so replica nodes treat their data as stale.",
         advice="Check that the primary node's database role can write to the `kv` table.",
     ),
+    ProblemCode.HEARTBEAT_STOPPED: Cause(
+        title="The heartbeat has stopped, so data counts as stale although it appears current.",
+        advice=(
+            "Start a primary node or `metastore-proxy heartbeat` on the primary database, or stop "
+            "measuring lag with `DELETE FROM kv WHERE key = 'metastore-proxy/heartbeat'`. If one "
+            "is running, this database no longer receives its writes: check the URI, and every "
+            "standby between it and the primary."
+        ),
+        is_disruptive=True,
+        symptoms=STALENESS,
+    ),
     ProblemCode.DATA_STALE: Cause(
         title="{nodes_are} lagging.",
         advice=(
             "If the node uses a standby, check `pg_stat_wal_receiver` and "
-            "`pg_is_wal_replay_paused()` there. If replication is healthy, the heartbeat has "
-            "stopped: start a primary node or `metastore-proxy heartbeat`, or stop measuring lag "
-            "with `DELETE FROM kv WHERE key = 'metastore-proxy/heartbeat'`."
+            "`pg_is_wal_replay_paused()` there. If replication is healthy and the lag is constant, "
+            "the standby's clock is ahead of the primary's: synchronize the clocks. If the lag "
+            "keeps growing, check that a primary node or `metastore-proxy heartbeat` is running."
         ),
         is_disruptive=True,
     ),

@@ -118,7 +118,7 @@ def diagnose(status: Status, changed_at: Mapping[NodeKind, float]) -> list[Diagn
 
     if write_impact(status).is_failing:
         # Without a primary the lag of every replica grows, which says nothing about the replicas.
-        for code in STALENESS:
+        for code in (*STALENESS, ProblemCode.HEARTBEAT_STOPPED):
             by_code.pop(code, None)
         if not any(occurrence.can_block_writes for occurrence in occurrences):
             since = changed_at[NodeKind.PRIMARY]

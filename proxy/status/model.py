@@ -168,8 +168,9 @@ class RouteStatus(msgspec.Struct, frozen=True):
     """The traffic on one route.
 
     Attributes:
-        route: `received` for all requests; `replica`, `primary` or `fallback` for forwarded ones;
-            or `stale` for stale responses from any source.
+        route: `received` for all requests; `local` for those that a replica node served from its
+            own cache or database; `replica`, `primary` or `fallback` for forwarded ones; or
+            `stale` for stale responses from any source.
         history: Recent samples of `request_rate`, oldest first.
     """
 

@@ -8,6 +8,7 @@ from itertools import chain
 from typing import Final
 
 from proxy.state.cache_status import CacheState
+from proxy.status.causes import CAUSES
 from proxy.status.model import BusyKey, CacheSummary, NodeCondition, NodeKind, NodeStatus, Status
 
 _TERMINAL_COLUMNS: Final = 80
@@ -77,7 +78,9 @@ def _overview_lines(status: Status) -> Iterator[str]:
         f"{status.node_id} ({status.role.value} {status.version}) in cluster {status.cluster_id}, "
         f"up {uptime}, at {datetime.fromtimestamp(status.time, UTC):%H:%M:%S} UTC"
     )
-    yield status.summary
+    # The text of the leading disruption includes the summary.
+    if not any(CAUSES[diagnostic.code].is_disruptive for diagnostic in status.diagnostics):
+        yield status.summary
     for diagnostic in status.diagnostics:
         duration = format_duration(status.time - diagnostic.since)
         yield f"{diagnostic.severity.upper()}: {diagnostic.text} (for {duration})"

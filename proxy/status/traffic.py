@@ -9,8 +9,10 @@ from itertools import pairwise
 from typing import Final
 from urllib.parse import unquote
 
+from proxy.config import NodeConfig
 from proxy.gossip.reports import sanitize_name
 from proxy.problems import Problem, ProblemCode
+from proxy.roles import Role
 from proxy.routing.consistency import Route
 from proxy.status.model import BusyKey, RouteStatus
 from proxy.telemetry.metrics import Metrics
@@ -21,6 +23,7 @@ HISTORY_LENGTH: Final = 36
 MAX_BUSIEST_KEYS: Final = 8
 
 _RECEIVED: Final = "received"
+_LOCAL: Final = "local"
 _STALE: Final = Route.STALE.value
 _FORWARDED_ROUTES: Final = (Route.REPLICA.value, Route.PRIMARY.value, Route.FALLBACK.value)
 # The busiest keys and the hit ratio cover the last minute.
@@ -57,19 +60,22 @@ class TrafficHistory:
         problem: Set if requests were failing during the last sampling interval.
     """
 
-    def __init__(self, metrics: Metrics, now: float, *, forwards: bool) -> None:
+    def __init__(self, metrics: Metrics, now: float, config: NodeConfig) -> None:
         """Start the history with a first sample.
 
         Args:
             now: The time at which the history starts.
-            forwards: Whether the node forwards requests to other nodes.
+            config: Determines which routes the node has.
         """
         self.coarse_request_rate = 0.0
         self.problem: Problem | None = None
         self._metrics = metrics
-        self._forwards = forwards
-        self._routes = [_RECEIVED, _STALE]
-        if forwards:
+        self._forwards = config.forwards_requests
+        self._routes = [_RECEIVED]
+        if config.role is Role.READ_REPLICA:
+            self._routes.append(_LOCAL)
+        self._routes.append(_STALE)
+        if self._forwards:
             self._routes += _FORWARDED_ROUTES
         self._samples = deque([self._read_counters(now)], maxlen=HISTORY_LENGTH + 1)
         self._indexes: deque[Counter[str]] = deque(maxlen=_RECENT_INTERVALS)
@@ -163,7 +169,7 @@ class TrafficHistory:
             routing = metrics.routing
             sources += [(route, routing.routes[route]) for route in _FORWARDED_ROUTES]
             sources += [(address, counts) for (address, _), counts in routing.backends.items()]
-        requests = Counter({_STALE: metrics.stale_responses})
+        requests = Counter({_LOCAL: metrics.local_responses, _STALE: metrics.stale_responses})
         failures: Counter[str] = Counter()
         for key, counts in sources:
             requests[key] += counts.total

@@ -126,6 +126,7 @@ class Metrics:
 
     Attributes:
         received: Requests that this node received, whether it served or forwarded them.
+        local_responses: Successful requests that were not forwarded.
         stale_responses: Responses that exceeded `proxy.max_lag`.
         cache_hits: Requests served from the cache.
         cache_misses: Cacheable requests that went to another source.
@@ -142,6 +143,7 @@ class Metrics:
         # Quickwit has no `_created` series, and they double the size of a scrape.
         disable_created_metrics()
         self.received = RequestCounts()
+        self.local_responses = 0
         self.stale_responses = 0
         self.cache_hits = 0
         self.cache_misses = dict.fromkeys(CacheMiss, 0)
@@ -216,6 +218,10 @@ class Metrics:
     def cache_miss(self, reason: CacheMiss) -> None:
         """Count a cacheable request that went to another source."""
         self.cache_misses[reason] += 1
+
+    def local_response(self) -> None:
+        """Count a successful request that was not forwarded."""
+        self.local_responses += 1
 
     def stale_response(self, rpc: Rpc) -> None:
         """Count a response that exceeded `proxy.max_lag`."""

@@ -108,6 +108,14 @@ def test_rules_use_existing_problem_codes() -> None:
     assert set("|".join(matchers).split("|")) <= set(ProblemCode)
 
 
+def test_runbook_explains_the_problems_that_warnings_name() -> None:
+    for rule in ALERTS:
+        if "$labels.problem" in rule["annotations"]["summary"]:
+            section = RUNBOOK.partition(f"## {rule['alert']}\n")[2].partition("\n## ")[0]
+            codes = "|".join(re.findall(r'problem=~?"([^"]+)"', rule["expr"])).split("|")
+            assert set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) == set(codes)
+
+
 def test_every_alert_has_promtool_test() -> None:
     scenarios = "".join(path.read_text() for path in PROMETHEUS_DIRECTORY.glob("tests/*.yml"))
     for rule in ALERTS:

@@ -14,11 +14,18 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
+from proxy.cli.demo.processes import scratch_directory
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.monitoring.definitions import PANEL_TARGETS, expand_variables
 from tests.monitoring.prometheus import PrometheusServer
-from tests.support.cluster import Cluster, create_index_request, dedicated_cluster
+from tests.support.cluster import (
+    DATABASE,
+    Cluster,
+    cluster_with_postgres,
+    create_index_request,
+    dedicated_cluster,
+)
 from tests.support.local import create_sample_index
 from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
@@ -152,3 +159,28 @@ async def test_node_without_cache_alerts(cluster: Cluster, tmp_path: Path) -> No
 
     async with PrometheusServer(tmp_path, cluster.nodes) as prometheus:
         await prometheus.wait_for_alerts("MetastoreProxyCacheUnavailable")
+
+
+async def test_stopped_heartbeat_does_not_page_until_replication_stops(tmp_path: Path) -> None:
+    async with (
+        dedicated_cluster() as main,
+        cluster_with_postgres(main.pair, scratch_directory()) as search,
+    ):
+        writer = main.add_metastore()
+        await main.start()
+        await create_sample_index(writer.address)
+        uri = main.pair.standby_uri(DATABASE)
+        node = search.add("search-1", Role.READ_REPLICA, uri, proxy={"search_only": True})
+        await search.start()
+        read = pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
+        async with asyncio.TaskGroup() as tasks, PrometheusServer(tmp_path, [node]) as prometheus:
+            traffic = tasks.create_task(send_forever(node, "ListIndexesMetadata", read))
+            await writer.terminate()
+            await prometheus.wait_for(STALE_FOR_LONG)
+            await prometheus.wait_for_alerts("MetastoreProxyHeartbeatStopped")
+
+            await main.pair.primary.stop()
+            await prometheus.wait_for(
+                'ALERTS{alertname="MetastoreProxyCacheStale", alertstate="firing"}'
+            )
+            traffic.cancel()

@@ -162,7 +162,7 @@ class ScriptedNode:
             max_lag=None if role is Role.METASTORE else self.config.proxy.max_lag,
         )
         self.metrics = Metrics(role)
-        self.traffic = TrafficHistory(self.metrics, NOW, forwards=self.config.forwards_requests)
+        self.traffic = TrafficHistory(self.metrics, NOW, self.config)
         self.membership = Membership(self.config)
         self.set_members()
         self.reporter = StatusReporter(

@@ -309,3 +309,42 @@ def test_isolated_node_says_that_searchers_cannot_find_it(role: Role, code: Prob
     assert diagnostic.code is code
     assert "Searchers cannot find this node" in diagnostic.text
     assert "Writes are" not in diagnostic.text
+
+
+def test_advice_for_lag_mentions_clocks() -> None:
+    """A standby whose clock is ahead reports nothing but lag."""
+    node = ScriptedNode(Role.READ_REPLICA, search_only=True)
+    node.update(database=DatabaseReport(freshness=aged(15)), cache=available_cache(aged(15)))
+    [diagnostic] = node.status_after().diagnostics
+    assert "clock is ahead" in diagnostic.advice
+
+
+HEARTBEAT_STOPPED = DatabaseReport(
+    freshness=aged(900), warnings=(Problem(ProblemCode.HEARTBEAT_STOPPED),)
+)
+
+
+@pytest.mark.parametrize(
+    ("database", "is_syncing", "expected"),
+    [
+        (HEARTBEAT_STOPPED, True, "warning heartbeat_stopped local"),
+        (HEARTBEAT_STOPPED, False, "warning data_stale local"),
+        (
+            replace(HEARTBEAT_STOPPED, problem=UNREACHABLE.problem),
+            True,
+            "error database_unreachable local",
+        ),
+    ],
+)
+def test_stopped_heartbeat_explains_lag_only_while_the_cache_syncs(
+    database: DatabaseReport, is_syncing: bool, expected: str
+) -> None:
+    node = ScriptedNode(Role.READ_REPLICA, search_only=True)
+    node.update(database=database, cache=available_cache(aged(900), is_syncing=is_syncing))
+    assert outline(node.status_after()) == [expected]
+
+
+def test_stopped_heartbeat_is_a_symptom_of_a_missing_primary() -> None:
+    node = ScriptedNode(Role.READ_REPLICA)
+    node.update(database=HEARTBEAT_STOPPED, backends=[PRIMARY_DOWN])
+    assert outline(node.status_after(AFTER_STARTUP)) == ["error node_unreachable primary-1"]

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
+import aiohttp
 import grpc
 import pytest
 from msgspec.structs import replace
@@ -136,6 +137,12 @@ async def test_every_node_shows_one_diagnostic(
     await eventually(check_affected_nodes)
 
 
+async def test_impact_is_stated_once(outage: InProcessCluster) -> None:
+    for path in ("/", "/status.txt"):
+        async with aiohttp.request("GET", url(outage.nodes["replica-1"], path)) as response:
+            assert (await response.text()).count("Writes are failing.") == 1
+
+
 async def test_lag_metric_is_the_age_of_the_cache(outage: InProcessCluster) -> None:
     metrics = outage.nodes["replica-1"].components.metrics
     lag = await scrape(metrics, "metastore_proxy_replica_lag_seconds")
@@ -155,7 +162,7 @@ async def test_stale_responses_and_busy_peers_are_visible(outage: InProcessClust
 
         await until(peer_sees_traffic)
     rates = {route.route: route.request_rate for route in replica.status.read().routes}
-    assert rates["stale"] == rates["received"] > 0
+    assert rates["stale"] == rates["local"] == rates["received"] > 0
 
 
 async def test_page_in_a_browser(outage: InProcessCluster) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 from dataclasses import replace
 
 import msgspec
@@ -13,6 +14,7 @@ from proxy import __version__
 from proxy.errors import Code
 from proxy.gossip import MemberStatus, MemberView, reports, view
 from proxy.problems import Problem, ProblemCode
+from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import BackendRole
 from proxy.rpcs import RPCS
@@ -31,6 +33,9 @@ from tests.status.support import (
     find_node,
     member,
 )
+from tests.support.local import address, local_config, running
+from tests.support.plain import PlainClient
+from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
 LIST_SPLITS = RPCS["ListSplits"]
@@ -48,20 +53,27 @@ def test_text_rendering() -> None:
     node.update(backends=[backend("primary-1"), backend("replica-1", lag=0.3), down])
     lines = render_from_json(node.status_after(5)).splitlines()
     summary = "Searches are served by 1 replica node. Writes are served by 1 primary node."
-    assert lines[:5] == [
+    assert lines[:4] == [
         f"local (metastore_router {__version__}) in cluster cluster-a, up 5 s, at 08:00:05 UTC",
-        summary,
         f"WARNING: 1 node is unreachable. {summary} (for 5 s)",
         "  affected: replica-2",
         "  replica-2: health check error 'connection refused'",
     ]
-    assert lines[5].startswith("  -> Check that the process is running")
+    assert lines[4].startswith("  -> Check that the process is running")
     assert {" ".join(line.split()) for line in lines} >= {
         "replica-1 replica ready 0.3 s - replica-1:1",
         "* local router ready - 0.0 -",
         "reads in progress on primary nodes: 0 (limit 32)",
         "lag limit: 10 s",
     }
+
+
+def test_text_states_the_impact_without_a_disruption() -> None:
+    node = ScriptedNode(Role.METASTORE)
+    for warnings in ([], [Problem(ProblemCode.CONFIG_WARNING)]):
+        node.update(warnings=warnings)
+        status = node.status_after()
+        assert render_from_json(status).count(status.summary) == 1
 
 
 def test_node_table_keeps_all_details_of_a_node_with_a_long_name() -> None:
@@ -257,3 +269,20 @@ async def test_sampling_survives_an_exception(
     task = asyncio.create_task(node.reporter.run())
     await until(lambda: caplog.text.count("failed to sample") >= 2)
     task.cancel()
+
+
+async def test_local_route_omits_forwarded_reads(fresh_database: ScratchDatabase) -> None:
+    async with running(local_config("primary-1", Role.METASTORE, fresh_database)) as primary:
+        config = local_config("replica-1", Role.READ_REPLICA, fresh_database, primary)
+        async with running(config) as replica, PlainClient(address(replica)) as client:
+            await until(lambda: replica.state.has_primary and replica.state.can_read)
+            await client.call("ListIndexTemplates", pb.ListIndexTemplatesRequest())
+            assert replica.components.metrics.local_responses == 0
+
+            async def shows_local_reads() -> bool:
+                request = pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
+                await client.call("ListIndexesMetadata", request)
+                text = render_from_json(replica.status.read())
+                return re.search(r"^  local +(?!0\.0)\d", text, re.MULTILINE) is not None
+
+            await until(shows_local_reads)

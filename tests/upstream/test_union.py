@@ -19,6 +19,7 @@ from proxy.problems import ProblemCode
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.consistency import LAG, SERVED_BY
 from proxy.server.admission import DatabaseAdmission
+from proxy.upstream import union_check
 from tests.support.cluster import create_index_request
 from tests.support.local import running
 from tests.support.metastore import CallError
@@ -81,6 +82,47 @@ async def test_hiding_one_copy_of_a_uid_resolves_the_conflict(
     async with running_union(config) as (_, reader):
         assert uids_of(await reader.list_indexes("ord*")) == [cloned_uid]
         assert len(await reader.list_splits(index_uids=[cloned_uid])) == 2
+
+
+@pytest.fixture
+def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(union_check, "CHECK_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr(union_check, "QUERY_INTERVAL_SECONDS", 0.2)
+
+
+@pytest.mark.usefixtures("frequent_checks")
+async def test_duplicate_uid_is_reported_without_a_search_until_it_is_gone(
+    indexing_clusters: Clusters,
+    cloned_uid: str,
+    cache: CacheSettings,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    duplicate = (ProblemCode.DUPLICATE_INDEX_UID, "")
+    async with running_union(union_config(indexing_clusters, BOTH, cache=cache)) as (node, _):
+        await until(lambda: duplicate in problems_of(node))
+        detail = f"the databases `payments` and `platform` both have `{cloned_uid}`"
+        status = node.status.read()
+        assert status.diagnostics[0].details == [f"search-1: {detail}"]
+        assert status.is_ready
+        assert not status.is_healthy
+
+        platform = indexing_clusters["platform"].driver
+        await platform.sql.execute("DELETE FROM indexes WHERE index_uid = $1", cloned_uid)
+        await until(lambda: duplicate not in problems_of(node))
+    assert caplog.messages.count(detail) == 1
+
+
+@pytest.mark.usefixtures("frequent_checks", "cloned_uid")
+async def test_only_a_list_that_matches_nothing_is_reported(
+    indexing_clusters: Clusters, cache: CacheSettings
+) -> None:
+    """The clone is hidden in one database, and one matching pattern is enough."""
+    indexes = {"payments": ["ord*", "typo"], "platform": ["*", "-orders"], "sandbox": ["logs-*"]}
+    async with running_union(union_config(indexing_clusters, indexes, cache=cache)) as (node, _):
+        unmatched = (ProblemCode.NO_MATCHING_INDEX, "sandbox")
+        await until(lambda: unmatched in problems_of(node))
+        codes = (ProblemCode.NO_MATCHING_INDEX, ProblemCode.DUPLICATE_INDEX_UID)
+        assert {problem for problem in problems_of(node) if problem[0] in codes} == {unmatched}
 
 
 async def test_sorting_and_paging_need_one_database(

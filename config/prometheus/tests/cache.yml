@@ -178,3 +178,119 @@ tests:
                 These nodes query PostgreSQL for every search, and cannot serve through a database outage.
                 Nodes: replica-1 replica-2
               runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycacheunavailable
+
+  - name: A stopped heartbeat is only a warning, until replication stops too
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1"}
+        values: 0+60x25
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale"}
+        values: 1x25
+      - series: metastore_proxy_heartbeat_age_seconds{job="a", instance="replica-1"}
+        values: 0+60x25
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="heartbeat_stopped"}
+        values: 1x18 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyHeartbeatStopped", severity="warning"}', value: 1}
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyCacheStale", severity="critical"}', value: 1}
+          - {labels: '{alertname="MetastoreProxyReplicationLag", severity="warning"}', value: 1}
+
+  - name: A heartbeat has not stopped while another node sees it
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1"}
+        values: 0+60x20
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale"}
+        values: 1x20
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="heartbeat_stopped"}
+        values: 1x20
+      - series: metastore_proxy_heartbeat_age_seconds{job="a", instance="replica-2"}
+        values: 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyCacheStale", severity="critical"}', value: 1}
+          - {labels: '{alertname="MetastoreProxyReplicationLag", severity="warning"}', value: 1}
+
+  - name: One database's stopped heartbeat does not silence another database
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1", database="payments"}
+        values: 0+60x20
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale", database="payments"}
+        values: 1x20
+      - series: metastore_proxy_problem{job="a", instance="replica-1", database="payments", problem="heartbeat_stopped"}
+        values: 1x20
+      - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1", database="platform"}
+        values: 0+60x20
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale", database="platform"}
+        values: 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyHeartbeatStopped", severity="warning"}', value: 1}
+          - {labels: '{alertname="MetastoreProxyCacheStale", severity="critical"}', value: 1}
+          - {labels: '{alertname="MetastoreProxyReplicationLag", severity="warning"}', value: 1}
+
+  - name: A waiting cache is not blamed on replication, and pages once it is stale
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1"}
+        values: 0+60x20
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale"}
+        values: 1x20
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="cache_waiting"}
+        values: 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyCacheDegraded", severity="warning"}', value: 1}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyCacheDegraded", severity="warning"}', value: 1}
+          - {labels: '{alertname="MetastoreProxyCacheStale", severity="critical"}', value: 1}
+
+  - name: An incomplete backup is a warning
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="cache_backup_incomplete"}
+        values: 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyCacheDegraded", severity="warning"}', value: 1}
+
+  - name: A long first load alerts only once it stalls
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_ready{job="a", instance="replica-1"}
+        values: 0x50
+      - series: metastore_proxy_cache_available{job="a", instance="replica-1"}
+        values: 0x50
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="warming_up"}
+        values: 1x50
+      - series: metastore_proxy_cache_load_progress_ratio{job="a", instance="replica-1"}
+        values: 0+0.02x30 0.6x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 30m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 50m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyCacheUnavailable", severity="warning"}', value: 1}
+          - {labels: '{alertname="MetastoreProxyNodeUnavailable", severity="warning"}', value: 1}

@@ -190,3 +190,67 @@ tests:
         eval_time: 11m
         exp_samples:
           - {labels: '{alertname="MetastoreProxyDatabaseDegraded", severity="warning"}', value: 1}
+
+  - name: A stopped heartbeat is not reported separately while writes are failing
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_build_info{job="a", instance="primary-1", role="metastore"}
+        values: 1x20
+      - series: metastore_proxy_ready{job="a", instance="primary-1"}
+        values: 0x20
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="heartbeat_stopped"}
+        values: 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyNodeUnavailable", severity="warning"}', value: 1}
+          - {labels: '{alertname="MetastoreProxyWritesFailing", severity="critical"}', value: 1}
+
+  - name: A database that is slow again and again is a warning
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="database_slow"}
+        values: 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyDatabaseDegraded", severity="warning"}', value: 1}
+
+  - name: One slow read does not alert
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="database_slow"}
+        values: 1 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 12m
+        exp_samples: []
+
+  - name: A duplicate index UID pages once, and resolves by itself
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="duplicate_index_uid"}
+        values: 1x5 stale
+      - series: metastore_proxy_problem{job="a", instance="replica-2", problem="duplicate_index_uid"}
+        values: 1x5 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyDuplicateIndex", severity="critical"}', value: 1}
+      - expr: *firing
+        eval_time: 7m
+        exp_samples: []
+
+  - name: An indexes list that matches nothing is a warning
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_problem{job="a", instance="replica-1", database="payments", problem="no_matching_index"}
+        values: 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyDatabaseDegraded", severity="warning"}', value: 1}

@@ -20,6 +20,7 @@ const ROLES = {
 };
 const ROUTES = {
   received: "Received",
+  local: "Served by this node",
   stale: "Stale responses",
   replica: "Sent to replica nodes",
   primary: "Sent to primary nodes",
@@ -396,7 +397,7 @@ function routeTile(route) {
 /** Only routers forward routinely, so other nodes show those routes only when they are in use. */
 function isRelevant(route, role) {
   if (role === "metastore_router" || route.route === "received") return true;
-  if (role === "metastore_read_replica" && route.route === "stale") return true;
+  if (role === "metastore_read_replica" && ["local", "stale"].includes(route.route)) return true;
   return route.request_rate > 0 || route.history.some((rate) => rate > 0);
 }
 

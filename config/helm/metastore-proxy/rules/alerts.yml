@@ -45,10 +45,12 @@ groups:
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxydatabaselostdata
 
       # A stale cache does no harm while nothing can be written, or while no reads are served from it.
+      # One that keeps syncing after the heartbeat has stopped only looks stale.
       - alert: MetastoreProxyCacheStale
         expr: |
           count by (namespace, job, database) (
             metastore_proxy:cache_stale
+            unless on (namespace, job, instance, database) metastore_proxy:heartbeat_stopped
             unless on (namespace, job) metastore_proxy:writes_unavailable
             unless on (namespace, job) metastore_proxy:searches_unavailable
             unless on (namespace, job, instance) rate(metastore_proxy_cache_hits_total[10m]) == 0
@@ -61,6 +63,16 @@ groups:
             Searches served from it miss recent data, and may soon refer to deleted splits.
             Nodes:{{ range printf "metastore_proxy:cache_stale{namespace=%q, job=%q, database=%q}" $labels.namespace $labels.job $labels.database | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycachestale
+
+      # These calls fail with a client error, which MetastoreProxyHighErrorRate does not count.
+      - alert: MetastoreProxyDuplicateIndex
+        expr: count by (namespace, job) (metastore_proxy_problem{problem="duplicate_index_uid"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Two databases have the same index UID
+          description: Every search that includes the index fails. A replica node's status and log name it.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyduplicateindex
 
       # Computed per node kind, so that heavy search traffic cannot hide failing writes. While writes are
       # unavailable, errors are expected everywhere except in the search RPCs on replica nodes.
@@ -109,10 +121,14 @@ groups:
             Nodes:{{ range printf "metastore_proxy:database_unavailable{namespace=%q, job=%q, database=%q}" $labels.namespace $labels.job $labels.database | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxydatabaseunavailable
 
+      # `database_slow` clears every few seconds, when the node tries the database again.
       - alert: MetastoreProxyDatabaseDegraded
         expr: |
           count by (namespace, job, database, problem) (
-            metastore_proxy_problem{problem=~"lock_wait|new_connections_rejected|privileges_incomplete|schema_changed|schema_newer|sync_index_missing|heartbeat_failed|standby_promoted|database_diverged"}
+            (
+              metastore_proxy_problem{problem=~"lock_wait|new_connections_rejected|privileges_incomplete|schema_changed|schema_newer|sync_index_missing|heartbeat_failed|standby_promoted|database_diverged|no_matching_index"}
+              or last_over_time(metastore_proxy_problem{problem="database_slow"}[3m])
+            )
             unless on (namespace, job, instance, database) metastore_proxy:database_unavailable
             unless on (namespace, job) metastore_proxy:writes_unavailable
           )
@@ -131,21 +147,49 @@ groups:
               metastore_proxy_problem{problem=~"data_stale|lag_unknown"} or (metastore_proxy_replica_lag_seconds > 300) < +Inf
             )
             unless on (namespace, job, instance, database) metastore_proxy:database_unavailable
-            unless on (namespace, job, instance, database) metastore_proxy_problem{problem="database_diverged"}
+            unless on (namespace, job, instance, database) metastore_proxy_problem{problem=~"database_diverged|cache_waiting"}
+            unless on (namespace, job, instance, database) metastore_proxy:heartbeat_stopped
             unless on (namespace, job) metastore_proxy:writes_unavailable
           )
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} node(s) have stale data{{ with $labels.database }} from {{ . }}{{ end }}"
-          description: Their reads go to other nodes where possible. Check replication on the standby, and the heartbeat writers.
+          description: Their reads go to other nodes where possible. Check replication on the standby, the database clocks and the heartbeat writers.
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyreplicationlag
+
+      - alert: MetastoreProxyHeartbeatStopped
+        expr: |
+          count by (namespace, job, database) (
+            metastore_proxy:heartbeat_stopped
+            unless on (namespace, job) metastore_proxy:writes_unavailable
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The heartbeat{{ with $labels.database }} of {{ . }}{{ end }} has stopped"
+          description: Data counts as stale although it appears current. Start a primary node or `metastore-proxy heartbeat`.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyheartbeatstopped
+
+      - alert: MetastoreProxyCacheDegraded
+        expr: |
+          count by (namespace, job, database, problem) (
+            metastore_proxy_problem{problem=~"cache_waiting|cache_backup_incomplete"}
+            unless on (namespace, job, instance, database) metastore_proxy_cache_available == 0
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} node(s) report the cache problem {{ $labels.problem }}{{ with $labels.database }} on {{ . }}{{ end }}"
+          description: Keep the nodes and their volumes. Run `metastore-proxy status` for the cause and the fix.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycachedegraded
 
       - alert: MetastoreProxyCacheUnavailable
         expr: |
           count by (namespace, job, database) (
             metastore_proxy_cache_available == 0
             unless on (namespace, job, instance, database) metastore_proxy:database_unavailable
+            unless on (namespace, job, instance) metastore_proxy:warming_up
           )
         for: 10m
         labels: {severity: warning}

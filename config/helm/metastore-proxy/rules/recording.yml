@@ -28,6 +28,23 @@ groups:
             metastore_proxy_problem{problem=~"database_unreachable|login_rejected|privileges_missing|schema_incomplete|schema_too_old|timeline_superseded"}
           )
 
+      # Present while a node stays unready on purpose, and its first load is making progress.
+      - record: metastore_proxy:warming_up
+        expr: |
+          group by (namespace, job, instance) (
+            metastore_proxy_problem{problem="warming_up"}
+            and on (namespace, job, instance) changes(metastore_proxy_cache_load_progress_ratio[5m]) > 0
+          )
+
+      # Present while a node's data is stale only because nothing writes the heartbeat. If another node
+      # sees a recent one, this node's database is behind without knowing it.
+      - record: metastore_proxy:heartbeat_stopped
+        expr: |
+          group by (namespace, job, instance, database) (
+            metastore_proxy_problem{problem="heartbeat_stopped"}
+            unless on (namespace, job, database) metastore_proxy_heartbeat_age_seconds < 10
+          )
+
       # Present while a node is unreachable or not ready. One that has never been scraped is recognized
       # by the name of its job or, with the chart's annotations, by its pod label.
       - record: metastore_proxy:node_unavailable
@@ -38,6 +55,7 @@ groups:
             or up{job=~".*metastore.proxy.*"} == 0
             or up{app_kubernetes_io_name="metastore-proxy"} == 0
           )
+          unless on (namespace, job, instance) metastore_proxy:warming_up
 
       # Present while a cache is more than 15 minutes old. Unknown lag is reported as +Inf. It counts only
       # if the node has considered it a problem for that long, which it does not with `max_lag: none`.
