@@ -209,10 +209,7 @@ class BackendCall:
         self._executor.check_open()
         if self._failures:
             self._executor.observer.retried(call.rpc)
-        breaker = self._executor.peers().traffic[candidate.name].breaker
-        if candidate.kind is CandidateKind.PEER_CACHE:
-            # A response from the cache says nothing about the database that the node prefers.
-            breaker = CircuitBreaker()
+        breaker = self._breaker(candidate) or CircuitBreaker()
         breaker.record_start(now)
         try:
             attempt = await self._executor.attempt(call, candidate, requirements)
@@ -228,8 +225,7 @@ class BackendCall:
 
     def record_timeout(self, candidate: Candidate) -> None:
         """Eject a backend that was too slow."""
-        traffic = self._executor.peers().traffic.get(candidate.name)
-        if traffic is not None and traffic.breaker.record_timeout(time.monotonic()):
+        if (breaker := self._breaker(candidate)) and breaker.record_timeout(time.monotonic()):
             self._report_ejection(candidate.name, "backend ejected after a slow read")
 
     def explain(self) -> errors.MetastoreError:
@@ -255,6 +251,13 @@ class BackendCall:
             self._executor.throttle.record_failure(failures, time.monotonic())
         if record := current_call.get():
             record.attempts += len(self._call.attempted)
+
+    def _breaker(self, candidate: Candidate) -> CircuitBreaker | None:
+        """Return a backend's breaker. It does not cover a cache that the node does not prefer."""
+        traffic = self._executor.peers().traffic.get(candidate.name)
+        if traffic is None or candidate.kind is CandidateKind.PEER_CACHE:
+            return None
+        return traffic.breaker
 
     def _addresses_with(self, failure: Failure) -> list[str]:
         return [address for address, failed in self._failures.items() if failed.failure is failure]

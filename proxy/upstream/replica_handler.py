@@ -24,7 +24,7 @@ from proxy.upstream.upstream import Upstream
 
 
 class ReplicaHandler:
-    """The `CallHandler` of a replica node. `proxy.dispatch` decides who serves each read.
+    """The `CallHandler` of a replica node. `proxy.dispatch` decides who serves each search.
 
     Writes are rejected, and a call that was forwarded here is not forwarded again.
     """
@@ -46,23 +46,27 @@ class ReplicaHandler:
 
     def handle(self, call: ServerCall) -> ResponseMessages:
         """Return the response messages of the best candidate."""
-        rpc = call.method
-        headers = consistency.read_headers(rpc, call.metadata)
-        requirements = resolve_requirements(rpc, headers, self._limits)
-        is_forwarded = call.is_forwarded
-        forwarding = None if is_forwarded else self._forwarding
+        headers = consistency.read_headers(call.method, call.metadata)
+        requirements = resolve_requirements(call.method, headers, self._limits)
         if not requirements.allows_replica:
-            if rpc.is_read and forwarding is not None and self._get_state().has_primary:
-                return forwarding.handle(call)
-            # Without a primary node, other reads are served here unless the caller insists on one.
-            forwarding = None
-            headers = replace(headers, allow_replica=True)
-            requirements = resolve_requirements(rpc, headers, self._limits)
-            if not requirements.allows_replica:
-                return self._upstreams[0].handle(call)
-        if is_forwarded:
-            requirements = replace(requirements, is_forwarded=True)
-        return self._serve(call, requirements, forwarding)
+            return self._handle_call_for_primary(call, headers)
+        if call.is_forwarded:
+            return self._serve(call, replace(requirements, is_forwarded=True), None)
+        return self._serve(call, requirements, self._forwarding)
+
+    def _handle_call_for_primary(
+        self, call: ServerCall, headers: consistency.RequestHeaders
+    ) -> ResponseMessages:
+        """Forward a read to a primary node if possible, or else serve it here. Reject a write."""
+        rpc = call.method
+        can_forward = rpc.is_read and not call.is_forwarded and self._get_state().has_primary
+        if can_forward and self._forwarding is not None:
+            return self._forwarding.handle(call)
+        requirements = resolve_requirements(rpc, replace(headers, allow_replica=True), self._limits)
+        if not requirements.allows_replica:
+            # This is a write, or the caller insists on a primary node.
+            return self._upstreams[0].handle(call)
+        return self._serve(call, replace(requirements, is_forwarded=call.is_forwarded), None)
 
     async def _serve(
         self, call: ServerCall, requirements: Requirements, forwarding: ForwardingHandler | None
