@@ -11,6 +11,7 @@ import logging
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
+from datetime import UTC, datetime
 from typing import Final
 
 from proxy import errors
@@ -284,8 +285,18 @@ class SyncSession:
     async def _poll_backup(self, snapshot: DatabaseSnapshot) -> None:
         """Add the backup tables to a snapshot whose splits have been polled."""
         await self._backup_poller.poll(snapshot)
-        complete_until = self._source.complete_until(snapshot, self._split_poller.watermark)
-        self._complete_until = max(self._complete_until, complete_until)
+        watermark = self._split_poller.watermark
+        bounds = [self._complete_until, watermark]
+        freshness = self._lag.freshness
+        position = None if self._lineage is None else self._lineage.position
+        if freshness is not None and not freshness.is_estimate:
+            bounds.append(self._source.complete_until(snapshot, watermark))
+        elif position is not None and position.committed_until is not None:
+            # An estimate can understate the lag, and a restore would then retire newer splits.
+            # This position was read before the snapshot.
+            committed_until = datetime.fromtimestamp(position.committed_until, UTC)
+            bounds.append(committed_until.replace(tzinfo=None))
+        self._complete_until = max(bounds)
 
     def _mark_applied(self, snapshot: DatabaseSnapshot) -> None:
         self._applied_snapshot = snapshot

@@ -8,6 +8,7 @@ import re
 import shutil
 import sqlite3
 import sys
+import time
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -17,6 +18,7 @@ import pytest
 from proxy.cache.file import list_saved_files
 from proxy.postgres import QueryRunner
 from proxy.postgres.heartbeat import HEARTBEAT_KEY
+from proxy.postgres.lag import LagMeter
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.redaction import REDACTED
 from tests.cache.support import MetastoreWriter, response, root_page_offset, until_listed
@@ -153,6 +155,27 @@ async def test_newer_work_is_skipped_or_kept(scenario: Scenario, uid: IndexUid, 
     positions = {"first": offset(20), "second": offset(30), "third": offset(5)}
     assert (await metadata(target))["checkpoint"]["kafka"] == positions
     assert await select(target, SHARDS) == [("1", offset(30))]
+
+
+@pytest.mark.parametrize("is_newer", [False, True])
+async def test_estimated_lag_is_not_trusted(scenario: Scenario, is_newer: bool) -> None:
+    """Without a heartbeat, a standby that silently stops receiving WAL still reports no lag."""
+    original = scenario.original
+    original.standby.database.meter = LagMeter(max_lag=None)
+    uid = await original.create_index()
+    await original.publish(uid, "a")
+    await scenario.load(await scenario.dump())
+    await original.execute("DELETE FROM splits")
+    async with original.synced_cache() as cache, original.pair.frozen_wal_senders():
+        if is_newer:
+            await original.publish(uid, "unseen")
+            await scenario.load(await scenario.dump())
+        for _ in range(2):
+            now = time.monotonic()
+            await until(lambda now=now: cache.status.lag(now) == 0)
+        await scenario.save_live_cache()
+    await scenario.restore("--yes", status=1 if is_newer else 0)
+    assert await scenario.states() == ({"unseen": PUBLISHED} if is_newer else {"a": MARKED})
 
 
 async def test_shard_that_was_opened_since_is_kept(scenario: Scenario, uid: IndexUid) -> None:
