@@ -29,7 +29,7 @@ _ROLLBACK_JOURNAL: Final = b"\x01\x01"
 
 
 def export_to_path(source: BackupFile, path: Path, on_progress: ProgressCallback) -> None:
-    """Write a new file with mode 0600. It appears only once it is complete and durable.
+    """Write a new file with mode 0600. It appears only once it is complete.
 
     Raises:
         BackupError: The file exists, there is too little space, or the copy failed.

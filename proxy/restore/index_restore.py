@@ -109,7 +109,7 @@ class IndexRestore:
             return
         splits_uid = None if existing is None else existing.index_uid
         if self._writer is not None and splits_uid != index.index_uid:
-            await self._writer.create_index(index, creation_time(metadata), replaced_uid)
+            await self._writer.create_index(index, metadata, creation_time(metadata), replaced_uid)
             splits_uid = None if existing is None else index.index_uid
 
         await self._merge_splits(splits_uid)
@@ -122,15 +122,11 @@ class IndexRestore:
             keeps_newer_work=has_newer_work,
         )
         self._plan.notes += merged.notes
-        # Planning reads the shards too, so that damage is found before anything is written.
-        shards = self._file.rows(BackupTable.SHARDS, index.index_uid).values()
-        if self._writer is None:
-            return
-        await self._writer.set_metadata(index.index_uid, merged.text)
-        await self._writer.put_shards(index.index_uid, shards, keeps_newer_work=has_newer_work)
-        if BackupTable.SHARDS not in self._file.header.backup.unreadable_tables:
-            await self._writer.delete_other_shards(index.index_uid, shards, self._synced_at)
-        if self._actions.keys() & {SplitAction.ADD, SplitAction.REFRESH, SplitAction.RETIRE}:
+        if self._writer is not None and (existing is not None or merged.text != metadata):
+            await self._writer.set_metadata(index.index_uid, merged.text)
+        await self._merge_shards(is_new_index=existing is None, has_newer_work=has_newer_work)
+        changes = {SplitAction.ADD, SplitAction.REFRESH, SplitAction.RETIRE}
+        if self._writer is not None and not changes.isdisjoint(self._actions):
             await self._writer.announce_restore()
 
     async def _check_replacement(self, target: Target, other: TargetIndex, metadata: str) -> None:
@@ -243,7 +239,19 @@ class IndexRestore:
             )
         return published > 0 or marked > 0
 
-    # Delete tasks
+    # Shards and delete tasks
+
+    async def _merge_shards(self, *, is_new_index: bool, has_newer_work: bool) -> None:
+        index_uid = self._index.index_uid
+        # Planning reads them too, so that damage is found before anything is written.
+        shards = self._file.rows(BackupTable.SHARDS, index_uid).values()
+        if self._writer is None:
+            return
+        if shards:
+            await self._writer.put_shards(index_uid, shards, keeps_newer_work=has_newer_work)
+        has_all_shards = BackupTable.SHARDS not in self._file.header.backup.unreadable_tables
+        if has_all_shards and not is_new_index:
+            await self._writer.delete_other_shards(index_uid, shards, self._synced_at)
 
     async def _merge_delete_tasks(self, replaced_uid: str | None) -> None:
         plan = self._plan

@@ -81,11 +81,14 @@ def to_postgres_time(moment: datetime) -> int:
 class Target:
     """The database to restore into. Timestamps are in binary format. Driver errors propagate."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, *, is_pooled: bool) -> None:
         self._connection = connection
+        self._is_pooled = is_pooled
 
     async def prepare(self) -> None:
-        """Make the connection pass timestamps through, which is both exact and fast."""
+        """Disable the role's timeouts, and pass timestamps through, which is exact and fast."""
+        if not self._is_pooled:
+            await self._connection.execute(schema_query("disable_timeouts"), False)
         await self._connection.set_type_codec(
             "timestamp",
             schema="pg_catalog",
@@ -96,11 +99,12 @@ class Target:
 
     @asynccontextmanager
     async def transaction(self, *, writes: bool) -> AsyncIterator[None]:
-        """Run a transaction without the role's timeouts. One that only reads has one snapshot."""
+        """Run a transaction. One that only reads has a single snapshot."""
         async with self._connection.transaction(
             isolation="read_committed" if writes else "repeatable_read", readonly=not writes
         ):
-            await self._connection.execute(schema_query("disable_timeouts"), True)
+            if self._is_pooled:
+                await self._connection.execute(schema_query("disable_timeouts"), True)
             yield
 
     # The whole database
@@ -157,8 +161,10 @@ class Target:
         (row,) = await self._connection.fetch(_sql("index_data"), index_uid)
         return IndexData(**row)
 
-    async def create_index(self, index: SavedIndex, created_at: int, replaced: str | None) -> None:
-        """Create an index without metadata, which must follow in the same transaction.
+    async def create_index(
+        self, index: SavedIndex, metadata: str, created_at: int, replaced: str | None
+    ) -> None:
+        """Create an index.
 
         Args:
             created_at: Its creation time in Unix seconds.
@@ -169,7 +175,7 @@ class Target:
             # No index ID has a colon, so this cannot collide with one.
             sql = "UPDATE indexes SET index_id = right(index_uid, 255) WHERE index_uid = $1"
             await execute(sql, replaced)
-        await execute(_sql("create_index"), index.index_uid, index.index_id, created_at)
+        await execute(_sql("create_index"), index.index_uid, index.index_id, metadata, created_at)
         if replaced is not None:
             sql = "UPDATE splits SET index_uid = $1 WHERE index_uid = $2"
             await execute(sql, index.index_uid, replaced)
