@@ -12,6 +12,7 @@ import click
 
 from tests.bench import (
     cache_budget,
+    cache_restore,
     cache_serving,
     cache_sync,
     charts,
@@ -33,6 +34,7 @@ DEFAULT_SUITES: Final = {
     "scaling": scaling.run,
     "cache-sync": cache_sync.run,
     "cache-budget": cache_budget.run,
+    "cache-restore": cache_restore.run,
     "several-databases": several_databases.run,
 }
 SUITES: Final = DEFAULT_SUITES | {
