@@ -116,7 +116,10 @@ class Workload:
         report: Callable[[str], None],
         *,
         first_number: int = 0,
+        allows_duplicates: bool = False,
     ) -> None:
+        self._allows_duplicates = allows_duplicates
+        self._search_lock = asyncio.Lock()
         self._first_number = first_number
         self.acknowledged: set[int] = set()
         self._indexer = indexer
@@ -140,7 +143,16 @@ class Workload:
             await ingest_task
             await self._wait_until_searchable(self.acknowledged)
             search_task.cancel()
-        self._report(f"{len(self.acknowledged)} documents acknowledged, each found exactly once")
+        duplicates = sum(1 for count in self._last_result.values() if count > 1)
+        self._report(
+            f"{len(self.acknowledged)} documents acknowledged, none lost, {duplicates} duplicated"
+        )
+
+    @asynccontextmanager
+    async def paused(self) -> AsyncIterator[None]:
+        """Suspend searches during a block."""
+        async with self._search_lock:
+            yield
 
     @asynccontextmanager
     async def phase(self, name: str, *, may_fail: bool = False) -> AsyncIterator[None]:
@@ -179,7 +191,7 @@ class Workload:
     def check_result(self, result: Counter[int]) -> None:
         """Assert that a result has no duplicates, and has everything known to be searchable."""
         duplicated = [number for number, count in result.items() if count > 1]
-        assert not duplicated, f"duplicated documents: {duplicated}"
+        assert self._allows_duplicates or not duplicated, f"duplicated documents: {duplicated}"
         missing = self._required - result.keys()
         assert not missing, f"documents disappeared: {sorted(missing)}"
 
@@ -206,7 +218,8 @@ class Workload:
 
     async def _search_loop(self) -> None:
         while True:
-            result = await self._phase.record(search_numbers(self._searcher))
+            async with self._search_lock:
+                result = await self._phase.record(search_numbers(self._searcher))
             if result is not None:
                 self._last_result = result
                 self.check_result(result)

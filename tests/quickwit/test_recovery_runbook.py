@@ -1,0 +1,235 @@
+"""Follows `docs/recovery.md` while a real Quickwit ingests, merges and searches."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import sys
+import time
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from proxy.cli.demo.processes import ChildProcess, free_port
+from proxy.roles import Role
+from tests.quickwit.conftest import QuickwitLauncher, Reporter
+from tests.quickwit.test_availability import wait_for_cache_hits
+from tests.quickwit.workload import INDEX_CONFIG, INDEX_ID, Phase, Workload, search_numbers
+from tests.support.cluster import DATABASE, Cluster
+from tests.support.endpoints import read_metric
+from tests.support.processes import NodeProcess, PostgresPair
+from tests.support.quickwit import QuickwitProcess
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.quickwit
+
+# Longer than `proxy.max_lag`, and than Quickwit's retries of a publish.
+OUTAGE_SECONDS: Final = 20
+TIMEOUT_SECONDS: Final = 240
+# Merges leave this index alone, so that its splits are mature and the janitor may rewrite them.
+ARCHIVE_ID: Final = "archive"
+ARCHIVE_CONFIG: Final = INDEX_CONFIG | {
+    "index_id": ARCHIVE_ID,
+    "indexing_settings": {"commit_timeout_secs": 1, "merge_policy": {"type": "no_merge"}},
+}
+DAY_SECONDS: Final = 86_400
+PUBLISHED_SPLITS: Final = "SELECT array_agg(split_id) FROM splits WHERE split_state = 'Published'"
+
+
+class Operator:
+    """Runs the commands of the runbook, and those that check its result."""
+
+    def __init__(self, cluster: Cluster, quickwit_binary: Path) -> None:
+        self._cluster = cluster
+        self._pair = cluster.pair
+        self._quickwit_binary = quickwit_binary
+        self.dump = cluster.directory / "old.dump"
+
+    async def run(self, command: Sequence[str | Path], **variables: str) -> str:
+        """Run a command that must succeed, and return the end of its output."""
+        process = ChildProcess(f"command-{time.monotonic_ns()}", self._cluster.directory)
+        process.launch(command, variables)
+        assert await process.wait(TIMEOUT_SECONDS) == 0, process.log_tail(40)
+        return process.log_tail(100)
+
+    async def run_postgres(self, program: str, *arguments: str | Path) -> None:
+        """Run a client program against the primary database."""
+        command = [self._pair.binaries / program, f"--dbname={DATABASE}", *arguments]
+        await self.run(command, **self._pair.libpq_environment)
+
+    async def value(self, sql: str, *arguments: object) -> object:
+        """Query the primary database."""
+        return await self._pair.primary.value(sql, *arguments, database=DATABASE)
+
+    async def collect_garbage(self, workload: Workload, split_ids: Collection[str]) -> None:
+        """Wait until a merge replaces one of these splits, and have Quickwit delete its file."""
+        replaced = """
+            SELECT count(*) FROM splits
+            WHERE split_id = ANY($1) AND split_state = 'MarkedForDeletion'
+                AND update_timestamp < localtimestamp - interval '1 second'
+        """
+        await until(lambda: self.value(replaced, list(split_ids)), timeout=TIMEOUT_SECONDS)
+        files = self.split_files().intersection(split_ids)
+        config = self._cluster.directory / "gc.json"
+        uri = self._pair.primary_uri(DATABASE)
+        settings = {"metastore_uri": uri, "data_dir": str(self._cluster.directory)}
+        config.write_text(json.dumps({"version": "0.8", **settings}))
+        command = [self._quickwit_binary, "tool", "gc", "--index", INDEX_ID, "--config", config]
+        # Unlike the janitor, the command has no grace period for the searches in flight.
+        async with workload.paused():
+            await self.run(command, QW_DISABLE_TELEMETRY="1")
+            await self._cluster.wait_caught_up()
+        assert files - self.split_files()
+
+    def split_files(self) -> set[str]:
+        """Return the IDs of the splits in the storage of the workload's index."""
+        directory = self._cluster.directory / "indexes" / INDEX_ID
+        return {path.stem for path in directory.glob("*.split")}
+
+    async def destroy_databases(self) -> None:
+        """Lose both servers for good."""
+        for server in self._pair.servers:
+            await server.stop("immediate")
+        for server in self._pair.servers:
+            await asyncio.to_thread(shutil.rmtree, server.data)
+
+    async def recover(self, *, loads_dump: bool) -> str:
+        """Follow steps 1 to 5, and return the last line of the restore's output."""
+        pair = self._pair
+        program = [sys.executable, "-m", "proxy"]
+        saved_at = {}
+        for node in self._cluster.nodes_with_role(Role.READ_REPLICA):
+            path = self._cluster.directory / f"{node.node_id}.sqlite"
+            config = self._cluster.directory / f"{node.node_id}.json"
+            command = [*program, "cache", "save", path, "--config", config]
+            output = await self.run(command, QW_DATA_DIR=str(node.data_dir))
+            saved_at[path] = output.rpartition("(")[2]
+        newest = max(saved_at, key=saved_at.get)
+
+        old_port = pair.primary.port
+        pair.primary.port = free_port()
+        # This runs initdb, so the new server has another system identifier.
+        await PostgresPair.initialize(pair)
+        await pair.primary.start()
+        await pair.create_database(DATABASE)
+        if loads_dump:
+            await self.run_postgres("pg_restore", self.dump)
+        uri = pair.primary_uri(DATABASE)
+        await self.run([*program, "restore", newest], QW_METASTORE_URI=uri)
+        output = await self.run([*program, "restore", newest, "--yes"], QW_METASTORE_URI=uri)
+
+        await pair.primary.stop()
+        pair.primary.port = old_port
+        await pair.primary.start()
+        await pair.clone(pair.standby)
+        await pair.standby.start()
+        return output.splitlines()[-1]
+
+
+async def is_stale(node: NodeProcess) -> bool:
+    return await read_metric(node, "metastore_proxy_cache_lag_seconds") > OUTAGE_SECONDS
+
+
+async def archived_numbers(searcher: QuickwitProcess) -> set[int]:
+    query = {"query": "*", "max_hits": 100}
+    response = await searcher.request("POST", f"/api/v1/{ARCHIVE_ID}/search", json=query)
+    return {hit["number"] for hit in response["hits"]}
+
+
+async def until_archived(searcher: QuickwitProcess, expected: set[int]) -> None:
+    async def is_expected() -> bool:
+        return await archived_numbers(searcher) == expected
+
+    await until(is_expected, lambda: expected, timeout=TIMEOUT_SECONDS)
+
+
+async def fill_archive(indexer: QuickwitProcess, searcher: QuickwitProcess) -> None:
+    """Create a split with document 0, which is ten days old, and one with documents 1 to 3."""
+    await indexer.request("POST", "/api/v1/indexes", json=ARCHIVE_CONFIG)
+    now = int(time.time())
+    for numbers, timestamp in (([0], now - 10 * DAY_SECONDS), ([1, 2, 3], now)):
+        body = "\n".join(json.dumps({"number": item, "timestamp": timestamp}) for item in numbers)
+        await indexer.request("POST", f"/api/v1/{ARCHIVE_ID}/ingest?commit=force", data=body)
+    await until_archived(searcher, {0, 1, 2, 3})
+
+
+async def delete_archived(node: QuickwitProcess, number: int) -> int:
+    query = {"query": f"number:{number}"}
+    task = await node.request("POST", f"/api/v1/{ARCHIVE_ID}/delete-tasks", json=query)
+    return task["opstamp"]
+
+
+@pytest.mark.parametrize(
+    ("metastore", "target"),
+    [("ours", "empty server"), ("ours", "old dump"), ("Quickwit's", "old dump")],
+)
+async def test_database_is_destroyed_and_restored(
+    *,
+    cluster: Cluster,
+    quickwit: QuickwitLauncher,
+    quickwit_binary: Path,
+    report: Reporter,
+    metastore: str,
+    target: str,
+) -> None:
+    operator = Operator(cluster, quickwit_binary)
+    replicas = [cluster.add_replica(), cluster.add_replica()]
+    if metastore == "ours":
+        cluster.add_metastore()
+    else:
+        await quickwit.start(cluster, "metastore", metastore_uri=cluster.pair.primary_uri(DATABASE))
+    await cluster.start()
+    indexer = await quickwit.start(cluster, "indexer", "control_plane")
+    searcher = await quickwit.start_searcher(cluster)
+    await fill_archive(indexer, searcher)
+
+    workload = Workload(indexer, searcher, report, allows_duplicates=True)
+    async with workload.running():
+        async with workload.phase("steady state"):
+            await wait_for_cache_hits(replicas)
+            await operator.run_postgres("pg_dump", "--format=custom", f"--file={operator.dump}")
+            dumped = await operator.value(PUBLISHED_SPLITS)
+            first_opstamp = await delete_archived(indexer, 1)
+            # The janitor runs its tasks when it starts, and then only rarely.
+            janitor = await quickwit.start(cluster, "janitor")
+            await until_archived(searcher, {0, 2, 3})
+            await operator.collect_garbage(workload, dumped)
+            await workload.wait_for_new_documents()
+
+        async with workload.phase("database destroyed"):
+            await operator.destroy_databases()
+            await until(lambda: is_stale(replicas[0]), timeout=TIMEOUT_SECONDS)
+
+        async with workload.phase("recovery"):
+            report(await operator.recover(loads_dump=target == "old dump"))
+            restored = await operator.value(PUBLISHED_SPLITS)
+            await workload.wait_for_new_documents()
+
+        async with workload.phase("merges, garbage collection, retention and deletes"):
+            await operator.collect_garbage(workload, restored)
+
+            assert await archived_numbers(searcher) == {0, 2, 3}
+            assert await delete_archived(indexer, 2) > first_opstamp
+            retention = {"retention": {"period": "5 days", "schedule": "*/5 * * * * *"}}
+            path = f"/api/v1/indexes/{ARCHIVE_ID}"
+            await indexer.request("PUT", path, json=ARCHIVE_CONFIG | retention)
+            await janitor.kill()
+            await quickwit.start(cluster, "janitor")
+            await until_archived(searcher, {3})
+
+    # A new searcher has no cached results or footers, so it needs every file.
+    await searcher.kill()
+    searcher = await quickwit.start_searcher(cluster)
+    # Searches fail until it has discovered itself, and has noticed that the old one is gone.
+    attempts = Phase()
+    result = await until(
+        lambda: attempts.record(search_numbers(searcher)),
+        lambda: attempts.failures[-1],
+        timeout=TIMEOUT_SECONDS,
+    )
+    assert result.keys() >= workload.acknowledged
+    for node in replicas:
+        assert not await is_stale(node)
