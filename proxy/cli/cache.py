@@ -80,7 +80,9 @@ def save_cache(destination: str, config_file: str | None, database: str, *, live
     with ProgressDisplay() as display, BackupFile.open(path) as source:
         if destination == "-":
             directory = Path(os.environ.get("TMPDIR") or path.parent)
-            export_to_stream(source, sys.stdout.buffer, directory, display.update)
+            # With PYTHONUNBUFFERED, `sys.stdout.buffer` would ignore a partial write.
+            with open(sys.stdout.fileno(), "wb", closefd=False) as stream:
+                export_to_stream(source, stream, directory, display.update)
         else:
             export_to_path(source, Path(destination), display.update)
         indexes = source.indexes()

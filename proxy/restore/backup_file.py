@@ -110,10 +110,12 @@ class BackupFile:
             BackupError: It is not a fully loaded cache in the current format.
             OSError: It is missing or inaccessible.
         """
+        if path.exists() and not path.is_file():
+            raise BackupError(f"{path} is not a regular file: write the backup to one first")
         # SQLite's own errors do not say why a file cannot be opened.
         path.open("rb").close()
         # Otherwise SQLite would create a log, which fails in a read-only directory.
-        has_log = path.with_name(f"{path.name}-wal").exists()
+        has_log = Path(f"{path.resolve()}-wal").exists()
         uri = f"{path.resolve().as_uri()}?{'mode=ro' if has_log else 'immutable=1'}"
         with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as connection:
             yield cls(path, connection)

@@ -20,7 +20,7 @@ from proxy.postgres.errors import describe
 from proxy.restore.backup_file import BackupFile, SavedIndex, SavedSplit
 from proxy.restore.metadata_merge import creation_time, has_same_storage, merge_metadata
 from proxy.restore.plan import IndexPlan
-from proxy.restore.split_merge import SplitAction, TargetSplit, decide
+from proxy.restore.split_merge import SplitAction, TargetSplit, decide, is_abandoned
 from proxy.restore.target import Target, TargetIndex, to_postgres_time
 
 BATCH_ROWS: Final = 2000
@@ -66,6 +66,7 @@ class IndexRestore:
         self._plan = IndexPlan(index, error=index.error)
         self._synced_at = to_postgres_time(file.header.backup.complete_until)
         self._actions: Counter[SplitAction] = Counter()
+        self._abandoned_documents = 0
         # The current batch.
         self._to_write: list[SavedSplit] = []
         self._to_replace: list[TargetSplit] = []
@@ -142,8 +143,8 @@ class IndexRestore:
         elif data.has_splits or data.has_unindexed_shards:
             self._plan.conflicts.append(f"{description}, which has data")
             self._plan.notes.append(
-                "the other index's splits are moved into it, but its delete tasks and any "
-                "documents that it has not published are dropped"
+                "the other index's splits are moved into it, and retired if they predate the last "
+                "sync; its delete tasks and any documents that it has not published are dropped"
             )
         else:
             self._plan.notes.append(f"it replaces the empty index `{other.index_uid}`")
@@ -169,6 +170,8 @@ class IndexRestore:
                     oldest_missing = min(oldest_missing, saved.published_at)
                 elif action is SplitAction.KEEP:
                     newest_shared = max(newest_shared, saved.published_at)
+                elif action is SplitAction.NEWER_MARK and is_abandoned(saved, stored):
+                    self._abandoned_documents += saved.num_docs
             if self._read_splits + len(self._to_retire) >= BATCH_ROWS or batch_bytes >= BATCH_BYTES:
                 await self._flush()
                 batch_bytes = 0
@@ -236,6 +239,12 @@ class IndexRestore:
             self._plan.conflicts.append(
                 f"since the file's last sync, Quickwit has published {published:,} and marked "
                 f"{marked:,} of its splits"
+            )
+        if self._abandoned_documents:
+            self._plan.conflicts.append(
+                "some marked splits were staged in the target but are published in the file, so "
+                f"--force loses their {self._abandoned_documents:,} documents, unlike restoring "
+                "into an empty database"
             )
         return published > 0 or marked > 0
 

@@ -82,13 +82,25 @@ def merge_metadata(
                 "its parameters, then enable it"
             )
     if target is not None:
-        if _plain(target.config) != _plain(saved.config):
-            notes.append("its config in the target is replaced by the file's")
+        notes += _describe_replaced(saved, target, is_redacted=is_redacted)
         if keeps_newer_work:
             _keep_newer_work(saved, target)
         for source_id in sorted(target.sources.keys() - saved.sources.keys()):
             notes.append(f"source `{source_id}` is removed, because the file lacks it")
     return MergedMetadata(saved.to_json(), notes)
+
+
+def _describe_replaced(saved: LockedIndex, target: LockedIndex, *, is_redacted: bool) -> list[str]:
+    notes = []
+    if _plain(target.config) != _plain(saved.config):
+        notes.append("its config in the target is replaced by the file's")
+    if is_redacted:
+        # Its sources keep the target's parameters.
+        return notes
+    for source_id in sorted(target.sources.keys() & saved.sources.keys()):
+        if _parse(target.sources[source_id]) != _parse(saved.sources[source_id]):
+            notes.append(f"source `{source_id}` is replaced by the file's")
+    return notes
 
 
 def _keep_newer_work(saved: LockedIndex, target: LockedIndex) -> None:

@@ -97,17 +97,25 @@ class Restorer:
         stored = await target.index_names()
         saved_ids = {item.index.index_id for item in plan.indexes}
         plan.other_index_ids = [name.index_id for name in stored if name.index_id not in saved_ids]
-        identity = self._saved_identity()
-        if identity is None or await target.identity() in (None, identity):
-            return
-        # Quickwit also generates a new identity when it finds an empty database.
         synced_at = to_postgres_time(self._file.header.backup.complete_until)
         saved_uids = {item.index.index_uid for item in plan.indexes}
         is_older = any(name.created_at <= synced_at for name in stored)
         is_related = any(name.index_uid in saved_uids for name in stored)
-        plan.is_other_cluster = is_older and not is_related
-        if not plan.is_other_cluster:
-            plan.notes.append("the target's cluster identity is replaced by the file's")
+        is_unrelated = is_older and not is_related
+        saved_identity = self._saved_identity()
+        stored_identity = await target.identity()
+        if saved_identity is None or stored_identity is None:
+            # An identity is generated on the first request for it, which Quickwit 0.9 never sends.
+            if is_unrelated:
+                plan.notes.append(
+                    "the target has indexes, but none of the file's, so it may belong to another "
+                    "cluster: check the URI"
+                )
+        elif saved_identity != stored_identity:
+            # A database that came back empty also has a new identity.
+            plan.is_other_cluster = is_unrelated
+            if not is_unrelated:
+                plan.notes.append("the target's cluster identity is replaced by the file's")
 
     def _compare_templates(self, plan: RestorePlan, stored: dict[str, str]) -> None:
         saved = self._file.rows(BackupTable.INDEX_TEMPLATES)

@@ -16,6 +16,8 @@ from proxy.restore.backup_file import SavedSplit
 PUBLISHED: Final = "Published"
 # The second name was written by old Quickwit versions.
 MARKED_STATES: Final = ("MarkedForDeletion", "ScheduledForDeletion")
+# The binary form of `-infinity`, which stands for NULL in `CachedSplit.backup_columns`.
+NO_TIMESTAMP: Final = -(2**63)
 
 
 class TargetSplit(msgspec.Struct, gc=False):
@@ -70,6 +72,11 @@ def decide(saved: SavedSplit | None, target: TargetSplit | None, synced_at: int)
             return SplitAction.KEEP
         action = SplitAction.REFRESH
     return SplitAction.MALFORMED if saved.metadata_json is None else action
+
+
+def is_abandoned(saved: SavedSplit, target: TargetSplit) -> bool:
+    """Return whether the target has never published a split, so that nothing there replaces it."""
+    return target.published_at == NO_TIMESTAMP and saved.published_at != NO_TIMESTAMP
 
 
 def _decide_unsaved(target: TargetSplit, synced_at: int) -> SplitAction:

@@ -15,12 +15,10 @@ from proxy.postgres import read_query
 from proxy.postgres.connection import Connection
 from proxy.postgres.schema import schema_query
 from proxy.restore.backup_file import SavedIndex, SavedSplit
-from proxy.restore.split_merge import PUBLISHED, TargetSplit
+from proxy.restore.split_merge import NO_TIMESTAMP, PUBLISHED, TargetSplit
 
 CURSOR_ROWS: Final = 2000
 _POSTGRES_EPOCH: Final = datetime(2000, 1, 1, tzinfo=UTC)
-# The binary form of `-infinity`, which stands for NULL in `CachedSplit.backup_columns`.
-_NO_TIMESTAMP: Final = -(2**63)
 _SPLIT_COLUMNS: Final = (
     "index_uid",
     "split_id",
@@ -248,8 +246,8 @@ class Target:
                 split.node_id,
                 split.updated_at,
                 split.created_at,
-                None if split.published_at == _NO_TIMESTAMP else split.published_at,
-                None if split.matures_at == _NO_TIMESTAMP else split.matures_at,
+                None if split.published_at == NO_TIMESTAMP else split.published_at,
+                None if split.matures_at == NO_TIMESTAMP else split.matures_at,
             )
             for split in splits
         ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 import shutil
 import sqlite3
@@ -178,6 +179,23 @@ async def test_estimated_lag_is_not_trusted(scenario: Scenario, is_newer: bool) 
     assert await scenario.states() == ({"unseen": PUBLISHED} if is_newer else {"a": MARKED})
 
 
+async def test_documents_that_a_kept_mark_would_lose_are_reported(
+    scenario: Scenario, uid: IndexUid
+) -> None:
+    await scenario.target.write("MarkSplitsForDeletion", index_uid=uid, split_ids=["kept"])
+    assert "loses" not in (await scenario.restore("--force")).out
+    # The janitor marks the splits that an old backup lists as staged.
+    await scenario.target.write("MarkSplitsForDeletion", index_uid=uid, split_ids=["merged"])
+    assert "--force loses their 20 documents" in (await scenario.restore(status=1)).out
+    assert "--force loses their 20 documents" in (await scenario.restore("--force")).out
+
+
+async def test_replaced_source_is_listed(scenario: Scenario, uid: IndexUid) -> None:
+    assert "source `" not in (await scenario.restore("--yes")).out
+    await scenario.target.write("ToggleSource", index_uid=uid, source_id="kafka", enable=False)
+    assert "source `kafka` is replaced by the file's" in (await scenario.restore()).out
+
+
 async def test_shard_that_was_opened_since_is_kept(scenario: Scenario, uid: IndexUid) -> None:
     await scenario.target.execute("DELETE FROM shards")
     await scenario.target.execute(INSERT_SHARDS, uid_text(uid), 3)
@@ -331,6 +349,14 @@ async def test_file_of_another_cluster_needs_force(scenario: Scenario) -> None:
     assert await scenario.target.write("GetClusterIdentity") == ours
 
 
+async def test_unrelated_target_is_pointed_out_without_identities(scenario: Scenario) -> None:
+    await scenario.target.create_index("theirs")
+    await scenario.original.create_index()
+    await scenario.save()
+    assert "may belong to another cluster" in (await scenario.restore("--yes")).out
+    assert "may belong to another cluster" not in (await scenario.restore()).out
+
+
 async def test_templates_are_not_rolled_back_in_a_newer_target(
     scenario: Scenario, uid: IndexUid
 ) -> None:
@@ -461,6 +487,13 @@ async def test_unusable_files_are_rejected(scenario: Scenario, tmp_path: Path) -
     shutil.copy(scenario.original.file, scenario.path)
     await scenario.restore("--yes")
     assert await scenario.states() == RESTORED
+
+
+async def test_pipe_is_rejected(scenario: Scenario) -> None:
+    reader, writer = os.pipe()
+    with os.fdopen(reader), os.fdopen(writer, "w"):
+        scenario.path = Path(f"/dev/fd/{reader}")
+        assert "is not a regular file" in (await scenario.restore(status=1)).err
 
 
 @pytest.mark.usefixtures("uid")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 import shutil
 import sqlite3
 import stat
@@ -89,6 +90,29 @@ async def test_standard_output(scenario: Scenario) -> None:
     assert b"Saved 1 index and 1 splits, last synced" in err
     scenario.path.write_bytes(out)
     assert split_count(scenario.path) == 1
+
+
+async def test_partial_write_to_unbuffered_output_fails(scenario: Scenario) -> None:
+    await scenario.original.publish_copies(await scenario.original.create_index(), 200)
+    await scenario.save()
+    # One write must hold the whole file, and exceed the pipe's capacity.
+    assert 128 * 1024 < scenario.path.stat().st_size < export.CHUNK_BYTES
+    command = f"{shlex.quote(sys.executable)} -u -m proxy cache save - | head -c 1"
+    process = await asyncio.create_subprocess_shell(command, stdout=PIPE, stderr=PIPE)
+    out, err = await process.communicate()
+    assert out == b"S"
+    assert b"Saved" not in err
+
+
+async def test_symbolic_link_to_a_live_cache_includes_its_log(scenario: Scenario) -> None:
+    await scenario.save()
+    uid = await scenario.original.create_index()
+    link = scenario.path.with_name("link")
+    link.symlink_to(scenario.original.file)
+    async with scenario.original.synced_cache() as cache:
+        await scenario.original.publish(uid, "a")
+        await until_listed(cache, uid, {"a"})
+        assert split_count(link) == 1
 
 
 async def test_oldest_saved_file_is_the_default(scenario: Scenario, tmp_path: Path) -> None:
