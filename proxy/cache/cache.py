@@ -56,6 +56,8 @@ _STORAGE_PROBLEMS: Final = (
     ProblemCode.CACHE_STORAGE_FAILED,
     ProblemCode.CACHE_TOO_LARGE,
 )
+_WAITING_PROBLEMS: Final = (ProblemCode.CACHE_AHEAD_OF_STANDBY, ProblemCode.CACHE_WAITING)
+_TABLES_UNREADABLE: Final = (asyncpg.UndefinedTableError, asyncpg.InsufficientPrivilegeError)
 
 log = logging.getLogger(__name__)
 
@@ -138,7 +140,7 @@ class Cache:
         size_bytes = sum(file.size_bytes for file in saved)
         if contents is not None:
             size_bytes += contents.store.size_bytes
-        is_held = problem is not None and problem.code is ProblemCode.CACHE_WAITING
+        is_held = problem is not None and problem.code in _WAITING_PROBLEMS
         if contents is not None and contents.defect is not None and not is_held:
             problem = Problem(ProblemCode.CACHE_REBUILD_PENDING, str(contents.defect))
         if contents is None or contents.reader is None:
@@ -328,26 +330,40 @@ class Cache:
             except ReconciliationNeededError as reason:
                 log.info("reconciling the cache", extra={"reason": str(reason)})
                 await self._back_off()
-            except (errors.Connection, errors.Unavailable, asyncpg.UndefinedTableError) as error:
+            except (errors.Connection, errors.Unavailable, *_TABLES_UNREADABLE) as error:
                 # No backoff: a replacement must be checked before searches come to rely on it.
-                self._report(Problem(ProblemCode.CACHE_SYNC_FAILED, self._database.explain(error)))
+                self._report_sync_failure(contents, error)
                 await asyncio.sleep(self._options.retry_interval)
             except Exception as error:
                 if not isinstance(error, DRIVER_ERRORS):
                     log.exception("unexpected error during cache sync")
-                self._report(Problem(ProblemCode.CACHE_SYNC_FAILED, self._database.explain(error)))
+                self._report_sync_failure(contents, error)
                 await self._back_off()
+
+    def _report_sync_failure(self, contents: CacheContents, error: Exception) -> None:
+        """Report an error. A cache that is known to be waiting still is, and says so."""
+        reason = self._database.explain(error)
+        is_confirmed = isinstance(error, _TABLES_UNREADABLE) or contents.is_marked_waiting
+        if contents.is_waiting and is_confirmed:
+            self._report_waiting(Decision(Action.WAIT_FOR_CONTENTS, reason))
+        else:
+            self._report(Problem(ProblemCode.CACHE_SYNC_FAILED, reason))
 
     async def _wait_for_database(self, decision: Decision, cpu_seconds: float) -> None:
         """Report a decision to wait, and pause. The next connection may reach another server."""
-        if decision.action is Action.WAIT_FOR_REPLAY:
-            outlook = "Sync resumes when a standby has caught up"
-        else:
-            outlook = "Sync resumes when the database is restored, or receives newer data"
-        detail = f"{decision.reason}. {outlook}. To discard the cache, delete {self._path}"
-        self._report(Problem(ProblemCode.CACHE_WAITING, detail))
+        self._report_waiting(decision)
         self._backoff_seconds = 0.0
         await asyncio.sleep(max(self._options.retry_interval, cpu_seconds / INDEX_POLL_CPU_SHARE))
+
+    def _report_waiting(self, decision: Decision) -> None:
+        if decision.action is Action.WAIT_FOR_REPLAY:
+            code = ProblemCode.CACHE_AHEAD_OF_STANDBY
+            outlook = "Sync resumes when a standby has caught up"
+        else:
+            code = ProblemCode.CACHE_WAITING
+            outlook = "Sync resumes when the database is restored, or receives newer data"
+        detail = f"{decision.reason}. {outlook}. To discard the cache, delete {self._path}"
+        self._report(Problem(code, detail))
 
     def _is_followed(self, lineage: Lineage) -> bool:
         """Return whether the cache is a copy of this database, or the node has no cache."""

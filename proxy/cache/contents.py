@@ -79,6 +79,11 @@ class CacheContents:
         """The read side of the file, or None if the contents must not be served."""
         return self._reader if self._is_servable else None
 
+    @property
+    def is_marked_waiting(self) -> bool:
+        """Whether a comparison has confirmed `is_waiting`."""
+        return self._file.is_marked_waiting
+
     def record_defect(self, error: UnusableFileError) -> None:
         """Schedule the file's replacement. The first reason is kept."""
         if self.defect is None:
@@ -105,9 +110,14 @@ class CacheContents:
             raise
         decision = await self._apply_rule(source, header, lineage)
         if decision.action is Action.FOLLOW:
-            self._close_inventory()
-        self.is_waiting = decision.action in (Action.WAIT_FOR_CONTENTS, Action.SAVE)
-        self._file.mark_waiting(is_waiting=self.is_waiting)
+            # A file must not be discarded while the tables are locked or unreadable.
+            async with source.snapshot():
+                self._close_inventory()
+        lacks_contents = decision.action in (Action.WAIT_FOR_CONTENTS, Action.SAVE)
+        # The standby of a primary that was rolled back is behind, but has nothing to replay.
+        hides_lag = decision.action is Action.WAIT_FOR_REPLAY and source.is_presumed_fresh
+        self.is_waiting = lacks_contents or hides_lag
+        self._file.mark_waiting(is_waiting=lacks_contents)
         return decision
 
     async def publish(self, header: FileHeader) -> None:

@@ -19,6 +19,8 @@ class WalPosition:
     Attributes:
         timeline: Its timeline. A standby may still report the previous one after a failover.
         lsn: The WAL that it has written or, on a standby, replayed.
+        xmax: No transaction with this or a higher ID has finished. Unlike the WAL position, it does
+            not jump when a standby is cloned or a segment is archived.
         committed_until: Unix time of its latest commit, or later, by the primary database's clock.
             None on a standby that has not replayed a commit since it started.
     """
@@ -26,7 +28,12 @@ class WalPosition:
     is_standby: bool
     timeline: int
     lsn: int
+    xmax: int
     committed_until: float | None
+
+    def is_behind(self, other: WalPosition) -> bool:
+        """Return whether this has less WAL or fewer transactions."""
+        return self.lsn < other.lsn or self.xmax < other.xmax
 
     def is_catching_up_with(self, other: WalPosition) -> bool:
         """Return whether this is a standby at an earlier point of the same WAL."""
@@ -119,7 +126,7 @@ def decide_by_lineage(cached: Lineage | None, current: Lineage) -> Decision | No
     if current.position is not None and cached.position is not None:
         if current.position.is_catching_up_with(cached.position):
             return Decision(Action.WAIT_FOR_REPLAY, "the standby is behind the cache")
-        if current.position.lsn < cached.position.lsn:
+        if current.position.is_behind(cached.position):
             return None
     if current.has_same_history(cached):
         return Decision(Action.FOLLOW, "the database has every commit that the cache has seen")

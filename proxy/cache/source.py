@@ -43,6 +43,7 @@ from proxy.postgres.heartbeat import Heartbeat
 from proxy.postgres.lag import LagMeter, LagReading
 from proxy.postgres.schema import SYNC_INDEXES
 from proxy.postgres.server_info import ServerInfo
+from proxy.routing.freshness import is_stale
 
 CHANGE_PAGE_ROWS: Final = 2000
 # BEGIN does no work, so a short timeout detects a connection that died between polls.
@@ -190,6 +191,14 @@ class SyncSource:
         self._redact_secrets = redact_secrets
         self._latest_snapshot: DatabaseSnapshot | None = None
 
+    @property
+    def is_presumed_fresh(self) -> bool:
+        """Whether the server would serve reads as fresh, although it has no heartbeat."""
+        freshness = self.connection.freshness
+        if freshness is None or not freshness.is_estimate:
+            return False
+        return not is_stale(freshness, self._meter.max_lag, time.monotonic())
+
     async def read_lag(self) -> LagReading:
         """Measure the lag. Every later snapshot is at least that fresh.
 
@@ -216,13 +225,8 @@ class SyncSource:
             yield previous
             return
         transaction = await self._begin()
-        (row,) = await self.connection.fetch(_sql("describe_snapshot"), list(SYNC_INDEXES))
-        snapshot = DatabaseSnapshot(**row)
-        if snapshot.incarnation != self.incarnation or not snapshot.continues(previous):
-            raise ReconciliationNeededError("the database was restarted, restored or rewritten")
-        self._latest_snapshot = snapshot
         # No rollback on error: it could hang, and the connection is about to be terminated.
-        yield snapshot
+        yield await self._describe_snapshot()
         await transaction.commit()
 
     @asynccontextmanager
@@ -243,6 +247,15 @@ class SyncSource:
             raise
         await self.connection.execute(undo)
 
+    async def _describe_snapshot(self) -> DatabaseSnapshot:
+        (row,) = await self.connection.fetch(_sql("describe_snapshot"), list(SYNC_INDEXES))
+        snapshot = DatabaseSnapshot(**row)
+        previous = self._latest_snapshot
+        if snapshot.incarnation != self.incarnation or not snapshot.continues(previous):
+            raise ReconciliationNeededError("the database was restarted, restored or rewritten")
+        self._latest_snapshot = snapshot
+        return snapshot
+
     async def _begin(self) -> Transaction:
         while True:
             transaction = self.connection.transaction(isolation="repeatable_read", readonly=True)
@@ -262,13 +275,12 @@ class SyncSource:
     async def read_lineage(self) -> Lineage:
         """Return a lineage that covers all snapshots so far. Call this between snapshots.
 
+        It needs no privilege on the tables, which a restore grants only after loading them.
+
         Raises:
             ReconciliationNeededError: A pooler has passed the query to another server.
         """
-        snapshot = self._latest_snapshot
-        if snapshot is None:
-            async with self.snapshot() as snapshot:
-                pass
+        snapshot = self._latest_snapshot or await self._describe_snapshot()
         position = None
         if (row := await self.connection.fetch_if_allowed(_sql("wal_position"))) is not None:
             if row["incarnation"] != self.incarnation:
@@ -281,6 +293,7 @@ class SyncSource:
                 is_standby=row["is_standby"],
                 timeline=timeline,
                 lsn=row["lsn"],
+                xmax=row["xmax"],
                 committed_until=row["committed_until"],
             )
         return Lineage(

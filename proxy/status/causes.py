@@ -396,11 +396,17 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ),
     # Cache
     ProblemCode.CACHE_WAITING: Cause(
-        title="A cache is newer than its database, and is waiting for it to catch up.",
+        title="A cache is waiting for a database that may have lost some of its data.",
         advice=(
             "Keep the replica nodes and their volumes, because they may have the newest copy. If "
             "the database was reset on purpose, delete the file listed on each node's status page."
         ),
+        is_disruptive=True,
+        symptoms=STALENESS,
+    ),
+    ProblemCode.CACHE_AHEAD_OF_STANDBY: Cause(
+        title="A standby is behind a cache, which is waiting for it to catch up.",
+        advice="Check `pg_stat_wal_receiver` and `pg_is_wal_replay_paused()` on the standby.",
         is_disruptive=True,
         symptoms=STALENESS,
     ),

@@ -17,7 +17,7 @@ from proxy.cache.lineage import (
 )
 from proxy.cache.records import SplitKey
 
-POSITION = WalPosition(is_standby=True, timeline=2, lsn=1000, committed_until=50.0)
+POSITION = WalPosition(is_standby=True, timeline=2, lsn=1000, xmax=70, committed_until=50.0)
 CACHED = Lineage(system_id="1", storage_id="tables", incarnation="first", position=POSITION)
 
 
@@ -41,6 +41,7 @@ def other_server(**position: Any) -> Lineage:
         ),
         pytest.param(other_server(lsn=999, is_standby=False), None, id="disk snapshot"),
         pytest.param(other_server(lsn=999, committed_until=51.0), None, id="standby of snapshot"),
+        pytest.param(other_server(lsn=2000, xmax=69), None, id="new standby of snapshot"),
         pytest.param(other_server(lsn=2000, timeline=3), None, id="failover"),
         pytest.param(other_server(lsn=999, timeline=3), None, id="standby of new timeline"),
         pytest.param(replace(CACHED, storage_id="new"), None, id="new tables"),

@@ -17,6 +17,7 @@ from proxy.cache import Cache
 from proxy.cache import cache as cache_module
 from proxy.cache.file import list_saved_files
 from proxy.cache.size_limit import SizeLimit
+from proxy.postgres.lag import LagMeter
 from proxy.problems import ProblemCode
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.roles import Role
@@ -387,7 +388,7 @@ async def test_lagging_standby_does_not_rewind_the_cache(tmp_path: Path) -> None
             await until_listed(cache, uid, {"b"})
             network.targets = [Network.target(lagging.uri())]
             await pair.standby.stop()
-            await until_problem(cache, ProblemCode.CACHE_WAITING)
+            await until_problem(cache, ProblemCode.CACHE_AHEAD_OF_STANDBY)
             assert not cache.is_waiting
             assert not cache.is_syncing
             assert await listed(cache, uid) == {"b"}
@@ -464,6 +465,40 @@ async def test_disk_snapshot_is_not_trusted_when_it_passes_the_cached_position(
         async with harness.running_cache() as cache:
             await until_saved(cache, DataLoss(0, 1, 7))
             await until_listed(cache, uid, {"a", "c"})
+
+
+@pytest.mark.parametrize("is_recloned", [False, True])
+async def test_disk_snapshot_is_noticed_before_anything_is_written_to_it(
+    tmp_path: Path, *, is_recloned: bool
+) -> None:
+    """There is no heartbeat. Cloning a standby moves the WAL past the cached position."""
+    async with TemplatePair() as pair, behind_address(pair, tmp_path) as (harness, _):
+        uid = await harness.create_index()
+        await harness.publish(uid, "a")
+        await pair.wait_caught_up()
+        for server in pair.servers:
+            await server.stop()
+            await copy_directory(server.data, server.data.with_suffix(".snapshot"))
+        for server in pair.servers:
+            await server.start()
+        async with writing_to(pair.primary) as writer:
+            await writer.publish(uid, "b")
+        async with harness.synced_cache():
+            pass
+        for server in pair.servers:
+            await server.abort()
+            shutil.rmtree(server.data)
+            server.data.with_suffix(".snapshot").rename(server.data)
+        await pair.primary.start()
+        if is_recloned:
+            shutil.rmtree(pair.standby.data)
+            await pair.primary.execute(f"SELECT pg_drop_replication_slot('{pair.standby.name}')")
+            await pair.clone(pair.standby)
+        await pair.standby.start()
+        harness.standby.database.meter = LagMeter(max_lag=60)
+        async with harness.running_cache() as cache:
+            await until_waiting(cache, "lacks the newest" if is_recloned else "standby is behind")
+            assert await listed(cache, uid) == {"a", "b"}
 
 
 async def upgrade(old: PostgresServer, new: PostgresServer) -> None:

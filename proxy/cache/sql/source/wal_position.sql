@@ -10,6 +10,7 @@ SELECT
         ELSE ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int
     END AS timeline,
     (CASE WHEN is_standby THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END - '0/0')::bigint AS lsn,
+    pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS xmax,
     date_part(
         'epoch', CASE WHEN is_standby THEN pg_last_xact_replay_timestamp() ELSE clock_timestamp() END
     ) AS committed_until
