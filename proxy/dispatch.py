@@ -122,6 +122,7 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         local: LocalRead[LocalT_co] | None = None,
         local_error: errors.MetastoreError | None = None,
         prepare_remote: Callable[[], PeerCall[PeerT_co]] | None = None,
+        has_waiting_peer: bool = False,
     ) -> None:
         """Prepare a call to this node's own data, to other nodes or to both.
 
@@ -129,12 +130,14 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             request: The serialized request.
             local_error: Why a node that has data passes no `local`.
             prepare_remote: Called at most once, and not at all if a fresh cache serves the call.
+            has_waiting_peer: Whether a peer's cache is waiting, and may outrank a fresh local one.
         """
         self._rpc = rpc
         self._request = request
         self._requirements = requirements
         self._local = local
         self._prepare_remote = prepare_remote
+        self._has_waiting_peer = has_waiting_peer
         self._remote: PeerCall[PeerT_co] | None = None
         self._databases = None if local is None else requirements.databases
         self._failures: dict[CandidateKey, Failure] = {}
@@ -169,7 +172,7 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
 
     def _fresh_cache(self) -> Candidate | None:
         """Return the cache if it is fresh. Nothing outranks it, so the peers are not examined."""
-        if self._local is None:
+        if self._local is None or self._has_waiting_peer:
             return None
         best = self._best_usable(self._remaining(self._list(self._requirements, NO_PEERS)))
         if best is None or best.kind is not CandidateKind.CACHE:

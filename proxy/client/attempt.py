@@ -20,7 +20,7 @@ from proxy.routing import consistency
 from proxy.routing.backends import Backend, BackendRole
 from proxy.routing.consistency import Consistency, Route
 from proxy.routing.freshness import NO_LAG, LagSource
-from proxy.routing.ranking import Candidate, CandidateKind
+from proxy.routing.ranking import LOST_DATA, Candidate, CandidateKind
 from proxy.routing.requirements import Requirements
 from proxy.routing.retries import AttemptError, Failure
 from proxy.rpcs import Metadata
@@ -72,6 +72,7 @@ class Attempt:
         self.is_complete = False
         self._channel = channel
         self._observer = observer
+        self._lacks_data = candidate.lag == LOST_DATA
         self._is_abandoned = False
         self._buffer: deque[bytes] = deque()
         self._code = Code.CANCELLED
@@ -195,7 +196,8 @@ class Attempt:
             served_by=metadata.get(consistency.SERVED_BY) or self.backend.address,
             role=metadata.get(consistency.ROLE) or self.backend.role.value,
             route=metadata[consistency.ROUTE] if was_rerouted else self.route.value,
-            lag=lag,
+            # The node does not know that its database has lost data.
+            lag=None if self._lacks_data else lag,
             is_lag_estimate=metadata.get(consistency.LAG_SOURCE) == LagSource.ESTIMATE,
             backend=self.backend.address,
             initial_metadata=initial,

@@ -111,7 +111,7 @@ class BackendDatabase:
         prefers_cache: Whether that data comes from the cache.
         cache_freshness: The freshness of the cache, if known.
         is_cache_syncing: See `CacheStatus.is_syncing`.
-        is_cache_waiting: See `CacheStatus.is_waiting`.
+        is_cache_waiting: See `CacheStatus.is_waiting_for_contents`.
     """
 
     name: str
@@ -179,6 +179,11 @@ class Backend:
     def is_warm(self) -> bool:
         """Whether it is a replica node that has loaded all of its caches."""
         return self.has_cache and all(database.has_cache for database in self.databases)
+
+    @property
+    def has_waiting_cache(self) -> bool:
+        """Whether one of its caches has data that the database lacks."""
+        return any(database.is_cache_waiting for database in self.databases)
 
     def restricted_to(self, names: Collection[str] | None) -> Backend:
         """Describe the backend by the worst of some of its databases, if any are named."""
@@ -264,6 +269,15 @@ class Peers:
     def fallbacks(self) -> int:
         """The number of fallback reads in flight."""
         return sum(traffic.fallbacks for traffic in self.traffic.values())
+
+    @property
+    def waiting(self) -> list[Backend]:
+        """The backends with a waiting cache, even if they are too stale to serve."""
+        return [
+            backend
+            for backend in self.backends.values()
+            if backend.is_connected and not backend.is_foreign and backend.has_waiting_cache
+        ]
 
     def idle(self) -> Peers:
         """Return these peers without any traffic, so that none is ejected or at its limit."""

@@ -102,6 +102,12 @@ class CacheStatus(msgspec.Struct, frozen=True):
         """Whether the cache can serve reads, however stale."""
         return self.state is CacheState.AVAILABLE
 
+    @property
+    def is_waiting_for_contents(self) -> bool:
+        """Whether `is_waiting` is more than a precaution, so that other nodes should act on it."""
+        is_reported = self.problem is not None and self.problem.code is ProblemCode.CACHE_WAITING
+        return self.is_waiting and is_reported
+
     def lag(self, now: float) -> float | None:
         """Return the lag in seconds at monotonic time `now`, or None if it is unknown."""
         return lag_seconds(self.freshness, now)

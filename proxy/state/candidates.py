@@ -27,13 +27,17 @@ def list_candidates(
         backend.restricted_to(requirements.databases)
         for backend in _current_backends(peers, requirements)
     ]
-    waiting = _waiting_caches(upstreams, backends, requirements)
+    waiting_peers = [backend.restricted_to(requirements.databases) for backend in peers.waiting]
+    waiting = _waiting_caches(upstreams, waiting_peers, requirements)
     candidates: list[Candidate] = []
     for upstream in upstreams:
-        candidates += _local_candidates(upstream, requirements, waiting, now)
+        for candidate in _local_candidates(upstream, requirements, waiting, now):
+            if candidate.is_cache and _is_copy_of_loss(upstream, waiting_peers):
+                candidate.lag = LOST_DATA
+            candidates.append(candidate)
     for backend in backends:
         for candidate in _peer_candidates(backend, peers, requirements, now):
-            if _lacks_data(backend, waiting):
+            if _lacks_data(backend, waiting, requirements):
                 candidate.lag = LOST_DATA
             if _may_try(candidate, backend, requirements):
                 candidates.append(candidate)
@@ -188,11 +192,27 @@ def _waiting_caches(
     return waiting
 
 
-def _lacks_data(backend: Backend, waiting: Mapping[str, str]) -> bool:
+def _is_copy_of_loss(upstream: UpstreamReport, waiting_peers: Sequence[Backend]) -> bool:
+    """Return whether this node's cache follows a database that a peer's cache is waiting for."""
+    if upstream.cache is None or upstream.cache.is_waiting:
+        return False
+    # A peer that cannot read its database would not notice that there is no more reason to wait.
+    return any(
+        database.name == upstream.name and database.is_cache_waiting and database.has_database
+        for backend in waiting_peers
+        for database in backend.databases
+    )
+
+
+def _lacks_data(backend: Backend, waiting: Mapping[str, str], requirements: Requirements) -> bool:
     """Return whether a backend reads a database that a cache is waiting for."""
     if not waiting or backend.role is BackendRole.ROUTER:
         return False
-    intact = {database.name for database in backend.databases if database.is_cache_waiting}
+    intact = {
+        database.name
+        for database in backend.databases
+        if database.is_cache_waiting and requirements.allows_cache
+    }
     return any(
         name not in intact and (not identity or backend.identity in ("", identity))
         for name, identity in waiting.items()

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from proxy.problems import Problem, ProblemCode
 from proxy.routing.backends import (
     NO_PEERS,
+    Backend,
     BackendRole,
     BackendState,
     BackendStatus,
@@ -20,7 +21,7 @@ from proxy.routing.backends import (
     Peers,
 )
 from proxy.routing.freshness import Freshness, oldest
-from proxy.routing.ranking import LagLimits, best_usable
+from proxy.routing.ranking import LOST_DATA, LagLimits, best_usable
 from proxy.routing.requirements import Requirements
 from proxy.state.cache_status import CacheState
 from proxy.state.candidates import list_candidates
@@ -70,6 +71,7 @@ class NodeState:
         is_ready: Whether the node can serve all of its databases, which a rollout waits for.
         is_in_service: Whether it should receive requests, because it can serve at least one.
         has_primary: Whether a backend accepts writes.
+        has_waiting_peer: Whether a backend's cache has data that the database lacks.
         failure: Why the node cannot use a database or, on a router, any backend.
         problems: All of the node's problems, including `failure`.
     """
@@ -80,6 +82,7 @@ class NodeState:
     is_ready: bool = False
     is_in_service: bool = False
     has_primary: bool = False
+    has_waiting_peer: bool = False
     failure: Problem | None = None
     problems: tuple[Problem, ...] = ()
 
@@ -138,14 +141,18 @@ def evaluate(report: NodeReport, now: float) -> NodeState:
     is_warming_up = _is_warming_up(report)
     is_available = not report.is_draining and not report.is_rejected and not is_warming_up
     is_settled = not report.is_starting and not report.is_discovering
-    can_serve_some = is_settled and any(upstream.can_read for upstream in upstreams)
+    # If a node with a waiting cache left service, searches would move to the incomplete database.
+    is_needed = is_settled and any(
+        upstream.can_read or upstream.is_waiting_for_contents for upstream in upstreams
+    )
     return NodeState(
         report=report,
         upstreams=upstreams,
         backends=backends,
         is_ready=can_serve and is_available,
-        is_in_service=(can_serve or can_serve_some) and is_available,
+        is_in_service=(can_serve or is_needed) and is_available,
         has_primary=has_primary,
+        has_waiting_peer=bool((report.peers or NO_PEERS).waiting),
         failure=failure,
         problems=tuple(_collect_problems(report, upstreams, failure, is_warming_up=is_warming_up)),
     )
@@ -154,8 +161,8 @@ def evaluate(report: NodeReport, now: float) -> NodeState:
 def _can_serve_search(report: NodeReport, limits: LagLimits, now: float) -> bool:
     """Return whether a search of all databases has a usable candidate other than a peer's cache.
 
-    If a peer's cache counted, a rollout during an outage would replace the last node that has a
-    cache with one that has none.
+    If a peer's cache counted, or a database that lacks its data, a rollout during an outage or a
+    restore would replace the last node that has the data with one that does not.
     """
     peers = (report.peers or NO_PEERS).idle()
     upstreams = [debounce(upstream) for upstream in report.upstreams]
@@ -164,9 +171,14 @@ def _can_serve_search(report: NodeReport, limits: LagLimits, now: float) -> bool
     candidates = [
         candidate
         for candidate in list_candidates(requirements, upstreams, peers, now)
-        if candidate.is_local or peers.backends[candidate.name].has_database
+        if candidate.lag != LOST_DATA
+        and (candidate.is_local or _is_backed_by_database(peers.backends[candidate.name]))
     ]
     return best_usable(candidates, limits, databases) is not None
+
+
+def _is_backed_by_database(backend: Backend) -> bool:
+    return backend.has_database and not backend.has_waiting_cache
 
 
 def _can_route_search(report: NodeReport, limits: LagLimits, now: float) -> bool:

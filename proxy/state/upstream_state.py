@@ -44,6 +44,12 @@ class UpstreamState:
         return self.can_read and not self.has_database
 
     @property
+    def is_waiting_for_contents(self) -> bool:
+        """Whether the database is in service, but lacks some of the cache's data."""
+        cache = self.report.cache
+        return self.has_database and cache is not None and cache.is_waiting_for_contents
+
+    @property
     def failure(self) -> Problem | None:
         """Why the database is not used, or None if it is."""
         if self.has_database and not self.can_read:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from proxy.problems import ProblemCode
-from proxy.routing.backends import Backend, BackendRole, BackendState, Peers
+from proxy.routing.backends import Backend, BackendDatabase, BackendRole, BackendState, Peers
 from proxy.routing.freshness import Freshness, LagSource
 from proxy.routing.ranking import LagLimits, best_candidates
 from proxy.routing.requirements import Requirements
@@ -62,7 +62,9 @@ def search_impact(status: Status) -> Impact:
         return Impact(f"Searches are served by {_count(ready, 'replica')}.")
 
     newest = min(best, key=lambda node: math.inf if node.lag is None else node.lag)
-    data = "the cache" if newest.condition is NodeCondition.CACHE_ONLY else "stale data"
+    is_waiting = ProblemCode.CACHE_WAITING in newest.codes
+    is_cached = is_waiting or newest.condition is NodeCondition.CACHE_ONLY
+    data = "the cache" if is_cached else "stale data"
     age = "age unknown" if newest.lag is None else f"{format_lag(newest)} old"
     return Impact(f"Searches are served from {data} ({age}).")
 
@@ -88,19 +90,32 @@ def _to_backend(node: NodeStatus) -> Backend | None:
     A primary node has no client, and a client does not know its own node. The status page covers
     the whole cluster, so it starts from what gossip and the client report together.
     """
-    if node.kind not in _ROLES or node.condition not in _SERVING_CONDITIONS:
+    is_serving = node.condition in _SERVING_CONDITIONS
+    is_waiting = ProblemCode.CACHE_WAITING in node.codes
+    is_too_stale = is_waiting and node.condition is NodeCondition.NOT_READY
+    if node.kind not in _ROLES or not (is_serving or is_too_stale):
         return None
     is_replica = node.kind is NodeKind.REPLICA
     # Gossip rounds the lag up, but a node that is ready knows that it is fresh.
     lag = 0.0 if node.condition is NodeCondition.READY else node.lag
+    freshness = None if lag is None else Freshness(-lag, LagSource.HEARTBEAT)
+    waiting_database = BackendDatabase(
+        "",
+        has_database=node.has_database,
+        has_cache=True,
+        freshness=freshness,
+        prefers_cache=True,
+        is_cache_waiting=True,
+    )
     return Backend(
         node.name,
         _ROLES[node.kind],
-        state=BackendState.SERVING,
+        state=BackendState.SERVING if is_serving else BackendState.NOT_SERVING,
         has_proxy_service=True,
         has_database=node.has_database,
         has_cache=is_replica,
-        freshness=None if lag is None else Freshness(-lag, LagSource.HEARTBEAT),
+        freshness=freshness,
+        databases=[waiting_database] if is_waiting else [],
     )
 
 

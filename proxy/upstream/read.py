@@ -116,15 +116,15 @@ class UpstreamRead:
         if part.kind is CandidateKind.CACHE and upstream.cache_handler and operation.cache_read:
             self._tried_caches.add(upstream.name)
             is_stale = not requirements.limits.is_fresh(part.lag)
-            return await upstream.cache_handler.start(operation.cache_read, is_stale=is_stale)
-
-        requirements = replace(requirements, limits=requirements.limits.for_attempt(part))
-        upstream.breaker.record_start(time.monotonic())
-        handler = upstream.database_handler
-        response = await handler.start(self._call, operation.query, requirements, fail_fast)
-        upstream.breaker.record_success()
+            response = await upstream.cache_handler.start(operation.cache_read, is_stale=is_stale)
+        else:
+            requirements = replace(requirements, limits=requirements.limits.for_attempt(part))
+            upstream.breaker.record_start(time.monotonic())
+            handler = upstream.database_handler
+            response = await handler.start(self._call, operation.query, requirements, fail_fast)
+            upstream.breaker.record_success()
         if part.lag == LOST_DATA:
-            response.origin = Origin(is_stale=True)
+            response.origin = Origin(is_stale=True, is_cached=part.is_cache)
         return response
 
 
@@ -161,7 +161,9 @@ def explain_upstream(upstream: Upstream, requirements: Requirements) -> errors.M
             return name_database(upstream, handler.explain_lag(candidate.lag, requirements))
     if not upstream.monitor.report.is_usable:
         return name_database(upstream, handler.explain_unusable())
-    return name_database(upstream, errors.Unavailable("only a cache may serve this read"))
+    if requirements.needs_cache:
+        return name_database(upstream, errors.Unavailable("only a cache may serve this read"))
+    return name_database(upstream, errors.Unavailable("the database lacks data that a cache has"))
 
 
 def name_database(upstream: Upstream, error: errors.MetastoreError) -> errors.MetastoreError:

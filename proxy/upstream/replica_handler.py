@@ -100,6 +100,10 @@ class ReplicaHandler:
             # A peer with a newer version may understand the request.
             return await new_dispatch(requirements, local_error=rejection).run()
         try:
-            return await new_dispatch(read.requirements, local=read).run()
+            has_waiting_peer = self._get_state().has_waiting_peer
+            dispatch = new_dispatch(
+                read.requirements, local=read, has_waiting_peer=has_waiting_peer
+            )
+            return await dispatch.run()
         finally:
             read.count_cache_misses()

@@ -147,7 +147,7 @@ groups:
               metastore_proxy_problem{problem=~"data_stale|lag_unknown"} or (metastore_proxy_replica_lag_seconds > 300) < +Inf
             )
             unless on (namespace, job, instance, database) metastore_proxy:database_unavailable
-            unless on (namespace, job, instance, database) metastore_proxy_problem{problem=~"database_diverged|cache_waiting"}
+            unless on (namespace, job, instance, database) metastore_proxy_problem{problem=~"database_diverged|cache_waiting|cache_ahead_of_standby"}
             unless on (namespace, job, instance, database) metastore_proxy:heartbeat_stopped
             unless on (namespace, job) metastore_proxy:writes_unavailable
           )
@@ -174,7 +174,7 @@ groups:
       - alert: MetastoreProxyCacheDegraded
         expr: |
           count by (namespace, job, database, problem) (
-            metastore_proxy_problem{problem=~"cache_waiting|cache_backup_incomplete"}
+            metastore_proxy_problem{problem=~"cache_waiting|cache_ahead_of_standby|cache_backup_incomplete"}
             unless on (namespace, job, instance, database) metastore_proxy_cache_available == 0
           )
         for: 5m

@@ -1,0 +1,111 @@
+"""Whole clusters whose database has less than a cache."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from proxy.roles import Role
+from proxy.routing.consistency import LAG, SERVED_BY
+from tests.cache.replacement import dump, restore
+from tests.server.support import create_splits, search, wait_until_cached
+from tests.support.cluster import DATABASE, Cluster, dedicated_cluster
+from tests.support.endpoints import read_text, wait_for_text
+from tests.support.postgres import ScratchDatabase
+from tests.support.processes import NodeProcess
+from tests.support.waiting import eventually, until
+
+SPLIT_COUNT = 3
+MAX_LAG = {"max_lag": "2s"}
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[Cluster]:
+    async with dedicated_cluster() as cluster:
+        yield cluster
+
+
+async def start_with_splits(cluster: Cluster) -> str:
+    """Start the nodes, of which the first is a primary node, and return a cached index's UID."""
+    await cluster.start()
+    primary, *others = cluster.nodes
+    database = ScratchDatabase(cluster.pair, DATABASE)
+    index_uid = await create_splits(primary.address, database, "logs", SPLIT_COUNT)
+    for node in others:
+        await wait_until_cached(node.address, index_uid, SPLIT_COUNT)
+    return index_uid
+
+
+async def read_status(node: NodeProcess) -> Any:
+    return json.loads(await read_text(node, "/status.json"))
+
+
+async def assert_serves_stale_cache(node: NodeProcess, index_uid: str) -> None:
+    listing = await search(node.address, index_uid)
+    assert len(listing.split_ids) == SPLIT_COUNT
+    assert listing.is_stale
+
+
+async def test_every_node_serves_the_waiting_cache_during_a_restore(cluster: Cluster) -> None:
+    """A restore grants privileges last, and a node that is added meanwhile has nothing to keep."""
+    server = cluster.pair.primary
+    grant = "GRANT SELECT ON ALL TABLES IN SCHEMA public TO reader"
+    await server.execute(f"CREATE ROLE reader LOGIN PASSWORD 'secret'; {grant}", database=DATABASE)
+    uri = cluster.pair.standby_uri(DATABASE, user="reader", password="secret")
+    primary = cluster.add_metastore()
+    replica = cluster.add("replica", Role.READ_REPLICA, uri, proxy=MAX_LAG)
+    router = cluster.add_router(MAX_LAG)
+    index_uid = await start_with_splits(cluster)
+    path = await dump(server, DATABASE)
+    await server.execute(
+        "REVOKE SELECT ON ALL TABLES IN SCHEMA public FROM reader; TRUNCATE splits",
+        database=DATABASE,
+    )
+    for node in (replica, router):
+        await eventually(lambda node=node: assert_serves_stale_cache(node, index_uid))
+
+    await server.execute(grant, database=DATABASE)
+    await wait_for_text(replica, "/status.json", "lacks the newest splits")
+    new_replica = cluster.add_replica(proxy=MAX_LAG)
+    new_replica.start()
+    await until(lambda: new_replica.count_in_log("the cache is in sync"), new_replica.log_tail)
+    await eventually(lambda: assert_serves_stale_cache(new_replica, index_uid))
+    assert not (await read_status(new_replica))["is_ready"]
+    assert (await read_status(replica))["is_ready"]
+    for node in cluster.nodes:
+        await wait_for_text(node, "/status.json", "Searches are served from the cache")
+
+    # Reads that no cache can serve must not get the node with the waiting cache ejected.
+    for _ in range(5):
+        listing = await search(router.address, index_uid, limit=100)
+        assert listing.is_stale
+        assert LAG not in listing.metadata
+    await assert_serves_stale_cache(router, index_uid)
+
+    await restore(server, DATABASE, path, "--data-only", "--table=splits")
+    await wait_until_cached(new_replica.address, index_uid, SPLIT_COUNT)
+    await cluster.wait_recovered()
+    await new_replica.wait_ready()
+    await wait_for_text(primary, "/status.json", "Searches are served by 2 replica nodes")
+
+
+async def test_primary_is_stale_even_if_the_waiting_cache_may_not_serve(cluster: Cluster) -> None:
+    primary = cluster.add_metastore()
+    replica = cluster.add_replica(proxy={**MAX_LAG, "serve_stale": False})
+    router = cluster.add_router(MAX_LAG)
+    index_uid = await start_with_splits(cluster)
+    await cluster.pair.primary.execute("TRUNCATE splits", database=DATABASE)
+
+    async def assert_primary_is_stale() -> None:
+        conditions = {
+            node["name"]: node["condition"] for node in (await read_status(router))["nodes"]
+        }
+        assert conditions[replica.node_id] == "not_ready"
+        listing = await search(router.address, index_uid)
+        assert listing.metadata[SERVED_BY] == primary.node_id
+        assert listing.is_stale
+
+    await eventually(assert_primary_is_stale)
