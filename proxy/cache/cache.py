@@ -343,8 +343,9 @@ class Cache:
     def _report_sync_failure(self, contents: CacheContents, error: Exception) -> None:
         """Report an error. A cache that is known to be waiting still is, and says so."""
         reason = self._database.explain(error)
-        is_confirmed = isinstance(error, _TABLES_UNREADABLE) or contents.is_marked_waiting
-        if contents.is_waiting and is_confirmed:
+        # Other nodes may be able to read tables that this one is not allowed to compare yet.
+        is_denied = isinstance(error, asyncpg.InsufficientPrivilegeError)
+        if contents.is_waiting and (is_denied or contents.is_marked_waiting):
             self._report_waiting(Decision(Action.WAIT_FOR_CONTENTS, reason))
         else:
             self._report(Problem(ProblemCode.CACHE_SYNC_FAILED, reason))
