@@ -122,6 +122,7 @@ class FaultScenario:
                 tasks.create_task(self.kill_node(self.rng.uniform(0, seconds + 2)))
             await fault(seconds)
             await self._wait_until_fresh()
+            await self.wait_until_mostly_cached()
             stop_writing.set()
         await self._reload(self.indexes())
         for reader in self.readers:
@@ -130,6 +131,19 @@ class FaultScenario:
         await self.busy_indexes[-2].delete()
         self.busy_indexes = [*self.busy_indexes[-2:], await self.create_index()]
         await self.pair.wait_caught_up()
+
+    async def wait_until_mostly_cached(self) -> None:
+        """Keep reading until the caches have served over half of all responses so far.
+
+        SQL serves the reads while a cache is rebuilt, which takes longer on a busy machine.
+        """
+        await until(
+            lambda: all(
+                reader.cached_response_count > reader.response_count / 2 for reader in self.readers
+            ),
+            lambda: "\n".join(reader.node.log_tail() for reader in self.readers),
+            timeout=RECOVERY_TIMEOUT_SECONDS,
+        )
 
     async def _write_until(self, index: RecordedIndex, stop: asyncio.Event) -> None:
         # After a failure, the state of the index is unknown until the end of the round.
@@ -433,6 +447,7 @@ async def test_every_response_meets_the_guarantees() -> None:
         async with asyncio.TaskGroup() as tasks:
             reads = [tasks.create_task(reader.run(scenario.indexes)) for reader in scenario.readers]
             await inject_faults(scenario)
+            await scenario.wait_until_mostly_cached()
             for task in reads:
                 task.cancel()
 
@@ -441,7 +456,7 @@ async def test_every_response_meets_the_guarantees() -> None:
         for reader in scenario.readers:
             reader.check()
             print(f"{reader.response_count} responses, {reader.cached_response_count} cached")  # noqa: T201
-            assert reader.cached_response_count > reader.response_count / 2 or FAULT_NAMES
+            assert reader.cached_response_count > reader.response_count / 2
             log = reader.node.log_path.read_text()
             assert "Traceback" not in log
             assert "discarding the cache file" not in log

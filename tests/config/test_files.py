@@ -58,7 +58,7 @@ def test_unset_variables_are_reported_with_line_numbers(problems: Problems) -> N
         ("c.yaml", "", "the file must contain a mapping"),
         ("c.yaml", "a: \x01", "invalid number, key or character"),
         ("c.yaml", "a: !!bool maybe", "invalid number, key or character"),
-        pytest.param("c.toml", "a = " + "[" * 2000, "nested too deeply", id="deep-nesting"),
+        pytest.param("c.toml", "a = " + "[" * 100_000, "nested too deeply", id="deep-nesting"),
         ("c.yaml", "a: !!python/object:os.system x", "could not determine a constructor"),
         ("c.json", '{"a": 1,\n "a": 2}', "line 2: found duplicate key"),
         ("c.json", '{"a": 1,\n "b" 2}', "line 2: expected ',' or '}'"),

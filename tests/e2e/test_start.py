@@ -82,7 +82,7 @@ async def wait_for_error(node: NodeProcess, cause: str) -> None:
     async def is_reported() -> bool:
         nonlocal status_text
         status_text = await read_text(node, "/status.txt")
-        first_diagnostic = status_text.split("\n", 2)[2].partition("  -> ")[0]
+        first_diagnostic = status_text.partition("\n")[2].partition("  -> ")[0]
         return first_diagnostic.startswith("ERROR") and bool(re.search(cause, first_diagnostic))
 
     await until(is_reported, lambda: status_text, timeout=30)
