@@ -34,6 +34,8 @@ from tests.support.postgres import (
 )
 from tests.support.processes import PostgresPair
 
+pytest.register_assert_rewrite("tests.support.model")
+
 # Fixtures that start nodes or servers shared by several tests.
 SHARED_NODES = {"shared_cluster", "channels", "machine", "module_pair", "indexing_clusters"}
 SERVER_FIXTURES = {"pg", *SHARED_NODES}
