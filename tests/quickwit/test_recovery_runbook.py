@@ -8,6 +8,7 @@ import shutil
 import sys
 import time
 from collections.abc import Collection, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +19,7 @@ from proxy.roles import Role
 from tests.quickwit.conftest import QuickwitLauncher, Reporter
 from tests.quickwit.test_availability import wait_for_cache_hits
 from tests.quickwit.workload import INDEX_CONFIG, INDEX_ID, Phase, Workload, search_numbers
+from tests.server.support import search
 from tests.support.cluster import DATABASE, Cluster
 from tests.support.endpoints import read_metric
 from tests.support.processes import NodeProcess, PostgresPair
@@ -90,9 +92,26 @@ class Operator:
         return {path.stem for path in directory.glob("*.split")}
 
     async def destroy_databases(self) -> None:
-        """Lose both servers for good."""
-        for server in self._pair.servers:
-            await server.stop("immediate")
+        """Lose both servers for good, once the caches have seen the last publish.
+
+        No asynchronous copy has what was published after its last sync. Quickwit publishes every
+        second or two here, so a random moment would regularly lose one split.
+        """
+        await self._pair.primary.stop("fast")
+        standby = self._pair.standby
+        await standby.wait_until("SELECT pg_last_wal_replay_lsn() >= pg_last_wal_receive_lsn()")
+        sql = "SELECT index_uid FROM indexes WHERE index_id = $1"
+        index_uid = await standby.value(sql, INDEX_ID, database=DATABASE)
+        sql = f"{PUBLISHED_SPLITS} AND index_uid = $1"
+        published = set(await standby.value(sql, index_uid, database=DATABASE))
+
+        async def is_cached(node: NodeProcess) -> bool:
+            listing = await search(node.address, index_uid)
+            return listing.is_cached and set(listing.split_ids) == published
+
+        for node in self._cluster.nodes_with_role(Role.READ_REPLICA):
+            await until(partial(is_cached, node))
+        await standby.stop("immediate")
         for server in self._pair.servers:
             await asyncio.to_thread(shutil.rmtree, server.data)
 
