@@ -46,7 +46,12 @@ def recipe(name: str) -> str:
 
 
 def index_config(index_id: str) -> Values:
-    return {"version": "0.8", "index_id": index_id, "doc_mapping": {"mode": "dynamic"}}
+    return {
+        "version": "0.8",
+        "index_id": index_id,
+        "doc_mapping": {"mode": "dynamic"},
+        "indexing_settings": {"commit_timeout_secs": 5},
+    }
 
 
 class Search(msgspec.Struct, order=True):
@@ -172,9 +177,9 @@ class Installation:
         command = ("python", "-c", FETCH_SCRIPT, url)
         return json.loads(self.namespace.execute("client", *command, stdin=body))
 
-    def ingest(self, count: int, index_id: str = INDEX_ID) -> None:
-        """Ingest documents, and wait until they are published."""
-        url = f"http://quickwit-indexer:7280/api/v1/{index_id}/ingest?commit=force"
+    def ingest(self, count: int, index_id: str = INDEX_ID, *, commit: str = "force") -> None:
+        """Ingest documents, and wait until they are published, or only accepted with `auto`."""
+        url = f"http://quickwit-indexer:7280/api/v1/{index_id}/ingest?commit={commit}"
         lines = "".join(json.dumps({"number": number}) + "\n" for number in range(count))
         wait_until(lambda: self.fetch(url, lines), "the documents are ingested")
 

@@ -26,14 +26,14 @@ done
 
 @dataclass(frozen=True)
 class Server:
-    """A pod and a Service with the same name, which is `primary` or `standby`."""
+    """A pod and a Service with the same name. The one named `standby` replicates `primary`."""
 
     namespace: Namespace
     name: str
 
     def create(self) -> None:
         """Start the server. A primary gets the documented database and users."""
-        is_primary = self.name == "primary"
+        is_primary = self.name != "standby"
         environment = {
             "PGDATA": "/data/cluster",
             "PGHOST": "/data",
@@ -43,8 +43,7 @@ class Server:
             ),
         }
         script = INITIALIZE_PRIMARY if is_primary else INITIALIZE_STANDBY
-        service = {"selector": {"app": self.name}, "ports": [{"port": 5432}]}
-        self.namespace.apply("Service", self.name, spec=service)
+        self.take_address(self.name)
         self.namespace.start_pod(
             self.name,
             {
@@ -61,6 +60,15 @@ class Server:
         if is_primary:
             roles = (ROOT / "config" / "postgres" / "roles.sql").read_text()
             self.namespace.execute(self.name, "psql", "--file=-", stdin=roles)
+
+    def take_address(self, service: str) -> None:
+        """Create a Service that leads to this server, or redirect an existing one."""
+        spec = {"selector": {"app": self.name}, "ports": [{"port": 5432}]}
+        self.namespace.apply("Service", service, spec=spec)
+
+    def destroy(self) -> None:
+        """Delete the pod with its data, but not the Service."""
+        self.namespace.kubectl("delete", "pod", self.name, "--now")
 
     def uri(self, user: str) -> str:
         host = f"{self.name}.{self.namespace.name}"

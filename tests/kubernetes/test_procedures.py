@@ -1,4 +1,4 @@
-"""Runs the procedures in docs/kubernetes.md on a real cluster, under a steady search load.
+"""Runs the procedures in docs/kubernetes.md and docs/recovery.md on a real cluster, under load.
 
 The tests share their installations and run in order, as an operator would work through the page.
 """
@@ -6,17 +6,23 @@ The tests share their installations and run in order, as an operator would work 
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
 from tests.deploy.helm import Values
-from tests.kubernetes.cluster import CommandError, run, wait_until
+from tests.kubernetes.cluster import TIMEOUT_SECONDS, CommandError, run, wait_until
 from tests.kubernetes.installation import INDEX_ID, Installation, index_config, recipe
+from tests.kubernetes.postgres import Server
+from tests.kubernetes.runbook import Runbook
 
 pytestmark = pytest.mark.kubernetes
 
+# Receives documents during the recovery, so that the load's expected result does not change.
+GROWING_INDEX_ID = "growing"
 MAIN_DOCUMENTS = 100
 SECOND_DOCUMENTS = 23
 PRIMARY_NODES = {"metastore": {"enabled": True, "migration": {"enabled": True}}}
@@ -61,7 +67,7 @@ def starting_main(create_installation: Callable[[str], Installation]) -> Install
 def main(starting_main: Installation) -> Installation:
     """A running Quickwit cluster with its own metastore, without metastore-proxy."""
     main = starting_main
-    main.quickwit.upgrade(seed_indexes(INDEX_ID))
+    main.quickwit.upgrade(seed_indexes(INDEX_ID, GROWING_INDEX_ID))
     main.ingest(MAIN_DOCUMENTS)
     main.start_load(MAIN_DOCUMENTS)
     return main
@@ -270,6 +276,43 @@ def test_database_outage_with_primary_nodes(main: Installation) -> None:
     # Without the migration Job, the primary nodes must own the tables.
     main.proxy.values["metastore"] |= {"database": {"uriSecret": {"key": "owner-uri"}}}
     check_outage(main, "our primary nodes")
+
+
+def test_recovery_runbook(main: Installation, tmp_path: Path) -> None:
+    def restart_counts() -> dict[str, int]:
+        pods = main.namespace.get("pods", "--selector=app.kubernetes.io/instance")["items"]
+        return {
+            pod["metadata"]["name"]: pod["status"]["containerStatuses"][0]["restartCount"]
+            for pod in pods
+        }
+
+    runbook = Runbook(main.namespace, tmp_path)
+    restarts_before = restart_counts()
+    main.ingest(3, GROWING_INDEX_ID)
+    with main.phase("both databases destroyed, and restored from a cache"):
+        # The caches copy shard positions a few seconds after the splits.
+        main.keep_searching(15)
+        main.primary.destroy()
+        main.standby.destroy()
+        main.ingest(4, GROWING_INDEX_ID, commit="auto")
+        main.keep_searching(20)
+        assert main.count(GROWING_INDEX_ID) == 3
+
+        assert len(runbook.save_caches()) == len(main.proxy.pods("read-replica"))
+        main.primary = Server(main.namespace, "new-server")
+        main.primary.create()
+        output = runbook.restore()
+        assert "Nothing was changed" in output
+        assert re.search(r"Restored (\d+) of \1 indexes", output), output
+        main.primary.take_address("primary")
+        main.standby.create()
+        wait_until_healthy(main)
+
+        description = "the documents from the outage are searchable"
+        wait_until(lambda: main.count(GROWING_INDEX_ID) == 7, description, TIMEOUT_SECONDS)
+        main.ingest(5, GROWING_INDEX_ID)
+        wait_until(lambda: main.count(GROWING_INDEX_ID) == 12, "new documents are searchable")
+    assert restart_counts() == restarts_before
 
 
 def test_search_cluster_over_two_databases(
