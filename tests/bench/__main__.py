@@ -71,7 +71,7 @@ SUITES: Final = DEFAULT_SUITES | {
     help="Directory for results and charts.",
 )
 def main(suites: Sequence[str], output: Path, **sizes: int) -> None:
-    """Run the given benchmark suites, and fail if a target is missed.
+    """Run the given benchmark suites, and fail if a result exceeds its limit.
 
     By default, all suites run except for large-deployment and crash-detection.
 
@@ -82,14 +82,14 @@ def main(suites: Sequence[str], output: Path, **sizes: int) -> None:
     if settings.quickwit is None:
         console.print(f"{MISSING_BINARY_MESSAGE}. Continuing without it.")
     output.mkdir(parents=True, exist_ok=True)
-    missed = asyncio.run(run_suites(suites or list(DEFAULT_SUITES), settings, output))
-    console.print(f"\nResults are in {output}. Missed targets: {'; '.join(missed) or 'none'}")
-    sys.exit(1 if missed else 0)
+    exceeded = asyncio.run(run_suites(suites or list(DEFAULT_SUITES), settings, output))
+    console.print(f"\nResults are in {output}. Exceeded limits: {'; '.join(exceeded) or 'none'}")
+    sys.exit(1 if exceeded else 0)
 
 
 async def run_suites(names: Sequence[str], settings: Settings, output: Path) -> list[str]:
-    """Run suites and save their results. Returns the names of the missed targets."""
-    missed = []
+    """Run suites and save their results. Returns the names of those that exceed their limits."""
+    exceeded = []
     async with open_environment(settings) as environment:
         for name in names:
             console.rule(name)
@@ -98,8 +98,8 @@ async def run_suites(names: Sequence[str], settings: Settings, output: Path) -> 
             report.save(output / f"{name}.json")
             if report.search_costs:
                 charts.draw(report.search_costs, output)
-            missed += [result.name for result in report.results if result.misses_target]
-    return missed
+            exceeded += [result.name for result in report.results if result.exceeds_limit]
+    return exceeded
 
 
 if __name__ == "__main__":

@@ -115,7 +115,7 @@ async def run(environment: Environment, report: Report) -> None:
                 database_cpu = deployment.database_cpu_seconds(replica) - cpu_before
                 report.add(f"First load of {splits:,} splits", load_seconds, "s")
                 name = "First load vs. COPY of the same rows"
-                report.add_ratio(name, load_seconds, copy_seconds, "s", target=6)
+                report.add_ratio(name, load_seconds, copy_seconds, "s", limit=6)
                 report.add("Database CPU for the first load", database_cpu, "s")
                 report.add("Node CPU for the first load", cpu_seconds(replica.pid), "s")
                 report.add("Disk space", disk_mib(replica.data_dir), "MiB")
@@ -123,7 +123,7 @@ async def run(environment: Environment, report: Report) -> None:
                 with console.status("Observing one reconciliation cycle"):
                     await _measure_steady_state(deployment, replica, writer, report)
                 await _measure_bulk_mark(deployment, replica, caller, report)
-                report.add("Peak node memory", peak_memory_mib(replica.pid), "MiB", target=256)
+                report.add("Peak node memory", peak_memory_mib(replica.pid), "MiB", limit=256)
                 await _measure_recovery(deployment, replica, load_seconds, report)
         await _measure_startup_during_outage(deployment, replica, report)
 
@@ -165,17 +165,17 @@ async def _measure_steady_state(
     misses = await read_metric(replica, misses_metric) - misses_before
     delays = writer.publish_delays
     report.add("Reconciliation interval", elapsed, "s")
-    report.add("Database CPU for steady-state sync, of one core", cpu_percent, "%", target=3)
+    report.add("Database CPU for steady-state sync, of one core", cpu_percent, "%", limit=3)
     report.add(
         "Delay until a publish is visible, 99th percentile",
         quantiles(delays, n=100)[-1],
         "s",
-        target=0.5,
+        limit=0.5,
         detail=f"{len(delays):,} publishes, maximum {max(delays):.2f} s",
     )
     name = "Delay until a new index is visible, maximum"
-    report.add(name, max(writer.index_delays), "s", target=2)
-    report.add("Cache misses in steady state", misses, "", target=0)
+    report.add(name, max(writer.index_delays), "s", limit=2)
+    report.add("Cache misses in steady state", misses, "", limit=0)
 
 
 async def _measure_bulk_mark(
@@ -201,7 +201,7 @@ async def _measure_recovery(
             await asyncio.wait([recovery], timeout=SAMPLE_INTERVAL_SECONDS)
             disk_samples.append(disk_mib(replica.data_dir))
         name = f"Time to become fresh, after {event} vs. first load"
-        report.add_ratio(name, recovery.result(), load_seconds, "s", target=0.2)
+        report.add_ratio(name, recovery.result(), load_seconds, "s", limit=0.2)
 
     await replica.terminate()
     # Miss at least one write to the large index, which is the most expensive one to repair.
@@ -218,7 +218,7 @@ async def _measure_recovery(
     await measure("a PostgreSQL restart")
 
     name = "Disk space, peak during recovery vs. steady state"
-    report.add_ratio(name, max(disk_samples), steady_mib, "MiB", target=1.2)
+    report.add_ratio(name, max(disk_samples), steady_mib, "MiB", limit=1.2)
 
 
 async def _measure_startup_during_outage(
@@ -231,7 +231,7 @@ async def _measure_startup_during_outage(
     cached = [await _time_to_first_search(replica) for _ in range(STARTUP_SAMPLES)]
     await deployment.postgres.start()
     name = "Start to first search, cached in an outage vs. without a cache"
-    report.add_ratio(name, median(cached), median(baseline), "s", target=1.5)
+    report.add_ratio(name, median(cached), median(baseline), "s", limit=1.5)
 
 
 async def _time_to_first_search(node: NodeProcess) -> float:

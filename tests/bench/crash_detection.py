@@ -117,14 +117,14 @@ def _simulate(report: Report, name: str, *, has_heartbeats: bool) -> None:
         f"Detection by {SEARCHERS} searchers among {MEMBERS} members, median: {name}",
         median(seconds),
         "s",
-        target=2.25 if has_heartbeats else None,
+        limit=2.25 if has_heartbeats else None,
         detail=f"maximum {max(seconds):.2f} s",
     )
-    report.add(f"False evictions: {name}", cluster.false_evictions, "", target=0)
+    report.add(f"False evictions: {name}", cluster.false_evictions, "", limit=0)
     if has_heartbeats:
         rate = (cluster.heartbeat_bytes[cluster.nodes[0]] - bytes_before) / (cluster.now - started)
         name = "Heartbeat traffic per replica node"
-        report.add(name, rate / 1e6, "MB/s", target=MAX_BYTES_PER_SECOND / 1e6)
+        report.add(name, rate / 1e6, "MB/s", limit=MAX_BYTES_PER_SECOND / 1e6)
 
 
 async def _measure_gaps(environment: Environment, report: Report, *, is_throttled: bool) -> None:
@@ -134,7 +134,7 @@ async def _measure_gaps(environment: Environment, report: Report, *, is_throttle
         await work
         gap = members.take_longest_gap()
         report.add(
-            f"Longest gap between heartbeats: {name}{suffix}", gap, "s", target=TIMEOUT_SECONDS
+            f"Longest gap between heartbeats: {name}{suffix}", gap, "s", limit=TIMEOUT_SECONDS
         )
 
     async with environment.deploy() as deployment, asyncio.TaskGroup() as tasks:

@@ -118,7 +118,7 @@ async def _measure_sizing(
     cpu_loaded = deployment.database_cpu_seconds(replica)
     report.add("Database CPU for the first load", cpu_loaded - cpu_before, "s")
     report.add("Disk space", disk_mib(replica.data_dir), "MiB")
-    report.add("Peak node memory, first load", peak_memory_mib(replica.pid), "MiB", target=256)
+    report.add("Peak node memory, first load", peak_memory_mib(replica.pid), "MiB", limit=256)
     await asyncio.sleep(STEADY_STATE_SECONDS)
     percent = 100 * (deployment.database_cpu_seconds(replica) - cpu_loaded) / STEADY_STATE_SECONDS
     report.add("Database CPU for steady-state sync, of one core", percent, "%")
@@ -152,19 +152,19 @@ async def _measure_cached_lists(replica: NodeProcess, splits: int, report: Repor
         results = lists.result()
         assert all(result.is_cached for result in results)
         seconds = max(result.first_message_seconds for result in results)
-        report.add(f"First message of all splits, cached: {name}", seconds, "s", target=1)
+        report.add(f"First message of all splits, cached: {name}", seconds, "s", limit=1)
         seconds = max(result.seconds for result in results)
         report.add(f"Time to list all splits, cached: {name}", seconds, "s")
-    report.add("Peak node memory, four lists", peak_memory_mib(replica.pid), "MiB", target=256)
-    report.add("Largest write-ahead log during the lists", max(wal_sizes) / MIB, "MiB", target=64)
-    report.add("Highest lag during the lists", max(lags), "s", target=10)
+    report.add("Peak node memory, four lists", peak_memory_mib(replica.pid), "MiB", limit=256)
+    report.add("Largest write-ahead log during the lists", max(wal_sizes) / MIB, "MiB", limit=64)
+    report.add("Highest lag during the lists", max(lags), "s", limit=10)
 
 
 async def _measure_sql_list(uncached: NodeProcess, splits: int, report: Report) -> None:
     result = await _list_all(uncached, splits)
-    report.add("First message of all splits, SQL", result.first_message_seconds, "s", target=1)
+    report.add("First message of all splits, SQL", result.first_message_seconds, "s", limit=1)
     report.add("Time to list all splits, SQL", result.seconds, "s")
-    report.add("Peak node memory, SQL", peak_memory_mib(uncached.pid), "MiB", target=256)
+    report.add("Peak node memory, SQL", peak_memory_mib(uncached.pid), "MiB", limit=256)
 
 
 async def _measure_patterns(node: NodeProcess, path: str, report: Report) -> None:
@@ -177,7 +177,7 @@ async def _measure_patterns(node: NodeProcess, path: str, report: Report) -> Non
         for family in INDEX_FAMILIES:
             patterns = [f"{family}.{number:06}*" for number in range(PATTERN_COUNT)]
             name = f"{PATTERN_COUNT} patterns like `{family}.000001*`, {path}"
-            report.add(name, await median_ms(patterns, 50), "ms", target=25)
+            report.add(name, await median_ms(patterns, 50), "ms", limit=25)
         report.add(f"All indexes, {path}", await median_ms(["*"], 3), "ms")
 
 
@@ -186,7 +186,7 @@ async def _measure_restarts(deployment: Deployment, replica: NodeProcess, report
     await deployment.postgres.start()
     seconds = await wait_until_fresh(replica)
     report.add("Time to become fresh after a PostgreSQL restart", seconds, "s")
-    report.add("Peak node memory, overall", peak_memory_mib(replica.pid), "MiB", target=256)
+    report.add("Peak node memory, overall", peak_memory_mib(replica.pid), "MiB", limit=256)
     await replica.terminate()
     replica.start()
     report.add("Time to become fresh after a node restart", await wait_until_fresh(replica), "s")

@@ -1,6 +1,6 @@
 """Resource usage of processes, and side-by-side comparisons.
 
-Targets use CPU time where possible, because other load on the machine distorts it much less than
+Limits use CPU time where possible, because other load on the machine distorts it much less than
 elapsed time.
 """
 

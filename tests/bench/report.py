@@ -18,18 +18,24 @@ console = Console(highlight=False, markup=False, soft_wrap=True)
 
 @dataclass(frozen=True)
 class Result:
-    """One measured figure. `target` is the highest acceptable value, if there is one."""
+    """One measured figure.
+
+    Attributes:
+        limit: The highest acceptable value, if there is one. For a ratio, it is about 25% above
+            the usual result. For an absolute figure, which depends on the machine, it is what
+            users rely on, such as a timeout.
+    """
 
     name: str
     value: float
     unit: str
-    target: float | None = None
+    limit: float | None = None
     detail: str = ""
 
     @property
-    def misses_target(self) -> bool:
-        """Whether the value exceeds its target."""
-        return self.target is not None and self.value > self.target
+    def exceeds_limit(self) -> bool:
+        """Whether the value exceeds its limit."""
+        return self.limit is not None and self.value > self.limit
 
 
 @dataclass(frozen=True)
@@ -52,21 +58,21 @@ class Report:
     search_costs: list[SearchCost] = field(default_factory=list)
 
     def add(
-        self, name: str, value: float, unit: str, *, target: float | None = None, detail: str = ""
+        self, name: str, value: float, unit: str, *, limit: float | None = None, detail: str = ""
     ) -> None:
         """Record an absolute figure."""
-        result = Result(name, round(value, 3), unit, target, detail)
+        result = Result(name, round(value, 3), unit, limit, detail)
         self.results.append(result)
-        target_text = "" if target is None else f"<= {target:g}"
-        line = f"{name:68}{value:10,.2f} {unit:6}{target_text:9}{detail}".rstrip()
-        console.print(line, style="red" if result.misses_target else None)
+        limit_text = "" if limit is None else f"<= {limit:g}"
+        line = f"{name:68}{value:10,.2f} {unit:6}{limit_text:9}{detail}".rstrip()
+        console.print(line, style="red" if result.exceeds_limit else None)
 
     def add_ratio(
-        self, name: str, value: float, baseline: float, unit: str, *, target: float | None = None
+        self, name: str, value: float, baseline: float, unit: str, *, limit: float | None = None
     ) -> None:
         """Record a figure as a multiple of a baseline from the same run."""
         detail = f"{value:,.3f} vs. {baseline:,.3f} {unit}"
-        self.add(name, value / baseline, "x", target=target, detail=detail)
+        self.add(name, value / baseline, "x", limit=limit, detail=detail)
 
     def save(self, path: Path) -> None:
         """Write the results as JSON, with the conditions of the run."""

@@ -63,11 +63,11 @@ async def run(environment: Environment, report: Report) -> None:
         name = "Node CPU for the first load, ten databases vs. one"
         report.add_ratio(name, cpu_seconds(union.pid), cpu_seconds(single.pid), "s")
         name = "Peak node memory during the first load, ten databases"
-        report.add(name, peak_memory_mib(union.pid), "MiB", target=256)
+        report.add(name, peak_memory_mib(union.pid), "MiB", limit=256)
 
         await _measure_searches(nodes, index_splits, environment.settings.rounds, report)
         await _measure_idle_cpu(whole, nodes, report)
-        report.add("Peak node memory, ten databases", peak_memory_mib(union.pid), "MiB", target=256)
+        report.add("Peak node memory, ten databases", peak_memory_mib(union.pid), "MiB", limit=256)
         report.add("Peak node memory, one database", peak_memory_mib(single.pid), "MiB")
 
 
@@ -84,7 +84,7 @@ async def _measure_searches(
     async def count_misses() -> float:
         return sum([await read_metric(node, MISSES_METRIC) for node in nodes])
 
-    async def compare(name: str, request: corpus.Request, target: float | None = None) -> None:
+    async def compare(name: str, request: corpus.Request, limit: float | None = None) -> None:
         replays = [await Replay.prepare(node.address, request) for node in nodes]
         assert replays[0].response_bytes > 0, "the response is empty"
         contenders = [
@@ -94,7 +94,7 @@ async def _measure_searches(
             for node, replay in zip(nodes, replays, strict=True)
         ]
         costs = await compare_cpu_ms(*contenders, rounds=rounds, requests=BATCH_REQUESTS)
-        report.add_ratio(f"Node CPU, ten databases vs. one: {name}", *costs, "ms", target=target)
+        report.add_ratio(f"Node CPU, ten databases vs. one: {name}", *costs, "ms", limit=limit)
 
     misses_before = await count_misses()
     hours = [corpus.list_splits(uid, corpus.last_hour(index_splits)) for uid in LARGE_INDEXES]
@@ -103,9 +103,9 @@ async def _measure_searches(
         for request in hours:
             replay = await Replay.prepare(node.address, request)
             await replay.run(BATCH_REQUESTS, CONCURRENCY)
-    await compare("ListSplits, one hour", hours[-1], target=1.3)
+    await compare("ListSplits, one hour", hours[-1], limit=1.3)
     await compare("ListIndexesMetadata, one index", corpus.list_indexes("logs-9"))
-    report.add("Cache misses in these searches", await count_misses() - misses_before, "", target=0)
+    report.add("Cache misses in these searches", await count_misses() - misses_before, "", limit=0)
 
 
 async def _measure_idle_cpu(

@@ -26,7 +26,7 @@ from tests.support.processes import NodeProcess
 Operation = Callable[[], Awaitable[object]]
 
 # A node must reach 75% of the minimal server's throughput.
-BASELINE_TARGET: Final = 1.33
+BASELINE_LIMIT: Final = 1.33
 WAL_SAMPLE_SPLITS: Final = 1000
 SESSIONS: Final = 4
 
@@ -54,11 +54,11 @@ class ListCase(NamedTuple):
     index_uid: str
     hour: int | None
     requests: int
-    target: float = 1.0
+    limit: float = 1.0
 
 
 LIST_CASES: Final = (
-    ListCase("last hour", LARGE_INDEX, corpus.last_hour(STANDARD_SPLITS), 16, target=0.2),
+    ListCase("last hour", LARGE_INDEX, corpus.last_hour(STANDARD_SPLITS), 16, limit=0.2),
     ListCase("middle hour", LARGE_INDEX, corpus.last_hour(STANDARD_SPLITS // 2), 16),
     ListCase("100,000 splits", LARGE_INDEX, None, 1),
     ListCase("10 splits", SMALL_INDEX, None, 200),
@@ -90,7 +90,7 @@ async def _measure_total_cpu(
     all_splits = corpus.list_splits(LARGE_INDEX)
 
     async def compare(
-        name: str, *operations: Operation, count: int = 1000, target: float | None = None
+        name: str, *operations: Operation, count: int = 1000, limit: float | None = None
     ) -> None:
         clock = partial(tree_cpu_seconds, os.getpid())
         contenders = [
@@ -98,7 +98,7 @@ async def _measure_total_cpu(
             for operation in operations
         ]
         costs = await compare_cpu_ms(*contenders, rounds=rounds, requests=count)
-        report.add_ratio(f"Total CPU, {name}", *costs, "ms", target=target)
+        report.add_ratio(f"Total CPU, {name}", *costs, "ms", limit=limit)
 
     async with (
         Caller(node.address) as direct,
@@ -111,13 +111,13 @@ async def _measure_total_cpu(
             "node vs. minimal server: IndexMetadata",
             partial(direct.unary, metadata),
             partial(baseline.unary, metadata),
-            target=BASELINE_TARGET,
+            limit=BASELINE_LIMIT,
         )
         await compare(
             "node vs. minimal server: 10 splits",
             partial(direct.drain, ten_splits),
             partial(baseline.drain, ten_splits),
-            target=BASELINE_TARGET,
+            limit=BASELINE_LIMIT,
         )
         await compare(
             "node vs. COPY: 100,000 splits",
@@ -149,7 +149,7 @@ async def _measure_total_cpu(
         )
         latency = median([await direct.drain(all_splits) for _ in range(3)])
         report.add(
-            "Latency to the first message of 100,000 splits", 1000 * latency, "ms", target=50
+            "Latency to the first message of 100,000 splits", 1000 * latency, "ms", limit=50
         )
 
 
@@ -181,7 +181,7 @@ async def _measure_database_cpu(
         ]
         costs = await compare_cpu_ms(*contenders, rounds=rounds, requests=case.requests)
     name = f"Database CPU, our SQL vs. Quickwit's: {case.name}"
-    report.add_ratio(name, *costs, "ms", target=case.target)
+    report.add_ratio(name, *costs, "ms", limit=case.limit)
 
 
 async def _measure_wal(deployment: Deployment, node: Caller, report: Report) -> None:
@@ -204,7 +204,7 @@ async def _measure_wal(deployment: Deployment, node: Caller, report: Report) -> 
         without_indexes = await wal_bytes_per_split()
         await connection.execute(definitions)
     name = "WAL per split, with vs. without our indexes"
-    report.add_ratio(name, with_indexes, without_indexes, "bytes", target=1.15)
+    report.add_ratio(name, with_indexes, without_indexes, "bytes", limit=1.15)
 
 
 async def _fetch_and_compress(connection: asyncpg.Connection) -> None:
