@@ -52,7 +52,8 @@ rest:
 # grpc_listen_port: 7281
 # gossip_listen_port: 7280
 
-# Time between gossip rounds. A failed node is detected after 5 to 8 intervals.
+# Time between gossip rounds. A failed node is detected after 5 to 8 intervals. Searchers detect a
+# failed replica node sooner, because it sends them heartbeats directly.
 # gossip_interval_ms: 1000
 
 # An additional HTTP port that serves only health checks and never uses TLS.
@@ -100,6 +101,7 @@ proxy:
   # Time between database health checks.
   probe_interval: 1s
   # Time between heartbeat writes, which let replica nodes measure lag and detect misconfiguration.
+  # Keep it at or below a third of their `max_lag`.
   heartbeat_interval: 1s
   # Minimum time to keep serving after SIGTERM while reporting not ready. Use 5s on Kubernetes, so that
   # Services have time to stop sending new connections.

@@ -51,5 +51,6 @@ proxy:
   # several databases, see `proxy.databases` in docs/search-only.md.
   search_only: false
 
-# Directory for the cache. Defaults to `qwdata` in the working directory.
+# Directory for the cache, on a local disk or a block volume. Give each node its own. Defaults to
+# `qwdata` in the working directory.
 # data_dir: /var/lib/metastore

@@ -41,7 +41,7 @@ proxy:
   # replicas: ["127.0.0.1:7381"]
 
   # Data older than this is considered stale. `none` disables the limit. A client can lower it per
-  # request with the `x-metastore-max-lag: <seconds>` header.
+  # request with `x-metastore-preferred-lag`, or set a hard limit with `x-metastore-max-lag`.
   max_lag: 10s
 
   # Return stale data, rather than an error, when no fresh replica node or primary node is available.

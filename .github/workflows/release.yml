@@ -1,4 +1,4 @@
-# Pushing a tag such as v0.4.0 publishes the image and the Helm chart to the repository owner's
+# Pushing a tag such as v1.2.3 publishes the image and the Helm chart to the repository owner's
 # GitHub registry, and creates a release from the changelog entry.
 name: Release
 on:

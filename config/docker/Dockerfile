@@ -21,7 +21,7 @@ RUN pip wheel --no-deps --no-build-isolation --wheel-dir /wheels . \
 FROM python:3.11.16-slim-bookworm
 
 LABEL org.opencontainers.image.title="metastore-proxy" \
-      org.opencontainers.image.description="A gRPC metastore for Quickwit with PostgreSQL read replicas" \
+      org.opencontainers.image.description="A read-replica routing proxy for Quickwit's metastore, with a local cache" \
       org.opencontainers.image.licenses="Apache-2.0"
 
 # Remove the package installers, and create a data directory that any user ID can write to.

@@ -69,7 +69,7 @@ def cli() -> None:
       metastore-proxy run --config node.yaml
       metastore-proxy status
       metastore-proxy call ListIndexesMetadata
-      metastore-proxy cache verify --node replica-1:7281
+      metastore-proxy cache save backup.sqlite --config node.yaml
       metastore-proxy restore backup.sqlite --config node.yaml
 
     \b
@@ -319,7 +319,7 @@ def status(node: Target | None, as_json: bool, watch: bool, config_file: str | N
 
 @cli.group()
 def cache() -> None:
-    """Manage a replica node's cache."""
+    """Verify a replica node's cache, or save it as a backup."""
 
 
 @cache.command()
@@ -354,7 +354,7 @@ def save(destination: str, config_file: str | None, database: str, live: bool) -
 
     Run this on a replica node's host, with the node's config and environment. It needs neither
     PostgreSQL nor a running node, and does not interrupt searches. FILE must not exist, and `-`
-    writes to standard output. The backup contains source credentials, so its mode is 0600.
+    writes to standard output. The backup contains source credentials, so FILE gets mode 0600.
 
     A node saves its cache by itself before it follows a database that has lost data. If there are
     such files, the oldest one is exported instead of the live cache.

@@ -146,7 +146,8 @@ class PoolSettings(Struct, frozen=True):
         acquire_timeout: Maximum wait for a connection. Capped at 9 s while the database is
             unavailable.
         idle_timeout: Close connections that have been idle this long. `0` disables the timeout.
-        max_lifetime: Close connections when they reach this age. `0` disables the limit.
+        max_lifetime: Close connections when they reach this age, including those outside the pool.
+            `0` disables the limit.
     """
 
     min_connections: Count = 0
@@ -235,8 +236,8 @@ class CacheSettings(Struct, frozen=True):
 
     Attributes:
         enabled: Cache index and split metadata in `data_dir`.
-        max_size: Disk space limit for all cache files. If the metadata does not fit, the node
-            serves from PostgreSQL instead.
+        max_size: Disk space limit for all cache files, including saved ones. If the metadata does
+            not fit, the node serves from PostgreSQL instead.
     """
 
     enabled: bool = True
@@ -267,10 +268,11 @@ class ProxySettings(Struct, frozen=True):
         search_only: Run in a cluster that has no primary node and only serves searches. Source
             credentials are redacted.
         databases: The databases that a search-only node searches together, by name.
-        max_lag: Maximum acceptable lag of a response. `none` removes the limit.
+        max_lag: Data with more lag than this is stale. `none` removes the limit.
         serve_stale: Serve data older than `proxy.max_lag` when nothing fresher is available.
         fallback_concurrency: Maximum number of concurrent reads that fall back to a primary node.
-        freshness_interval: How often to poll each backend for its lag.
+        freshness_interval: How often a router polls each backend for its lag. Replica nodes poll
+            their peers less often.
         log_format: `console` or `json`.
         log_level: Log level, optionally per module: `info,proxy.client=debug`.
     """

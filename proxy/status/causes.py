@@ -398,8 +398,9 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ProblemCode.CACHE_WAITING: Cause(
         title="A cache is waiting for a database that may have lost some of its data.",
         advice=(
-            "Keep the replica nodes and their volumes, because they may have the newest copy. If "
-            "the database was reset on purpose, delete the file listed on each node's status page."
+            "Keep the replica nodes and their volumes, because they may have the newest copy, and "
+            "see docs/recovery.md. If the database was reset on purpose, delete the file listed on "
+            "each node's status page."
         ),
         is_disruptive=True,
         symptoms=STALENESS,

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: metastore-proxy
-description: A gRPC metastore for Quickwit that serves reads from PostgreSQL's streaming replicas.
+description: A read-replica routing proxy for Quickwit's metastore, with a local cache.
 type: application
 version: 0.5.0
 appVersion: 0.5.0
