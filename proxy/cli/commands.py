@@ -134,7 +134,7 @@ def migrate(config_file: str | None, check: bool, from_0_8: bool) -> int:
 @cli.command()
 @_config_option
 def heartbeat(config_file: str | None) -> int:
-    """Write the heartbeat that replica nodes measure their lag from.
+    """Write the heartbeat that lag is measured from.
 
     Primary nodes do this themselves. Use this command if you keep Quickwit's own metastore nodes.
     Run two processes: one writes, and the other takes over if it stops. The command uses
