@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum, auto
+from typing import Final
 
 
 class ProblemCode(StrEnum):
@@ -93,6 +94,12 @@ class ProblemCode(StrEnum):
     CACHE_REBUILD_PENDING = auto()
     CACHE_RECONCILIATION_OVERDUE = auto()
     CACHE_BACKUP_INCOMPLETE = auto()
+
+
+# A primary node with one of these problems can read its database, but some or all writes fail.
+WRITE_ACCESS_PROBLEMS: Final = frozenset(
+    {ProblemCode.DATABASE_READ_ONLY, ProblemCode.PRIVILEGES_INCOMPLETE}
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ from proxy.gossip.reports import MemberReport
 from proxy.gossip.searcher_fallback import SearcherFallback, needs_placeholder
 from proxy.gossip.view import ClusterView, MemberView, is_loopback, member_status
 from proxy.postgres.heartbeat import Heartbeat, HeartbeatWriter
-from proxy.problems import Problem, ProblemCode
+from proxy.problems import WRITE_ACCESS_PROBLEMS, Problem, ProblemCode
 from proxy.roles import Role
 
 log = logging.getLogger(__name__)
@@ -98,6 +98,15 @@ class Membership:
             return False
         has_ready_peer = any(member.is_ready and not member.is_self for member in self.view.members)
         return not has_ready_peer and bool(self._agent.rejecting_seeds)
+
+    @property
+    def has_writable_peer(self) -> bool:
+        """Whether another primary node is ready, and reports no problem with its write access."""
+        return self.view is not None and any(
+            WRITE_ACCESS_PROBLEMS.isdisjoint(MemberReport.from_keys(member.keys).problems)
+            for member in self.view.members
+            if member.is_primary and member.is_ready and not member.is_self
+        )
 
     @property
     def is_fallback_active(self) -> bool:

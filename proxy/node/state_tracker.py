@@ -13,12 +13,13 @@ from proxy.config import NodeConfig
 from proxy.gossip.membership import Availability
 from proxy.gossip.reports import MemberReport
 from proxy.node.components import Components
-from proxy.problems import Problem, ProblemCode
+from proxy.problems import WRITE_ACCESS_PROBLEMS, Problem, ProblemCode
 from proxy.roles import Role
 from proxy.routing.freshness import lag_seconds
 from proxy.rpcs import SERVICE
 from proxy.server import health
 from proxy.state.cache_status import CacheState
+from proxy.state.database_report import DatabaseReport
 from proxy.state.node_state import NodeReport, NodeState, evaluate
 from proxy.state.upstream_report import UpstreamReport
 from proxy.tls import TlsFiles
@@ -56,6 +57,7 @@ class StateTracker:
         self._components = components
         self._discovery_deadline = time.monotonic() + DISCOVERY_TIMEOUT_SECONDS
         self._has_loaded = False
+        self._has_had_access = False
         self._is_draining = False
         self._logged_ready = False
         self._changed = asyncio.Event()
@@ -120,6 +122,10 @@ class StateTracker:
         caches = [upstream.cache for upstream in upstreams if upstream.cache is not None]
         if all(cache.state is not CacheState.LOADING for cache in caches):
             self._has_loaded = True
+        role = self._config.role
+        if all(_has_access(upstream.database, role) for upstream in upstreams):
+            self._has_had_access = True
+        is_unproven_writer = role is Role.METASTORE and not self._has_had_access
         return NodeReport(
             upstreams=upstreams,
             peers=None if client is None else client.executor.peers(),
@@ -128,9 +134,11 @@ class StateTracker:
             is_starting=is_starting,
             is_discovering=is_starting and not settings.search_only,
             has_loaded=self._has_loaded,
+            has_had_access=self._has_had_access,
+            yields_writes=is_unproven_writer and components.membership.has_writable_peer,
             is_rejected=components.membership.is_rejected,
             is_draining=self._is_draining,
-            max_lag=None if self._config.role is Role.METASTORE else settings.max_lag,
+            max_lag=None if role is Role.METASTORE else settings.max_lag,
             serve_stale=settings.serve_stale,
         )
 
@@ -160,6 +168,13 @@ class StateTracker:
             log.info("node is not ready", extra={"reason": "the node is shutting down"})
         else:
             log.warning("node is not ready", extra={"reason": not_ready_reason(state)})
+
+
+def _has_access(database: DatabaseReport, role: Role) -> bool:
+    """Return whether a node can use a database as its role requires."""
+    codes = {warning.code for warning in database.warnings}
+    lacks_write_access = role is Role.METASTORE and not codes.isdisjoint(WRITE_ACCESS_PROBLEMS)
+    return database.problem is None and not lacks_write_access
 
 
 def _certificate_problems(tls_files: Iterable[TlsFiles]) -> Iterator[Problem]:

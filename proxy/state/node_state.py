@@ -41,6 +41,9 @@ class NodeReport:
         is_starting: Whether the node has just started, and has not been in service yet.
         is_discovering: Whether it is starting, and expects to find a primary node.
         has_loaded: Whether the first load of all caches has ended, successfully or not.
+        has_had_access: Whether it has been able to use all of its databases since it started.
+        yields_writes: Whether it is a primary node that has never had write access, while another
+            one has.
         is_rejected: Whether its seeds belong to another cluster, so that no searcher can find it.
         is_draining: Whether the node is shutting down.
         max_lag: The lag in seconds beyond which data is stale, or None for no limit.
@@ -54,6 +57,8 @@ class NodeReport:
     is_starting: bool = False
     is_discovering: bool = False
     has_loaded: bool = True
+    has_had_access: bool = True
+    yields_writes: bool = False
     is_rejected: bool = False
     is_draining: bool = False
     max_lag: float | None = None
@@ -139,7 +144,9 @@ def evaluate(report: NodeReport, now: float) -> NodeState:
     else:
         can_serve = _can_serve_search(report, limits, now)
     is_warming_up = _is_warming_up(report)
-    is_available = not report.is_draining and not report.is_rejected and not is_warming_up
+    is_available = not (
+        report.is_draining or report.is_rejected or report.yields_writes or is_warming_up
+    )
     is_settled = not report.is_starting and not report.is_discovering
     # If a node with a waiting cache left service, searches would move to the incomplete database.
     is_needed = is_settled and any(
@@ -149,7 +156,7 @@ def evaluate(report: NodeReport, now: float) -> NodeState:
         report=report,
         upstreams=upstreams,
         backends=backends,
-        is_ready=can_serve and is_available,
+        is_ready=can_serve and is_available and not _lacks_what_a_peer_has(report),
         is_in_service=(can_serve or is_needed) and is_available,
         has_primary=has_primary,
         has_waiting_peer=bool((report.peers or NO_PEERS).waiting),
@@ -179,6 +186,26 @@ def _can_serve_search(report: NodeReport, limits: LagLimits, now: float) -> bool
 
 def _is_backed_by_database(backend: Backend) -> bool:
     return backend.has_database and not backend.has_waiting_cache
+
+
+def _lacks_what_a_peer_has(report: NodeReport) -> bool:
+    """Return whether a node that has never reached its databases would replace a better one.
+
+    A node with a wrong URI or password can still forward searches, or serve an old cache. If that
+    made it ready, a rollout would remove the replica nodes that it depends on.
+    """
+    if report.has_had_access:
+        return False
+    has_data = all(
+        upstream.database.problem is None or upstream.has_cache for upstream in report.upstreams
+    )
+    return any(
+        backend.has_database or (backend.is_warm and not has_data)
+        for backend in (report.peers or NO_PEERS).backends.values()
+        if backend.role is BackendRole.REPLICA
+        and backend.state is BackendState.SERVING
+        and not backend.is_foreign
+    )
 
 
 def _can_route_search(report: NodeReport, limits: LagLimits, now: float) -> bool:

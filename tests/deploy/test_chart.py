@@ -14,6 +14,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from proxy.config import NodeConfig, ProxySettings, load_config
+from proxy.node.state_tracker import DISCOVERY_TIMEOUT_SECONDS
 from tests.deploy import values_schema
 from tests.deploy.helm import (
     Manifest,
@@ -371,6 +372,8 @@ def test_persistent_cache_uses_stateful_set() -> None:
     assert claim["spec"]["resources"] == {"requests": {"storage": "20Gi"}}
     assert [volume["name"] for volume in pod_spec(stateful_set)["volumes"]] == ["config"]
     assert pod_spec(stateful_set)["securityContext"]["fsGroup"] == 1005
+    probe = main_container(stateful_set)["readinessProbe"]
+    assert probe["initialDelaySeconds"] > DISCOVERY_TIMEOUT_SECONDS
     assert "ephemeral-storage" not in main_container(stateful_set)["resources"]["requests"]
     autoscaler = find_manifest(manifests, "HorizontalPodAutoscaler")
     assert autoscaler["spec"]["scaleTargetRef"]["kind"] == "StatefulSet"

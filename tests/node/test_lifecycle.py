@@ -95,17 +95,17 @@ async def test_cache_behind_a_router_does_not_make_a_node_ready() -> None:
                 await until(lambda: node.state.is_ready)
 
 
-async def test_replica_node_becomes_ready_when_discovery_times_out(
+async def test_replica_node_enters_service_when_discovery_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The timeout alone triggers readiness, without any change in the database or the peer."""
+    """The timeout alone triggers this, without any change in the database or the peer."""
     monkeypatch.setattr(state_tracker, "DISCOVERY_TIMEOUT_SECONDS", 0.5)
     async with FakeNode("replica") as replica:
         settings = {"replicas": (replica.address,), "gossip": False}
         config = local_config("replica-1", Role.READ_REPLICA, **settings)
         uri = parse_postgres_uri("postgresql://quickwit@127.0.0.1:1/d")
-        async with running(replace(config, metastore_read_replica_uri=uri)) as node:
-            assert node.state.is_ready
+        async with running(replace(config, metastore_read_replica_uri=uri), is_ready=False) as node:
+            await until(lambda: node.state.is_in_service)
 
 
 async def test_discovery_timeout_ignores_the_wall_clock(

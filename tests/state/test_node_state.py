@@ -38,6 +38,8 @@ OUTAGE = report_of(database=UNREACHABLE, max_lag=10.0)
 STALE_CACHE = changed(OUTAGE, cache=available_cache(aged(30)), backends=[DOWN])
 LOADING = report_of(database=FRESH, cache=CacheStatus(), backends=[], has_loaded=False)
 WARM = backend("replica", has_cache=True)
+NEVER_CONNECTED = changed(OUTAGE, has_had_access=False)
+OLD_CACHE = changed(NEVER_CONNECTED, cache=available_cache(aged(1)))
 SYNC_FAILED = Problem(ProblemCode.CACHE_SYNC_FAILED)
 NEARLY_FULL = Problem(ProblemCode.CACHE_NEARLY_FULL)
 
@@ -191,6 +193,31 @@ CASES = {
         changed(LOADING, backends=[WARM], cache=CacheStatus(problem=SYNC_FAILED, split_count=1)),
         "database",
         "warming_up cache_sync_failed",
+    ),
+    "never connected, unlike a peer": (
+        changed(NEVER_CONNECTED, backends=[REPLICA, PRIMARY]),
+        "primary",
+        "database_unreachable",
+    ),
+    "never connected, unlike a peer, with a cache": (
+        changed(OLD_CACHE, backends=[REPLICA]),
+        "cache",
+        "database_unreachable",
+    ),
+    "never connected, and only a peer has a cache": (
+        changed(NEVER_CONNECTED, backends=[CACHE_ONLY_PEER, PRIMARY]),
+        "primary",
+        "database_unreachable",
+    ),
+    "never connected, and both have a cache": (
+        changed(OLD_CACHE, backends=[CACHE_ONLY_PEER]),
+        "ready cache",
+        "database_unreachable",
+    ),
+    "never connected, with no replica node to replace": (
+        changed(NEVER_CONNECTED, backends=[DOWN, backend("replica-2", "foreign"), PRIMARY]),
+        "ready primary",
+        "database_unreachable",
     ),
     "router": (report_of(backends=[PRIMARY, DOWN]), "ready primary", ""),
     "router to a cache": (report_of(backends=[CACHE_ONLY_PEER]), "ready", ""),

@@ -133,6 +133,23 @@ tests:
         eval_time: 2m
         exp_samples: []
 
+  - name: A read-only primary node that yields to a writable one does not page
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_build_info{job="a", instance="primary-1", role="metastore"}
+        values: 1x20
+      - series: metastore_proxy_ready{job="a", instance="primary-1"}
+        values: 1x20
+      - series: metastore_proxy_ready{job="a", instance="primary-2"}
+        values: 0x20
+      - series: metastore_proxy_problem{job="a", instance="primary-2", problem="database_read_only"}
+        values: 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyNodeUnavailable", severity="warning"}', value: 1}
+
   - name: A read-only primary database pages
     interval: 1m
     input_series:

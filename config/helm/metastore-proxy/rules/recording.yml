@@ -103,7 +103,10 @@ groups:
               or metastore_proxy_backend_eligibility{backend_role="primary", reason="eligible"}
               or 0 * metastore_proxy_fallbacks_in_flight
             ) == 0
-            or metastore_proxy_problem{problem=~"database_read_only|synchronous_standby_missing"}
+            or (
+              metastore_proxy_problem{problem=~"database_read_only|synchronous_standby_missing"}
+              unless on (namespace, job, instance) metastore_proxy_ready == 0
+            )
           )
 
       # Present while no replica node is ready and no primary node serves searchers instead. A primary

@@ -294,6 +294,7 @@ metastore-proxy/config: {{ include "metastore-proxy.config" . | toJson }}
   value: {{ include "metastore-proxy.configDirectory" . }}/node.yaml
 {{- end -}}
 
+{{/* A container's probes. Takes a context with `.persistent` for a StatefulSet. */}}
 {{- define "metastore-proxy.probes" -}}
 startupProbe:
   httpGet: {path: /health/livez, port: health}
@@ -304,6 +305,11 @@ livenessProbe:
   timeoutSeconds: 5
 readinessProbe:
   httpGet: {path: /health/readyz, port: health}
+  {{- if .persistent }}
+  # A node with a cache is ready until its peers show that it is misconfigured, and a StatefulSet may
+  # replace the next pod without waiting for minReadySeconds.
+  initialDelaySeconds: 10
+  {{- end }}
   periodSeconds: 2
   timeoutSeconds: 2
 {{- end -}}

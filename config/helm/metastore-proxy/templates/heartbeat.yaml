@@ -31,7 +31,7 @@ spec:
             {{- include "metastore-proxy.env" (dict "root" . "env" (include "metastore-proxy.heartbeatEnv" .)) | nindent 12 }}
           ports:
             - {name: health, containerPort: 7283}
-          {{- include "metastore-proxy.probes" . | nindent 10 }}
+          {{- include "metastore-proxy.probes" $context | nindent 10 }}
           resources:
             {{- toYaml ($role.resources | default dict) | nindent 12 }}
           volumeMounts:

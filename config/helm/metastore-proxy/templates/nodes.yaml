@@ -88,7 +88,7 @@ spec:
             - {name: grpc, containerPort: 7281}
             - {name: gossip, containerPort: 7282, protocol: UDP}
             - {name: health, containerPort: 7283}
-          {{- include "metastore-proxy.probes" $ | nindent 10 }}
+          {{- include "metastore-proxy.probes" $context | nindent 10 }}
           {{- $resources := deepCopy ($role.resources | default dict) }}
           {{- if and $role.cache (not $persistent) }}
           {{- $resources = merge $resources (dict "requests" (dict "ephemeral-storage" $role.cache.size)) }}
