@@ -12,6 +12,8 @@ from proxy.replication.probe import ServerSample
 
 # A heartbeat may have stopped once it is unchanged for this long, or for `max_lag` if that is less.
 MAX_UNCHANGED_SECONDS: Final = 30.0
+# The lag at which MetastoreProxyReplicationLag fires, however high `max_lag` is.
+ALERT_LAG_SECONDS: Final = 300.0
 
 
 class StoppedHeartbeatDetector:
@@ -40,7 +42,11 @@ class StoppedHeartbeatDetector:
             self._changed_at = now
         if heartbeat is None or now - self._changed_at < self._limit_seconds:
             return False
-        if self._meter.primary.has_heartbeat or sample.reading.is_wrong_database:
+        measured = sample.reading.freshness
+        if self._meter.primary.has_heartbeat or measured is None:
+            return False
+        # With a high `max_lag`, the heartbeat may be written only every few minutes.
+        if measured.lag(now) < min(self._meter.max_lag or 0.0, ALERT_LAG_SECONDS):
             return False
         server = sample.server
         if not server.in_recovery:

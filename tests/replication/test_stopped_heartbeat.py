@@ -71,6 +71,17 @@ async def test_not_reported_while_a_primary_node_claims_to_write_it(
         await wait_until_cleared(replica, STOPPED)
 
 
+async def test_not_reported_while_the_lag_is_within_the_limit(
+    migrated_database: ScratchDatabase,
+) -> None:
+    """The heartbeat interval may be up to a third of the limit."""
+    await write_last_heartbeat(migrated_database.primary_uri)
+    async with monitoring(Role.READ_REPLICA, migrated_database.primary_uri) as (database, replica):
+        await wait_for_warning(replica, STOPPED)
+        database.meter.max_lag = 600.0
+        await wait_until_cleared(replica, STOPPED)
+
+
 async def test_not_reported_while_replay_is_paused(
     pg: PostgresPair, migrated_database: ScratchDatabase
 ) -> None:
