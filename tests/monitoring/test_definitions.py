@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from proxy.problems import ProblemCode
+from proxy.status.causes import CAUSES
+from proxy.status.model import Severity
 from proxy.telemetry.metrics import SERIES
 from tests.monitoring.definitions import (
     ALERTS,
@@ -102,10 +104,18 @@ def test_rules_and_panels_use_exported_metrics() -> None:
             check_expression(f"metastore_proxy_{unknown}")
 
 
-def test_rules_use_existing_problem_codes() -> None:
+def test_rules_use_existing_problem_codes_and_cover_every_error() -> None:
     expressions = " ".join(rule["expr"] for rule in RULES)
     matchers = re.findall(r'problem=~?"([^"]+)"', expressions)
-    assert set("|".join(matchers).split("|")) <= set(ProblemCode)
+    codes = set("|".join(matchers).split("|"))
+    assert codes <= set(ProblemCode)
+    errors = {code for code, cause in CAUSES.items() if cause.severity is Severity.ERROR}
+    # The alerts for these use other metrics.
+    assert errors - codes == {
+        ProblemCode.CACHE_SAVED,
+        ProblemCode.CERTIFICATE_EXPIRED,
+        ProblemCode.FALLBACK_LIMIT_REACHED,
+    }
 
 
 def test_runbook_explains_the_problems_that_warnings_name() -> None:

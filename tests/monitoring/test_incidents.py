@@ -170,7 +170,8 @@ async def test_stopped_heartbeat_does_not_page_until_replication_stops(tmp_path:
         await main.start()
         await create_sample_index(writer.address)
         uri = main.pair.standby_uri(DATABASE)
-        node = search.add("search-1", Role.READ_REPLICA, uri, proxy={"search_only": True})
+        proxy = {"search_only": True, "gossip": False}
+        node = search.add("search-1", Role.READ_REPLICA, uri, proxy=proxy)
         await search.start()
         read = pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
         async with asyncio.TaskGroup() as tasks, PrometheusServer(tmp_path, [node]) as prometheus:

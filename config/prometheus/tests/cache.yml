@@ -274,6 +274,31 @@ tests:
         exp_samples:
           - {labels: '{alertname="MetastoreProxyCacheDegraded", severity="warning"}', value: 1}
 
+  - name: A cache that stops syncing is a warning even if searches bypass it, unless the database explains it
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1"}
+        values: 0+60x20
+      - series: metastore_proxy_cache_hits_total{job="a", instance="replica-1"}
+        values: 5x20
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="cache_storage_failed"}
+        values: 1x20
+      - series: metastore_proxy_problem{job="b", instance="replica-1", problem="cache_sync_failed"}
+        values: 1x20
+      - series: metastore_proxy_problem{job="b", instance="replica-1", problem="database_unreachable"}
+        values: 1x20
+      - series: metastore_proxy_problem{job="c", instance="replica-1", problem="cache_sync_failed"}
+        values: 1x20
+      - series: metastore_proxy_problem{job="c", instance="replica-1", problem="lock_wait"}
+        values: 1x20
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyCacheDegraded", job="a"}', value: 1}
+          - {labels: '{alertname="MetastoreProxyDatabaseUnavailable", job="b"}', value: 1}
+          - {labels: '{alertname="MetastoreProxyDatabaseDegraded", job="c"}', value: 1}
+
   - name: A long first load alerts only once it stalls
     interval: 1m
     input_series:

@@ -225,3 +225,19 @@ tests:
         eval_time: 195m
         exp_samples:
           - {labels: '{alertname="MetastoreProxyCertificateExpiring", severity="critical"}', value: 1}
+
+  - name: A ready node that searchers cannot find is a warning, unless its peers are down
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_problem{job="a", instance="search-1", problem="no_quickwit"}
+        values: 1x20
+      - series: metastore_proxy_problem{job="b", instance="search-1", problem="no_peers"}
+        values: 1x20
+      - series: metastore_proxy_ready{job="b", instance="search-2"}
+        values: 0x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyMembershipProblem", severity="warning"}', value: 1}
+          - {labels: '{alertname="MetastoreProxyNodeUnavailable", severity="warning"}', value: 1}

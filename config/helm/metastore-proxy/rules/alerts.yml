@@ -126,7 +126,7 @@ groups:
         expr: |
           count by (namespace, job, database, problem) (
             (
-              metastore_proxy_problem{problem=~"lock_wait|new_connections_rejected|privileges_incomplete|schema_changed|schema_newer|sync_index_missing|heartbeat_failed|standby_promoted|database_diverged|no_matching_index"}
+              metastore_proxy_problem{problem=~"lock_wait|new_connections_rejected|privileges_incomplete|schema_changed|schema_newer|sync_index_missing|heartbeat_failed|standby_promoted|database_diverged|clock_skew|no_matching_index"}
               or last_over_time(metastore_proxy_problem{problem="database_slow"}[3m])
             )
             unless on (namespace, job, instance, database) metastore_proxy:database_unavailable
@@ -174,7 +174,13 @@ groups:
       - alert: MetastoreProxyCacheDegraded
         expr: |
           count by (namespace, job, database, problem) (
-            metastore_proxy_problem{problem=~"cache_waiting|cache_ahead_of_standby|cache_backup_incomplete"}
+            (
+              metastore_proxy_problem{problem=~"cache_waiting|cache_ahead_of_standby"}
+              or (
+                metastore_proxy_problem{problem=~"cache_backup_incomplete|cache_sync_failed|cache_storage_failed|cache_rebuild_pending|cache_reconciliation_overdue"}
+                unless on (namespace, job, instance, database) metastore_proxy:database_unreadable
+              )
+            )
             unless on (namespace, job, instance, database) metastore_proxy_cache_available == 0
           )
         for: 5m
@@ -228,6 +234,21 @@ groups:
             The cluster has less capacity and redundancy.
             Nodes:{{ range printf "metastore_proxy:node_unavailable{namespace=%q, job=%q}" $labels.namespace $labels.job | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxynodeunavailable
+
+      # A search-only node that searchers cannot find is ready, and receives no requests that could fail.
+      - alert: MetastoreProxyMembershipProblem
+        expr: |
+          count by (namespace, job, problem) (
+            metastore_proxy_problem{problem=~"cluster_id_mismatch|duplicate_node_id|loopback_address|peer_not_discovered|no_peers|no_quickwit"}
+            unless on (namespace, job) metastore_proxy:writes_unavailable
+            unless on (namespace, job) metastore_proxy:node_unavailable
+          )
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} node(s) report the membership problem {{ $labels.problem }}"
+          description: Searchers may be unable to find them. Run `metastore-proxy status` for the cause and the fix.
+          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxymembershipproblem
 
       # The fallback limit is +Inf if there are no replica nodes, in which case reads belong on the primary.
       - alert: MetastoreProxyReadsOnPrimary

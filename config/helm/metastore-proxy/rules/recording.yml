@@ -28,6 +28,13 @@ groups:
             metastore_proxy_problem{problem=~"database_unreachable|login_rejected|privileges_missing|schema_incomplete|schema_too_old|timeline_superseded"}
           )
 
+      # Present while a node cannot read a database's tables, which explains why its cache does not sync.
+      - record: metastore_proxy:database_unreadable
+        expr: |
+          group by (namespace, job, instance, database) (
+            metastore_proxy:database_unavailable or metastore_proxy_problem{problem="lock_wait"}
+          )
+
       # Present while a node stays unready on purpose, and its first load is making progress.
       - record: metastore_proxy:warming_up
         expr: |
