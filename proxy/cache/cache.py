@@ -18,8 +18,8 @@ from proxy.cache.events import VerifyEvent
 from proxy.cache.failures import (
     CacheFullError,
     FileLockedError,
-    SharedMemoryError,
     StorageError,
+    UnsupportedFileSystemError,
     UnusableFileError,
 )
 from proxy.cache.file import CacheFile, cache_path, claim_file, compute_fingerprint
@@ -226,7 +226,7 @@ class Cache:
                 self._report(Problem(ProblemCode.CACHE_FILE_LOCKED, str(error)))
                 await asyncio.sleep(self._options.retry_interval)
                 continue
-            except SharedMemoryError as error:
+            except UnsupportedFileSystemError as error:
                 detail = f"in `data_dir` ({data_dir}), {error}"
                 self._report(Problem(ProblemCode.CACHE_FILE_SYSTEM_UNSUPPORTED, detail))
             except (OSError, sqlite3.Error, StorageError) as error:

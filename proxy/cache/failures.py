@@ -21,8 +21,8 @@ class StorageError(Exception):
     """An operation failed, but there is no sign that the file is damaged. It can be retried."""
 
 
-class SharedMemoryError(StorageError):
-    """The file system cannot map a file into shared memory, which SQLite's WAL index requires."""
+class UnsupportedFileSystemError(StorageError):
+    """The file system lacks file locks, or the shared memory maps that SQLite's WAL index needs."""
 
 
 class FileLockedError(Exception):
@@ -64,7 +64,7 @@ def classify(error: sqlite3.Error) -> StorageError | UnusableFileError:
         return CacheFullError("the volume that holds `data_dir` is full")
     extended_code = getattr(error, "sqlite_errorcode", None)
     if extended_code == sqlite3.SQLITE_IOERR_SHMMAP:
-        return SharedMemoryError("files cannot be mapped into shared memory")
+        return UnsupportedFileSystemError("files cannot be mapped into shared memory")
     is_truncated = extended_code == sqlite3.SQLITE_IOERR_SHORT_READ
     if code in _DAMAGE_CODES or is_truncated or str(error).startswith(_DAMAGE_MESSAGES):
         return DamagedFileError(error)

@@ -18,7 +18,12 @@ from pathlib import Path
 from typing import Final
 
 from proxy.cache.clock import Instant
-from proxy.cache.failures import DamagedFileError, FileLockedError, classify
+from proxy.cache.failures import (
+    DamagedFileError,
+    FileLockedError,
+    UnsupportedFileSystemError,
+    classify,
+)
 from proxy.cache.lineage import Lineage
 from proxy.cache.records import BackupState
 from proxy.config import PostgresUri
@@ -211,6 +216,7 @@ def claim_file(path: Path) -> Iterator[CacheFile]:
 
     Raises:
         FileLockedError: The file is already reserved.
+        UnsupportedFileSystemError: The file system has no locks.
         OSError: The directory is unusable.
     """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -222,6 +228,8 @@ def claim_file(path: Path) -> Iterator[CacheFile]:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise FileLockedError(f"another process is using {path}") from None
+        except OSError as error:
+            raise UnsupportedFileSystemError(f"files cannot be locked: {error.strerror}") from None
         yield CacheFile(path)
     finally:
         os.close(descriptor)
@@ -235,6 +243,6 @@ def find_unused_files(data_dir: Path, uris: Iterable[PostgresUri]) -> list[Path]
     configured = {cache_path(data_dir, uri) for uri in uris}
     unused = []
     for path in sorted(set((data_dir / DIRECTORY_NAME).glob("*.sqlite")) - configured):
-        with suppress(FileLockedError, OSError), claim_file(path):
+        with suppress(FileLockedError, UnsupportedFileSystemError, OSError), claim_file(path):
             unused.append(path)
     return unused

@@ -104,7 +104,10 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ),
     ProblemCode.SCHEMA_INCOMPLETE: Cause(
         title="The database schema is missing or incomplete.",
-        advice="Run `metastore-proxy migrate --check` against the primary database.",
+        advice=(
+            "Run `metastore-proxy migrate --check` against the primary database. If a Quickwit "
+            "build older than 0.9.0 uses it, upgrade that instead, because migrating can break it."
+        ),
         severity=Severity.ERROR,
         is_disruptive=True,
         symptoms=_DATABASE_SYMPTOMS,
@@ -418,8 +421,8 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ProblemCode.CACHE_FILE_SYSTEM_UNSUPPORTED: Cause(
         title="The cache cannot use its file system, so searches depend on PostgreSQL.",
         advice=(
-            "Move `data_dir` to a local disk or a block volume. The cache needs shared memory "
-            "maps, which some FUSE and network file systems do not support."
+            "Move `data_dir` to a local disk or a block volume. The cache needs file locks and "
+            "shared memory maps, which some FUSE and network file systems do not support."
         ),
     ),
     ProblemCode.CACHE_FILE_LOCKED: Cause(

@@ -381,6 +381,17 @@ async def test_locked_file_is_reported_until_it_is_released(harness: CacheHarnes
     assert other_file.read_text() == "another database"
 
 
+async def test_file_system_without_locks_is_reported_as_unsupported(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
+
+    monkeypatch.setattr("fcntl.flock", fail)
+    async with harness.running_cache() as cache:
+        await until_problem(cache, ProblemCode.CACHE_FILE_SYSTEM_UNSUPPORTED)
+
+
 async def test_file_of_another_user_is_used_if_the_group_can_write_it(
     harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
