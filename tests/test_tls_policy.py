@@ -4,16 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import web
+from urllib3.util import create_urllib3_context
 
 from proxy.addresses import parse_target
 from proxy.cli.http_status import fetch_http_status
 from proxy.config import NodeConfig, parse_postgres_uri
+from proxy.config.model import TracingSettings
+from proxy.errors import Code
 from proxy.postgres.parameters import connect_arguments
 from proxy.roles import Role
+from proxy.status.http import listen
+from proxy.telemetry import traces
+from proxy.telemetry.calls import CallRecord
 from proxy.tls import TlsFiles
 from tests.status.support import ScriptedNode
 from tests.status.test_http import get
@@ -22,7 +30,7 @@ from tests.support.certificates import CertificateAuthority, tls_settings
 
 @pytest.fixture(autouse=True)
 def strict_default_context(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give older versions the default context of Python 3.13."""
+    """Give older versions the default contexts of Python 3.13."""
     create_default_context = ssl.create_default_context
 
     def create_strict_context(*args: Any, **options: Any) -> ssl.SSLContext:
@@ -31,6 +39,8 @@ def strict_default_context(monkeypatch: pytest.MonkeyPatch) -> None:
         return context
 
     monkeypatch.setattr(ssl, "create_default_context", create_strict_context)
+    create_strict_for_urllib3 = partial(create_urllib3_context, verify_flags=ssl.VERIFY_X509_STRICT)
+    monkeypatch.setattr("urllib3.connection.create_urllib3_context", create_strict_for_urllib3)
 
 
 @pytest.fixture
@@ -58,3 +68,31 @@ async def test_database_context_accepts_a_system_ca_without_key_usage(
     uri = parse_postgres_uri(f"postgresql://primary/quickwit?sslmode=verify-full&{options}")
     async with ScriptedNode().serve(tls) as url:
         assert (await get(url, ssl=connect_arguments(uri)["ssl"])).status == 200
+
+
+@pytest.mark.parametrize("is_trusted", [True, False])
+async def test_span_exporter_accepts_a_ca_without_key_usage_if_it_is_trusted(
+    tls: TlsFiles, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_trusted: bool
+) -> None:
+    exports: list[bytes] = []
+
+    async def collect(request: web.Request) -> web.Response:
+        exports.append(await request.read())
+        return web.Response()
+
+    ca_path = tls.settings.ca_path if is_trusted else CertificateAuthority(tmp_path, "other").ca
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_CERTIFICATE", str(ca_path))
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE", tls.settings.cert_path)
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_CLIENT_KEY", tls.settings.key_path)
+    # These would take precedence.
+    monkeypatch.delenv("REQUESTS_CA_BUNDLE", raising=False)
+    monkeypatch.delenv("CURL_CA_BUNDLE", raising=False)
+    # The exporter retries a failed handshake until this timeout.
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "10" if is_trusted else "0.5")
+    routes = [web.post("/v1/traces", collect)]
+    config = NodeConfig(Role.ROUTER, tracing=TracingSettings(protocol="http/protobuf"))
+    async with listen("127.0.0.1", 0, "", routes, tls.ssl_context()) as port:
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"https://127.0.0.1:{port}")
+        async with traces.export_spans(config, timeout=15):
+            traces.end_span(traces.start_server_span(CallRecord("ListSplits")), Code.OK)
+    assert bool(exports) == is_trusted

@@ -147,7 +147,13 @@ async def export_spans(config: NodeConfig, timeout: float = 3.0) -> AsyncIterato
     # Environment variables override the node's attributes, which override the SDK's defaults.
     resource = Resource.create(node_attributes).merge(OTELResourceDetector().detect())
     provider = sdk.TracerProvider(resource=resource, shutdown_on_exit=False)
-    provider.add_span_processor(BatchSpanProcessor(otlp.OTLPSpanExporter()))
+    if transport == "http":
+        from proxy.telemetry.otlp_session import create_session  # noqa: PLC0415
+
+        exporter = otlp.OTLPSpanExporter(session=create_session())
+    else:
+        exporter = otlp.OTLPSpanExporter()
+    provider.add_span_processor(BatchSpanProcessor(exporter))
     install(provider)
     try:
         yield
