@@ -277,6 +277,14 @@ def test_values_at_the_limits_are_accepted(values: Values) -> None:
     assert render(values)
 
 
+def test_null_quantity_is_omitted_because_kubernetes_reads_it_as_zero() -> None:
+    role = {"enabled": True, "resources": {"limits": {"cpu": None}}}
+    metastore = {**role, "migration": {"enabled": True}}
+    manifests = render({"readReplica": role, "heartbeat": role, "metastore": metastore})
+    for workload in workloads(manifests):
+        assert main_container(workload)["resources"]["limits"].keys() == {"memory"}
+
+
 def test_validation_assumes_the_defaults_of_a_node() -> None:
     defaults = ProxySettings()
     template = (CHART / "templates" / "validation.yaml").read_text()

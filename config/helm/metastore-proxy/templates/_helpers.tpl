@@ -151,6 +151,15 @@ envFrom: {{ toJson . }}
 {{- end }}
 {{- end -}}
 
+{{/* A role's `resources` without null quantities, which Kubernetes would read as 0. */}}
+{{- define "metastore-proxy.resources" -}}
+{{- $resources := deepCopy (.resources | default dict) }}
+{{- range $kind, $quantities := pick $resources "requests" "limits" }}
+{{- $_ := set $resources $kind (include "metastore-proxy.merge" (list $quantities) | fromYaml) }}
+{{- end }}
+{{- toYaml $resources }}
+{{- end -}}
+
 {{/* Takes the `.root` context, the `.component` and, for a StatefulSet, `.persistent`. */}}
 {{- define "metastore-proxy.topologySpread" -}}
 {{- $own := dict "labelSelector" (dict "matchLabels" (include "metastore-proxy.selector" . | fromYaml)) }}

@@ -33,7 +33,7 @@ spec:
             - {name: health, containerPort: 7283}
           {{- include "metastore-proxy.probes" $context | nindent 10 }}
           resources:
-            {{- toYaml ($role.resources | default dict) | nindent 12 }}
+            {{- include "metastore-proxy.resources" $role | nindent 12 }}
           volumeMounts:
             {{- include "metastore-proxy.configMount" . | nindent 12 }}
             {{- with .Values.extraVolumeMounts }}

@@ -29,7 +29,7 @@ spec:
             {{- $env := include "metastore-proxy.database" (dict "database" $migration.database "variable" "QW_METASTORE_URI") }}
             {{- include "metastore-proxy.env" (dict "root" . "env" $env) | nindent 12 }}
           resources:
-            {{- toYaml (.Values.metastore.resources | default dict) | nindent 12 }}
+            {{- include "metastore-proxy.resources" .Values.metastore | nindent 12 }}
           {{- with .Values.extraVolumeMounts }}
           volumeMounts:
             {{- toYaml . | nindent 12 }}

@@ -89,7 +89,7 @@ spec:
             - {name: gossip, containerPort: 7282, protocol: UDP}
             - {name: health, containerPort: 7283}
           {{- include "metastore-proxy.probes" $context | nindent 10 }}
-          {{- $resources := deepCopy ($role.resources | default dict) }}
+          {{- $resources := include "metastore-proxy.resources" $role | fromYaml }}
           {{- if and $role.cache (not $persistent) }}
           {{- $resources = merge $resources (dict "requests" (dict "ephemeral-storage" $role.cache.size)) }}
           {{- end }}

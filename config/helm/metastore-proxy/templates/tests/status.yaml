@@ -31,7 +31,7 @@ spec:
       resources:
         requests: {cpu: 10m, memory: 64Mi}
         {{- /* A resource quota may require limits. */}}
-        limits: {{ pick (($role.resources).limits | default dict) "cpu" "memory" | toJson }}
+        limits: {{ pick ((include "metastore-proxy.resources" $role | fromYaml).limits | default dict) "cpu" "memory" | toJson }}
       volumeMounts:
         {{- include "metastore-proxy.configMount" $ | nindent 8 }}
         {{- with $.Values.extraVolumeMounts }}
