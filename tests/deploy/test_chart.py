@@ -244,6 +244,7 @@ def test_malformed_value_is_rejected(key: str, value: str) -> None:
         ("heartbeat.enabled=true,config.proxy.heartbeat_interval=none", "disables the heartbeat"),
         ("heartbeat.enabled=true,config.proxy.heartbeat_interval=0", "disables the heartbeat"),
         ("config.proxy.probe_interval=0.5 minutes", "config.proxy.probe_interval must be below"),
+        ("config.proxy.max_lag=1s", "config.proxy.probe_interval must be below"),
         ("config.proxy.freshness_interval=10s", "config.proxy.freshness_interval must be below"),
         ("config.proxy.shutdown_delay=25s", "terminationGracePeriodSeconds must exceed"),
     ],
@@ -288,8 +289,11 @@ def test_null_quantity_is_omitted_because_kubernetes_reads_it_as_zero() -> None:
 def test_validation_assumes_the_defaults_of_a_node() -> None:
     defaults = ProxySettings()
     template = (CHART / "templates" / "validation.yaml").read_text()
-    for key in ("heartbeat_interval", "max_lag", "shutdown_delay"):
-        assert f'"{key}" {1000 * getattr(defaults, key):.0f} ' in template
+    (line,) = re.findall(r"\$milliseconds := dict (.*)", template)
+    assumed = re.findall(r'"(\w+)" (\d+)', line)
+    assert assumed
+    for key, milliseconds in assumed:
+        assert int(milliseconds) == 1000 * getattr(defaults, key), key
 
 
 @pytest.mark.parametrize("is_persistent", [False, True])

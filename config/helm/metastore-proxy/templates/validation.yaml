@@ -65,7 +65,7 @@
 {{- end }}
 
 {{- /* Intervals. The defaults are those of proxy/config/model.py. */}}
-{{- $milliseconds := dict "heartbeat_interval" 1000 "max_lag" 10000 "probe_interval" 0 "freshness_interval" 0 "shutdown_delay" 200 }}
+{{- $milliseconds := dict "heartbeat_interval" 1000 "max_lag" 10000 "probe_interval" 1000 "freshness_interval" 250 "shutdown_delay" 200 }}
 {{- range $key := keys $milliseconds }}
 {{- if not (kindIs "invalid" (index $proxy $key)) }}
 {{- $_ := set $milliseconds $key (include "metastore-proxy.milliseconds" (index $proxy $key) | int) }}
