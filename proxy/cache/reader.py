@@ -160,9 +160,8 @@ class CacheReader:
         self._pinned_sequences[pin] = self.retired_sequence
         try:
             page = await self._pool.run(partial(search.find_page, None, batch_bytes))
-            run = (
-                self._pool.run if len(page.batches) <= MAX_INLINE_MESSAGES else self._pool.run_bulk
-            )
+            is_short = page.next_cursor is None and len(page.batches) <= MAX_INLINE_MESSAGES
+            run = self._pool.run if is_short else self._pool.run_bulk
             if len(page.batches) <= MAX_CHECKED_MESSAGES:
                 for batch in page.batches[1:]:
                     await run(partial(check_batch, batch))

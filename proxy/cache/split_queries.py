@@ -31,11 +31,11 @@ from proxy.postgres import read_query
 # call a `TagMatcher`, which costs more per split but does not depend on the size of the filter.
 MAX_SQL_FILTER_OPERANDS: Final = 12
 
-# The number of splits that a list selects at a time. Even the smallest documents fill 8 MiB.
+# The number of splits that a list examines at a time. Even the smallest documents fill 8 MiB. Those
+# that a tag filter rejects count too, or one statement could read millions of them.
 PAGE_ROWS: Final = 20_000
 
 _FIND_SPLITS: Final = read_query(__package__, "read/find_splits")
-_FIND_DOCUMENTS: Final = _FIND_SPLITS.format(columns="document_id, document_size")
 _FIND_KEYS: Final = _FIND_SPLITS.format(
     columns="index_uid, splits.max_duration, range_end, range_start, document_id"
 )
@@ -44,7 +44,7 @@ _FROM_CURSOR: Final = """
     (range_end, range_start, document_id) > (after_end, after_start, after_id)
     AND document_id <= :last_document_id"""
 _FIND_RETIRED: Final = read_query(__package__, "read/find_retired_splits")
-_AGGREGATE: Final = "SELECT json_group_array(document_id), json_group_array(document_size) FROM"
+_COLLECT_MATCHES: Final = read_query(__package__, "read/collect_matches")
 _LAST_SEQUENCE: Final = "SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = ?"
 _JOIN_DOCUMENTS: Final = read_query(__package__, "read/join_documents")
 _COUNT_INTACT: Final = read_query(__package__, "read/count_intact_documents")
@@ -78,7 +78,7 @@ class SplitCursor(msgspec.Struct, frozen=True):
     """Where a list continues. The field names are parameters of the statements.
 
     Attributes:
-        after_uid: With the next four fields, the `splits_by_time` key of the last selected split.
+        after_uid: With the next four fields, the `splits_by_time` key of the last examined split.
         after_sequence: The last row of `retired_splits` that the list has accounted for.
         last_document_id: The highest document ID when the list started.
     """
@@ -158,8 +158,8 @@ class SplitSearch:
     ) -> SplitPage:
         newest_sequence = _last_sequence("retired_splits", connection)
         last_sequence = min(newest_sequence, cursor.after_sequence + PAGE_ROWS)
-        retired = _select_batches(
-            f"{_FIND_RETIRED} AND {self._tag_filter}",
+        _, retired = self._select_batches(
+            _FIND_RETIRED,
             self._parameters_at(cursor) | {"last_sequence": last_sequence},
             max_bytes,
             connection,
@@ -174,12 +174,12 @@ class SplitSearch:
         self, cursor: SplitCursor | None, max_bytes: int, connection: sqlite3.Connection
     ) -> SplitPage:
         parameters = self._parameters_at(cursor)
-        conditions = f"AND {_FROM_CURSOR if cursor else _FROM_START} AND {self._tag_filter}"
-        sql = f"{_FIND_DOCUMENTS} {conditions} LIMIT {PAGE_ROWS}"
-        batches = _select_batches(sql, parameters, max_bytes, connection)
-        if sum(batch.count for batch in batches) < PAGE_ROWS:
+        position = _FROM_CURSOR if cursor else _FROM_START
+        template = f"{_FIND_SPLITS} AND {position} LIMIT {PAGE_ROWS}"
+        row_count, batches = self._select_batches(template, parameters, max_bytes, connection)
+        if row_count < PAGE_ROWS:
             return SplitPage(batches, None)
-        sql = f"{_FIND_KEYS} {conditions} LIMIT 1 OFFSET {PAGE_ROWS - 1}"
+        sql = f"{_FIND_KEYS} AND {position} LIMIT 1 OFFSET {PAGE_ROWS - 1}"
         [key] = connection.execute(sql, parameters).fetchall()
         index_uid, max_duration, range_end, range_start, document_id = key
         next_cursor = SplitCursor(
@@ -192,6 +192,17 @@ class SplitSearch:
             cursor.last_document_id if cursor else _last_sequence("documents", connection),
         )
         return SplitPage(batches, next_cursor)
+
+    def _select_batches(
+        self, template: str, parameters: _Parameters, max_bytes: int, connection: sqlite3.Connection
+    ) -> tuple[int, list[DocumentBatch]]:
+        """Return how many splits a query finds, and the batches of those whose tags match."""
+        splits = template.format(
+            columns=f"document_id, document_size, {self._tag_filter} AS is_match"
+        )
+        sql = _COLLECT_MATCHES.format(splits=splits)
+        row_count, ids_json, sizes_json = connection.execute(sql, parameters).fetchone()
+        return row_count, _to_batches(ids_json, sizes_json, max_bytes)
 
     def _parameters_at(self, cursor: SplitCursor | None) -> _Parameters:
         if cursor is None:
@@ -245,11 +256,8 @@ def check_batch(batch: DocumentBatch, connection: sqlite3.Connection) -> None:
         build_message(batch, connection)
 
 
-def _select_batches(
-    sql: str, parameters: _Parameters, max_bytes: int, connection: sqlite3.Connection
-) -> list[DocumentBatch]:
-    """Run a query for document IDs and sizes, and group its rows into batches."""
-    ids_json, sizes_json = connection.execute(f"{_AGGREGATE} ({sql})", parameters).fetchone()
+def _to_batches(ids_json: str, sizes_json: str, max_bytes: int) -> list[DocumentBatch]:
+    """Group documents into batches, given parallel arrays of their IDs and sizes."""
     sizes = _decode_integers(sizes_json)
     if (total_bytes := sum(sizes)) <= max_bytes:
         return [DocumentBatch(ids_json, len(sizes), total_bytes)] if sizes else []

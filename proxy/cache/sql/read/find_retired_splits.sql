@@ -1,6 +1,6 @@
 -- SQLite: the splits that find_splits would have returned, had they not been removed since its
--- previous page. A tag condition may be appended.
-SELECT document_id, document_size
+-- previous page.
+SELECT {columns}
 FROM retired_splits AS splits
 WHERE
     sequence > :after_sequence
