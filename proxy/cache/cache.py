@@ -173,7 +173,7 @@ class Cache:
             split_count=store.split_count,
             size_bytes=size_bytes,
             max_size_bytes=self._options.size_limit.max_bytes,
-            size_warning=self._options.size_limit.warning,
+            size_warning=self._options.size_limit.warning(store.reusable_bytes),
             load_progress=1.0,
             last_reconciliation=store.header.last_reconciliation if store.header else None,
             repaired_rows=self._repaired_rows,

@@ -35,10 +35,13 @@ class SizeLimit:
         # Each cache has its own writer thread, which must not resize the dictionary mid-iteration.
         return sum(self._reserved_bytes.copy().values())
 
-    @property
-    def warning(self) -> Problem | None:
-        """The problem to report if the files are close to the limit."""
-        if self.reserved_bytes <= self.max_bytes * WARNING_FRACTION:
+    def warning(self, reusable_bytes: int) -> Problem | None:
+        """Return the problem to report if a cache has little room left to grow.
+
+        Args:
+            reusable_bytes: The free space within its file, which other caches cannot use.
+        """
+        if self.reserved_bytes - reusable_bytes <= self.max_bytes * WARNING_FRACTION:
             return None
         detail = f"over {WARNING_FRACTION:.0%} of `proxy.cache.max_size` ({self.max_bytes:,} bytes)"
         return Problem(ProblemCode.CACHE_NEARLY_FULL, f"{detail} is in use")

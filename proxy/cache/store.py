@@ -41,6 +41,8 @@ from proxy.postgres import read_query
 PAGE_BYTES: Final = 4096
 # An initial load must leave some headroom, or a cache near its limit would be rebuilt repeatedly.
 INITIAL_LOAD_FRACTION: Final = 0.9
+# SQLite keeps every page that a statement changes in memory, in order to be able to undo it.
+DELETE_BATCH_ROWS: Final = 2000
 PURGE_BATCH_ROWS: Final = 2000
 MAX_INSERT_ROWS: Final = 512
 # How long a write waits for another process's lock, and a checkpoint for readers.
@@ -109,6 +111,7 @@ class Store:
         index_versions: The version of every cached index, by UID.
         digests: The digest of every index that has cached splits, by UID.
         size_bytes: Total size of the files.
+        reusable_bytes: The part of that which deletions have freed.
         written_rows: Number of indexes and splits added, replaced or removed since `open`.
         retired_sequence: The highest committed sequence number in `retired_splits`.
         executor: The dedicated thread that runs all statements on the write connection.
@@ -120,6 +123,7 @@ class Store:
         self.digests: dict[str, RowDigest] = {}
         self.split_count = 0
         self.size_bytes = 0
+        self.reusable_bytes = 0
         self.written_rows = 0
         self.retired_sequence = 0
         self.executor = ThreadPoolExecutor(1, thread_name_prefix="cache-writer")
@@ -338,10 +342,14 @@ class Store:
     def delete_index(self, index_uid: str) -> None:
         """Remove an index and its splits."""
         indexes = self._sqlite.execute("DELETE FROM indexes WHERE index_uid = ?", (index_uid,))
-        splits = self._sqlite.execute("DELETE FROM splits WHERE index_uid = ?", (index_uid,))
+        row_count = indexes.rowcount
+        sql = read_query(__package__, "store/delete_splits")
+        while deleted_count := self._sqlite.execute(sql, (index_uid, DELETE_BATCH_ROWS)).rowcount:
+            row_count += deleted_count
+            self._check_size()
         self.index_versions.pop(index_uid, None)
         self._set_digest(index_uid, RowDigest())
-        self._finish_batch(indexes.rowcount + splits.rowcount)
+        self._finish_batch(row_count)
 
     @_in_writer_thread
     def put_backup_rows(self, table: BackupTable, rows: Sequence[BackupRow]) -> None:
@@ -474,13 +482,19 @@ class Store:
     def _refresh_totals(self) -> None:
         self.retired_sequence = self._last_sequence("retired_splits")
         self.size_bytes = self._file.size_bytes()
+        self.reusable_bytes = self._select_integer("PRAGMA freelist_count") * PAGE_BYTES
+        # A checkpoint may have truncated the write-ahead log.
+        self._reserve_space()
+
+    def _reserve_space(self) -> None:
+        database_bytes = self._select_integer("PRAGMA page_count") * PAGE_BYTES
+        wal_bytes = max(self._file.wal_size_bytes(), self._size_limit.max_wal_bytes)
+        self._size_limit.reserve(self._file.path, database_bytes + wal_bytes)
 
     def _check_size(self) -> None:
         """Raise `CacheFullError` if committing and checkpointing would exceed the size limit."""
+        self._reserve_space()
         limit = self._size_limit
-        database_bytes = self._select_integer("PRAGMA page_count") * PAGE_BYTES
-        wal_bytes = max(self._file.wal_size_bytes(), limit.max_wal_bytes)
-        limit.reserve(self._file.path, database_bytes + wal_bytes)
         fraction = INITIAL_LOAD_FRACTION if self.header is None else 1
         if limit.reserved_bytes > limit.max_bytes * fraction:
             # This file is about to be deleted, so it must not push other caches over the limit.
