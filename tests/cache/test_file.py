@@ -317,6 +317,29 @@ async def test_growing_cache_warns_while_it_could_still_be_rebuilt(harness: Cach
         assert cache.status.size_warning is None
 
 
+async def test_size_warning_ends_once_deletions_have_made_room(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    async with harness.synced_cache(size_limit=SizeLimit(4 * MIB)) as cache:
+        split_ids = iter(numbered(100))
+        while cache.status.size_warning is None:
+            await harness.publish(uid, next(split_ids), tags=["x" * 200_000])
+            await harness.sync(cache)
+        full_size = harness.file.stat().st_size
+        await harness.write("MarkSplitsForDeletion", index_uid=uid, split_ids=numbered(8))
+        await until(lambda: cache.status.size_warning is None)
+        assert harness.file.stat().st_size >= full_size, "the file must not have been rebuilt"
+
+
+async def test_truncated_wal_no_longer_counts_toward_the_limit(harness: CacheHarness) -> None:
+    limit = harness.options.size_limit
+    limit.max_wal_bytes = MIB // 4
+    uid = await harness.create_index()
+    async with harness.synced_cache() as cache:
+        await harness.publish(uid, *numbered(20), tags=["x" * 250_000])
+        await harness.sync(cache)
+        await until(lambda: limit.reserved_bytes < cache.status.size_bytes + MIB)
+
+
 async def test_wal_stays_small_while_a_list_is_stalled(harness: CacheHarness) -> None:
     harness.options.size_limit.max_wal_bytes = MIB // 4
     uid = await harness.create_index()

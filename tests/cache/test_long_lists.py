@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import multiprocessing
 import random
 import sqlite3
 import time
 import tracemalloc
 from collections.abc import AsyncGenerator
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import aclosing, closing
 from pathlib import Path
 
 import pytest
 
+from proxy import errors
 from proxy.cache import Cache, split_queries
+from proxy.cache.file import FORMAT_VERSION, CacheFile
 from proxy.cache.reader import CacheReader, to_cache_query
+from proxy.cache.size_limit import SizeLimit
+from proxy.cache.split_queries import SplitSearch
+from proxy.cache.store import Store
 from proxy.postgres import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
-from tests.cache.support import CacheHarness, list_request, numbered, response
+from tests.cache.support import MIB, CacheHarness, list_request, numbered, response
 from tests.cache.test_model import TAGS, TIMES, random_split
 from tests.support.documents import Document, compact, split_query, tag, uid_text, unknown_uid
 from tests.support.waiting import until
@@ -34,6 +42,8 @@ FILL_INDEX = """
 FILL_DOCUMENTS = """
     INSERT INTO documents (document_id, document) SELECT document_id, CAST('{}' AS BLOB) FROM splits
 """
+RARE_TAG = """tags = CASE WHEN document_id % 1000 = 0 THEN '["rare"]' ELSE '[]' END"""
+LARGE_FILTER = {"Or": [tag(name) for name in ("rare", *numbered(20))]}
 
 
 async def one_by_one(cache: Cache, request: pb.ListSplitsRequest) -> AsyncGenerator[Document, None]:
@@ -89,6 +99,81 @@ async def test_first_message_and_memory_do_not_grow_with_the_list(tmp_path: Path
     await reader.close()
     assert long_seconds < 3 * short_seconds
     assert long_bytes < 1.5 * short_bytes
+
+
+@pytest.mark.parametrize(
+    ("columns", "tags", "match_count"),
+    [
+        pytest.param("tags = '[]'", None, 3000, id="ordinary splits"),
+        pytest.param(
+            "max_duration = 1e999, range_start = -1e999, range_end = 1e999",
+            None,
+            3000,
+            id="no timestamp field",
+        ),
+        pytest.param(RARE_TAG, tag("rare"), 3, id="selective filter"),
+        pytest.param(RARE_TAG, LARGE_FILTER, 3, id="filter too large for SQL"),
+    ],
+)
+def test_work_per_page_is_limited(
+    monkeypatch: pytest.MonkeyPatch, columns: str, tags: Document | None, match_count: int
+) -> None:
+    """A page holds a thread and an SQLite snapshot, which blocks checkpoints."""
+    page_rows = 50
+    monkeypatch.setattr(split_queries, "PAGE_ROWS", page_rows)
+    uid = unknown_uid()
+    search = to_cache_query(list_request(uid, tags=tags))
+    assert isinstance(search, SplitSearch)
+    # The number of SQLite instructions in each page.
+    instructions: list[int] = []
+
+    def count_instructions() -> None:
+        instructions[-1] += 10
+
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
+        connection.executescript(read_query("proxy.cache", "schema"))
+        connection.execute(FILL_INDEX, (uid_text(uid), 1, 3000))
+        connection.execute(FILL_DOCUMENTS)
+        connection.execute(f"UPDATE splits SET {columns}")
+        connection.set_progress_handler(count_instructions, 10)
+        batches = []
+        cursor = None
+        while cursor is not None or not instructions:
+            instructions.append(0)
+            page = search.find_page(cursor, MIB, connection)
+            connection.rollback()
+            batches += page.batches
+            cursor = page.next_cursor
+    assert sum(batch.count for batch in batches) == match_count
+    assert max(instructions) < 120 * page_rows
+
+
+def delete_index_with_little_memory(path: Path, index_uid: str) -> None:
+    """Must run in a process of its own, because the limit is global and cannot be lifted."""
+    with closing(sqlite3.connect(":memory:")) as connection:
+        connection.execute(f"PRAGMA hard_heap_limit = {6 * MIB}")
+
+    async def delete() -> None:
+        store = Store(CacheFile(path), SizeLimit(1024 * MIB))
+        await store.open("fingerprint")
+        await store.delete_index(index_uid)
+        await store.close()
+
+    asyncio.run(delete())
+
+
+@pytest.mark.slow
+def test_memory_for_deleting_an_index_does_not_grow_with_it(tmp_path: Path) -> None:
+    path = tmp_path / "cache.sqlite"
+    uid = uid_text(unknown_uid())
+    with closing(sqlite3.connect(path)) as connection, connection:
+        connection.executescript(read_query("proxy.cache", "schema"))
+        connection.execute(f"PRAGMA user_version = {FORMAT_VERSION}")
+        connection.execute("INSERT INTO origin VALUES ('fingerprint')")
+        connection.execute(FILL_INDEX, (uid, 1, 50_000))
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+        process.submit(delete_index_with_little_memory, path, uid).result()
+    assert count_rows(path, "splits") == 0
 
 
 @pytest.mark.parametrize("page_rows", [1, 7])
@@ -168,6 +253,40 @@ async def test_list_outlasts_the_deletion_of_its_index(
         split_ids += [split["split_id"] async for split in splits]
         assert sorted(split_ids) == numbered(100)
         await until(lambda: count_rows(harness.file, "documents") == 0)
+
+
+async def test_canceled_list_releases_removed_splits(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(split_queries, "PAGE_ROWS", 1)
+    uid = await harness.create_index()
+    await harness.publish_copies(uid, 100)
+    async with harness.synced_cache() as cache:
+        splits = one_by_one(cache, list_request(uid))
+        await anext(splits)
+        await harness.write("DeleteIndex", index_uid=uid)
+        await harness.sync(cache)
+        # This cancels the list while it is waiting for its next page.
+        reading = asyncio.ensure_future(anext(splits))
+        await asyncio.sleep(0)
+        assert reading.cancel()
+        await until(lambda: count_rows(harness.file, "documents") == 0)
+
+
+async def test_list_fails_instead_of_continuing_in_a_rebuilt_file(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(split_queries, "PAGE_ROWS", 1)
+    uid = await harness.create_index()
+    await harness.publish_copies(uid, 10)
+    async with harness.synced_cache() as cache:
+        reader = cache.reader
+        splits = one_by_one(cache, list_request(uid))
+        await anext(splits)
+        harness.file.unlink()
+        await until(lambda: cache.reader not in (reader, None))
+        with pytest.raises(errors.Unavailable):
+            await anext(splits)
 
 
 async def test_list_is_complete_while_a_verification_repairs_its_splits(

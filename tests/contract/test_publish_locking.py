@@ -12,7 +12,16 @@ import asyncpg
 import pytest
 
 from proxy.proto.quickwit.common_pb2 import IndexUid
-from tests.support.documents import ULID_TEXT, compact, delta, index_config, offset, source_config
+from tests.support.documents import (
+    DOC_MAPPING_UID,
+    ULID_TEXT,
+    compact,
+    delta,
+    index_config,
+    offset,
+    shard_ids,
+    source_config,
+)
 from tests.support.metastore import CallError, MetastoreDriver
 
 SOURCES = [source_config("checkpoint", "void"), source_config("shard", "ingest")]
@@ -140,6 +149,32 @@ async def test_index_change_waits_for_a_running_publish_and_is_not_starved(
     has_checkpoint = kind == "checkpoint" and rpc != "ResetSourceCheckpoint"
     assert bool((await first.checkpoint()).get("checkpoint")) == has_checkpoint
     assert bool(await first.shards()) == (rpc != "DeleteSource")
+
+
+@pytest.mark.parametrize("kind", PUBLISHES)
+async def test_inserts_that_reference_the_index_wait_for_a_running_publish(
+    metastores: list[MetastoreDriver], database_uri: str, uid: IndexUid, kind: str
+) -> None:
+    """Their foreign keys take a shared lock on the index row."""
+    first, second = metastores
+    shard = {
+        "index_uid": uid,
+        "source_id": "shard",
+        "shard_id": shard_ids("b")[0],
+        "doc_mapping_uid": DOC_MAPPING_UID,
+    }
+    query_ast = compact({"type": "match_all"})
+    outcomes = await run_in_queue(
+        first,
+        database_uri,
+        partial(first.publish, uid, "first", **PUBLISHES[kind]),
+        partial(second.stage, uid, "first"),
+        partial(second.call, "OpenShards", subrequests=[shard]),
+        partial(second.call, "CreateDeleteTask", index_uid=uid, query_ast=query_ast),
+    )
+    # Staging the split again must not undo its publish.
+    assert outcomes == [None, "FailedPrecondition", None, None]
+    assert (await first.states())["first"] == "Published"
 
 
 @pytest.mark.parametrize("kind", PUBLISHES)
