@@ -20,7 +20,7 @@ from proxy.postgres.errors import describe
 from proxy.restore.backup_file import BackupFile, SavedIndex, SavedSplit
 from proxy.restore.metadata_merge import creation_time, has_same_storage, merge_metadata
 from proxy.restore.plan import IndexPlan
-from proxy.restore.split_merge import SplitAction, TargetSplit, decide, is_abandoned
+from proxy.restore.split_merge import SplitAction, TargetSplit, decide
 from proxy.restore.target import Target, TargetIndex, to_postgres_time
 
 BATCH_ROWS: Final = 2000
@@ -31,6 +31,7 @@ _INDEX_ERRORS: Final = (
     asyncpg.TransactionRollbackError,
     asyncpg.DataError,
 )
+_WRITING_ACTIONS: Final = (SplitAction.ADD, SplitAction.UNMARK, SplitAction.REFRESH)
 
 
 class _SkippedError(Exception):
@@ -66,7 +67,6 @@ class IndexRestore:
         self._plan = IndexPlan(index, error=index.error)
         self._synced_at = to_postgres_time(file.header.backup.complete_until)
         self._actions: Counter[SplitAction] = Counter()
-        self._abandoned_documents = 0
         # The current batch.
         self._to_write: list[SavedSplit] = []
         self._to_replace: list[TargetSplit] = []
@@ -126,7 +126,7 @@ class IndexRestore:
         if self._writer is not None and (existing is not None or merged.text != metadata):
             await self._writer.set_metadata(index.index_uid, merged.text)
         await self._merge_shards(is_new_index=existing is None, has_newer_work=has_newer_work)
-        changes = {SplitAction.ADD, SplitAction.REFRESH, SplitAction.RETIRE}
+        changes = {*_WRITING_ACTIONS, SplitAction.RETIRE}
         if self._writer is not None and not changes.isdisjoint(self._actions):
             await self._writer.announce_restore()
 
@@ -164,14 +164,12 @@ class IndexRestore:
             if saved is not None:
                 self._read_splits += 1
                 plan.max_opstamp = max(plan.max_opstamp, saved.delete_opstamp)
-                if action in (SplitAction.ADD, SplitAction.REFRESH):
+                if action in _WRITING_ACTIONS:
                     batch_bytes += self._queue_write(saved, stored, action)
                 if stored is None:
                     oldest_missing = min(oldest_missing, saved.published_at)
                 elif action is SplitAction.KEEP:
                     newest_shared = max(newest_shared, saved.published_at)
-                elif action is SplitAction.NEWER_MARK and is_abandoned(saved, stored):
-                    self._abandoned_documents += saved.num_docs
             if self._read_splits + len(self._to_retire) >= BATCH_ROWS or batch_bytes >= BATCH_BYTES:
                 await self._flush()
                 batch_bytes = 0
@@ -209,7 +207,7 @@ class IndexRestore:
         self, saved: SavedSplit, stored: TargetSplit | None, action: SplitAction
     ) -> int:
         """Add a split to the batch, and return its size."""
-        if action is SplitAction.ADD:
+        if action is not SplitAction.REFRESH:
             self._plan.added.splits += 1
             self._plan.added.documents += saved.num_docs
         self._to_write.append(saved)
@@ -232,21 +230,16 @@ class IndexRestore:
         self._read_splits = 0
 
     def _report_newer_work(self) -> bool:
-        """Record a conflict if Quickwit has published or marked splits, and return whether so."""
+        """Record newer publishes and marks as a conflict, and return whether any would be kept."""
         published = self._actions[SplitAction.NEWER_PUBLISH]
-        marked = self._actions[SplitAction.NEWER_MARK]
+        kept_marks = self._actions[SplitAction.NEWER_MARK]
+        marked = kept_marks + self._actions[SplitAction.UNMARK]
         if published or marked:
             self._plan.conflicts.append(
                 f"since the file's last sync, Quickwit has published {published:,} and marked "
                 f"{marked:,} of its splits"
             )
-        if self._abandoned_documents:
-            self._plan.conflicts.append(
-                "some marked splits were staged in the target but are published in the file, so "
-                f"--force loses their {self._abandoned_documents:,} documents, unlike restoring "
-                "into an empty database"
-            )
-        return published > 0 or marked > 0
+        return published > 0 or kept_marks > 0
 
     # Shards and delete tasks
 

@@ -37,10 +37,11 @@ class TargetSplit(msgspec.Struct, gc=False):
 
 
 class SplitAction(Enum):
-    """What to do with a split. Only the first three change the target.
+    """What to do with a split. Only the first four change the target.
 
     Attributes:
         ADD: Write the file's row, because the target does not list the split as published.
+        UNMARK: Like `ADD`, but Quickwit has marked it since the last sync, while it was staged.
         REFRESH: Write the file's row, because the target has an older version of it.
         RETIRE: Mark it for deletion, because it was removed before the file's last sync.
         KEEP: The target is already right.
@@ -50,6 +51,7 @@ class SplitAction(Enum):
     """
 
     ADD = auto()
+    UNMARK = auto()
     REFRESH = auto()
     RETIRE = auto()
     KEEP = auto()
@@ -66,7 +68,9 @@ def decide(saved: SavedSplit | None, target: TargetSplit | None, synced_at: int)
     if target is not None and target.split_state in MARKED_STATES:
         # A mark is irreversible, so it is newer than the file unless the split ID was reused.
         if target.created_at >= saved.created_at or target.updated_at > synced_at:
-            return SplitAction.NEWER_MARK
+            if not _is_abandoned(saved, target):
+                return SplitAction.NEWER_MARK
+            action = SplitAction.UNMARK
     elif target is not None and target.split_state == PUBLISHED:
         if target.updated_at >= saved.updated_at or saved.metadata_json is None:
             return SplitAction.KEEP
@@ -74,8 +78,12 @@ def decide(saved: SavedSplit | None, target: TargetSplit | None, synced_at: int)
     return SplitAction.MALFORMED if saved.metadata_json is None else action
 
 
-def is_abandoned(saved: SavedSplit, target: TargetSplit) -> bool:
-    """Return whether the target has never published a split, so that nothing there replaces it."""
+def _is_abandoned(saved: SavedSplit, target: TargetSplit) -> bool:
+    """Return whether the target has marked a split without ever publishing it.
+
+    The janitor does that to the splits that an old backup lists as staged. Merges and retention
+    mark only published splits, so nothing replaces this one, and its documents have not expired.
+    """
     return target.published_at == NO_TIMESTAMP and saved.published_at != NO_TIMESTAMP
 
 

@@ -162,14 +162,26 @@ async def write_history(scenario: Scenario, driver: MetastoreDriver, rng: Random
     return dump
 
 
+async def mark_lost_publishes(scenario: Scenario) -> bool:
+    """As the janitor would, mark the staged splits that were published later. Return if any."""
+    sql = "SELECT index_uid, split_id FROM splits WHERE split_state = $1"
+    staged = set(await select(scenario.target, sql, "Staged"))
+    lost = staged.intersection(await select(scenario.original, sql, "Published"))
+    for index_uid, split_id in lost:
+        uid = uid_message(index_uid)
+        await scenario.target.write("MarkSplitsForDeletion", index_uid=uid, split_ids=[split_id])
+    return bool(lost)
+
+
 async def check_restore(scenario: Scenario, killer: Killer, rng: Random) -> int:
     """Restore until a run is not killed, check the result, and return the number of kills."""
     original_uids = dict(await select(scenario.original, "SELECT index_id, index_uid FROM indexes"))
     earlier_uids = dict(await select(scenario.target, "SELECT index_id, index_uid FROM indexes"))
     earlier_splits = set(await select(scenario.target, "SELECT split_id FROM splits"))
-    # Only an index that was deleted and created again needs --force.
+    has_marks = rng.random() < 0.5 and await mark_lost_publishes(scenario)
+    # Otherwise, only an index that was deleted and created again needs --force.
     is_recreated = any(earlier_uids.get(key, uid) != uid for key, uid in original_uids.items())
-    options = ["--yes", "--force"] if is_recreated else ["--yes"]
+    options = ["--yes", "--force"] if has_marks or is_recreated else ["--yes"]
     before = dict(await select(scenario.target, INDEX_ROWS))
     interrupted = []
     while True:
@@ -242,4 +254,5 @@ async def test_restore_matches_the_original(
                 raise
     # Guard against a weak generator.
     assert kills > 0
-    assert actions.keys() >= {SplitAction.ADD, SplitAction.REFRESH, SplitAction.RETIRE}, actions
+    changes = {SplitAction.ADD, SplitAction.UNMARK, SplitAction.REFRESH, SplitAction.RETIRE}
+    assert actions.keys() >= changes, actions

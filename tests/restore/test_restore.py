@@ -179,15 +179,19 @@ async def test_estimated_lag_is_not_trusted(scenario: Scenario, is_newer: bool) 
     assert await scenario.states() == ({"unseen": PUBLISHED} if is_newer else {"a": MARKED})
 
 
-async def test_documents_that_a_kept_mark_would_lose_are_reported(
-    scenario: Scenario, uid: IndexUid
+@pytest.mark.parametrize("was_published", [False, True])
+async def test_mark_is_kept_only_if_the_target_had_published_the_split(
+    scenario: Scenario, uid: IndexUid, *, was_published: bool
 ) -> None:
-    await scenario.target.write("MarkSplitsForDeletion", index_uid=uid, split_ids=["kept"])
-    assert "loses" not in (await scenario.restore("--force")).out
-    # The janitor marks the splits that an old backup lists as staged.
-    await scenario.target.write("MarkSplitsForDeletion", index_uid=uid, split_ids=["merged"])
-    assert "--force loses their 20 documents" in (await scenario.restore(status=1)).out
-    assert "--force loses their 20 documents" in (await scenario.restore("--force")).out
+    """The janitor marks the splits that an old backup lists as staged. Retention does not."""
+    target = scenario.target
+    if was_published:
+        await target.write("PublishSplits", index_uid=uid, staged_split_ids=["merged"])
+    await target.write("MarkSplitsForDeletion", index_uid=uid, split_ids=["merged"])
+    assert "marked 1 of its splits" in (await scenario.restore("--yes", status=1)).out
+    out = (await scenario.restore("--yes", "--force")).out
+    assert f"{1 if was_published else 2} splits added" in out
+    assert await scenario.states() == RESTORED | {"merged": MARKED if was_published else PUBLISHED}
 
 
 async def test_replaced_source_is_listed(scenario: Scenario, uid: IndexUid) -> None:
