@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import AsyncExitStack, aclosing
+from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
@@ -117,7 +119,7 @@ class UnionParts:
 
     async def start(self, upstream: Upstream, operation: Operation[T]) -> StartedResponse[T]:
         """Start an operation on one database."""
-        part = self.parts[upstream]
+        part = self._recheck(upstream)
         try:
             response = await self._read.start_part(upstream, part, operation, self._fail_fast)
         except AttemptError as failed:
@@ -125,9 +127,26 @@ class UnionParts:
         self.origins.append(response.origin)
         return response
 
+    def _recheck(self, upstream: Upstream) -> Candidate:
+        """Return a database's candidate, unless it is a cache that has since become too old.
+
+        The call may have waited for another database since the ranking. A database needs no such
+        check, because it measures the connection that it reads from.
+        """
+        part = self.parts[upstream]
+        if part.kind is CandidateKind.CACHE and upstream.cache is not None:
+            requirements = self._read.requirements
+            requirements = replace(requirements, limits=requirements.limits.for_attempt(part))
+            lag = requirements.lag_of(upstream.cache.freshness, time.monotonic())
+            if not requirements.limits.admits(lag):
+                self._read.current_part = part
+                error = upstream.database_handler.explain_lag(lag, requirements)
+                raise AttemptError(Failure.STALE, name_database(upstream, error))
+        return part
+
     async def _find_uids(self, upstream: Upstream, index_uids: Collection[str] | None) -> list[str]:
         """Return those of these UIDs, or of all for None, that a database has and does not hide."""
-        part = self.parts[upstream]
+        part = self._recheck(upstream)
         cache = upstream.cache if part.kind is CandidateKind.CACHE else None
         if cache is not None and (cached := cache.index_uids) is not None:
             is_stale = not self._read.requirements.limits.is_fresh(part.lag)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
+from typing import Any
 from unittest.mock import Mock
 
 import grpc
@@ -11,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from proxy import errors
+from proxy.cache import Cache
 from proxy.cache.session import SyncSession
 from proxy.config import CacheSettings
 from proxy.node import state_tracker
@@ -18,6 +21,7 @@ from proxy.node.lifecycle import Node
 from proxy.problems import ProblemCode
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.consistency import LAG, SERVED_BY
+from proxy.routing.freshness import Freshness, LagSource
 from proxy.server.admission import DatabaseAdmission
 from proxy.upstream import union_check
 from tests.support.cluster import create_index_request
@@ -170,6 +174,39 @@ async def test_response_reports_the_highest_lag_of_its_databases(
         assert await lag_of("orders", "traces") > 3
         await reader.search(platform.uids["traces"])
         assert float(reader.trailers[LAG]) > 3
+
+
+@pytest.mark.parametrize("is_search", [False, True])
+@pytest.mark.parametrize("serve_stale", [False, True])
+async def test_cache_that_ages_while_the_call_waits_is_ranked_again(
+    indexing_clusters: Clusters,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    is_search: bool,
+    serve_stale: bool,
+) -> None:
+    config = union_config(indexing_clusters, SEPARATE, max_lag=30.0, serve_stale=serve_stale)
+    async with running_union(config) as (node, reader):
+        payments, platform = node.components.upstreams
+        await until(lambda: all(item.report().database.is_usable for item in (payments, platform)))
+        start = payments.database_handler.start
+        freshness = Cache.freshness.fget
+        old = Freshness(time.monotonic() - 60, LagSource.HEARTBEAT)
+
+        async def start_slowly(*arguments: Any) -> Any:
+            aged = property(lambda cache: old if cache is platform.cache else freshness(cache))
+            monkeypatch.setattr(Cache, "freshness", aged)
+            return await start(*arguments)
+
+        monkeypatch.setattr(payments, "cache", None)
+        monkeypatch.setattr(payments.database_handler, "start", start_slowly)
+        if is_search:
+            uids = [indexing_clusters[name].uids[ids[0]] for name, ids in SEPARATE.items()]
+            results = await reader.list_splits(index_uids=uids, split_states=["Published"])
+        else:
+            results = await reader.list_indexes("*")
+        assert len(results) == 2
+        assert float(reader.trailers[LAG]) <= 30
 
 
 async def test_node_without_one_database_is_unready_but_forwards_only_the_calls_that_need_it(
