@@ -79,6 +79,9 @@ class TrackedConnection(asyncpg.Connection):
             return None
         try:
             return await self.fetchrow(sql)
+        except asyncpg.LockNotAvailableError:
+            # This is temporary, but asyncpg derives it from one of `FUNCTION_UNSUPPORTED`.
+            raise
         except asyncpg.InsufficientPrivilegeError:
             self._denied_queries.add(sql)
         except FUNCTION_UNSUPPORTED:

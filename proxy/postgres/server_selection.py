@@ -256,9 +256,12 @@ class ServerSelector:
         """Measure a connection's lag if possible, and return the heartbeat that it sees."""
         heartbeat = None
         await connection.execute(read_query(__package__, "server/begin_measurement"))
-        # The connection's user measures it again, and reports any error.
-        with suppress(asyncpg.PostgresError):
+        try:
             heartbeat = (await self._meter.read(connection)).heartbeat
+        except asyncpg.PostgresError:
+            # If the connection has survived, its user measures it again and reports any error.
+            if connection.is_closed():
+                raise
         await connection.execute("ROLLBACK")
         return heartbeat
 
@@ -276,6 +279,9 @@ class ServerSelector:
             raise self._combine(failures) if self._is_multi_host else failures[0]
 
         current_index = None if self._current is None else self._current.host_index
+        if current_index is not None and current_index not in attempts:
+            # Only a comparison of all hosts may change the selection.
+            raise ConnectionRefusedError("another host was selected during the login")
         try:
             if self._needs_primary:
                 return select_primary(servers, current_index, self.timelines)

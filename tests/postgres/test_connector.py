@@ -5,10 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+import asyncpg
 import pytest
 
 from proxy import errors
 from proxy.postgres import QueryRunner, migrations
+from proxy.postgres.connection import TrackedConnection
 from tests.postgres.support import Network, database_at, opened
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import PostgresPair
@@ -54,3 +56,28 @@ async def test_options_quoted_by_the_server_are_redacted(pg: PostgresPair, query
     with pytest.raises(errors.Connection, match="invalid") as caught:
         await database_at(f"{pg.primary_uri()}?{query}").open()
     assert "s3cret" not in str(caught.value)
+
+
+async def test_lock_timeout_does_not_disable_a_query(migrated_database: ScratchDatabase) -> None:
+    sql = "SELECT count(*) FROM kv"
+    async with opened(migrated_database.primary_uri) as database:
+        runner = QueryRunner(database)
+        async with runner.acquire() as connection:
+            await connection.execute("SET lock_timeout = '1ms'")
+            async with runner.transaction() as other:
+                await other.execute("LOCK kv")
+                with pytest.raises(asyncpg.LockNotAvailableError):
+                    await connection.fetch_if_allowed(sql)
+            assert await connection.fetch_if_allowed(sql) is not None
+
+
+async def test_query_waits_for_a_standby_that_closes_a_connection_being_measured(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def lose_connection(connection: TrackedConnection) -> None:
+        monkeypatch.undo()
+        await connection.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    async with opened(migrated_database.standby_uri) as database, QueryRunner(database).acquire():
+        monkeypatch.setattr(database.meter, "read", lose_connection)
+        assert await QueryRunner(database).fetchval("SELECT 1") == 1

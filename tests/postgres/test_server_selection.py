@@ -11,7 +11,9 @@ import pytest
 from proxy import errors
 from proxy.cli.demo.processes import free_port
 from proxy.postgres import QueryRunner
+from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.heartbeat import Heartbeat
+from proxy.postgres.server_info import ServerInfo, read_server_info
 from proxy.postgres.server_selection import (
     DatabaseServer,
     NoSuitableServerError,
@@ -220,6 +222,32 @@ async def test_promotion_closes_a_connection_whose_settings_are_being_verified(
         for connection in connections:
             connection.terminate()
         assert [connected.info.timeline for connected in connections.values()] == [2]
+
+
+async def test_slow_login_does_not_undo_a_move_to_another_host(
+    pg: PostgresPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Network(pg.standby_uri()).run() as standby:
+        _, port = Network.target(standby.uri)
+        uri = multi_host_uri(pg).replace(f":{pg.standby.port},", f":{port},")
+        connector = database_at(uri, read_only=True).connector
+        await connector.check_login()
+        moved = []
+
+        async def move_meanwhile(connection: TrackedConnection) -> ServerInfo:
+            monkeypatch.undo()
+            standby.targets = [("127.0.0.1", free_port())]
+            moved.append(await connector.connect(reselect=True))
+            return await read_server_info(connection)
+
+        monkeypatch.setattr("proxy.postgres.server_selection.read_server_info", move_meanwhile)
+        connection = await connector.connect()
+        try:
+            assert await connection.fetchval(IN_RECOVERY) is False
+            assert not moved[0].is_closed()
+        finally:
+            for connection in connector.open_connections:
+                connection.terminate()
 
 
 async def test_writes_resume_on_the_only_reachable_host_after_an_upgrade(
