@@ -47,7 +47,8 @@ _CERTIFICATE_UNVERIFIED: Final = (
     "`sslrootcert` for a private CA"
 )
 _PROMOTED: Final = (
-    "this node's standby was promoted, so reads now go to a primary: point the node at a standby"
+    "reads now go to a primary, because this node's standby was promoted or cannot be used: repair "
+    "it, or point the node at another standby"
 )
 _HEARTBEAT_STOPPED: Final = "the heartbeat has stopped, although the database appears to be current"
 _TABLES_LOCKED: Final = Problem(

@@ -390,7 +390,7 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         advice="Synchronize the clocks of the primary database and its standbys.",
     ),
     ProblemCode.STANDBY_PROMOTED: Cause(
-        title="A standby was promoted, so replica nodes now read from a primary database.",
+        title="A standby was promoted or cannot be used, so replica nodes read from a primary.",
         advice="Point `metastore_read_replica_uri` at a new standby when one is available.",
     ),
     ProblemCode.DATABASE_IDENTITY_UNAVAILABLE: Cause(
