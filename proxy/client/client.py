@@ -363,16 +363,6 @@ class MetastoreClient:
         """What the primaries report about their database."""
         return self._monitor.topology.primary_database
 
-    @property
-    def fallbacks(self) -> int:
-        """The number of reads that primaries are currently serving in place of replicas."""
-        return self.executor.peers().fallbacks
-
-    @property
-    def fallback_limit(self) -> int | None:
-        """The limit on `fallbacks`, or None if the cluster has never had a replica."""
-        return self.executor.peers().max_fallbacks
-
     def _on_topology_update(self, previous: Topology, current: Topology) -> None:
         if self._on_change is not None and _health(previous) != _health(current):
             self._on_change()

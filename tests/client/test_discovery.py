@@ -128,13 +128,13 @@ async def test_backends_follow_membership_changes(nodes: Nodes) -> None:
     client = MetastoreClient(backend_source=source)
     async with client:
         assert (await client.rpc.index_metadata(REQUEST)).route == "fallback"
-        assert client.fallback_limit is None
+        assert client.executor.peers().max_fallbacks is None
         replica = DiscoveredBackend(BackendRole.REPLICA, node_id="fresh", zone="a")
         source.publish({nodes.fresh.address: replica})
         (backend,) = client.backends()
         assert (backend.node_id, backend.zone) == ("fresh", "a")
         assert (await client.rpc.index_metadata(REQUEST)).served_by == "fresh"
-        assert client.fallback_limit == 32
+        assert client.executor.peers().max_fallbacks == 32
     assert not source.is_open
     source.members = {}
     async with client:

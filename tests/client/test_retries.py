@@ -190,7 +190,8 @@ async def test_fallback_reads_are_limited(nodes: Nodes) -> None:
     async with nodes.client(fallback_concurrency=4, busy_timeout=0.3) as client:
         calls = [asyncio.create_task(client.rpc.index_metadata(REQUEST)) for _ in range(20)]
         await until(lambda: nodes.observer.fallback_rejected.call_count == 16)
-        assert gate.waiting == client.fallbacks == client.fallback_limit == 4
+        peers = client.executor.peers()
+        assert gate.waiting == peers.fallbacks == peers.max_fallbacks == 4
         # The limit applies to neither writes nor primary-only reads.
         write = asyncio.create_task(client.rpc.create_index(pb.CreateIndexRequest()))
         shards = asyncio.create_task(client.rpc.list_shards(pb.ListShardsRequest()))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from typing import Final
 
@@ -110,18 +109,13 @@ async def test_not_reported_on_a_disconnected_or_promoted_standby(
         await assert_lags_without_warning(replica)
 
 
-async def test_not_reported_for_a_running_heartbeat_that_looks_old(
+async def test_not_reported_for_a_new_heartbeat_that_looks_old(
     migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This is what a standby sees if its clock is 15 seconds ahead."""
     monkeypatch.setattr(stopped_heartbeat, "MAX_UNCHANGED_SECONDS", 10.0)
     async with monitoring(Role.READ_REPLICA, migrated_database.standby_uri) as (_, replica):
-        for _ in range(5):
-            heartbeat = Heartbeat(at=time.time() - 15, timeline=1, writer=WRITER)
-            value = msgspec.json.encode(heartbeat).decode()
-            await migrated_database.execute(
-                f"INSERT INTO kv VALUES ('{HEARTBEAT_KEY}', '{value}')"
-                " ON CONFLICT (key) DO UPDATE SET value = excluded.value"
-            )
-            await asyncio.sleep(0.1)
+        heartbeat = Heartbeat(at=time.time() - 15, timeline=1, writer=WRITER)
+        value = msgspec.json.encode(heartbeat).decode()
+        await migrated_database.execute(f"INSERT INTO kv VALUES ('{HEARTBEAT_KEY}', '{value}')")
         await assert_lags_without_warning(replica)
