@@ -60,7 +60,11 @@ class Connector:
         needs_primary: bool,
     ) -> None:
         self.selector = ServerSelector(
-            uri, meter, needs_primary=needs_primary, timeout=settings.acquire_timeout
+            uri,
+            meter,
+            needs_primary=needs_primary,
+            timeout=settings.acquire_timeout,
+            has_connections=lambda: bool(self.open_connections),
         )
         self.unavailable_at = 0.0
         self._uri = uri

@@ -173,8 +173,15 @@ class ServerSelector:
     """
 
     def __init__(
-        self, uri: PostgresUri, meter: LagMeter, *, needs_primary: bool, timeout: float
+        self,
+        uri: PostgresUri,
+        meter: LagMeter,
+        *,
+        needs_primary: bool,
+        timeout: float,
+        has_connections: Callable[[], bool],
     ) -> None:
+        self._has_connections = has_connections
         self.response_timeout = CONNECT_TIMEOUT_SECONDS
         self.timelines = Timelines()
         self._meter = meter
@@ -282,6 +289,12 @@ class ServerSelector:
         if current_index is not None and current_index not in attempts:
             # Only a comparison of all hosts may change the selection.
             raise ConnectionRefusedError("another host was selected during the login")
+        is_full = current_index is not None and isinstance(
+            failures.get(current_index), asyncpg.TooManyConnectionsError
+        )
+        if is_full and not self._needs_primary and self._has_connections():
+            # Moving would close them, which frees enough slots to move back.
+            raise self._combine(failures)
         try:
             if self._needs_primary:
                 return select_primary(servers, current_index, self.timelines)

@@ -26,6 +26,7 @@ from proxy.roles import Role
 from proxy.routing.freshness import Freshness, LagSource
 from tests.postgres.support import PRIMARY_SERVER, Network, database_at, opened
 from tests.replication.support import WRITER, monitoring, wait_for_problem
+from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import PostgresPair, PostgresServer
 from tests.support.waiting import until
 
@@ -248,6 +249,24 @@ async def test_slow_login_does_not_undo_a_move_to_another_host(
         finally:
             for connection in connector.open_connections:
                 connection.terminate()
+
+
+async def test_reader_stays_on_a_full_standby_while_it_has_connections(
+    migrated_database: ScratchDatabase, readonly_user: Credentials
+) -> None:
+    pair = migrated_database.pair
+    primary_uri, standby_uri = migrated_database.uris_for(readonly_user)
+    uri = primary_uri.replace("@", f"@127.0.0.1:{pair.standby.port},")
+    await pair.wait_caught_up()
+    async with opened(standby_uri), opened(uri, read_only=True) as database:
+        await migrated_database.execute(f"ALTER ROLE {readonly_user.user} CONNECTION LIMIT 1")
+        await pair.wait_caught_up()
+        with pytest.raises(errors.Connection, match="too many connections"):
+            await database.connector.check_login(reselect=True)
+        assert await QueryRunner(database).fetchval(IN_RECOVERY) is True
+        for connection in database.connector.open_connections:
+            connection.terminate()
+        assert await QueryRunner(database).fetchval(IN_RECOVERY) is False
 
 
 async def test_writes_resume_on_the_only_reachable_host_after_an_upgrade(
