@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import secrets
 import shutil
 import subprocess
@@ -15,8 +16,9 @@ from proxy.cli.demo.processes import HOST, scratch_directory
 from tests.support.postgres import POSTGRES_CONFIG_DIRECTORY
 from tests.support.processes import PostgresPair, PostgresServer
 
-# The superuser password is stored in the template data directory, so all copies share it.
+# The passwords are stored in the template's data directories, so all pairs share them.
 _PASSWORD = secrets.token_urlsafe(18)
+_REPLICATION_PASSWORD = secrets.token_urlsafe(18)
 
 
 class ConfiguredPair(PostgresPair):
@@ -24,7 +26,9 @@ class ConfiguredPair(PostgresPair):
 
     def __init__(self) -> None:
         super().__init__()
-        self._replication_password = secrets.token_urlsafe(18)
+        self.password = _PASSWORD
+        # Avoid writing and copying WAL files that are mostly empty.
+        self.settings |= {"wal_init_zero": "off", "wal_recycle": "off"}
 
     @property
     def setup(self) -> Path:
@@ -47,7 +51,7 @@ class ConfiguredPair(PostgresPair):
         """Create a replication slot and take a base backup for the standby."""
         replication = {
             "REPLICATION_SLOT": standby.name,
-            "REPLICATION_PASSWORD": self._replication_password,
+            "REPLICATION_PASSWORD": _REPLICATION_PASSWORD,
         }
         await self.primary.run(
             "psql",
@@ -71,30 +75,44 @@ class ConfiguredPair(PostgresPair):
 
 
 class TemplatePair(ConfiguredPair):
-    """A pair that starts quickly by copying a template instead of running initdb.
+    """A pair that starts quickly, by copying the data directories of a stopped `ConfiguredPair`.
 
     All such pairs have the same system identifier. A test that needs two distinct PostgreSQL
     clusters must use a `ConfiguredPair` for one of them.
     """
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.password = _PASSWORD
+    _has_standby = False
 
     async def initialize(self) -> None:
-        """Copy the template data directory, or create it on first use."""
-        template = _template_directory()
-        if template.exists():
-            await _copy_data_directory(template, self.primary.data)
-            self.configure()
-        else:
-            await super().initialize()
-            await _copy_data_directory(self.primary.data, template)
+        """Copy the template's primary, first creating the template if necessary."""
+        template = _template_directory() / self.primary.name
+        if not template.exists():
+            await _create_template()
+        await _copy_data_directory(template, self.primary.data)
+        self.configure()
+
+    async def clone(self, standby: PostgresServer) -> None:
+        """Copy the template's standby for the first standby, and take base backups after that."""
+        if self._has_standby:
+            await super().clone(standby)
+            return
+        await _copy_data_directory(_template_directory() / standby.name, standby.data)
+        path = standby.data / "postgresql.auto.conf"
+        path.write_text(re.sub(r"\bport=\d+", f"port={self.primary.port}", path.read_text()))
+        self._has_standby = True
 
 
 @cache
 def _template_directory() -> Path:
-    return scratch_directory() / "data"
+    return scratch_directory()
+
+
+async def _create_template() -> None:
+    async with ConfiguredPair() as pair:
+        await pair.wait_caught_up()
+        for server in pair.servers:
+            await server.stop()
+            server.data.rename(_template_directory() / server.name)
 
 
 async def _copy_data_directory(source: Path, target: Path) -> None:
