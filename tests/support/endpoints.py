@@ -33,7 +33,10 @@ async def wait_for_text(node: NodeProcess, path: str, text: str) -> str:
 
 async def read_metric(node: NodeProcess, name: str, **labels: str) -> float:
     """Return the sum of the samples with the given name and labels, or 0 if there are none."""
-    families = text_string_to_metric_families(await read_text(node, "/metrics"))
+    # The parser is slow, and tests call this in polling loops.
+    lines = (await read_text(node, "/metrics")).splitlines(keepends=True)
+    text = "".join(line for line in lines if line.startswith(name))
+    families = text_string_to_metric_families(text)
     return sum(
         sample.value
         for family in families

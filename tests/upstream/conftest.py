@@ -81,7 +81,9 @@ async def indexing_clusters(pg: PostgresPair, migrated_template: str) -> AsyncIt
             database = await stack.enter_async_context(
                 scratch_database(pg, template=migrated_template)
             )
-            config = local_config(name, Role.METASTORE, database, heartbeat_interval=0.2)
+            # These nodes share the tests' event loop, so they do little besides the heartbeat.
+            settings = {"heartbeat_interval": 0.2, "probe_interval": 2.0, "gossip": False}
+            config = local_config(name, Role.METASTORE, database, **settings)
             node = await stack.enter_async_context(running(config))
             channel = await stack.enter_async_context(grpc.aio.insecure_channel(address(node)))
             connection = await asyncpg.connect(database.primary_uri)

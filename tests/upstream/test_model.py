@@ -187,7 +187,8 @@ async def test_union_matches_the_single_databases(indexing_clusters: Clusters, s
         name: [*rng.sample(["*", "*o*", *PATTERNS], rng.randint(2, 5)), *random_exclusions(rng)]
         for name in rng.sample(list(INDEX_IDS), 1 if seed == 5 else 3)
     }
-    config = union_config(indexing_clusters, indexes, cache=CacheSettings(enabled=has_cache))
+    cache = CacheSettings(enabled=has_cache)
+    config = union_config(indexing_clusters, indexes, cache=cache, gossip=False)
     async with AsyncExitStack() as stack:
         _, union = await stack.enter_async_context(running_union(config))
         readers = {
