@@ -43,7 +43,8 @@ demo: $(or $(wildcard $(INSTALLED)),$(VENV)/.demo) ## Run a guided demo on embed
 
 # Tests
 
-test: $(INSTALLED) $(if $(CONDA),$(VENV)/.programs) ## Run the test suite (TEST_ARGS="-k name" for a subset)
+test: ## Run the test suite (TEST_ARGS="-k name" for a subset)
+	@$(MAKE) --silent --jobs=2 $(INSTALLED) $(if $(CONDA),$(VENV)/.programs)
 ifdef TEST_ARGS
 	@$(PYTEST) -m '$(DEFAULT_TESTS)' $(TEST_ARGS)
 else
@@ -133,10 +134,13 @@ $(BIN)/pip:
 $(BIN)/uv: | $(BIN)/pip
 	@$(PIP_INSTALL) --quiet uv==0.13.15
 
+# Collecting the tests compiles only the modules that are used, and spares each test process from
+# doing so. Any errors are reported when the tests run.
 $(INSTALLED): pyproject.toml requirements.txt | $(BIN)/pip
 	@echo "Installing dependencies into $(VENV) (first run only)"
-	@$(PIP_INSTALL) --quiet -r requirements.txt
+	@$(PIP_INSTALL) --quiet --no-compile -r requirements.txt
 	@$(INSTALL_PROJECT)
+	@$(PYTEST) --collect-only >/dev/null || true
 	@touch $@
 
 # The demo needs only some of the dependencies. Package names are printed as a progress indicator.
@@ -153,7 +157,7 @@ $(VENV)/.bench: $(LOCKS)/bench.txt $(INSTALLED)
 	@$(PIP_INSTALL) --quiet -r $(LOCKS)/bench.txt
 	@touch $@
 
-$(VENV)/.programs: Makefile | $(INSTALLED)
+$(VENV)/.programs: Makefile | $(BIN)/pip
 	@echo "Installing $(CONDA_PACKAGES) into $(VENV) (first run only)"
 	@rm -rf $(VENV)/programs
 	@$(CONDA) create --quiet --yes --prefix $(abspath $(VENV))/programs --override-channels \
