@@ -17,12 +17,13 @@ from __future__ import annotations
 import gc
 import inspect
 import os
-from collections.abc import AsyncIterator, Generator
+from collections.abc import AsyncIterator, Generator, Iterator
 
 import asyncpg
 import hypothesis
 import pytest
 
+from tests.support.fork_server import ForkServer
 from tests.support.metastore import empty_tables
 from tests.support.pairs import ConfiguredPair, TemplatePair
 from tests.support.postgres import (
@@ -32,7 +33,7 @@ from tests.support.postgres import (
     scratch_database,
     select_only_user,
 )
-from tests.support.processes import PostgresPair
+from tests.support.processes import NodeProcess, PostgresPair
 
 pytest.register_assert_rewrite("tests.support.model")
 
@@ -105,6 +106,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="URI",
         help="the PostgreSQL database behind --metastore; ALL ITS TABLES ARE EMPTIED",
     )
+
+
+@pytest.fixture(scope="session", autouse=True)
+def fork_server() -> Iterator[None]:
+    """Start nodes by forking, unless coverage must trace each of them from its start."""
+    with ForkServer() as server:
+        if "COVERAGE_PROCESS_CONFIG" not in os.environ:
+            NodeProcess.fork_server = server
+        yield
 
 
 @pytest.fixture(scope="session")

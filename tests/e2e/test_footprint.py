@@ -48,6 +48,7 @@ async def test_node_startup_cpu_time() -> None:
         ]
         baseline = baseline_cpu_seconds()
         for node in nodes:
+            node.fork_server = None
             started = time.monotonic()
             node.start()
             await node.wait_ready()

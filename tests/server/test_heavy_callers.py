@@ -63,6 +63,7 @@ async def deployment(pg: PostgresPair, migrated_template: str) -> AsyncIterator[
         cluster_with_postgres(pg, scratch_directory()) as cluster,
     ):
         primary = cluster.add("primary", Role.METASTORE, database.primary_uri)
+        primary.fork_server = None
         await cluster.start()
         small_index = await create_splits(primary.address, database, "small", SMALL_SPLITS)
         large_index = await create_splits(
@@ -76,6 +77,7 @@ async def deployment(pg: PostgresPair, migrated_template: str) -> AsyncIterator[
             )
         await pg.wait_caught_up()
         replica = cluster.add("replica", Role.READ_REPLICA, database.standby_uri)
+        replica.fork_server = None
         router = cluster.add_router({"discovery": "static", "primary": [primary.address]})
         await cluster.start()
         await wait_until_cached(replica.address, small_index, SMALL_SPLITS)

@@ -67,6 +67,7 @@ async def node(
 ) -> AsyncIterator[NodeProcess]:
     environment = {"QW_METASTORE_URI": database_uri, "QW_PROXY_GOSSIP": "false"}
     process = NodeProcess("node-1", Role.METASTORE, tmp_path_factory.mktemp("node"), environment)
+    process.fork_server = None
     process.start()
     try:
         await process.wait_ready()

@@ -17,8 +17,9 @@ import asyncpg
 
 from proxy.cli.demo import postgres, processes
 from proxy.cli.demo.postgres import SUPERUSER
-from proxy.cli.demo.processes import HOST, ProcessError
+from proxy.cli.demo.processes import HOST, ProcessError, child_environment
 from proxy.problems import ProblemCode
+from tests.support.fork_server import ForkServer
 from tests.support.waiting import until
 
 # A node can be ready with these problems, because it forwards reads or serves them from SQL.
@@ -206,9 +207,24 @@ class PostgresPair(postgres.PostgresPair):
 
 
 class NodeProcess(processes.NodeProcess):
-    """A node process that can be frozen or shut down gracefully."""
+    """A node process that can be frozen or shut down gracefully.
+
+    Attributes:
+        fork_server: Starts the node faster. `tests/conftest.py` sets it for all nodes. Set it to
+            None on a node whose startup time or memory is measured, because a fork uses less.
+    """
 
     host = HOST
+    fork_server: ForkServer | None = None
+
+    def start(self) -> None:
+        """Start the process without waiting for it to become ready."""
+        if self.fork_server is None:
+            super().start()
+        elif self.pid is None:
+            arguments = ["run", "--service", self.role.value]
+            environment = child_environment(self._variables)
+            self._process = self.fork_server.start(arguments, environment, self.log_path)
 
     async def wait_ready(self, timeout: float = 30.0) -> None:
         """Wait until the node passes its readiness check.

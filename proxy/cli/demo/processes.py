@@ -85,6 +85,14 @@ def scratch_directory() -> Path:
     return Path(path)
 
 
+def child_environment(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return our environment, with `variables` in place of any `QW_*` and `PG*` variables."""
+    inherited = {
+        name: value for name, value in os.environ.items() if not name.startswith(("QW_", "PG"))
+    }
+    return {**inherited, **variables}
+
+
 class ChildProcess:
     """A restartable child process that is terminated when this process exits.
 
@@ -113,14 +121,11 @@ class ChildProcess:
         return errors[-1] if errors else self.log_tail()
 
     def launch(self, command: Sequence[str | Path], variables: Mapping[str, str]) -> None:
-        """Start a command, replacing any inherited `QW_*` and `PG*` variables with `variables`."""
-        inherited = {
-            name: value for name, value in os.environ.items() if not name.startswith(("QW_", "PG"))
-        }
+        """Start a command with `child_environment(variables)`."""
         with self.log_path.open("ab") as log:
             self._process = subprocess.Popen(
                 command,
-                env={**inherited, **variables},
+                env=child_environment(variables),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
