@@ -148,9 +148,7 @@ async def _measure_total_cpu(
             partial(direct.unary, metadata),
         )
         latency = median([await direct.drain(all_splits) for _ in range(3)])
-        report.add(
-            "Latency to the first message of 100,000 splits", 1000 * latency, "ms", limit=50
-        )
+        report.add("Latency to the first message of 100,000 splits", 1000 * latency, "ms", limit=50)
 
 
 async def _measure_database_cpu(
