@@ -391,6 +391,11 @@ def test_persistent_cache_uses_stateful_set() -> None:
     assert autoscaler["spec"]["scaleTargetRef"]["kind"] == "StatefulSet"
 
 
+def test_long_first_load_does_not_fail_the_rollout() -> None:
+    deployment = find_manifest(render({}), "Deployment", "read-replica")
+    assert deployment["spec"]["progressDeadlineSeconds"] >= 30 * 60
+
+
 @pytest.mark.parametrize("component", ["read-replica", "heartbeat"])
 def test_rollouts_and_evictions_wait_for_ready_replacement(component: str) -> None:
     manifests = render({"heartbeat": {"enabled": True}})

@@ -61,6 +61,10 @@ spec:
   # an empty cache stays unready, so the rollout stalls instead of deleting the remaining caches.
   strategy:
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  {{- if $role.cache }}
+  # A pod is unready during its first load, which can outlast the default of 10 minutes.
+  progressDeadlineSeconds: 3600
+  {{- end }}
   {{- end }}
   # Gives clients time to re-resolve the Service before the last old pod is removed.
   minReadySeconds: 15
