@@ -81,6 +81,7 @@ class ProblemCode(StrEnum):
     # Cache
     CACHE_SAVED = auto()
     CACHE_WAITING = auto()
+    PEER_CACHE_WAITING = auto()
     CACHE_AHEAD_OF_STANDBY = auto()
     CACHE_FILE_UNUSED = auto()
     CACHE_LOADING = auto()

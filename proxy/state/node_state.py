@@ -263,6 +263,10 @@ def _collect_problems(
     for upstream in upstreams:
         yield from upstream.problems
     peers = report.peers or NO_PEERS
+    has_waiting_cache = any(upstream.is_waiting_for_contents for upstream in upstreams)
+    if peers.waiting and upstreams and not has_waiting_cache:
+        detail = "another node's cache has data that the database lacks"
+        yield Problem(ProblemCode.PEER_CACHE_WAITING, detail)
     if peers.max_fallbacks and peers.fallbacks >= peers.max_fallbacks:
         detail = f"{peers.fallbacks} of {peers.max_fallbacks} fallback reads are in flight"
         yield Problem(ProblemCode.FALLBACK_LIMIT_REACHED, detail)

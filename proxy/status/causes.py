@@ -408,6 +408,11 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         is_disruptive=True,
         symptoms=STALENESS,
     ),
+    ProblemCode.PEER_CACHE_WAITING: Cause(
+        title="Another node's cache has data that the database lacks.",
+        advice="Keep that node and its volume, and check its status.",
+        is_disruptive=True,
+    ),
     ProblemCode.CACHE_AHEAD_OF_STANDBY: Cause(
         title="A standby is behind a cache, which is waiting for it to catch up.",
         advice="Check `pg_stat_wal_receiver` and `pg_is_wal_replay_paused()` on the standby.",

@@ -51,6 +51,7 @@ _TRANSIENT: Final = frozenset(
 # Problems that usually result from trouble on another node. At most the first of them is shown,
 # and only if nothing else explains it.
 _SECONDARY: Final = (
+    ProblemCode.PEER_CACHE_WAITING,
     ProblemCode.NO_REPLICA,
     ProblemCode.SEARCHER_FALLBACK,
     ProblemCode.NO_BACKEND,

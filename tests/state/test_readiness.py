@@ -139,6 +139,16 @@ def test_replica_node_is_ready_exactly_when_a_read_needs_no_peers_cache(report: 
         assert usable_candidate(report) is not None
 
 
+def test_node_that_yields_to_a_waiting_cache_says_why_it_is_not_ready() -> None:
+    cache = CacheStatus(CacheState.AVAILABLE, freshness=aged(0), is_syncing=True)
+    report = NodeReport(upstreams=[UpstreamReport(DatabaseReport(freshness=aged(0)), cache)])
+    database = BackendDatabase("", True, True, aged(30), prefers_cache=True, is_cache_waiting=True)
+    peer = backend("replica-1", "eligible", has_cache=True, databases=[database])
+    state = evaluate(changed(report, backends=[peer]), NOW)
+    assert not state.is_ready
+    assert [problem.code for problem in state.problems] == [ProblemCode.PEER_CACHE_WAITING]
+
+
 @seeded
 @given(reports([]))
 def test_router_is_ready_exactly_when_it_can_route_a_read_or_a_write(report: NodeReport) -> None:
