@@ -104,6 +104,7 @@ async def test_status_names_a_file_system_without_shared_memory_maps(
     async with cluster_with_postgres(migrated_database.pair, tmp_path) as cluster:
         proxy = {"search_only": True, "gossip": False}
         node = cluster.add("search", Role.READ_REPLICA, migrated_database.primary_uri, proxy=proxy)
+        node.fork_server = None
         with ThreadPoolExecutor(1, initializer=deny_shared_memory_maps) as thread:
             await asyncio.wrap_future(thread.submit(node.start))
         await node.wait_ready()

@@ -211,7 +211,8 @@ class NodeProcess(processes.NodeProcess):
 
     Attributes:
         fork_server: Starts the node faster. `tests/conftest.py` sets it for all nodes. Set it to
-            None on a node whose startup time or memory is measured, because a fork uses less.
+            None on a node whose startup time or memory is measured, because a fork uses less, or
+            that must inherit more than its environment from the test process.
     """
 
     host = HOST
