@@ -158,6 +158,7 @@ class Installation:
             "primary-uri": self.primary.uri("quickwit_rw"),
             "heartbeat-uri": self.primary.uri("quickwit_rw"),
             "replica-uri": self.standby.uri("quickwit_ro"),
+            "wrong-uri": self.standby.uri("no_such_user"),
         }
         self.namespace.apply("Secret", "metastore-proxy", stringData=uris)
 

@@ -211,6 +211,20 @@ def test_old_pods_can_be_replaced_during_a_failed_upgrade(main: Installation) ->
     wait_until_healthy(main)
 
 
+def test_wrong_database_user_fails_the_upgrade(main: Installation) -> None:
+    old_pods = main.proxy.pods("read-replica")
+    changes = {"readReplica": {"database": {"uriSecret": {"key": "wrong-uri"}}}}
+    with main.phase("replica node with the wrong database user, and rollback"):
+        with pytest.raises(CommandError):
+            main.proxy.upgrade(changes, timeout=STALLED_ROLLOUT_SECONDS)
+        pods = main.proxy.pods("read-replica")
+        (new_pod,) = pods.keys() - old_pods.keys()
+        assert pods == old_pods | {new_pod: False}
+        main.proxy.rollback()
+    assert main.proxy.pods("read-replica") == old_pods
+    wait_until_healthy(main)
+
+
 def test_broken_heartbeat_writer_fails_the_upgrade(main: Installation) -> None:
     old_pods = main.proxy.pods("heartbeat")
     standby = {"heartbeat": {"database": {"uriSecret": {"key": "replica-uri"}}}}
