@@ -127,9 +127,11 @@ clean: ## Remove the virtual environment, build output and tool caches
 
 # Installation
 
+# The pip that comes with Python 3.11 takes more than twice as long to install the dependencies.
 $(BIN)/pip:
 	$(CHECK_PYTHON)
 	@$(PYTHON) -m venv $(VENV)
+	@$(PIP_INSTALL) --quiet --no-compile 'pip>=26'
 
 $(BIN)/uv: | $(BIN)/pip
 	@$(PIP_INSTALL) --quiet uv==0.13.15
