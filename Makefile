@@ -33,7 +33,7 @@ export GRPC_VERBOSITY := NONE
 
 .PHONY: help demo bench coverage lint format proto check-proto lock clean
 .PHONY: test test-unit test-quickwit test-prometheus test-kubernetes test-faults test-scale
-.PHONY: test-timing test-background
+.PHONY: test-parallel test-serverless test-timing test-background
 
 help: ## Show this help
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -43,23 +43,30 @@ demo: $(or $(wildcard $(INSTALLED)),$(VENV)/.demo) ## Run a guided demo on embed
 
 # Tests
 
-test: ## Run the test suite (TEST_ARGS="-k name" for a subset)
+test: | $(BIN)/pip ## Run the test suite (TEST_ARGS="-k name" for a subset)
 	@$(MAKE) --silent --jobs=2 $(INSTALLED) $(if $(CONDA),$(VENV)/.programs)
 ifdef TEST_ARGS
 	@$(PYTEST) -m '$(DEFAULT_TESTS)' $(TEST_ARGS)
 else
-	@$(PYTEST) $(WATCHDOG) -m '$(DEFAULT_TESTS) and not (timing or background or unit)' \
-	  --dist loadgroup -n $(WORKERS)
+	@$(MAKE) --no-print-directory --jobs=2 test-parallel test-serverless WATCHDOG='$(WATCHDOG)'
 	@$(MAKE) --no-print-directory --jobs=2 test-timing test-background WATCHDOG='$(WATCHDOG)'
 endif
+
+test-parallel:
+	@$(PYTEST) $(WATCHDOG) -m '$(DEFAULT_TESTS) and not (timing or background or unit)' \
+	  --dist loadgroup -n $(WORKERS)
+
+# These only compute, so they can use whatever CPU time the others leave.
+test-serverless:
+	@nice $(PYTEST) $(WATCHDOG) -m '$(DEFAULT_TESTS) and (unit or background and slow)'
 
 # Timing tests run one at a time, and share the machine only with low-priority tests.
 test-timing:
 	@$(PYTEST) $(WATCHDOG) -m '$(DEFAULT_TESTS) and timing'
 
 test-background:
-	@nice $(PYTEST) $(WATCHDOG) -m '$(DEFAULT_TESTS) and (background or unit) and not timing' \
-	  --dist loadgroup -n 2
+	@nice $(PYTEST) $(WATCHDOG) -m '$(DEFAULT_TESTS) and background and not (timing or slow or unit)' \
+	  --dist loadgroup -n 3
 
 test-unit: $(INSTALLED) ## Run the fast tests that need no server
 	@$(PYTEST) -m unit $(TEST_ARGS)

@@ -30,6 +30,8 @@ from tests.support.postgres import ScratchDatabase, select_only_user
 from tests.support.requests import template
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.background
+
 PUBLISHED = "Published"
 MARKED = "MarkedForDeletion"
 SHARDS = "SELECT shard_id, publish_position_inclusive FROM shards ORDER BY 1"

@@ -20,6 +20,8 @@ from proxy.restore.backup_file import BackupFile
 from tests.cache.support import until_listed
 from tests.restore.conftest import Scenario
 
+pytestmark = pytest.mark.background
+
 
 def split_count(path: Path) -> int:
     with BackupFile.open(path) as file:

@@ -27,7 +27,7 @@ from proxy.state.upstream_report import UpstreamReport
 from proxy.status.impact import search_impact
 from tests.status.support import NOW, Peer, ScriptedNode, aged, backend, changed
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.background]
 
 MAX_LAG_SECONDS = 10.0
 LAGS = st.sampled_from([None, 0.0, 9.0, 11.0, 30.0])
