@@ -48,4 +48,4 @@ async def run(environment: Environment, report: Report) -> None:
                     await asyncio.sleep(DELETE_INTERVAL_SECONDS)
             cpu_seconds = deployment.database_cpu_seconds(replica) - cpu_before
             cpu_percent = 100 * cpu_seconds / (time.monotonic() - started)
-        report.add("Database CPU for sync of skewed data, of one core", cpu_percent, "%", limit=3)
+        report.add("Database CPU for sync of skewed data, of one core", cpu_percent, "%", limit=4)

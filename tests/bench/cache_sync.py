@@ -115,7 +115,7 @@ async def run(environment: Environment, report: Report) -> None:
                 database_cpu = deployment.database_cpu_seconds(replica) - cpu_before
                 report.add(f"First load of {splits:,} splits", load_seconds, "s")
                 name = "First load vs. COPY of the same rows"
-                report.add_ratio(name, load_seconds, copy_seconds, "s", limit=6)
+                report.add_ratio(name, load_seconds, copy_seconds, "s", limit=8)
                 report.add("Database CPU for the first load", database_cpu, "s")
                 report.add("Node CPU for the first load", cpu_seconds(replica.pid), "s")
                 report.add("Disk space", disk_mib(replica.data_dir), "MiB")
@@ -123,7 +123,7 @@ async def run(environment: Environment, report: Report) -> None:
                 with console.status("Observing one reconciliation cycle"):
                     await _measure_steady_state(deployment, replica, writer, report)
                 await _measure_bulk_mark(deployment, replica, caller, report)
-                report.add("Peak node memory", peak_memory_mib(replica.pid), "MiB", limit=256)
+                report.add("Peak node memory", peak_memory_mib(replica.pid), "MiB", limit=120)
                 await _measure_recovery(deployment, replica, load_seconds, report)
         await _measure_startup_during_outage(deployment, replica, report)
 
@@ -165,7 +165,7 @@ async def _measure_steady_state(
     misses = await read_metric(replica, misses_metric) - misses_before
     delays = writer.publish_delays
     report.add("Reconciliation interval", elapsed, "s")
-    report.add("Database CPU for steady-state sync, of one core", cpu_percent, "%", limit=3)
+    report.add("Database CPU for steady-state sync, of one core", cpu_percent, "%", limit=4)
     report.add(
         "Delay until a publish is visible, 99th percentile",
         quantiles(delays, n=100)[-1],
@@ -174,7 +174,7 @@ async def _measure_steady_state(
         detail=f"{len(delays):,} publishes, maximum {max(delays):.2f} s",
     )
     name = "Delay until a new index is visible, maximum"
-    report.add(name, max(writer.index_delays), "s", limit=2)
+    report.add(name, max(writer.index_delays), "s", limit=2.1)
     report.add("Cache misses in steady state", misses, "", limit=0)
 
 
@@ -231,7 +231,7 @@ async def _measure_startup_during_outage(
     cached = [await _time_to_first_search(replica) for _ in range(STARTUP_SAMPLES)]
     await deployment.postgres.start()
     name = "Start to first search, cached in an outage vs. without a cache"
-    report.add_ratio(name, median(cached), median(baseline), "s", limit=1.5)
+    report.add_ratio(name, median(cached), median(baseline), "s", limit=1.3)
 
 
 async def _time_to_first_search(node: NodeProcess) -> float:

@@ -32,7 +32,7 @@ async def run(environment: Environment, report: Report) -> None:
         replica = await deployment.start_cached_replica()
         json_mib = await deployment.postgres.value(_JSON_BYTES, database=deployment.database) / MIB
         name = "Cache files vs. the JSON they hold"
-        report.add_ratio(name, disk_mib(replica.data_dir), json_mib, "MiB", limit=2.5)
+        report.add_ratio(name, disk_mib(replica.data_dir), json_mib, "MiB", limit=1.5)
 
         for node in (primary, replica):
             async with Caller(node.address) as caller:
@@ -42,5 +42,5 @@ async def run(environment: Environment, report: Report) -> None:
             await caller.mark_for_deletion(corpus.LARGE_INDEX, split_ids)
         await wait_until_fresh(replica)
 
-        report.add("Peak node memory, cached", peak_memory_mib(replica.pid), "MiB", limit=256)
-        report.add("Peak node memory, SQL", peak_memory_mib(primary.pid), "MiB", limit=256)
+        report.add("Peak node memory, cached", peak_memory_mib(replica.pid), "MiB", limit=145)
+        report.add("Peak node memory, SQL", peak_memory_mib(primary.pid), "MiB", limit=205)

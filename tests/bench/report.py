@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -21,9 +21,8 @@ class Result:
     """One measured figure.
 
     Attributes:
-        limit: The highest acceptable value, if there is one. For a ratio, it is about 25% above
-            the usual result. For an absolute figure, which depends on the machine, it is what
-            users rely on, such as a timeout.
+        limit: The highest acceptable value, if there is one. Most are about 25% above the usual
+            result. Times and very small figures vary more between machines, and have more room.
     """
 
     name: str
@@ -81,7 +80,10 @@ class Report:
             "date": datetime.now(UTC).date(),
             "python": platform.python_version(),
             "cores": os.cpu_count(),
-            "results": self.results,
+            "results": [
+                {key: value for key, value in asdict(result).items() if key != "limit"}
+                for result in self.results
+            ],
         }
         if self.search_costs:
             document["search_costs"] = self.search_costs

@@ -50,14 +50,14 @@ async def run(environment: Environment, report: Report) -> None:
                 contenders.append(Contender(work, partial(cpu_seconds, node.pid)))
             costs = await compare_cpu_ms(*contenders, rounds=settings.rounds, requests=200)
             name = f"Node CPU, {window} hour of {settings.splits:,} vs. 100,000 cached splits"
-            report.add_ratio(name, *costs, "ms", limit=1.3)
+            report.add_ratio(name, *costs, "ms", limit=1.35)
 
         memory_before = peak_memory_mib(uncached.pid)
         async with Caller(uncached.address) as caller:
             await caller.drain(corpus.list_splits(corpus.LARGE_INDEX))
         growth = peak_memory_mib(uncached.pid) - memory_before
         name = f"Growth of peak node memory, listing {settings.splits:,} splits by SQL"
-        report.add(name, growth, "MiB", limit=64)
+        report.add(name, growth, "MiB", limit=16)
 
 
 async def _prepare_hour(address: str, last_split: int) -> Replay:

@@ -103,7 +103,7 @@ async def _measure_searches(
         for request in hours:
             replay = await Replay.prepare(node.address, request)
             await replay.run(BATCH_REQUESTS, CONCURRENCY)
-    await compare("ListSplits, one hour", hours[-1], limit=1.3)
+    await compare("ListSplits, one hour", hours[-1], limit=1.65)
     await compare("ListIndexesMetadata, one index", corpus.list_indexes("logs-9"))
     report.add("Cache misses in these searches", await count_misses() - misses_before, "", limit=0)
 

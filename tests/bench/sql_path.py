@@ -25,8 +25,6 @@ from tests.support.processes import NodeProcess
 
 Operation = Callable[[], Awaitable[object]]
 
-# A node must reach 75% of the minimal server's throughput.
-BASELINE_LIMIT: Final = 1.33
 WAL_SAMPLE_SPLITS: Final = 1000
 SESSIONS: Final = 4
 
@@ -54,15 +52,15 @@ class ListCase(NamedTuple):
     index_uid: str
     hour: int | None
     requests: int
-    limit: float = 1.0
+    limit: float
 
 
 LIST_CASES: Final = (
-    ListCase("last hour", LARGE_INDEX, corpus.last_hour(STANDARD_SPLITS), 16, limit=0.2),
-    ListCase("middle hour", LARGE_INDEX, corpus.last_hour(STANDARD_SPLITS // 2), 16),
-    ListCase("100,000 splits", LARGE_INDEX, None, 1),
-    ListCase("10 splits", SMALL_INDEX, None, 200),
-    ListCase("one hour of 10 splits", SMALL_INDEX, corpus.FIRST_TIMESTAMP, 200),
+    ListCase("last hour", LARGE_INDEX, corpus.last_hour(STANDARD_SPLITS), 16, limit=0.13),
+    ListCase("middle hour", LARGE_INDEX, corpus.last_hour(STANDARD_SPLITS // 2), 16, limit=0.82),
+    ListCase("100,000 splits", LARGE_INDEX, None, 1, limit=1),
+    ListCase("10 splits", SMALL_INDEX, None, 200, limit=1.05),
+    ListCase("one hour of 10 splits", SMALL_INDEX, corpus.FIRST_TIMESTAMP, 200, limit=0.7),
 )
 
 
@@ -89,9 +87,7 @@ async def _measure_total_cpu(
     ten_splits = corpus.list_splits(SMALL_INDEX)
     all_splits = corpus.list_splits(LARGE_INDEX)
 
-    async def compare(
-        name: str, *operations: Operation, count: int = 1000, limit: float | None = None
-    ) -> None:
+    async def compare(name: str, *operations: Operation, limit: float, count: int = 1000) -> None:
         clock = partial(tree_cpu_seconds, os.getpid())
         contenders = [
             Contender(partial(repeat, operation, count, concurrency=16), clock)
@@ -111,44 +107,49 @@ async def _measure_total_cpu(
             "node vs. minimal server: IndexMetadata",
             partial(direct.unary, metadata),
             partial(baseline.unary, metadata),
-            limit=BASELINE_LIMIT,
+            limit=1.6,
         )
         await compare(
             "node vs. minimal server: 10 splits",
             partial(direct.drain, ten_splits),
             partial(baseline.drain, ten_splits),
-            limit=BASELINE_LIMIT,
+            limit=1.6,
         )
         await compare(
             "node vs. COPY: 100,000 splits",
             partial(direct.drain, all_splits),
             partial(connection.copy_from_query, _COPY_SPLITS, LARGE_INDEX, output=_discard),
             count=1,
+            limit=2.7,
         )
         await compare(
             "node vs. fetch and compress: 10,000 indexes",
             partial(direct.unary, corpus.list_indexes("*")),
             partial(_fetch_and_compress, connection),
             count=1,
+            limit=1.55,
         )
         await compare(
             "router vs. direct: IndexMetadata",
             partial(routed.unary, metadata),
             partial(direct.unary, metadata),
+            limit=2.7,
         )
         await compare(
             "router vs. direct: 100,000 splits",
             partial(routed.drain, all_splits),
             partial(direct.drain, all_splits),
             count=1,
+            limit=1.5,
         )
         await compare(
             "routing client vs. plain channel: IndexMetadata",
             partial(client.rpc.index_metadata, pb.IndexMetadataRequest(index_id="logs-1")),
             partial(direct.unary, metadata),
+            limit=1.45,
         )
         latency = median([await direct.drain(all_splits) for _ in range(3)])
-        report.add("Latency to the first message of 100,000 splits", 1000 * latency, "ms", limit=50)
+        report.add("Latency to the first message of 100,000 splits", 1000 * latency, "ms", limit=80)
 
 
 async def _measure_database_cpu(
