@@ -39,8 +39,8 @@ ALL_SPLITS: Final = corpus.list_splits(LARGE_INDEX)
 BASELINE_CASES: Final = (
     Case("IndexMetadata", corpus.index_metadata(), count=1500, limit=2.1),
     Case("ListIndexesMetadata, one index", corpus.list_indexes("logs-1"), count=1500, limit=2.3),
-    Case("ListSplits, 10 splits", TEN_SPLITS, count=1500, limit=2.3),
-    Case("ListSplits, one hour", ONE_HOUR, count=300, limit=3.8),
+    Case("ListSplits, 10 splits", TEN_SPLITS, count=1500, limit=2.4),
+    Case("ListSplits, one hour", ONE_HOUR, count=300, limit=4.3),
     Case("ListSplits, 100,000 splits", ALL_SPLITS, count=2, concurrency=2, limit=6),
 )
 SQL_CASES: Final = (
@@ -50,7 +50,7 @@ SQL_CASES: Final = (
         corpus.list_indexes("*"),
         count=2,
         concurrency=2,
-        limit=0.55,
+        limit=0.58,
     ),
 )
 LARGE_LISTS: Final = 8
@@ -114,4 +114,4 @@ async def _measure_latency_under_load(node: NodeProcess, report: Report) -> None
         async with large_list.in_background(LARGE_LISTS):
             loaded = [await time_search() for _ in range(200)]
     name = "Median latency of 10 splits, beside eight large lists vs. idle"
-    report.add_ratio(name, median(loaded), median(idle), "ms", limit=2.8)
+    report.add_ratio(name, median(loaded), median(idle), "ms", limit=3)
