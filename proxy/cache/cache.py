@@ -125,8 +125,7 @@ class Cache:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the database lacks, or may lack, indexes or splits that `reader` has."""
-        # Peers rank their databases by this too, which helps only if this cache can serve instead.
+        """See `CacheStatus.is_waiting`."""
         contents = self._contents
         return contents is not None and contents.reader is not None and contents.is_waiting
 
@@ -179,6 +178,7 @@ class Cache:
             repaired_rows=self._repaired_rows,
             is_syncing=self.is_syncing,
             is_waiting=self.is_waiting,
+            latest_change=contents.latest_change,
             saved=saved,
         )
 

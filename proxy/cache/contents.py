@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from datetime import UTC
 from typing import Final
 
 import asyncpg
@@ -78,6 +79,12 @@ class CacheContents:
     def reader(self) -> CacheReader | None:
         """The read side of the file, or None if the contents must not be served."""
         return self._reader if self._is_servable else None
+
+    @property
+    def latest_change(self) -> float:
+        """See `CacheStatus.latest_change`."""
+        header = self.store.header
+        return 0.0 if header is None else header.latest_change.replace(tzinfo=UTC).timestamp()
 
     @property
     def is_marked_waiting(self) -> bool:

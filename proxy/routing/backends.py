@@ -111,7 +111,7 @@ class BackendDatabase:
         prefers_cache: Whether that data comes from the cache.
         cache_freshness: The freshness of the cache, if known.
         is_cache_syncing: See `CacheStatus.is_syncing`.
-        is_cache_waiting: See `CacheStatus.is_waiting_for_contents`.
+        is_cache_waiting: See `CacheStatus.is_waiting`.
     """
 
     name: str

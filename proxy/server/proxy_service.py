@@ -121,7 +121,7 @@ class ProxyService:
                 state.cache.SetInParent()
                 state.cache.is_preferred = prefers_cache
                 state.cache.is_syncing = upstream.cache.is_syncing
-                state.cache.is_waiting = upstream.cache.is_waiting_for_contents
+                state.cache.is_waiting = upstream.cache.is_waiting
                 _set_lag(state.cache, upstream.cache.freshness, now)
         states = response.databases
         response.has_database = all(state.has_database for state in states)

@@ -77,8 +77,10 @@ class CacheStatus(msgspec.Struct, frozen=True):
         repaired_rows: Rows corrected by reconciliation or verification since the node started,
             excluding the initial load.
         is_syncing: Whether sync is connected to the database, and its latest step succeeded.
-        is_waiting: Whether the database lacks indexes or splits that the cache has, or has been
-            replaced and not checked yet. Its data then counts as older than the cache's.
+        is_waiting: Whether the cache can serve, and its database lacks some of its data or is being
+            checked for that. The database must not serve searches meanwhile.
+        latest_change: Unix time of the latest change that the cache has seen, by the database's
+            clock, or 0 if unknown. Of two caches, the one with the greater value is newer.
         saved: The files that it has saved, oldest first.
     """
 
@@ -95,18 +97,13 @@ class CacheStatus(msgspec.Struct, frozen=True):
     repaired_rows: int = 0
     is_syncing: bool = False
     is_waiting: bool = False
+    latest_change: float = 0.0
     saved: tuple[SavedCache, ...] = ()
 
     @property
     def is_available(self) -> bool:
         """Whether the cache can serve reads, however stale."""
         return self.state is CacheState.AVAILABLE
-
-    @property
-    def is_waiting_for_contents(self) -> bool:
-        """Whether `is_waiting` is more than a precaution, so that other nodes should act on it."""
-        is_reported = self.problem is not None and self.problem.code is ProblemCode.CACHE_WAITING
-        return self.is_waiting and is_reported
 
     def lag(self, now: float) -> float | None:
         """Return the lag in seconds at monotonic time `now`, or None if it is unknown."""

@@ -47,7 +47,7 @@ class UpstreamState:
     def is_waiting_for_contents(self) -> bool:
         """Whether the database is in service, but lacks some of the cache's data."""
         cache = self.report.cache
-        return self.has_database and cache is not None and cache.is_waiting_for_contents
+        return self.has_database and cache is not None and cache.is_waiting
 
     @property
     def failure(self) -> Problem | None:
