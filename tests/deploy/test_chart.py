@@ -27,7 +27,7 @@ from tests.deploy.helm import (
     render,
 )
 from tests.deploy.values_schema import CHART
-from tests.docs.pages import ROOT, blocks
+from tests.docs.pages import PAGES, ROOT, blocks
 
 pytestmark = [pytest.mark.slow, pytest.mark.background]
 
@@ -87,7 +87,6 @@ ALL_FEATURES = {
     "additionalLabels": {"team": "search"},
     "additionalAnnotations": {"owner": "search"},
     "serviceAccount": {"annotations": {"example.org/role": "metastore"}},
-    "podSecurityContext": {"runAsUser": None},
 }
 
 ROLE_KINDS = ["Deployment", "PodDisruptionBudget", "Service"]
@@ -389,6 +388,47 @@ def test_persistent_cache_uses_stateful_set() -> None:
     assert "ephemeral-storage" not in main_container(stateful_set)["resources"]["requests"]
     autoscaler = find_manifest(manifests, "HorizontalPodAutoscaler")
     assert autoscaler["spec"]["scaleTargetRef"]["kind"] == "StatefulSet"
+
+
+@pytest.mark.parametrize(
+    ("is_openshift", "context", "expected"),
+    [
+        (True, {}, {}),
+        (True, None, {}),
+        (True, {"runAsUser": 7}, {"runAsUser": 7, "fsGroup": 7}),
+        (False, {}, {"fsGroup": 1005}),
+        (False, {"runAsUser": 7}, {"runAsUser": 7, "fsGroup": 7}),
+        (False, {"fsGroup": 8}, {"fsGroup": 8}),
+    ],
+)
+def test_user_and_volume_group_under_an_umbrella_chart(
+    tmp_path: Path, is_openshift: bool, context: Values | None, expected: Values
+) -> None:
+    """Helm 4 does not let a `null` in an umbrella chart's values remove a subchart's default."""
+    shutil.copytree(CHART, tmp_path / "charts" / CHART.name)
+    chart = {"apiVersion": "v2", "name": "umbrella", "version": "1.0.0"}
+    dependencies = [{"name": CHART.name, "version": "*"}]
+    (tmp_path / "Chart.yaml").write_text(json.dumps(chart | {"dependencies": dependencies}))
+    values = {
+        "podSecurityContext": context,
+        "readReplica": {"cache": {"persistence": {"enabled": True}}},
+    }
+    (tmp_path / "values.yaml").write_text(json.dumps({CHART.name: values}))
+    flags = ["--api-versions=security.openshift.io/v1"] if is_openshift else []
+
+    result = helm("template", tmp_path, *flags)
+
+    assert result.returncode == 0, result.stderr
+    stateful_set = find_manifest(list(YAML(typ="safe").load_all(result.stdout)), "StatefulSet")
+    actual = pod_spec(stateful_set)["securityContext"]
+    assert {key: actual[key] for key in ("runAsUser", "fsGroup") if key in actual} == expected
+
+
+def test_documented_commands_keep_the_version_of_quickwit() -> None:
+    text = "".join(block.text for page in PAGES for block in blocks(page)).replace("\\\n", "")
+    commands = re.findall(r"helm .*upgrade .*quickwit/quickwit.*", text)
+    assert commands
+    assert [command for command in commands if "--version" not in command] == []
 
 
 def test_long_first_load_does_not_fail_the_rollout() -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import re
+import subprocess
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -14,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.helm import Values
-from tests.kubernetes.cluster import TIMEOUT_SECONDS, CommandError, run, wait_until
+from tests.docs.pages import ROOT
+from tests.kubernetes.cluster import QUICKWIT_CHART, TIMEOUT_SECONDS, CommandError, run, wait_until
 from tests.kubernetes.installation import INDEX_ID, Installation, index_config, recipe
 from tests.kubernetes.postgres import Server
 from tests.kubernetes.runbook import Runbook
@@ -115,6 +117,14 @@ def test_first_install_after_quickwit_without_metastore(second: Installation) ->
     second.ingest(SECOND_DOCUMENTS)
     second.quickwit.uninstall()
     second.proxy.upgrade({"metastore": {"enabled": False}, "heartbeat": {"enabled": True}})
+
+
+def test_documented_upgrade_finds_the_installed_version(starting_main: Installation) -> None:
+    page = (ROOT / "docs" / "kubernetes.md").read_text("utf-8")
+    (script,) = set(re.findall(r"helm get metadata quickwit -n quickwit \| (.+)\)", page))
+    metadata = starting_main.namespace.helm("get", "metadata", "quickwit")
+    version = subprocess.check_output(["/bin/sh", "-c", script], input=metadata, text=True)
+    assert f"version: {version.strip()}" in run("helm", "show", "chart", QUICKWIT_CHART).split("\n")
 
 
 def test_install_next_to_quickwit(main: Installation) -> None:

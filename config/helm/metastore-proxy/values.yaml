@@ -187,11 +187,10 @@ extraEnvFrom: []
 # For example, the certificates for `grpc.tls` and `rest.tls`, or the database's CA.
 extraVolumes: []
 extraVolumeMounts: []
-# On OpenShift, set this to `null` to let the cluster assign the user ID.
+# The image runs as user 1005, and any other ID works too. A sidecar or init container whose image has no
+# numeric, non-root user needs a `runAsUser`.
 podSecurityContext:
   runAsNonRoot: true
-  # Any user ID works.
-  runAsUser: 1005
   seccompProfile: {type: RuntimeDefault}
 securityContext:
   allowPrivilegeEscalation: false

@@ -113,9 +113,12 @@ annotations:
 automountServiceAccountToken: false
 enableServiceLinks: false
 {{- $security := deepCopy (.root.Values.podSecurityContext | default dict) }}
-{{- if and ((.role.cache).persistence).enabled $security.runAsUser }}
+{{- if and ((.role.cache).persistence).enabled $security }}
+{{- /* OpenShift assigns a user and an fsGroup from the namespace's range, and rejects any others. */}}
+{{- if or $security.runAsUser (not (.root.Capabilities.APIVersions.Has "security.openshift.io/v1")) }}
 {{- /* A new volume is owned by root. Later mounts must apply the group too, in case the user ID has changed. */}}
-{{- $security = merge $security (dict "fsGroup" $security.runAsUser) }}
+{{- $security = merge $security (dict "fsGroup" ($security.runAsUser | default 1005)) }}
+{{- end }}
 {{- end }}
 securityContext: {{ toJson $security }}
 {{- with .root.Values.priorityClassName }}
