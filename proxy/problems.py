@@ -83,6 +83,7 @@ class ProblemCode(StrEnum):
     CACHE_WAITING = auto()
     PEER_CACHE_WAITING = auto()
     CACHE_AHEAD_OF_STANDBY = auto()
+    CACHE_COPIED = auto()
     CACHE_FILE_UNUSED = auto()
     CACHE_LOADING = auto()
     CACHE_SYNC_FAILED = auto()

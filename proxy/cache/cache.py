@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
+import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager, closing
 from typing import Final
@@ -41,6 +42,8 @@ from proxy.state.cache_status import CacheState, CacheStatus
 APPLICATION_NAME: Final = "metastore-proxy-cache"
 COMMAND_TIMEOUT_SECONDS: Final = 30.0
 MAX_BACKOFF_SECONDS: Final = 30.0
+# A cache that cannot follow its database checks it about this many times per login.
+CHECKS_PER_CONNECTION: Final = 20
 # A cache that did not fit is reloaded once the ratio of data to space has fallen by this factor.
 RETRY_SIZE_FACTOR: Final = 0.9
 
@@ -58,6 +61,7 @@ _STORAGE_PROBLEMS: Final = (
 )
 _WAITING_PROBLEMS: Final = (ProblemCode.CACHE_AHEAD_OF_STANDBY, ProblemCode.CACHE_WAITING)
 _TABLES_UNREADABLE: Final = (asyncpg.UndefinedTableError, asyncpg.InsufficientPrivilegeError)
+_TABLES_MISSING: Final = (asyncpg.UndefinedTableError, asyncpg.InvalidCatalogNameError)
 
 log = logging.getLogger(__name__)
 
@@ -83,8 +87,7 @@ class Cache:
         """
         self._database = database
         self._replacer = ConnectionReplacer(database.meter, self._open_connection)
-        # A fresher connection, which the next session will use.
-        self._replacement: TrackedConnection | None = None
+        self._next_connection: TrackedConnection | None = None
         self._options = options
         self._clock = clock or Clock()
         self._fingerprint = compute_fingerprint(database.uri, redact_secrets=options.redact_secrets)
@@ -139,9 +142,9 @@ class Cache:
         size_bytes = sum(file.size_bytes for file in saved)
         if contents is not None:
             size_bytes += contents.store.size_bytes
-        is_held = problem is not None and problem.code in _WAITING_PROBLEMS
-        if contents is not None and contents.defect is not None and not is_held:
-            problem = Problem(ProblemCode.CACHE_REBUILD_PENDING, str(contents.defect))
+        defect = None if contents is None else contents.defect
+        if defect is not None and (problem is None or problem.code not in _WAITING_PROBLEMS):
+            problem = Problem(ProblemCode.CACHE_REBUILD_PENDING, str(defect))
         if contents is None or contents.reader is None:
             has_storage_problem = problem is not None and problem.code in _STORAGE_PROBLEMS
             return CacheStatus(
@@ -263,10 +266,12 @@ class Cache:
         log.info("discarding the cache file", extra={"path": str(file.path), "reason": reason})
         self._problem = Problem(ProblemCode.CACHE_REBUILD_PENDING, reason)
         await asyncio.to_thread(file.delete)
-        # A complete cache that overflows is rebuilt, which reclaims its WAL and free pages.
-        if isinstance(contents.defect, CacheFullError) and store.header is None:
-            self._report(Problem(ProblemCode.CACHE_TOO_LARGE, reason))
-            await self._wait_for_space(file, contents.defect)
+        if isinstance(contents.defect, CacheFullError):
+            self._options.size_limit.delete_routine_copies()
+            # A complete cache that overflows is rebuilt, which reclaims its WAL and free pages.
+            if store.header is None:
+                self._report(Problem(ProblemCode.CACHE_TOO_LARGE, reason))
+                await self._wait_for_space(file, contents.defect)
 
     async def _wait_for_storage(self, contents: CacheContents, error: StorageError) -> None:
         """Keep serving the last commit until the file can be written again, or has a defect."""
@@ -316,21 +321,20 @@ class Cache:
         while True:
             try:
                 async with self._connect() as source:
-                    decision = await contents.decide(source)
-                    if decision.action is Action.FOLLOW and contents.defect is None:
+                    decision = await self._decide(source, contents)
+                    if decision is None:
+                        await self._wait_for_next_check(source)
+                    elif decision.action is Action.SAVE or contents.defect is not None:
+                        return decision
+                    else:
                         await self._run_session(source, contents)
-                        continue
-                if decision.action in (Action.FOLLOW, Action.SAVE):
-                    return decision
-                await self._wait_for_database(decision, source.cpu_seconds)
             except UnusableFileError as error:
                 contents.record_defect(error)
             except StorageError as error:
                 await self._wait_for_storage(contents, error)
             except ReconciliationNeededError as reason:
-                log.info("reconciling the cache", extra={"reason": str(reason)})
-                await self._back_off()
-            except (errors.Connection, errors.Unavailable, *_TABLES_UNREADABLE) as error:
+                await self._restart_sync(contents, reason)
+            except (errors.Connection, errors.Unavailable) as error:
                 # No backoff: a replacement must be checked before searches come to rely on it.
                 self._report_sync_failure(contents, error)
                 await asyncio.sleep(self._options.retry_interval)
@@ -340,21 +344,46 @@ class Cache:
                 self._report_sync_failure(contents, error)
                 await self._back_off()
 
+    async def _decide(self, source: SyncSource, contents: CacheContents) -> Decision | None:
+        """Return a decision to follow the database or save the file, or report why sync cannot."""
+        try:
+            decision = await contents.decide(source)
+        except _TABLES_UNREADABLE as error:
+            self._report_sync_failure(contents, error)
+            return None
+        if decision.action in (Action.WAIT_FOR_REPLAY, Action.WAIT_FOR_CONTENTS):
+            self._report_waiting(decision)
+            return None
+        if decision.action is Action.COPY_AND_FOLLOW:
+            await self._saved_files.save_routine_copy(decision.reason)
+        return decision
+
+    async def _wait_for_next_check(self, source: SyncSource) -> None:
+        """Pause, and keep the connection unless it is time to try for another server."""
+        interval = self._options.retry_interval
+        self._backoff_seconds = 0.0
+        await asyncio.sleep(max(interval, source.cpu_seconds / INDEX_POLL_CPU_SHARE))
+        connection = source.connection
+        is_idle = not connection.is_closed() and not connection.is_in_transaction()
+        if is_idle and time.monotonic() - connection.opened_at < CHECKS_PER_CONNECTION * interval:
+            self._next_connection = connection
+
+    async def _restart_sync(self, contents: CacheContents, reason: Exception) -> None:
+        """Prepare for a new session, which is a problem only if it keeps happening."""
+        log.info("reconciling the cache", extra={"reason": str(reason)})
+        if self._backoff_seconds > 0:
+            self._report_sync_failure(contents, reason)
+        await self._back_off()
+
     def _report_sync_failure(self, contents: CacheContents, error: Exception) -> None:
-        """Report an error. A cache that is known to be waiting still is, and says so."""
+        """Report an error. A cache that is waiting still is, and says so."""
         reason = self._database.explain(error)
-        # Other nodes may be able to read tables that this one is not allowed to compare yet.
-        is_denied = isinstance(error, asyncpg.InsufficientPrivilegeError)
-        if contents.is_waiting and (is_denied or contents.is_marked_waiting):
+        if isinstance(error.__cause__ or error, _TABLES_MISSING):
+            contents.is_waiting = contents.store.header is not None
+        if contents.is_waiting:
             self._report_waiting(Decision(Action.WAIT_FOR_CONTENTS, reason))
         else:
             self._report(Problem(ProblemCode.CACHE_SYNC_FAILED, reason))
-
-    async def _wait_for_database(self, decision: Decision, cpu_seconds: float) -> None:
-        """Report a decision to wait, and pause. The next connection may reach another server."""
-        self._report_waiting(decision)
-        self._backoff_seconds = 0.0
-        await asyncio.sleep(max(self._options.retry_interval, cpu_seconds / INDEX_POLL_CPU_SHARE))
 
     def _report_waiting(self, decision: Decision) -> None:
         if decision.action is Action.WAIT_FOR_REPLAY:
@@ -382,8 +411,8 @@ class Cache:
 
     @asynccontextmanager
     async def _connect(self) -> AsyncIterator[SyncSource]:
-        connection = self._replacement or await self._open_connection()
-        self._replacement = None
+        connection = self._next_connection or await self._open_connection()
+        self._next_connection = None
         try:
             # The cache would have to wait for a lagging standby.
             await self._database.meter.read(connection)
@@ -392,7 +421,8 @@ class Cache:
                 connection = replacement
             yield await self._new_source(connection)
         finally:
-            connection.terminate()
+            if connection is not self._next_connection:
+                connection.terminate()
 
     @asynccontextmanager
     async def _connect_aside(self) -> AsyncIterator[SyncSource]:
@@ -425,17 +455,20 @@ class Cache:
                 clock=self._clock,
                 on_repair=self._count_repairs,
             )
-            self._problem = None
+            # After repeated failures, another attempt is no sign that their cause is gone.
+            if self._backoff_seconds <= self._options.retry_interval:
+                self._problem = None
             with closing(self._session) as session:
                 await session.recover()
+                self._problem = None
                 while True:
                     next_poll_at = self._clock.monotonic() + self._options.poll_interval
                     contents.check_integrity()
                     await session.step()
                     self._backoff_seconds = 0.0
                     self._is_rebuilding = False
-                    self._replacement = await self._find_other_server(source)
-                    if self._replacement is not None:
+                    self._next_connection = await self._find_other_server(source)
+                    if self._next_connection is not None:
                         log.info("moving cache sync to another server")
                         return
                     await asyncio.sleep(next_poll_at - self._clock.monotonic())

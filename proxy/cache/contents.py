@@ -8,8 +8,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import UTC
 from typing import Final
 
-import asyncpg
-
 from proxy.cache.clock import Clock
 from proxy.cache.failures import DamagedFileError, UnusableFileError
 from proxy.cache.file import CacheFile, FileHeader
@@ -86,11 +84,6 @@ class CacheContents:
         header = self.store.header
         return 0.0 if header is None else header.latest_change.replace(tzinfo=UTC).timestamp()
 
-    @property
-    def is_marked_waiting(self) -> bool:
-        """Whether a comparison has confirmed `is_waiting`."""
-        return self._file.is_marked_waiting
-
     def record_defect(self, error: UnusableFileError) -> None:
         """Schedule the file's replacement. The first reason is kept."""
         if self.defect is None:
@@ -110,21 +103,18 @@ class CacheContents:
             OSError: Its directory is unusable. Driver errors, as for missing tables, propagate too.
         """
         header = await self._read_protected_header()
-        try:
-            lineage = await source.read_lineage()
-        except asyncpg.UndefinedTableError:
-            self.is_waiting = header is not None
-            raise
-        decision = await self._apply_rule(source, header, lineage)
-        if decision.action is Action.FOLLOW:
+        decision = await self._apply_rule(source, header, await source.read_lineage())
+        if decision.action in (Action.FOLLOW, Action.COPY_AND_FOLLOW):
             # A file must not be discarded while the tables are locked or unreadable.
             async with source.snapshot():
                 self._close_inventory()
-        lacks_contents = decision.action in (Action.WAIT_FOR_CONTENTS, Action.SAVE)
-        # The standby of a primary that was rolled back is behind, but has nothing to replay.
-        hides_lag = decision.action is Action.WAIT_FOR_REPLAY and source.is_presumed_fresh
-        self.is_waiting = lacks_contents or hides_lag
-        self._file.mark_waiting(is_waiting=lacks_contents)
+            self._file.loss_marker.unlink(missing_ok=True)
+            self.is_waiting = False
+        elif decision.action is Action.WAIT_FOR_REPLAY:
+            # The standby of a primary that was rolled back is behind, but has nothing to replay.
+            self.is_waiting = source.is_presumed_fresh
+        else:
+            self._file.loss_marker.touch(mode=0o600)
         return decision
 
     async def publish(self, header: FileHeader) -> None:
@@ -157,12 +147,14 @@ class CacheContents:
     ) -> Decision:
         if header is None:
             return Decision(Action.FOLLOW, "there is no complete cache")
-        cached_lineage = None if self._file.is_marked_waiting else header.lineage
-        if (decision := decide_by_lineage(cached_lineage, lineage)) is not None:
-            return decision
+        is_restored = self._file.loss_marker.exists()
+        if not is_restored and header.lineage is not None:
+            if (decision := decide_by_lineage(header.lineage, lineage)) is not None:
+                return decision
+            is_restored = lineage.is_restored_since(header.lineage)
         self.is_waiting = True
-        comparison = await self._open_inventory().compare(source, header.latest_change)
-        return decide_by_contents(comparison)
+        comparison = await self._open_inventory().compare(source, header)
+        return decide_by_contents(comparison, is_restored=is_restored)
 
     def _open_inventory(self) -> Inventory:
         self._inventory = self._inventory or Inventory(self._file.path)
@@ -174,7 +166,7 @@ class CacheContents:
             self._inventory = None
 
     def _restore(self, header: FileHeader) -> None:
-        self.is_waiting = self._file.is_marked_waiting
+        self.is_waiting = self._file.loss_marker.exists()
         self.index_uids = frozenset(self.store.index_versions)
         self._reader.retired_sequence = self.store.retired_sequence
         now = self._clock.now()

@@ -35,6 +35,8 @@ FORMAT_VERSION: Final = 3
 READABLE_FORMAT_VERSION: Final = 2
 DIRECTORY_NAME: Final = "metastore-proxy-cache"
 SAVED_DIRECTORY_NAME: Final = "saved"
+# Version 0.5 ignores files with this prefix, so a rollback does not report them as a loss.
+ROUTINE_PREFIX: Final = "routine."
 _EPOCH: Final = datetime.fromisoformat("1970-01-01")
 _NO_BACKUP: Final = BackupState(_EPOCH, is_redacted=False, unreadable_tables={})
 _MAX_LABEL_LENGTH: Final = 40
@@ -86,25 +88,30 @@ def cache_path(data_dir: Path, uri: PostgresUri) -> Path:
     return data_dir / DIRECTORY_NAME / f"{label}-{_hash_settings(uri)[:_NAME_HASH_LENGTH]}.sqlite"
 
 
-def new_saved_path(path: Path, unix_time: float) -> Path:
+def new_saved_path(path: Path, unix_time: float, prefix: str = "") -> Path:
     """Return an unused path for saving the cache file at `path`.
 
     An example is `saved/quickwit-0123456789abcdef-20260131T235959Z.sqlite`, in the same directory.
     """
     while True:
         timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(unix_time))
-        saved_path = path.parent / SAVED_DIRECTORY_NAME / f"{path.stem}-{timestamp}.sqlite"
+        saved_path = path.parent / SAVED_DIRECTORY_NAME / f"{prefix}{path.stem}-{timestamp}.sqlite"
         if not saved_path.exists():
             return saved_path
         unix_time += 1
 
 
-def list_saved_files(path: Path) -> list[Path]:
-    """Return the files that the cache at `path` has saved, oldest first.
+def list_saved_files(path: Path, prefix: str = "") -> list[Path]:
+    """Return the files that the cache at `path` has saved with a prefix, oldest first.
 
     Each is a complete cache in a single SQLite file, without a write-ahead log, and never changes.
     """
-    return sorted((path.parent / SAVED_DIRECTORY_NAME).glob(f"{path.stem}-*.sqlite"))
+    return sorted((path.parent / SAVED_DIRECTORY_NAME).glob(f"{prefix}{path.stem}-*.sqlite"))
+
+
+def is_routine_copy(path: Path) -> bool:
+    """Return whether a file was saved only as a precaution. Other names have no such dot."""
+    return path.name.startswith(ROUTINE_PREFIX)
 
 
 def _hash_settings(uri: PostgresUri, *others: object) -> str:
@@ -113,35 +120,24 @@ def _hash_settings(uri: PostgresUri, *others: object) -> str:
 
 
 class CacheFile:
-    """An SQLite database and its companion files. Methods raise `OSError` on failure."""
+    """An SQLite database and its companion files. Methods raise `OSError` on failure.
+
+    Attributes:
+        loss_marker: Exists while the database is known to have lost some of the contents. The
+            lineage proves nothing then, because a server that was rolled back passes the same WAL
+            position again. It is a separate file, so that a full or damaged cache can have it too.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._wal_path = path.with_name(f"{path.name}-wal")
         self._shared_memory_path = path.with_name(f"{path.name}-shm")
-        self._marker_path = path.with_suffix(".waiting")
-
-    @property
-    def is_marked_waiting(self) -> bool:
-        """Whether the file has been found to be newer than the database.
-
-        Its lineage no longer proves anything then, because a server that was rolled back passes
-        the same WAL position again. The mark is a separate file, so that a full or damaged cache
-        can have it too.
-        """
-        return self._marker_path.exists()
-
-    def mark_waiting(self, *, is_waiting: bool) -> None:
-        """Set or clear `is_marked_waiting`."""
-        if is_waiting == self.is_marked_waiting:
-            return
-        if is_waiting:
-            self._marker_path.touch(mode=0o600)
-        else:
-            self._marker_path.unlink()
+        self._partial_copy_path = path.with_suffix(".partial")
+        self.loss_marker = path.with_suffix(".waiting")
 
     def prepare(self) -> None:
         """Create the file if it is missing, restrict it to its owner, and check write access."""
+        self._partial_copy_path.unlink(missing_ok=True)
         if not self.path.exists():
             self.path.touch(mode=0o600)
         for path in self._existing_paths():
@@ -157,7 +153,7 @@ class CacheFile:
         """Delete the database and its companion files."""
         for path in self._existing_paths():
             path.unlink()
-        self.mark_waiting(is_waiting=False)
+        self.loss_marker.unlink(missing_ok=True)
 
     def save(self, unix_time: float) -> Path:
         """Move a closed database to a `new_saved_path`, which takes no extra space.
@@ -178,6 +174,18 @@ class CacheFile:
             _flush(path)
         self.delete()
         return saved_path
+
+    def copy_to(self, target: Path) -> None:
+        """Copy the last commit of an open database atomically. May raise `sqlite3.Error`."""
+        target.parent.mkdir(mode=0o700, exist_ok=True)
+        try:
+            self._partial_copy_path.touch(mode=0o600)
+            with closing(sqlite3.connect(self.path)) as connection:
+                connection.execute("VACUUM INTO ?", (str(self._partial_copy_path),))
+            _flush(self._partial_copy_path)
+            self._partial_copy_path.rename(target)
+        finally:
+            self._partial_copy_path.unlink(missing_ok=True)
 
     def inodes(self) -> list[int]:
         """Identify the files of an open database. This fails if one has been deleted."""

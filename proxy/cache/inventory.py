@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Collection
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -48,32 +48,34 @@ class Inventory:
                 return None
             raise
 
-    async def compare(self, source: SyncSource, latest_change: datetime) -> Comparison:
-        """Look up each index and its newest splits. Only the first call reads the whole file.
-
-        Args:
-            latest_change: The header's value, which anything newer than the cache must exceed.
-        """
+    async def compare(self, source: SyncSource, header: FileHeader) -> Comparison:
+        """Look up each index and its newest splits. Only the first call reads the whole file."""
+        latest_change = header.latest_change
+        if header.lineage is None:
+            # Version 0.4 recorded neither.
+            synced_at = datetime.fromtimestamp(header.synced_at.unix_time, UTC)
+            latest_change = synced_at.replace(tzinfo=None)
         newest_splits = await self._load_newest_splits()
         newest_keys = [key for keys in newest_splits.values() for key in keys]
-        async with source.snapshot():
+        async with source.snapshot() as snapshot:
             if await source.is_being_restored():
                 return Comparison(is_being_restored=True)
             created_at = await source.index_creation_times()
             missing_splits = await source.missing_splits(newest_keys)
             staged_splits = await source.staged_splits(latest_change)
-            has_newer_split = await source.has_published_since(latest_change)
+            write_times = [await source.first_write_after(latest_change)]
+        write_times += [created_at[uid] for uid in created_at.keys() - newest_splits.keys()]
+        ages = [snapshot.started_at - at for at in write_times if at and at > latest_change]
+        unpublished: Collection[SplitKey] = ()
         if not self._pool.has_found_damage:
             # A publish that waited for a lock can be the last to commit without being the newest.
-            missing_splits += await self._count_documents(staged_splits)
-        has_newer_index = any(
-            created_at[index_uid] > latest_change
-            for index_uid in created_at.keys() - newest_splits.keys()
-        )
+            unpublished = await self._count_documents(staged_splits)
         return Comparison(
             missing_indexes=frozenset(newest_splits.keys() - created_at.keys()),
-            missing_splits=frozenset(missing_splits),
-            has_moved_on=has_newer_split or has_newer_index,
+            missing_splits=frozenset([*missing_splits, *unpublished]),
+            has_cached_index=not created_at.keys().isdisjoint(newest_splits),
+            has_lost_publish=bool(unpublished),
+            first_write_age=max(ages, default=None),
             is_cache_damaged=self._pool.has_found_damage,
         )
 

@@ -7,9 +7,14 @@ replacement rule" in `docs/architecture.md`.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import timedelta
 from enum import StrEnum, auto
+from typing import Final
 
 from proxy.cache.records import SplitKey
+
+# By default, Quickwit's janitor keeps the row of a marked split for a little longer than this.
+DELETION_GRACE_PERIOD: Final = timedelta(minutes=30)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,7 +42,7 @@ class WalPosition:
 
     def is_catching_up_with(self, other: WalPosition) -> bool:
         """Return whether this is a standby at an earlier point of the same WAL."""
-        if not self.is_standby or self.timeline != other.timeline or self.lsn >= other.lsn:
+        if not self.is_standby or self.timeline > other.timeline or self.lsn >= other.lsn:
             return False
         if self.committed_until is None or other.committed_until is None:
             return True
@@ -52,12 +57,14 @@ class Lineage:
     Attributes:
         system_id: The PostgreSQL system identifier, or None if the server hides it.
         storage_id: Changes when the database or its tables are replaced, truncated or rewritten.
+        table_id: Changes only when they are replaced. None in a file written by version 0.5.
         incarnation: Identifies one run of one server.
         position: None if the server hides it, as Amazon Aurora does.
     """
 
     system_id: str | None
     storage_id: str
+    table_id: str | None = None
     incarnation: str
     position: WalPosition | None
 
@@ -69,6 +76,14 @@ class Lineage:
             return self.incarnation == other.incarnation
         return self.position.timeline == other.position.timeline
 
+    def is_restored_since(self, earlier: Lineage) -> bool:
+        """Return whether the two differ in a way that no switchover or table rewrite explains."""
+        if self.system_id != earlier.system_id or earlier.table_id not in (None, self.table_id):
+            return True
+        if self.position is None or earlier.position is None:
+            return False
+        return self.position.is_behind(earlier.position)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Comparison:
@@ -77,7 +92,9 @@ class Comparison:
     Attributes:
         missing_indexes: The UIDs of the cached indexes that it lacks.
         missing_splits: Those of the newest cached splits that it lacks, or has never published.
-        has_moved_on: Whether it has an index or a published split that is newer than the cache.
+        has_cached_index: Whether it has any of the cached indexes.
+        has_lost_publish: Whether a cached split is merely staged there.
+        first_write_age: The age of its first write that is newer than the cache, if it has any.
         is_being_restored: Whether `splits` has no primary key, which a restore creates only after
             it has loaded all rows. Nothing else has been compared then.
         is_cache_damaged: Whether damage to the file has prevented the search for missing rows.
@@ -85,9 +102,20 @@ class Comparison:
 
     missing_indexes: frozenset[str] = frozenset()
     missing_splits: frozenset[SplitKey] = frozenset()
-    has_moved_on: bool = False
+    has_cached_index: bool = False
+    has_lost_publish: bool = False
+    first_write_age: timedelta | None = None
     is_being_restored: bool = False
     is_cache_damaged: bool = False
+
+    @property
+    def is_explained_by_deletes(self) -> bool:
+        """Whether users and Quickwit's janitor could have deleted everything that is missing."""
+        if self.is_cache_damaged or self.has_lost_publish or not self.has_cached_index:
+            return False
+        if all(split.index_uid in self.missing_indexes for split in self.missing_splits):
+            return True
+        return self.first_write_age is not None and self.first_write_age > DELETION_GRACE_PERIOD
 
 
 class Action(StrEnum):
@@ -95,12 +123,14 @@ class Action(StrEnum):
 
     Attributes:
         FOLLOW: Reconcile with it.
+        COPY_AND_FOLLOW: Do so after saving a *routine copy*, in case it has lost data after all.
         WAIT_FOR_REPLAY: Keep the contents, because it is a standby that is merely behind.
         WAIT_FOR_CONTENTS: Keep the contents, and treat the database as older than the cache.
         SAVE: Move the file aside, and then load the database into a new one.
     """
 
     FOLLOW = auto()
+    COPY_AND_FOLLOW = auto()
     WAIT_FOR_REPLAY = auto()
     WAIT_FOR_CONTENTS = auto()
     SAVE = auto()
@@ -114,14 +144,9 @@ class Decision:
     reason: str
 
 
-def decide_by_lineage(cached: Lineage | None, current: Lineage) -> Decision | None:
-    """Decide without reading any rows, or return None if `decide_by_contents` is needed.
-
-    Args:
-        cached: The lineage at the cache's last sync, or None if it is unknown or not to be trusted.
-        current: The lineage of the database.
-    """
-    if cached is None or cached.system_id != current.system_id:
+def decide_by_lineage(cached: Lineage, current: Lineage) -> Decision | None:
+    """Decide without reading any rows, or return None if `decide_by_contents` is needed."""
+    if cached.system_id != current.system_id:
         return None
     if current.position is not None and cached.position is not None:
         if current.position.is_catching_up_with(cached.position):
@@ -133,8 +158,8 @@ def decide_by_lineage(cached: Lineage | None, current: Lineage) -> Decision | No
     return None
 
 
-def decide_by_contents(comparison: Comparison) -> Decision:
-    """Decide about a database of another lineage."""
+def decide_by_contents(comparison: Comparison, *, is_restored: bool) -> Decision:
+    """Decide about a database of another lineage. If it `is_restored`, every absence is a loss."""
     if comparison.is_being_restored:
         reason = "the `splits` table has no primary key, as during a restore"
         return Decision(Action.WAIT_FOR_CONTENTS, reason)
@@ -147,4 +172,8 @@ def decide_by_contents(comparison: Comparison) -> Decision:
         reason = f"the database lacks the newest splits of {index_count:,} of the cached indexes"
     else:
         return Decision(Action.FOLLOW, "the database has every cached index and its newest splits")
-    return Decision(Action.SAVE if comparison.has_moved_on else Action.WAIT_FOR_CONTENTS, reason)
+    if comparison.is_explained_by_deletes and not is_restored:
+        return Decision(Action.COPY_AND_FOLLOW, reason)
+    if comparison.first_write_age is None:
+        return Decision(Action.WAIT_FOR_CONTENTS, reason)
+    return Decision(Action.SAVE, reason)

@@ -1,10 +1,10 @@
-"""Reports the caches that were saved when the database lost data, until it has that data again."""
+"""Reports the caches that were saved when the database lacked data, until it has that data."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import math
+import sqlite3
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
@@ -13,7 +13,14 @@ from typing import Final
 
 from proxy import errors
 from proxy.cache.clock import Clock, Instant
-from proxy.cache.file import FileHeader, list_saved_files
+from proxy.cache.file import (
+    ROUTINE_PREFIX,
+    CacheFile,
+    FileHeader,
+    is_routine_copy,
+    list_saved_files,
+    new_saved_path,
+)
 from proxy.cache.inventory import Inventory
 from proxy.cache.lineage import Comparison, Lineage
 from proxy.cache.options import CacheOptions
@@ -24,8 +31,6 @@ from proxy.state.cache_status import DataLoss, SavedCache
 
 # The time between checks, as a multiple of `CacheOptions.retry_interval`.
 CHECK_INTERVAL_FACTOR: Final = 10
-# A new file is reported after its first check, which adds the counts, or else after this long.
-REPORT_DELAY_SECONDS: Final = 3.0
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +42,6 @@ class _SavedFile:
     path: Path
     size_bytes: int
     inventory: Inventory
-    report_at: float
     header: FileHeader | None = None
     comparison: Comparison | None = None
     loss: DataLoss | None = None
@@ -77,24 +81,39 @@ class SavedFiles:
     @property
     def status(self) -> tuple[SavedCache, ...]:
         """The files, oldest first."""
-        if not self._files:
-            return ()
-        now = self._clock.now()
-        files = self._files.values()
-        return tuple(_describe(file, now) for file in files if now.monotonic >= file.report_at)
+        return tuple(_describe(file, self._clock.now()) for file in self._files.values())
+
+    async def save_routine_copy(self, reason: str) -> None:
+        """Replace the routine copy if there is room. Sync continues even if this fails."""
+        file = CacheFile(self._cache_path)
+        path = new_saved_path(file.path, self._clock.now().unix_time, ROUTINE_PREFIX)
+        log.warning("following what appear to be normal deletes", extra={"reason": reason})
+        try:
+            for previous in list_saved_files(file.path, ROUTINE_PREFIX):
+                previous.unlink()
+            self.refresh()
+            size_bytes = file.size_bytes()
+            has_room = self._options.size_limit.has_room_for(size_bytes)
+            if has_room and size_bytes < file.free_bytes() / 2:
+                await asyncio.to_thread(file.copy_to, path)
+                self.refresh()
+            else:
+                log.warning("there is no room for a copy of the cache")
+        except (OSError, sqlite3.Error) as error:
+            log.warning("cannot copy the cache", extra={"reason": str(error)})
 
     def refresh(self) -> None:
         """Count new files toward the size limit, and forget those that have been deleted."""
         paths = list_saved_files(self._cache_path)
+        paths += list_saved_files(self._cache_path, ROUTINE_PREFIX)
         for path in self._files.keys() - paths:
             self._files.pop(path).inventory.close()
             self._options.size_limit.release(path)
         for path in paths:
             if path not in self._files:
                 size_bytes = path.stat().st_size
-                report_at = self._clock.monotonic() + REPORT_DELAY_SECONDS
                 self._options.size_limit.reserve(path, size_bytes)
-                self._files[path] = _SavedFile(path, size_bytes, Inventory(path), report_at)
+                self._files[path] = _SavedFile(path, size_bytes, Inventory(path))
                 self._has_new_file.set()
 
     async def run(self) -> None:
@@ -108,7 +127,6 @@ class SavedFiles:
                 self._has_new_file.clear()
                 for file in list(self._files.values()):
                     delay += await self._check(file) / RECONCILE_CPU_SHARE
-                    file.report_at = -math.inf
                 with suppress(TimeoutError):
                     async with asyncio.timeout(delay):
                         await self._has_new_file.wait()
@@ -124,7 +142,7 @@ class SavedFiles:
             if file.header is None:
                 return 0.0
             async with self._connect() as source:
-                comparison = await file.inventory.compare(source, file.header.latest_change)
+                comparison = await file.inventory.compare(source, file.header)
                 cpu_seconds = source.cpu_seconds
                 if comparison.is_being_restored or comparison.is_cache_damaged:
                     return cpu_seconds
@@ -158,4 +176,4 @@ def _has_recovered_some(before: Comparison | None, after: Comparison) -> bool:
 
 def _describe(file: _SavedFile, now: Instant) -> SavedCache:
     age = None if file.header is None else now.seconds_since(file.header.synced_at)
-    return SavedCache(str(file.path), file.size_bytes, age, file.loss)
+    return SavedCache(str(file.path), file.size_bytes, age, file.loss, is_routine_copy(file.path))

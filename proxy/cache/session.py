@@ -99,6 +99,9 @@ class SyncSession:
         # The database time up to which the splits have been polled.
         self._complete_until = cursor.watermark
         self._latest_change = cursor.watermark
+        if self._store.header is not None:
+            # The most recently changed rows may have been deleted since.
+            self._latest_change = max(cursor.watermark, self._store.header.latest_change)
         # The lineage that was last published, and the `xmax` of the snapshot that it followed.
         self._lineage: Lineage | None = None
         self._lineage_xmax = 0
@@ -252,6 +255,9 @@ class SyncSession:
         self._lag = await self._source.read_lag()
         async with self._source.snapshot() as snapshot:
             yield snapshot
+        latest_change = max(self._latest_change, self._split_poller.latest_change)
+        # An import can date rows in the future.
+        self._latest_change = min(latest_change, snapshot.started_at)
 
     async def _poll_within_budget(self, snapshot: DatabaseSnapshot) -> bool:
         """Poll the splits, and the indexes if they are due. Return False if over budget."""
@@ -302,8 +308,6 @@ class SyncSession:
         self._applied_snapshot = snapshot
         self._applied_at = self._clock.monotonic()
         self._applied_lag = self._lag
-        # An import can date rows in the future.
-        self._latest_change = min(self._split_poller.latest_change, snapshot.started_at)
 
     async def _continue_reconciliation(self) -> set[str]:
         """Compare as many ranges as the budget allows, and return the indexes that differ."""

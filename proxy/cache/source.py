@@ -112,6 +112,7 @@ class DatabaseSnapshot:
     Attributes:
         incarnation: The postmaster's start time, which identifies one run of one server.
         storage_id: Changes when the database or its tables are replaced or rewritten.
+        table_id: See `Lineage`.
         xmin: All transactions with a lower ID have finished.
         xmax: No transaction with this or a higher ID has finished.
         started_at: When the transaction started, in UTC by the server's clock.
@@ -120,6 +121,7 @@ class DatabaseSnapshot:
 
     incarnation: str
     storage_id: str
+    table_id: str
     xmin: int
     xmax: int
     started_at: datetime
@@ -164,7 +166,7 @@ class SyncSource:
     """Reads versions, digests and rows over one connection.
 
     A query uses the open `snapshot`, or else a snapshot of its own. Driver errors propagate, and
-    the caller must terminate the connection after any error.
+    the caller must terminate the connection after any error that leaves a transaction open.
 
     Attributes:
         connection: The underlying connection, which is idle between snapshots.
@@ -266,6 +268,9 @@ class SyncSource:
             except asyncpg.LockNotAvailableError:
                 self.is_blocked = True
                 await transaction.rollback()
+            except asyncpg.SyntaxOrAccessError:
+                await transaction.rollback()
+                raise
             else:
                 self.is_blocked = False
                 return transaction
@@ -299,6 +304,7 @@ class SyncSource:
         return Lineage(
             system_id=self._server.system_id,
             storage_id=snapshot.storage_id,
+            table_id=snapshot.table_id,
             incarnation=self.incarnation,
             position=position,
         )
@@ -322,10 +328,11 @@ class SyncSource:
         """Return the staged splits, except those that had been abandoned by this time."""
         return [_split_key(row) for row in await self._fetch(_sql("staged_splits"), around)]
 
-    async def has_published_since(self, since: datetime) -> bool:
-        """Return whether a published split is newer than this."""
-        (row,) = await self._fetch(_sql("published_since"), since)
-        return bool(row["has_published"])
+    async def first_write_after(self, since: datetime) -> datetime | None:
+        """Return when a split was first staged, published or marked after this time, if ever."""
+        (row,) = await self._fetch(_sql("first_write"), since)
+        written_at: datetime | None = row["written_at"]
+        return written_at
 
     # Recent changes
 

@@ -43,12 +43,14 @@ class SavedCache(msgspec.Struct, frozen=True):
     Attributes:
         age: Seconds since its last sync, or None if unknown.
         loss: None until the file has been compared with the database.
+        is_routine: Whether normal deletes explain the loss, so that the file is only a precaution.
     """
 
     path: str
     size_bytes: int
     age: float | None
     loss: DataLoss | None
+    is_routine: bool = False
 
     @property
     def problem(self) -> Problem:
@@ -60,7 +62,8 @@ class SavedCache(msgspec.Struct, frozen=True):
                 f"the database lacks {self.loss.indexes:,} index(es) and {self.loss.splits:,} "
                 f"split(s) with {self.loss.documents:,} document(s)"
             )
-        return Problem(ProblemCode.CACHE_SAVED, f"{self.path} ({age}): {loss}")
+        code = ProblemCode.CACHE_COPIED if self.is_routine else ProblemCode.CACHE_SAVED
+        return Problem(code, f"{self.path} ({age}): {loss}")
 
 
 class CacheStatus(msgspec.Struct, frozen=True):
@@ -79,8 +82,8 @@ class CacheStatus(msgspec.Struct, frozen=True):
         is_syncing: Whether sync is connected to the database, and its latest step succeeded.
         is_waiting: Whether the cache can serve, and its database lacks some of its data or is being
             checked for that. The database must not serve searches meanwhile.
-        latest_change: Unix time of the latest change that the cache has seen, by the database's
-            clock, or 0 if unknown. Of two caches, the one with the greater value is newer.
+        latest_change: Unix time of the latest staging, publish or mark that the cache has seen, by
+            the database's clock, or 0. Of two caches, the one with the greater value is newer.
         saved: The files that it has saved, oldest first.
     """
 

@@ -191,7 +191,7 @@ async def test_file_of_the_previous_version_is_served_until_it_can_be_rebuilt(
     async with harness.running_cache() as cache:
         await until(lambda: cache.is_waiting)
         assert await listed(cache, uid) == set(numbered(3000))
-        assert cache.status.problem.code is ProblemCode.CACHE_REBUILD_PENDING
+        assert cache.status.problem.code is ProblemCode.CACHE_WAITING
         await harness.execute("ALTER TABLE unreadable RENAME TO splits")
         await harness.sync(cache)
         assert cache.status.problem is None

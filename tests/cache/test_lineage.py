@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -39,6 +40,7 @@ def other_server(**position: Any) -> Lineage:
             Action.WAIT_FOR_REPLAY,
             id="standby that has not replayed a table rewrite",
         ),
+        pytest.param(other_server(lsn=999, timeline=1), Action.WAIT_FOR_REPLAY, id="old timeline"),
         pytest.param(other_server(lsn=999, is_standby=False), None, id="disk snapshot"),
         pytest.param(other_server(lsn=999, committed_until=51.0), None, id="standby of snapshot"),
         pytest.param(other_server(lsn=2000, xmax=69), None, id="new standby of snapshot"),
@@ -53,18 +55,43 @@ def other_server(**position: Any) -> Lineage:
 def test_decision_by_lineage(current: Lineage, expected: Action | None) -> None:
     decision = decide_by_lineage(CACHED, current)
     assert (decision.action if decision else None) is expected
-    assert decide_by_lineage(None, current) is None
+
+
+def test_only_switchovers_and_rewrites_are_not_restores() -> None:
+    cached = replace(CACHED, table_id="1")
+    assert not other_server(lsn=2000, timeline=3).is_restored_since(CACHED)
+    assert not replace(cached, storage_id="new").is_restored_since(cached)
+    assert not cached.is_restored_since(CACHED)
+    assert replace(cached, table_id="2").is_restored_since(cached)
+    assert replace(cached, system_id="2").is_restored_since(cached)
+    assert other_server(lsn=999, timeline=3).is_restored_since(CACHED)
+
+
+NO_SPLIT = Comparison(missing_splits=frozenset({SplitKey("logs", "a")}), has_cached_index=True)
+NO_INDEX = replace(NO_SPLIT, missing_indexes=frozenset({"logs"}))
+# The actions without a newer write, with a recent first write, and with an old one.
+WRITE_AGES = [None, timedelta(minutes=29), timedelta(minutes=31)]
+LOSS = [Action.WAIT_FOR_CONTENTS, Action.SAVE, Action.SAVE]
+LOSS_UNLESS_OLD = [Action.WAIT_FOR_CONTENTS, Action.SAVE, Action.COPY_AND_FOLLOW]
 
 
 @pytest.mark.parametrize(
-    "lack",
+    ("comparison", "is_restored", "expected"),
     [
-        Comparison(missing_indexes=frozenset({"logs"})),
-        Comparison(missing_splits=frozenset({SplitKey("logs", "a")})),
-        Comparison(is_cache_damaged=True),
+        (Comparison(), True, [Action.FOLLOW] * 3),
+        (NO_INDEX, False, [Action.COPY_AND_FOLLOW] * 3),
+        (NO_INDEX, True, LOSS),
+        (replace(NO_INDEX, has_cached_index=False), False, LOSS),
+        (NO_SPLIT, False, LOSS_UNLESS_OLD),
+        (NO_SPLIT, True, LOSS),
+        (replace(NO_SPLIT, missing_indexes=frozenset({"other"})), False, LOSS_UNLESS_OLD),
+        (replace(NO_SPLIT, has_lost_publish=True), False, LOSS),
+        (Comparison(is_cache_damaged=True, has_cached_index=True), False, LOSS),
     ],
 )
-def test_cache_that_may_know_more_waits_until_the_database_moves_on(lack: Comparison) -> None:
-    assert decide_by_contents(lack).action is Action.WAIT_FOR_CONTENTS
-    assert decide_by_contents(replace(lack, has_moved_on=True)).action is Action.SAVE
-    assert decide_by_contents(Comparison(has_moved_on=True)).action is Action.FOLLOW
+def test_decision_by_contents(
+    comparison: Comparison, expected: list[Action], *, is_restored: bool
+) -> None:
+    for age, action in zip(WRITE_AGES, expected, strict=True):
+        aged = replace(comparison, first_write_age=age)
+        assert decide_by_contents(aged, is_restored=is_restored).action is action

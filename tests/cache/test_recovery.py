@@ -75,10 +75,15 @@ async def until_problem(cache: Cache, code: ProblemCode) -> None:
 @asynccontextmanager
 async def outage(harness: CacheHarness) -> AsyncIterator[None]:
     """Leave caches without a database to sync from."""
-    await harness.execute("ALTER TABLE splits RENAME TO unreadable")
+    name = harness.standby.database.uri.database
+    await harness.pair.primary.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
     await harness.pair.wait_caught_up()
+    await harness.pair.standby.execute(
+        f"SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE datname = '{name}'"
+        " AND application_name = 'metastore-proxy-cache'"
+    )
     yield
-    await harness.execute("ALTER TABLE unreadable RENAME TO splits")
+    await harness.pair.primary.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
 
 
 async def test_interrupted_load_resumes(

@@ -242,7 +242,7 @@ async def test_rebuild_does_not_wait_for_the_backoff_of_earlier_failures(
     await harness.publish(uid, "a")
     async with harness.synced_cache() as cache:
         async with outage(harness):
-            await until_waiting(cache, "does not exist")
+            await until_problem(cache, ProblemCode.CACHE_SYNC_FAILED)
             monkeypatch.setattr(cache, "_backoff_seconds", cache_module.MAX_BACKOFF_SECONDS)
             harness.file.unlink()
         await assert_follows(harness, cache, uid, {"a"})
@@ -338,6 +338,9 @@ async def test_node_serves_its_cache_and_reports_the_loss(
         diagnostics = json.loads(await get("/status.json"))["diagnostics"]
         return next((item for item in diagnostics if item["code"] == code), None)
 
+    async def reports_counts() -> bool:
+        return "document(s)" in str(await diagnostic(ProblemCode.CACHE_SAVED))
+
     async def assert_serves_cache() -> None:
         await until(lambda: get("/health/readyz"))
         method = client.channel.unary_stream(
@@ -359,6 +362,7 @@ async def test_node_serves_its_cache_and_reports_the_loss(
 
         async with writing_to(harness.pair.primary, migrated_database.name) as writer:
             await writer.create_index()
+        await until(reports_counts)
         saved = await until(lambda: diagnostic(ProblemCode.CACHE_SAVED))
         (path,) = list_saved_files(harness.file)
         assert saved["severity"] == "error"

@@ -7,6 +7,7 @@ SELECT
         pg_relation_filenode('indexes'),
         pg_relation_filenode('splits')
     ) AS storage_id,
+    concat((SELECT oid FROM pg_database WHERE datname = current_database()), '/', 'splits'::regclass::oid) AS table_id,
     pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS xmin,
     pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS xmax,
     now() AT TIME ZONE 'UTC' AS started_at,
