@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import os
+import signal
 import sys
+import threading
 from collections import Counter
 from pathlib import Path
 from typing import Final
@@ -14,12 +15,12 @@ from proxy.addresses import Target
 from proxy.cache.file import cache_path, list_saved_files
 from proxy.cli.node_client import NodeClient, find_grpc_address
 from proxy.cli.progress import ProgressDisplay
-from proxy.cli.restore import describe_age
+from proxy.cli.restore import describe_age, describe_omission
 from proxy.config import NodeConfig, config_path, load_config
 from proxy.proto.metastore_proxy.v1.proxy_pb2 import CacheDifference
 from proxy.restore import BackupError
-from proxy.restore.backup_file import BackupFile
-from proxy.restore.export import export_to_path, export_to_stream
+from proxy.restore.export import export
+from proxy.restore.restorer import plan_contents
 from proxy.roles import Role
 
 _KIND_LABELS: Final = {
@@ -67,7 +68,9 @@ def _format_difference(difference: CacheDifference) -> str:
     return f"{_KIND_LABELS.get(difference.kind, 'differs'):<8} {row}"
 
 
-def save_cache(destination: str, config_file: str | None, database: str, *, live: bool) -> None:
+async def save_cache(
+    destination: str, config_file: str | None, database: str, *, live: bool
+) -> int:
     """Copy a cache to a path, or to standard output if it is `-`. Messages go to standard error."""
     if destination == "-" and sys.stdout.isatty():
         raise click.UsageError(
@@ -77,22 +80,30 @@ def save_cache(destination: str, config_file: str | None, database: str, *, live
         config_path(config_file), services=[Role.READ_REPLICA.value], is_node=False
     )
     path = _select_file(config, database, live=live)
-    with ProgressDisplay() as display, BackupFile.open(path) as source:
-        if destination == "-":
-            directory = Path(os.environ.get("TMPDIR") or path.parent)
-            # With PYTHONUNBUFFERED, `sys.stdout.buffer` would ignore a partial write.
-            with open(sys.stdout.fileno(), "wb", closefd=False) as stream:
-                export_to_stream(source, stream, directory, display.update)
-        else:
-            export_to_path(source, Path(destination), display.update)
-        indexes = source.indexes()
-    split_count = sum(index.split_count for index in indexes)
+    _unwind_on_signals()
+    with ProgressDisplay() as display, export(path, destination, display.update) as copy:
+        indexes = (await plan_contents(copy, display.update)).indexes
+    split_count = sum(item.index.split_count for item in indexes)
     noun = "index" if len(indexes) == 1 else "indexes"
-    summary = f"Saved {len(indexes):,} {noun} and {split_count:,} splits, {describe_age(source)}."
+    summary = f"Saved {len(indexes):,} {noun} and {split_count:,} splits, {describe_age(copy)}."
     click.echo(summary, err=True)
-    if source.header.backup.unreadable_tables:
-        reason = source.header.backup.describe_unreadable()
-        click.echo(f"warning: this is not a complete backup: {reason}", err=True)
+    omissions = list(filter(None, map(describe_omission, indexes)))
+    if copy.header.backup.unreadable_tables:
+        omissions.append(copy.header.backup.describe_unreadable())
+    if omissions:
+        raise BackupError(
+            f"the file was written, but is not a complete backup: {'; '.join(omissions)}"
+        )
+    return 0
+
+
+def _unwind_on_signals() -> None:
+    """Exit through an exception, which removes the unfinished copy. `nohup` keeps its effect."""
+    if threading.current_thread() is not threading.main_thread():
+        return
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, lambda received, _frame: sys.exit(128 + received))
 
 
 def _select_file(config: NodeConfig, database: str, *, live: bool) -> Path:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Coroutine
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -363,21 +362,29 @@ def save(destination: str, config_file: str | None, database: str, live: bool) -
     Examples:
       metastore-proxy cache save backup.sqlite --config node.yaml
       metastore-proxy cache save - --config node.yaml | gzip > backup.sqlite.gz
+
+    Exits with 0 only if the whole backup can be restored.
     """
     from proxy.cli.cache import save_cache
 
-    save_cache(destination, config_file, database, live=live)
-    return 0
+    return _execute(save_cache(destination, config_file, database, live=live))
 
 
 @cli.command()
-@click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("name", metavar="FILE", type=click.Path(dir_okay=False, allow_dash=True))
 @_config_option
+@click.option(
+    "--index",
+    "index_ids",
+    metavar="ID",
+    multiple=True,
+    help="Restore only this index, without templates or the cluster identity. Repeatable.",
+)
 @click.option("--yes", is_flag=True, help="Restore, instead of only showing the plan.")
 @click.option(
     "--force",
     is_flag=True,
-    help="Also restore indexes that have newer work, and keep it. Documents may be duplicated.",
+    help="Restore despite conflicts, and keep newer splits. Documents may be duplicated.",
 )
 @click.option(
     "--allow-incomplete",
@@ -385,14 +392,23 @@ def save(destination: str, config_file: str | None, database: str, live: bool) -
     help="Accept a file that lacks shards, delete tasks, templates or the cluster identity.",
 )
 def restore(
-    *, path: Path, config_file: str | None, yes: bool, force: bool, allow_incomplete: bool
+    *,
+    name: str,
+    config_file: str | None,
+    index_ids: tuple[str, ...],
+    yes: bool,
+    force: bool,
+    allow_incomplete: bool,
 ) -> int:
     """Restore a lost metastore from a saved cache.
 
     The target is `metastore_uri`, and may be empty or restored from an older backup. Without --yes,
-    the command only checks the file and shows the plan. Each index is restored atomically, so it is
-    safe to interrupt and rerun. An index that Quickwit has changed since the file's last sync is
-    skipped. See docs/recovery.md for the procedure and its limits.
+    the command only shows the plan. Without a target, it checks and lists the file. FILE may be
+    gzipped, and `-` reads standard input.
+
+    Nothing is changed if the target has newer work, or if an index would lose most of its
+    documents. Each index is restored atomically, so it is safe to interrupt and rerun. See
+    docs/recovery.md for the procedure, which includes restarting Quickwit.
 
     \b
     Examples:
@@ -405,7 +421,12 @@ def restore(
 
     return _execute(
         restore_backup(
-            path, config_file, is_confirmed=yes, force=force, allow_incomplete=allow_incomplete
+            name,
+            config_file,
+            index_ids,
+            is_confirmed=yes,
+            force=force,
+            allow_incomplete=allow_incomplete,
         )
     )
 

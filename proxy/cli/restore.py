@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
+import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -15,88 +16,102 @@ from proxy.config import config_path, load_config
 from proxy.postgres import Database
 from proxy.restore import BackupError
 from proxy.restore.backup_file import BackupFile
+from proxy.restore.export import open_backup
 from proxy.restore.plan import IndexPlan, RestorePlan
-from proxy.restore.restorer import Restorer
+from proxy.restore.restorer import Restorer, plan_contents
 from proxy.server.audit import AuditOutcome
 from proxy.server.audit import log as audit_log
 from proxy.status.text import format_duration, format_table
 from proxy.telemetry.logs import configure_logs
 
-_COLUMNS: Final = ("INDEX", "ADD SPLITS", "ADD DOCUMENTS", "RETIRE SPLITS", "RETIRE DOCUMENTS", "")
+_COLUMNS: Final = ("INDEX", "ADD SPLITS", "ADD DOCUMENTS", "REMOVE SPLITS", "REMOVE DOCUMENTS")
 _FORCE_WARNING: Final = (
-    "Documents may be duplicated, and splits that Quickwit has deleted since the last sync come "
-    "back without their files."
+    "warning: with --force, documents may be duplicated, and splits that Quickwit has deleted "
+    "since the last sync come back without their files"
 )
 
 
 async def restore_backup(
-    path: Path, config_file: str | None, *, is_confirmed: bool, force: bool, allow_incomplete: bool
+    name: str,
+    config_file: str | None,
+    index_ids: Collection[str],
+    *,
+    is_confirmed: bool,
+    force: bool,
+    allow_incomplete: bool,
 ) -> int:
-    """Print the plan, and run it if confirmed. Return 1 if anything is, or would be, left out."""
-    config = load_config(config_path(config_file), services=["metastore"])
-    database = Database(config.database_uri, config.pool, read_only=False, needs_primary=True)
-    with ProgressDisplay() as display, BackupFile.open(path) as file:
+    """Print the plan, and run it if confirmed. Without a target, only check and list the file."""
+    if name == "-" and sys.stdin.isatty():
+        raise click.UsageError("standard input is a terminal: redirect it from the backup")
+    config = load_config(config_path(config_file), is_node=False)
+    database = None
+    if is_confirmed or "metastore_uri" in config.origins:
+        config = load_config(config_path(config_file), services=["metastore"])
+        database = Database(config.database_uri, config.pool, read_only=False, needs_primary=True)
+    with ProgressDisplay() as display, open_backup(name, Path(config.data_dir)) as file:
         configure_logs(config.proxy.log_format, config.proxy.log_level, config.secrets)
         # The progress display already reports these.
         logging.getLogger("proxy.postgres.migrations").setLevel(logging.WARNING)
         backup = file.header.backup
         if backup.unreadable_tables and not allow_incomplete:
             raise BackupError(
-                f"{path} is not a complete backup ({backup.describe_unreadable()}): use another "
-                "replica node's cache, or add --allow-incomplete"
+                f"{file.name} is not a complete backup ({backup.describe_unreadable()}): use "
+                "another replica node's cache, or add --allow-incomplete"
             )
-        file.check(display.update)
+        if database is None:
+            plan = await plan_contents(file, display.update, index_ids)
+            display.print("\n".join(_plan_lines(file, plan, "none")))
+            display.print("\nThe file is intact. Set QW_METASTORE_URI to plan a restore.")
+            return _exit_status(plan.indexes)
+
         restorer = Restorer(file, database, force=force, on_progress=display.update)
-        plan = await restorer.plan()
-        display.print(f"File:    {path}, {describe_age(file)}")
-        display.print(f"Target:  {database.uri}")
-        for line in _plan_lines(file, plan, force=force):
-            display.print(line)
+        plan = await restorer.plan(index_ids)
+        display.print("\n".join(_plan_lines(file, plan, str(database.uri))))
+        if plan.needs_force:
+            display.print(_FORCE_WARNING)
+        if plan.needs_force and not force:
+            raise BackupError(
+                "nothing was changed, because of the conflicts above: check the file and the URI, "
+                "then select other indexes with --index, or add --force"
+            )
         if not is_confirmed:
             display.print("\nNothing was changed. Add --yes to restore.")
-            is_blocked = plan.is_other_cluster and not force
-            is_partial = any(_is_partial(index, force=force) for index in plan.indexes)
-            return 1 if is_blocked or is_partial else 0
-        if plan.is_other_cluster and not force:
-            raise BackupError(
-                "the target is the metastore of another Quickwit cluster: check the URI, or add "
-                "--force to restore the indexes next to that cluster's"
-            )
-        restored = await _apply(restorer, plan, display, _audit_fields(file, database), force=force)
+            return _exit_status(plan.indexes)
+        audit_fields = {
+            "file": name if name == "-" else str(Path.cwd() / name),
+            "synced_at": backup.complete_until.isoformat(),
+            "database": str(database.uri),
+            "forced": force,
+        }
+        restored = await _apply(restorer, plan, display, audit_fields)
         has_indexes = await restorer.build_indexes()
 
     added = sum(index.added.splits for index in restored)
-    retired = sum(index.retired.splits for index in restored)
+    removed = sum(index.removed.splits for index in restored)
+    click.echo("\nQuickwit's control plane and indexers need a restart: see docs/recovery.md.")
     click.echo(
-        f"\nRestored {len(restored):,} of {len(plan.indexes):,} indexes: {added:,} splits added, "
-        f"{retired:,} retired."
+        f"Restored {len(restored):,} of {len(plan.indexes):,} indexes: {added:,} splits added, "
+        f"{removed:,} removed."
     )
     if not has_indexes:
         click.echo("Run `metastore-proxy migrate` as the tables' owner to build the sync indexes.")
-    if len(restored) < len(plan.indexes) or any(index.malformed_splits for index in restored):
+    if len(restored) < len(plan.indexes) or any(map(describe_omission, restored)):
         raise BackupError("some indexes or splits were not restored, for the reasons given above")
     return 0
 
 
 async def _apply(
-    restorer: Restorer,
-    plan: RestorePlan,
-    display: ProgressDisplay,
-    audit_fields: dict[str, object],
-    *,
-    force: bool,
+    restorer: Restorer, plan: RestorePlan, display: ProgressDisplay, audit_fields: dict[str, object]
 ) -> list[IndexPlan]:
     """Run a plan, write the audit entry even if that fails, and return the restored indexes."""
     restored: list[IndexPlan] = []
     outcome = AuditOutcome.UNKNOWN
     try:
         async for result in restorer.apply(plan):
-            if not result.is_skipped(force=force):
+            if result.error is None:
                 restored.append(result)
-                continue
-            # The target has changed since the plan was printed.
-            for line in _index_messages(result, force=force):
-                display.print(line)
+            else:
+                display.print(f"error: {describe_omission(result)}")
         outcome = AuditOutcome.FAILED if plan.indexes and not restored else AuditOutcome.SUCCEEDED
     finally:
         fields = {
@@ -104,79 +119,65 @@ async def _apply(
             "resource": " ".join(f"index/{item.index.index_uid}" for item in restored) or None,
             "outcome": outcome.value,
             **audit_fields,
-            "forced": force,
             "skipped_indexes": len(plan.indexes) - len(restored),
         }
         audit_log.info("audit", extra=fields)
     return restored
 
 
-def _audit_fields(file: BackupFile, database: Database) -> dict[str, object]:
-    return {
-        "file": str(file.path.resolve()),
-        "synced_at": file.header.backup.complete_until.isoformat(),
-        "database": str(database.uri),
-    }
-
-
 def describe_age(file: BackupFile) -> str:
-    """Say when a cache was last in sync with its database."""
-    timestamp = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(file.synced_at))
-    return f"last synced {format_duration(time.time() - file.synced_at)} ago ({timestamp} UTC)"
+    """Say up to when a cache is known to be complete, by its database's clock."""
+    complete_until = file.header.backup.complete_until
+    age = format_duration(time.time() - complete_until.timestamp())
+    return f"last synced {age} ago ({complete_until:%Y-%m-%d %H:%M:%S} UTC)"
 
 
-def _is_partial(index: IndexPlan, *, force: bool) -> bool:
-    return index.is_skipped(force=force) or index.malformed_splits > 0
+def describe_omission(plan: IndexPlan) -> str | None:
+    """Say which part of an index cannot be restored, if any."""
+    if plan.error is not None:
+        return f"index `{plan.index.index_id}` is skipped: {plan.error}"
+    if plan.malformed_splits:
+        return (
+            f"index `{plan.index.index_id}`: {plan.malformed_splits:,} of its splits are left out, "
+            "because they were malformed in the original database"
+        )
+    return None
 
 
-def _plan_lines(file: BackupFile, plan: RestorePlan, *, force: bool) -> Iterator[str]:
+def _exit_status(indexes: list[IndexPlan]) -> int:
+    return 1 if any(map(describe_omission, indexes)) else 0
+
+
+def _plan_lines(file: BackupFile, plan: RestorePlan, target: str) -> Iterator[str]:
+    yield f"File:    {file.name}, {describe_age(file)}"
+    yield f"Target:  {target}"
     if plan.creates_schema:
         yield "         It is empty, so the schema will be created."
     yield ""
     rows: list[tuple[str, ...]] = [_COLUMNS]
     for index in plan.indexes:
         added = index.added
-        retired = index.retired
-        counts = (added.splits, added.documents, retired.splits, retired.documents)
-        status = "skipped" if index.is_skipped(force=force) else ""
-        rows.append((index.index.index_id, *(f"{count:,}" for count in counts), status))
+        removed = index.removed
+        counts = (added.splits, added.documents, removed.splits, removed.documents)
+        rows.append((index.index.index_id, *(f"{count:,}" for count in counts)))
     yield from format_table(rows)
-
-    messages = [line for index in plan.indexes for line in _index_messages(index, force=force)]
-    messages += [
-        f"note: index `{index_id}` is only in the target, and is left alone"
-        for index_id in plan.other_index_ids
-    ]
-    messages += [f"note: {note}" for note in plan.notes]
-    if plan.is_other_cluster:
-        messages.append("warning: the target belongs to another cluster, so --force is required")
-    backup = file.header.backup
-    if backup.is_redacted:
-        messages.append("note: the file is from a search-only node, so it has no credentials")
-    messages += [
-        f"warning: the file's `{table}` table is missing or outdated"
-        for table in backup.unreadable_tables
-    ]
-    if messages:
+    if messages := list(_messages(file, plan)):
         yield ""
         yield from messages
 
 
-def _index_messages(plan: IndexPlan, *, force: bool) -> Iterator[str]:
-    name = f"index `{plan.index.index_id}`"
-    conflicts = "; ".join(plan.conflicts)
-    if plan.error is not None:
-        yield f"error: {name} is skipped: {plan.error}"
-        return
-    if conflicts and not force:
-        yield f"error: {name} is skipped: {conflicts}. Add --force to restore it anyway."
-        return
-    if conflicts:
-        yield f"warning: {name} is restored anyway: {conflicts}. {_FORCE_WARNING}"
-    if plan.malformed_splits:
-        yield (
-            f"error: {name}: {plan.malformed_splits:,} of its splits are left out, because they "
-            "were malformed in the original database"
-        )
-    for note in plan.notes:
-        yield f"note: {name}: {note}"
+def _messages(file: BackupFile, plan: RestorePlan) -> Iterator[str]:
+    """Yield the most important messages last, where a long plan leaves them on the screen."""
+    for index in plan.indexes:
+        yield from (f"note: index `{index.index.index_id}`: {note}" for note in index.notes)
+    yield from (f"note: {note}" for note in plan.notes)
+    if file.header.backup.is_redacted:
+        yield "note: the file is from a search-only node, so it has no credentials"
+    for table in file.header.backup.unreadable_tables:
+        yield f"warning: the file's `{table}` table is missing or outdated"
+    for index in plan.indexes:
+        yield from (f"conflict: index `{index.index.index_id}`: {item}" for item in index.conflicts)
+        if omission := describe_omission(index):
+            yield f"error: {omission}"
+    if plan.is_other_cluster:
+        yield "conflict: the target is the metastore of another Quickwit cluster"

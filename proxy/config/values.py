@@ -33,6 +33,8 @@ _SECONDS_PER_UNIT: Final = {
     **dict.fromkeys(("hours", "hour", "hrs", "hr", "h"), 3600.0),
     **dict.fromkeys(("days", "day", "d"), 86400.0),
     **dict.fromkeys(("weeks", "week", "wks", "wk", "w"), 604800.0),
+    **dict.fromkeys(("months", "month", "M"), 30.44 * 86400),
+    **dict.fromkeys(("years", "year", "yrs", "yr", "y"), 365.25 * 86400),
 }
 _MAX_DURATION_SECONDS: Final = 100 * 365 * 86400
 

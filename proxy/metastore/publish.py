@@ -7,14 +7,16 @@ the former and `FailedPrecondition` for the latter.
 
 from __future__ import annotations
 
+import logging
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from typing import TypeAlias
 
 import asyncpg
 
 from proxy import errors
+from proxy.ids import index_id_of
 from proxy.metastore import documents
 from proxy.metastore.checkpoints import STRUCT_NAME, CheckpointDelta, find_conflict
 from proxy.metastore.index_metadata import LockedIndex, lock
@@ -28,6 +30,8 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 PublishRequest: TypeAlias = (
     pb.PublishSplitsRequest | pb.PublishMetricsSplitsRequest | pb.PublishSketchSplitsRequest
 )
+
+log = logging.getLogger(__name__)
 
 
 async def publish_splits(database: QueryRunner, request: pb.PublishSplitsRequest) -> None:
@@ -100,9 +104,11 @@ async def publish_transaction(
 
 
 def _advance_checkpoint(index: LockedIndex, delta: CheckpointDelta) -> None:
-    if conflict := find_conflict(index.checkpoint.get(delta.source_id, {}), delta):
+    positions = index.checkpoint.get(delta.source_id, {})
+    if conflict := find_conflict(positions, delta):
         entity = errors.checkpoint_delta(index.index_id, delta.source_id)
         raise errors.FailedPrecondition(entity, conflict)
+    _log_gaps(index.index_id, positions, delta)
     for partition_id, interval in delta.partitions.items():
         index.checkpoint.setdefault(delta.source_id, {})[partition_id] = interval.end
 
@@ -121,9 +127,22 @@ async def _advance_shards(
     positions = {row["shard_id"]: row["publish_position_inclusive"] for row in rows}
     if conflict := find_conflict(positions, delta):
         raise errors.InvalidArgument(conflict)
+    _log_gaps(index_id_of(index_uid), positions, delta)
     new_positions = [interval.end for interval in delta.partitions.values()]
     # Shard timestamps come from the node's clock, not the database's.
     await connection.execute(statement("shards/advance"), *shard_keys, new_positions, time.time())
+
+
+def _log_gaps(index_id: str, positions: Mapping[str, str], delta: CheckpointDelta) -> None:
+    """Warn about documents that will never be indexed, as when a pipeline outlives a restore."""
+    gaps = {
+        partition_id: f"({positions[partition_id]}, {interval.start}]"
+        for partition_id, interval in delta.partitions.items()
+        if positions.get(partition_id, interval.start) != interval.start
+    }
+    if gaps:
+        fields = {"index": index_id, "source": delta.source_id, "partitions": gaps}
+        log.warning("a publish skipped source positions", extra=fields)
 
 
 def _token_error(publish_token: str, queue_id: str) -> errors.MetastoreError:

@@ -81,22 +81,24 @@ class BackupFile:
     """One snapshot of a cache file. Every method raises `BackupError` if it finds damage.
 
     Attributes:
+        name: Identifies the file in messages.
         header: Describes the contents.
         sqlite: A read-only connection, whose transaction holds the snapshot.
     """
 
-    def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
-        self.path = path
+    def __init__(self, name: str, file: BinaryIO, connection: sqlite3.Connection) -> None:
+        self.name = name
+        self._file = file
         self.sqlite = connection
         with self._reading():
-            connection.execute("BEGIN")
+            connection.executescript("PRAGMA temp_store = MEMORY; BEGIN")
             version = self._select_value("PRAGMA user_version")
             if version != FORMAT_VERSION:
-                raise BackupError(_describe_format(path, version))
+                raise BackupError(_describe_format(name, version))
             header_json = self._select_value("SELECT max(json) FROM header")
             if header_json is None:
                 raise BackupError(
-                    f"{path} is incomplete, because the node had not finished loading it: use "
+                    f"{name} is incomplete, because the node had not finished loading it: use "
                     "another replica node's cache"
                 )
             self.header = msgspec.json.decode(bytes(header_json), type=FileHeader)
@@ -110,29 +112,17 @@ class BackupFile:
             BackupError: It is not a fully loaded cache in the current format.
             OSError: It is missing or inaccessible.
         """
-        if path.exists() and not path.is_file():
-            raise BackupError(f"{path} is not a regular file: write the backup to one first")
-        # SQLite's own errors do not say why a file cannot be opened.
-        path.open("rb").close()
         # Otherwise SQLite would create a log, which fails in a read-only directory.
         has_log = Path(f"{path.resolve()}-wal").exists()
         uri = f"{path.resolve().as_uri()}?{'mode=ro' if has_log else 'immutable=1'}"
-        with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as connection:
-            yield cls(path, connection)
-
-    @property
-    def synced_at(self) -> float:
-        """The Unix time up to which the contents are complete, by the node's clock."""
-        synced_at = self.header.synced_at
-        freshness = self.header.freshness
-        return synced_at.unix_time - (freshness.lag(synced_at.monotonic) if freshness else 0)
+        with path.open("rb") as file, closing(sqlite3.connect(uri, uri=True)) as connection:
+            yield cls(str(path), file, connection)
 
     def check(self, on_progress: ProgressCallback) -> None:
         """Check the checksum, if there is one, and the structure. `splits` checks documents."""
         with self._reading():
             if expected := self._select_value("PRAGMA application_id"):
-                with self.path.open("rb") as file:
-                    checksum = compute_checksum(file, on_progress)
+                checksum = compute_checksum(self._file, on_progress)
                 if int.from_bytes(checksum, signed=True) != expected:
                     raise ValueError("it has changed since `cache save` wrote it")
             on_progress("checking the file's structure", 0, None)
@@ -181,7 +171,7 @@ class BackupFile:
         except (sqlite3.Error, msgspec.DecodeError, struct.error, ValueError, TypeError) as error:
             # SQLite does not validate the values that it reads.
             raise BackupError(
-                f"{self.path} is damaged or is not a cache file ({error}): copy it again, or use "
+                f"{self.name} is damaged or is not a cache file ({error}): copy it again, or use "
                 "another replica node's cache"
             ) from error
 
@@ -198,11 +188,11 @@ def compute_checksum(file: BinaryIO, on_progress: ProgressCallback) -> bytes:
     return checksum.to_bytes(CHECKSUM_BYTES)
 
 
-def _describe_format(path: Path, version: object) -> str:
+def _describe_format(name: str, version: object) -> str:
     if version == 0:
-        return f"{path} is empty or is not a cache file: create one with `cache save`"
+        return f"{name} is empty or is not a cache file: create one with `cache save`"
     return (
-        f"{path} has cache format {version}, but this version of metastore-proxy reads format "
+        f"{name} has cache format {version}, but this version of metastore-proxy reads format "
         f"{FORMAT_VERSION}: use the version that wrote it, which must be 0.5 or later"
     )
 

@@ -1,11 +1,15 @@
-"""Copies a snapshot of a cache into a self-contained file, while its node keeps using it."""
+"""Makes private copies of a cache: from a file that its node keeps using, or from a stream."""
 
 from __future__ import annotations
 
+import gzip
+import io
 import os
 import shutil
 import sqlite3
+import sys
 import tempfile
+import zlib
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -26,87 +30,128 @@ SPARE_BYTES: Final = 64 * 1024 * 1024
 # These two bytes of SQLite's header select a rollback journal instead of a write-ahead log.
 _JOURNAL_MODE_OFFSET: Final = 18
 _ROLLBACK_JOURNAL: Final = b"\x01\x01"
-
-
-def export_to_path(source: BackupFile, path: Path, on_progress: ProgressCallback) -> None:
-    """Write a new file with mode 0600. It appears only once it is complete.
-
-    Raises:
-        BackupError: The file exists, there is too little space, or the copy failed.
-        OSError: The directory is missing or read-only.
-    """
-    if path.exists():
-        raise BackupError(f"{path} already exists, and may be a better backup: choose another name")
-    with _temporary_file(source, path.parent) as (file, temporary_path):
-        with closing(_connect(temporary_path)) as copy:
-            _copy_pages(source, copy, on_progress)
-        _seal(file, on_progress)
-        os.fsync(file.fileno())
-        temporary_path.rename(path)
-
-
-def export_to_stream(
-    source: BackupFile, stream: BinaryIO, directory: Path, on_progress: ProgressCallback
-) -> None:
-    """Write to a stream. SQLite can copy only to a file, so one is created in `directory`.
-
-    Raises:
-        BackupError: There is too little space, or the copy failed.
-        OSError: The directory is unusable, or the stream was closed.
-    """
-    with _temporary_file(source, directory) as (file, temporary_path):
-        with closing(_connect(temporary_path)) as copy:
-            # Even if this process is killed, it must leave nothing on the node's volume.
-            temporary_path.unlink()
-            _copy_pages(source, copy, on_progress)
-        _seal(file, on_progress)
-        size_bytes = file.seek(0, os.SEEK_END)
-        file.seek(0)
-        while chunk := file.read(CHUNK_BYTES):
-            stream.write(chunk)
-            on_progress("writing", file.tell(), size_bytes)
-        stream.flush()
+_GZIP_FIRST_BYTE: Final = b"\x1f"
 
 
 @contextmanager
-def _temporary_file(source: BackupFile, directory: Path) -> Iterator[tuple[BinaryIO, Path]]:
-    sql = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
-    (size_bytes,) = source.sqlite.execute(sql).fetchone()
+def export(source: Path, destination: str, on_progress: ProgressCallback) -> Iterator[BackupFile]:
+    """Yield a copy of a cache for checking, and deliver it if the block succeeds.
+
+    Args:
+        destination: A new file, which gets mode 0600, or `-` for standard output.
+
+    Raises:
+        BackupError: The destination exists, there is too little space, or the copy failed.
+        OSError: A directory is missing or read-only, or the output was closed.
+    """
+    is_stream = destination == "-"
+    if not is_stream and Path(destination).exists():
+        raise BackupError(
+            f"{destination} already exists, and may be a better backup: choose another name"
+        )
+    directory = _scratch_directory(source.parent) if is_stream else Path(destination).parent
+    with _temporary_file(directory) as (path, file, reader):
+        # The snapshot keeps the node's log from being reused, so it lasts only for the copy.
+        with closing(sqlite3.connect(path)) as writer, BackupFile.open(source) as snapshot:
+            writer.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
+            if is_stream:
+                path.unlink()
+            _copy_pages(snapshot.sqlite, writer, directory, on_progress)
+        _seal(file, on_progress)
+        yield BackupFile(str(source), file, reader)
+        if is_stream:
+            on_progress("writing", 0, None)
+            file.seek(0)
+            # With PYTHONUNBUFFERED, `sys.stdout.buffer` would ignore a partial write.
+            with open(sys.stdout.fileno(), "wb", closefd=False) as stream:
+                shutil.copyfileobj(file, stream, CHUNK_BYTES)
+        else:
+            os.fsync(file.fileno())
+            path.rename(destination)
+
+
+@contextmanager
+def open_backup(name: str, data_dir: Path) -> Iterator[BackupFile]:
+    """Open a file, a pipe, or `-` for standard input. Any of them may be compressed with gzip."""
+    is_stdin = name == "-"
+    with open(sys.stdin.fileno() if is_stdin else name, "rb", closefd=not is_stdin) as stream:
+        is_compressed = stream.peek(1).startswith(_GZIP_FIRST_BYTE)
+        if not is_stdin and not is_compressed and stream.seekable():
+            with BackupFile.open(Path(name)) as backup:
+                yield backup
+            return
+        name = "standard input" if is_stdin else name
+        source: io.BufferedIOBase = gzip.GzipFile(fileobj=stream) if is_compressed else stream
+        with _temporary_file(_scratch_directory(data_dir)) as (path, file, reader):
+            path.unlink()
+            try:
+                while chunk := source.read(CHUNK_BYTES):
+                    _check_space(path.parent, len(chunk))
+                    file.write(chunk)
+            except (EOFError, gzip.BadGzipFile, zlib.error) as error:
+                raise BackupError(f"{name} is damaged ({error}): copy it again") from error
+            if file.tell() > 0:
+                _disable_log(file)
+            yield BackupFile(name, file, reader)
+
+
+def _scratch_directory(data_dir: Path) -> Path:
+    """Prefer the data directory, which is the only writable one in a read-only container."""
+    if not os.environ.get("TMPDIR") and os.access(data_dir, os.W_OK):
+        return data_dir
+    return Path(os.environ.get("TMPDIR") or tempfile.gettempdir())
+
+
+@contextmanager
+def _temporary_file(directory: Path) -> Iterator[tuple[Path, BinaryIO, sqlite3.Connection]]:
+    """Yield an empty file, and a connection that can read it once it is complete.
+
+    Both outlive the path. Unlinking that early leaves nothing behind if the process is killed.
+    """
+    descriptor, name = tempfile.mkstemp(prefix="backup-", suffix=".partial", dir=directory)
+    path = Path(name)
+    try:
+        with os.fdopen(descriptor, "r+b") as file, closing(sqlite3.connect(path)) as reader:
+            yield path, file, reader
+    except sqlite3.Error as error:
+        raise BackupError(f"cannot copy the cache to {directory}: {error}") from error
+    finally:
+        path.unlink(missing_ok=True)
+
+
+def _check_space(directory: Path, size_bytes: int) -> None:
     free_bytes = shutil.disk_usage(directory).free
     if free_bytes < size_bytes + SPARE_BYTES:
         raise BackupError(
             f"the copy needs {size_bytes + SPARE_BYTES:,} bytes in {directory}, which has "
-            f"{free_bytes:,} free: write to another volume, or set TMPDIR to one when using `-`"
+            f"{free_bytes:,} free: use another volume, or set TMPDIR to one for `-` or gzip"
         )
-    descriptor, name = tempfile.mkstemp(prefix=".cache-save-", dir=directory)
-    try:
-        with os.fdopen(descriptor, "r+b") as file:
-            yield file, Path(name)
-    except sqlite3.Error as error:
-        raise BackupError(f"cannot copy {source.path} to {directory}: {error}") from error
-    finally:
-        Path(name).unlink(missing_ok=True)
-
-
-def _connect(path: Path) -> sqlite3.Connection:
-    connection = sqlite3.connect(path)
-    connection.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
-    return connection
 
 
 def _copy_pages(
-    source: BackupFile, copy: sqlite3.Connection, on_progress: ProgressCallback
+    source: sqlite3.Connection,
+    copy: sqlite3.Connection,
+    directory: Path,
+    on_progress: ProgressCallback,
 ) -> None:
     def report(_status: int, remaining: int, total: int) -> None:
         on_progress("copying pages", total - remaining, total)
 
+    sql = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
+    (size_bytes,) = source.execute(sql).fetchone()
+    _check_space(directory, size_bytes)
     # Without the source's open snapshot, each of the node's commits would restart the copy.
-    source.sqlite.backup(copy, pages=PAGES_PER_STEP, progress=report)
+    source.backup(copy, pages=PAGES_PER_STEP, progress=report)
+
+
+def _disable_log(file: BinaryIO) -> None:
+    file.seek(_JOURNAL_MODE_OFFSET)
+    file.write(_ROLLBACK_JOURNAL)
+    file.flush()
 
 
 def _seal(file: BinaryIO, on_progress: ProgressCallback) -> None:
-    file.seek(_JOURNAL_MODE_OFFSET)
-    file.write(_ROLLBACK_JOURNAL)
+    _disable_log(file)
     checksum = compute_checksum(file, on_progress)
     file.seek(CHECKSUM_OFFSET)
     file.write(checksum)

@@ -7,9 +7,9 @@ notices whatever Quickwit has written since the plan was made.
 from __future__ import annotations
 
 import math
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
 from typing import Final
 
 import asyncpg
@@ -17,8 +17,14 @@ import asyncpg
 from proxy import errors
 from proxy.cache.records import BackupTable
 from proxy.postgres.errors import describe
+from proxy.restore import BackupError
 from proxy.restore.backup_file import BackupFile, SavedIndex, SavedSplit
-from proxy.restore.metadata_merge import creation_time, has_same_storage, merge_metadata
+from proxy.restore.metadata_merge import (
+    creation_time,
+    has_same_storage,
+    merge_metadata,
+    retention_seconds,
+)
 from proxy.restore.plan import IndexPlan
 from proxy.restore.split_merge import SplitAction, TargetSplit, decide
 from proxy.restore.target import Target, TargetIndex, to_postgres_time
@@ -32,10 +38,6 @@ _INDEX_ERRORS: Final = (
     asyncpg.DataError,
 )
 _WRITING_ACTIONS: Final = (SplitAction.ADD, SplitAction.UNMARK, SplitAction.REFRESH)
-
-
-class _SkippedError(Exception):
-    """Rolls back the index's transaction."""
 
 
 class IndexRestore:
@@ -54,8 +56,8 @@ class IndexRestore:
         """Prepare the pass.
 
         Args:
-            target: The database, or None to plan for one that has no schema yet.
-            force: Restore the index even if the target has newer work.
+            target: The database, or None to plan for an empty one.
+            force: Restore the index even if the target looks healthier.
             on_splits: Called periodically with the number of the file's splits done since.
         """
         self._file = file
@@ -67,17 +69,22 @@ class IndexRestore:
         self._plan = IndexPlan(index, error=index.error)
         self._synced_at = to_postgres_time(file.header.backup.complete_until)
         self._actions: Counter[SplitAction] = Counter()
+        self._expired_until = -math.inf
+        # The target's unexpired documents that the file has, lacks, and may have in other splits.
+        self._shared_documents = 0
+        self._removed_documents = 0
+        self._merged_documents = 0
         # The current batch.
         self._to_write: list[SavedSplit] = []
         self._to_replace: list[TargetSplit] = []
-        self._to_retire: list[TargetSplit] = []
+        self._to_remove: list[TargetSplit] = []
         self._read_splits = 0
 
     async def run(self) -> IndexPlan:
-        """Return what was planned or done. Nothing is written if the result `is_skipped`.
+        """Return what was planned or done. Nothing is written if the result has an `error`.
 
         Raises:
-            BackupError: The file is damaged.
+            BackupError: The file is damaged, or the target has changed since it was planned.
         """
         if self._plan.error is not None:
             return self._plan
@@ -85,13 +92,15 @@ class IndexRestore:
             if self._target is None:
                 await self._merge()
                 return self._plan
-            with suppress(_SkippedError):
-                async with self._target.transaction(writes=self._writer is not None):
-                    await self._merge()
-                    if self._plan.is_skipped(force=self._force):
-                        raise _SkippedError
+            async with self._target.transaction(writes=self._writer is not None):
+                await self._merge()
+                if self._writer is not None and self._plan.conflicts and not self._force:
+                    raise BackupError(
+                        f"stopped at index `{self._index.index_id}`, which has just changed "
+                        f"({'; '.join(self._plan.conflicts)}): keep Quickwit away from the target"
+                    )
         except errors.JsonDeserializeError as error:
-            self._plan.error = f"its metadata cannot be merged with the target's: {error}"
+            self._plan.error = f"its metadata cannot be merged ({error}): try an empty database"
         except _INDEX_ERRORS as error:
             self._plan.error = f"{describe(error)}: if Quickwit was writing to it, try again"
         return self._plan
@@ -113,37 +122,32 @@ class IndexRestore:
             await self._writer.create_index(index, metadata, creation_time(metadata), replaced_uid)
             splits_uid = None if existing is None else index.index_uid
 
+        stored_metadata = None if existing is None else existing.index_metadata_json
+        retention = max(retention_seconds(metadata), retention_seconds(stored_metadata or metadata))
+        self._expired_until = time.time() - retention
         await self._merge_splits(splits_uid)
-        has_newer_work = self._report_newer_work()
-        await self._merge_delete_tasks(replaced_uid)
-        merged = merge_metadata(
-            metadata,
-            None if existing is None else existing.index_metadata_json,
-            is_redacted=self._file.header.backup.is_redacted,
-            keeps_newer_work=has_newer_work,
-        )
-        self._plan.notes += merged.notes
-        if self._writer is not None and (existing is not None or merged.text != metadata):
-            await self._writer.set_metadata(index.index_uid, merged.text)
-        await self._merge_shards(is_new_index=existing is None, has_newer_work=has_newer_work)
-        changes = {*_WRITING_ACTIONS, SplitAction.RETIRE}
+        self._report_split_conflicts()
+        await self._merge_delete_tasks(replaced_uid, is_new_index=existing is None)
+        await self._merge_metadata_and_shards(metadata, stored_metadata)
+        changes = {*_WRITING_ACTIONS, SplitAction.REMOVE}
         if self._writer is not None and not changes.isdisjoint(self._actions):
             await self._writer.announce_restore()
 
     async def _check_replacement(self, target: Target, other: TargetIndex, metadata: str) -> None:
         """Decide whether an index with the same ID and another UID can be replaced."""
         data = await target.index_data(other.index_uid)
-        description = f"its ID now belongs to another index, `{other.index_uid}`"
+        has_data = data.has_splits or data.has_unindexed_shards or data.has_metrics_splits
+        if has_data:
+            self._plan.conflicts.append(f"its ID belongs to `{other.index_uid}`, which has data")
         is_elsewhere = data.has_splits and not has_same_storage(other.index_metadata_json, metadata)
         if data.has_metrics_splits or is_elsewhere:
             self._plan.error = (
-                f"{description}, whose splits cannot be moved because they are metrics or have "
-                "another `index_uri`: delete that index first"
+                "the other index's splits cannot be moved, because they are metrics or have "
+                "another `index_uri`: restore into another database"
             )
-        elif data.has_splits or data.has_unindexed_shards:
-            self._plan.conflicts.append(f"{description}, which has data")
+        elif has_data:
             self._plan.notes.append(
-                "the other index's splits are moved into it, and retired if they predate the last "
+                "the other index's splits are moved into it, and removed if they predate the last "
                 "sync; its delete tasks and any documents that it has not published are dropped"
             )
         else:
@@ -156,21 +160,23 @@ class IndexRestore:
         batch_bytes = 0
         oldest_missing = math.inf
         newest_shared = -math.inf
+        removed_until = -math.inf if target_uid is None else await self._survey(target_uid)
         async for saved, stored in self._pair_splits(target_uid):
             action = decide(saved, stored, self._synced_at)
             self._actions[action] += 1
-            if stored is not None and action is SplitAction.RETIRE:
-                self._to_retire.append(stored)
+            if stored is not None and action is SplitAction.REMOVE:
+                self._to_remove.append(stored)
             if saved is not None:
                 self._read_splits += 1
                 plan.max_opstamp = max(plan.max_opstamp, saved.delete_opstamp)
                 if action in _WRITING_ACTIONS:
                     batch_bytes += self._queue_write(saved, stored, action)
+                self._count_documents(saved, action, removed_until)
                 if stored is None:
                     oldest_missing = min(oldest_missing, saved.published_at)
                 elif action is SplitAction.KEEP:
                     newest_shared = max(newest_shared, saved.published_at)
-            if self._read_splits + len(self._to_retire) >= BATCH_ROWS or batch_bytes >= BATCH_BYTES:
+            if self._read_splits + len(self._to_remove) >= BATCH_ROWS or batch_bytes >= BATCH_BYTES:
                 await self._flush()
                 batch_bytes = 0
         await self._flush()
@@ -182,6 +188,30 @@ class IndexRestore:
                 "the target lacks splits that are older than some that it has: if Quickwit has "
                 "deleted them since the last sync, searches will fail on their missing files"
             )
+
+    async def _survey(self, target_uid: str) -> float:
+        """Correct the time of the last sync, and return where the splits to remove end in time."""
+        removed_until = -math.inf
+        async for saved, stored in self._pair_splits(target_uid):
+            action = decide(saved, stored, self._synced_at)
+            if stored is not None and action is SplitAction.NEWER_MARK:
+                # The file has missed this write, however old it looks. If it is a merge, keeping
+                # the mark is safe only together with the output, which has the same timestamp.
+                self._synced_at = min(self._synced_at, stored.updated_at)
+            elif stored is not None and action is SplitAction.REMOVE:
+                removed_until = max(removed_until, _end_time(stored))
+        return removed_until
+
+    def _count_documents(
+        self, saved: SavedSplit, action: SplitAction, removed_until: float
+    ) -> None:
+        if _end_time(saved) <= self._expired_until:
+            return
+        if action in (SplitAction.KEEP, SplitAction.REFRESH, SplitAction.NEWER):
+            self._shared_documents += saved.num_docs
+        elif saved.time_range_start is None or saved.time_range_start <= removed_until:
+            # A split that starts later has only new documents, which do not make up for a loss.
+            self._merged_documents += saved.num_docs
 
     async def _pair_splits(
         self, target_uid: str | None
@@ -216,62 +246,77 @@ class IndexRestore:
         return len(saved.metadata_json or "")
 
     async def _flush(self) -> None:
-        if self._target is not None and self._to_retire:
-            self._plan.retired.splits += len(self._to_retire)
-            self._plan.retired.documents += await self._target.count_documents(self._to_retire)
-        if self._writer is not None and self._to_retire:
-            await self._writer.mark_splits(self._to_retire, self._synced_at)
+        if self._target is not None and self._to_remove:
+            unexpired = [item for item in self._to_remove if _end_time(item) > self._expired_until]
+            self._removed_documents += await self._target.count_documents(unexpired)
+            self._plan.removed.splits += len(self._to_remove)
+            self._plan.removed.documents += await self._target.count_documents(self._to_remove)
+        if self._writer is not None and (self._to_remove or self._to_replace):
+            await self._writer.delete_splits(self._to_remove + self._to_replace)
         if self._writer is not None and self._to_write:
-            await self._writer.put_splits(self._index.index_uid, self._to_write, self._to_replace)
+            await self._writer.add_splits(self._index.index_uid, self._to_write)
         self._on_splits(self._read_splits)
         self._to_write = []
         self._to_replace = []
-        self._to_retire = []
+        self._to_remove = []
         self._read_splits = 0
 
-    def _report_newer_work(self) -> bool:
-        """Record newer publishes and marks as a conflict, and return whether any would be kept."""
-        published = self._actions[SplitAction.NEWER_PUBLISH]
-        kept_marks = self._actions[SplitAction.NEWER_MARK]
-        marked = kept_marks + self._actions[SplitAction.UNMARK]
-        if published or marked:
-            self._plan.conflicts.append(
-                f"since the file's last sync, Quickwit has published {published:,} and marked "
-                f"{marked:,} of its splits"
+    def _report_split_conflicts(self) -> None:
+        plan = self._plan
+        marks = self._actions[SplitAction.NEWER_MARK]
+        if newer := marks + self._actions[SplitAction.NEWER] + self._actions[SplitAction.UNMARK]:
+            plan.conflicts.append(
+                f"Quickwit has written {newer:,} of its splits since the file's last sync, or too "
+                "close to it to tell"
             )
-        return published > 0 or kept_marks > 0
+        if marks:
+            plan.notes.append(f"{marks:,} of the file's splits stay marked for deletion")
+        total = self._shared_documents + self._removed_documents
+        lost = self._removed_documents - self._merged_documents
+        if lost > total / 2:
+            plan.conflicts.append(f"it would lose {lost:,} of its {total:,} unexpired documents")
 
-    # Shards and delete tasks
+    # Everything else
 
-    async def _merge_shards(self, *, is_new_index: bool, has_newer_work: bool) -> None:
+    async def _merge_metadata_and_shards(self, saved: str, stored: str | None) -> None:
+        plan = self._plan
         index_uid = self._index.index_uid
-        # Planning reads them too, so that damage is found before anything is written.
+        is_redacted = self._file.header.backup.is_redacted
+        merged = merge_metadata(saved, stored, is_redacted=is_redacted)
+        plan.notes += merged.notes
         shards = self._file.rows(BackupTable.SHARDS, index_uid).values()
-        if self._writer is None:
-            return
-        if shards:
-            await self._writer.put_shards(index_uid, shards, keeps_newer_work=has_newer_work)
-        has_all_shards = BackupTable.SHARDS not in self._file.header.backup.unreadable_tables
-        if has_all_shards and not is_new_index:
-            await self._writer.delete_other_shards(index_uid, shards, self._synced_at)
+        rewound = merged.rewound_sources
+        if self._target is not None and stored is not None:
+            rewound |= await self._target.sources_ahead(index_uid, shards)
+        for source_id in sorted(rewound):
+            plan.conflicts.append(f"source `{source_id}` would go back to the file's position")
+        if self._writer is not None and (stored is not None or merged.text != saved):
+            await self._writer.set_metadata(index_uid, merged.text)
+        if self._writer is not None and shards:
+            await self._writer.put_shards(shards)
 
-    async def _merge_delete_tasks(self, replaced_uid: str | None) -> None:
+    async def _merge_delete_tasks(self, replaced_uid: str | None, *, is_new_index: bool) -> None:
         plan = self._plan
         index_uid = self._index.index_uid
         tasks = self._file.rows(BackupTable.DELETE_TASKS, index_uid)
         plan.max_opstamp = max([plan.max_opstamp, *map(int, tasks)])
-        if self._target is None or plan.max_opstamp == 0:
+        if tasks:
+            plan.notes.append(f"Quickwit will apply its delete tasks {sorted(map(int, tasks))}")
+        if self._target is None or (is_new_index and not tasks):
             return
-        clashes = await self._target.compare_delete_tasks(
-            index_uid, tasks.values(), plan.max_opstamp, replaced_uid
-        )
+        clashes = await self._target.compare_delete_tasks(index_uid, tasks.values(), replaced_uid)
         if clashes.reused:
             plan.conflicts.append(f"other delete tasks now have its opstamps {clashes.reused}")
             plan.notes.append(f"the file's delete tasks {clashes.reused} must be created again")
-        if clashes.overtaken:
+        if clashes.newer:
+            plan.conflicts.append(f"the file lacks its delete tasks {clashes.newer}")
             plan.notes.append(
-                f"the target's delete tasks {clashes.overtaken} may skip restored splits: create "
-                "them again"
+                f"the target's delete tasks {clashes.newer} still apply, but may skip restored "
+                "splits: create them again"
             )
         if self._writer is not None:
             await self._writer.add_delete_tasks(tasks.values())
+
+
+def _end_time(split: SavedSplit | TargetSplit) -> float:
+    return math.inf if split.time_range_end is None else split.time_range_end

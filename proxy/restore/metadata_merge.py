@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from typing import Final, NamedTuple
 
 import msgspec
 
 from proxy import errors
+from proxy.config.values import parse_duration
 from proxy.metastore import documents
 from proxy.metastore.checkpoints import position_order
 from proxy.metastore.documents import Fields
@@ -18,10 +20,11 @@ _BUILT_IN_SOURCE_TYPES: Final = ("ingest", "ingest-api", "ingest-cli")
 
 
 class MergedMetadata(NamedTuple):
-    """The document to store, and what the operator should know about it."""
+    """The document to store, notes for the operator, and the sources that it moves back."""
 
     text: str
     notes: list[str]
+    rewound_sources: set[str]
 
 
 class _Source(msgspec.Struct):
@@ -30,8 +33,13 @@ class _Source(msgspec.Struct):
     params: object = None
 
 
+class _Retention(msgspec.Struct):
+    period: str
+
+
 class _IndexConfig(msgspec.Struct):
     index_uri: str | None = None
+    retention: _Retention | None = None
 
 
 class _Metadata(msgspec.Struct):
@@ -47,53 +55,85 @@ def creation_time(text: str) -> int:
 
 def has_same_storage(first: str, second: str) -> bool:
     """Return whether two indexes keep their split files in the same place."""
-    first_config = documents.decode(first, _Metadata, STRUCT_NAME).index_config
-    return first_config == documents.decode(second, _Metadata, STRUCT_NAME).index_config
+    return _config(first).index_uri == _config(second).index_uri
+
+
+def retention_seconds(text: str) -> float:
+    """Return an index's retention period, which is infinite if it is absent or not understood."""
+    retention = _config(text).retention
+    try:
+        return math.inf if retention is None else parse_duration(retention.period)
+    except ValueError:
+        return math.inf
 
 
 def merge_metadata(
-    saved_text: str, target_text: str | None, *, is_redacted: bool, keeps_newer_work: bool
+    saved_text: str, target_text: str | None, *, is_redacted: bool
 ) -> MergedMetadata:
     """Combine the file's metadata with the target's. Usually, the result is just the file's.
+
+    Checkpoints are always the file's, because a further position is safe only if all of its splits
+    are present.
 
     Args:
         target_text: The metadata of the target's index with the same ID, if there is one.
         is_redacted: Whether the file lacks source credentials.
-        keeps_newer_work: Whether to keep the target's further positions and additional sources.
 
     Raises:
         JsonDeserializeError: A document that has to be merged is malformed, or in a newer format.
     """
+    keeps_retention = target_text is not None and _may_expire_sooner(saved_text, target_text)
+    notes = []
+    if target_text is not None and keeps_retention:
+        notes.append(
+            f"it keeps the target's retention period ({_period(target_text)}) instead of the "
+            f"file's ({_period(saved_text)})"
+        )
+    elif _config(saved_text).retention is not None:
+        notes.append(f"Quickwit will delete splits past its retention of {_period(saved_text)}")
     try:
         saved = LockedIndex("", saved_text, creation_time(saved_text))
         target = None if target_text is None else LockedIndex("", target_text, 0)
     except errors.JsonDeserializeError:
-        if is_redacted or keeps_newer_work:
+        if is_redacted or keeps_retention:
             raise
-        return MergedMetadata(saved_text, [])
+        return MergedMetadata(saved_text, notes, set())
 
-    notes = []
-    target_sources = {} if target is None else target.sources
-    for source_id, source in saved.sources.items() if is_redacted else ():
-        saved.sources[source_id] = _with_credentials(source, target_sources.get(source_id))
-        if _parse(source).enabled and not _parse(saved.sources[source_id]).enabled:
+    if is_redacted:
+        notes += _add_credentials(saved, {} if target is None else target.sources)
+    if target is None:
+        return MergedMetadata(saved.to_json(), notes, set())
+    if keeps_retention:
+        saved.config["retention"] = target.config.get("retention", documents.raw(None))
+    notes += _describe_replaced(saved, target, is_redacted=is_redacted)
+    rewound_sources = {name for name in saved.sources if _is_ahead(target, saved, name)}
+    for source_id in sorted(target.sources.keys() - saved.sources.keys()):
+        # Sources have no timestamps, so only the operator knows whether it was added or deleted.
+        source = target.sources[source_id]
+        saved.checkpoint[source_id] = {}
+        if _parse(source).source_type not in _BUILT_IN_SOURCE_TYPES:
+            fields = documents.decode(source, Fields, STRUCT_NAME)
+            source = documents.raw({**fields, "enabled": False})
             notes.append(
-                f"source `{source_id}` is disabled, because the file has no credentials: update "
-                "its parameters, then enable it"
+                f"source `{source_id}` is only in the target, so it is disabled and loses its "
+                "checkpoint: enable or delete it"
             )
-    if target is not None:
-        notes += _describe_replaced(saved, target, is_redacted=is_redacted)
-        if keeps_newer_work:
-            _keep_newer_work(saved, target)
-        for source_id in sorted(target.sources.keys() - saved.sources.keys()):
-            notes.append(f"source `{source_id}` is removed, because the file lacks it")
-    return MergedMetadata(saved.to_json(), notes)
+        saved.sources[source_id] = source
+    return MergedMetadata(saved.to_json(), notes, rewound_sources)
+
+
+def _may_expire_sooner(saved_text: str, target_text: str) -> bool:
+    if _config(saved_text).retention in (None, _config(target_text).retention):
+        return False
+    return not retention_seconds(target_text) <= retention_seconds(saved_text) < math.inf
 
 
 def _describe_replaced(saved: LockedIndex, target: LockedIndex, *, is_redacted: bool) -> list[str]:
-    notes = []
-    if _plain(target.config) != _plain(saved.config):
-        notes.append("its config in the target is replaced by the file's")
+    notes = [
+        f"`{key}` in its config is replaced by the file's"
+        for key in sorted(saved.config.keys() | target.config.keys())
+        if _plain(saved.config.get(key)) != _plain(target.config.get(key))
+    ]
     if is_redacted:
         # Its sources keep the target's parameters.
         return notes
@@ -103,13 +143,24 @@ def _describe_replaced(saved: LockedIndex, target: LockedIndex, *, is_redacted: 
     return notes
 
 
-def _keep_newer_work(saved: LockedIndex, target: LockedIndex) -> None:
-    for source_id, source in target.sources.items():
-        saved.sources.setdefault(source_id, source)
-    for source_id, target_positions in target.checkpoint.items():
-        positions = saved.checkpoint.setdefault(source_id, {})
-        for partition, position in target_positions.items():
-            positions[partition] = max(position, positions.get(partition, ""), key=position_order)
+def _is_ahead(target: LockedIndex, saved: LockedIndex, source_id: str) -> bool:
+    saved_positions = saved.checkpoint.get(source_id, {})
+    return any(
+        position_order(position) > position_order(saved_positions.get(partition, ""))
+        for partition, position in target.checkpoint.get(source_id, {}).items()
+    )
+
+
+def _add_credentials(saved: LockedIndex, target_sources: Fields) -> list[str]:
+    notes = []
+    for source_id, source in saved.sources.items():
+        saved.sources[source_id] = _with_credentials(source, target_sources.get(source_id))
+        if _parse(source).enabled and not _parse(saved.sources[source_id]).enabled:
+            notes.append(
+                f"source `{source_id}` is disabled, because the file has no credentials: update "
+                "its parameters, then enable it"
+            )
+    return notes
 
 
 def _with_credentials(redacted: msgspec.Raw, target: msgspec.Raw | None) -> msgspec.Raw:
@@ -135,5 +186,14 @@ def _parse(source: msgspec.Raw) -> _Source:
     return documents.decode(source, _Source, STRUCT_NAME)
 
 
-def _plain(fields: Fields) -> object:
-    return documents.decode(documents.encode(fields), object, STRUCT_NAME)
+def _config(text: str) -> _IndexConfig:
+    return documents.decode(text, _Metadata, STRUCT_NAME).index_config
+
+
+def _period(text: str) -> str:
+    retention = _config(text).retention
+    return "unlimited" if retention is None else retention.period
+
+
+def _plain(value: msgspec.Raw | None) -> object:
+    return None if value is None else documents.decode(value, object, STRUCT_NAME)

@@ -21,9 +21,9 @@ class IndexPlan:
 
     Attributes:
         added: The splits that become published.
-        retired: The splits that are marked for deletion.
+        removed: The published splits whose rows are deleted. Their files stay in storage.
         max_opstamp: The highest opstamp among the file's splits and delete tasks.
-        conflicts: The newer work in the target. It is restored only if the restore is forced.
+        conflicts: The ways in which the target looks healthier than the file.
         error: Why the index cannot be restored at all.
         malformed_splits: The number of splits that are left out.
         notes: Other effects that the operator should know about.
@@ -31,16 +31,12 @@ class IndexPlan:
 
     index: SavedIndex
     added: SplitCount = field(default_factory=SplitCount)
-    retired: SplitCount = field(default_factory=SplitCount)
+    removed: SplitCount = field(default_factory=SplitCount)
     max_opstamp: int = 0
     conflicts: list[str] = field(default_factory=list)
     error: str | None = None
     malformed_splits: int = 0
     notes: list[str] = field(default_factory=list)
-
-    def is_skipped(self, *, force: bool) -> bool:
-        """Return whether the index is left as it is."""
-        return self.error is not None or (bool(self.conflicts) and not force)
 
 
 @dataclass(slots=True)
@@ -49,16 +45,21 @@ class RestorePlan:
 
     Attributes:
         creates_schema: Whether the target has no tables yet.
-        indexes: A plan for each index in the file.
-        other_index_ids: The indexes that only the target has, which are left alone.
+        indexes: A plan for each selected index.
         is_other_cluster: Whether the target is the metastore of another Quickwit cluster.
+        identity: The cluster identity to store, if any.
         template_ids: The templates to add or replace.
-        notes: Effects on templates and the cluster identity.
+        notes: Other effects that the operator should know about.
     """
 
-    creates_schema: bool
+    creates_schema: bool = False
     indexes: list[IndexPlan] = field(default_factory=list)
-    other_index_ids: list[str] = field(default_factory=list)
     is_other_cluster: bool = False
+    identity: str | None = None
     template_ids: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+
+    @property
+    def needs_force(self) -> bool:
+        """Whether the file or the target may be the wrong one."""
+        return self.is_other_cluster or any(index.conflicts for index in self.indexes)

@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from typing import Final
 
+import asyncpg
 import msgspec
 
 from proxy.cache.records import IDENTITY_KEY, BackupTable
 from proxy.postgres import Database, migrations
 from proxy.postgres.connector import close_quietly
+from proxy.postgres.errors import describe
 from proxy.postgres.migrations import DeferredOutcome, MigrationProgress
 from proxy.postgres.schema import inspect_schema, translate_schema_errors
 from proxy.restore import BackupError
-from proxy.restore.backup_file import BackupFile, ProgressCallback
+from proxy.restore.backup_file import BackupFile, ProgressCallback, SavedIndex
 from proxy.restore.index_restore import IndexRestore
 from proxy.restore.plan import IndexPlan, RestorePlan
 from proxy.restore.target import Target, to_postgres_time
 
 APPLICATION_NAME: Final = "metastore-proxy-restore"
+_SCHEMA_ADVICE: Final = "finish loading the PostgreSQL backup, or restore into an empty database"
+_ADVICE: Final[dict[type[Exception], str]] = {
+    asyncpg.InvalidSchemaNameError: "set `search_path` to a schema that this user may use",
+    asyncpg.ReadOnlySQLTransactionError: "use a writable primary database",
+}
 
 
 class _KeyValue(msgspec.Struct):
@@ -30,8 +37,39 @@ class _Template(msgspec.Struct):
     index_template_json: str
 
 
+async def plan_contents(
+    file: BackupFile,
+    on_progress: ProgressCallback,
+    index_ids: Collection[str] = (),
+    target: Target | None = None,
+) -> RestorePlan:
+    """Check a file, and plan the restore of some indexes, or by default of all its contents.
+
+    Args:
+        target: The database, or None to plan for an empty one.
+
+    Raises:
+        BackupError: The file is damaged, or lacks one of the indexes.
+    """
+    file.check(on_progress)
+    indexes = [item for item in file.indexes() if not index_ids or item.index_id in index_ids]
+    if unknown := set(index_ids).difference(index.index_id for index in indexes):
+        raise BackupError(
+            f"{file.name} has no index `{min(unknown)}`: omit --index to list its indexes"
+        )
+    plan = RestorePlan()
+    on_splits = _counter(on_progress, "checking splits", indexes)
+    for index in indexes:
+        dry_run = IndexRestore(file, index, target, writes=False, force=False, on_splits=on_splits)
+        plan.indexes.append(await dry_run.run())
+    if not index_ids:
+        plan.identity = _saved_identity(file)
+        _compare_templates(file, plan, {} if target is None else await target.templates())
+    return plan
+
+
 class Restorer:
-    """Restores a checked file. Each index is atomic, and a second run completes the first.
+    """Restores a file. Each index is atomic, and a second run completes the first.
 
     The methods raise `BackupError` if the file is damaged, `errors.Connection` if the database is
     unreachable, and `errors.Internal` if it rejects a statement.
@@ -44,39 +82,39 @@ class Restorer:
 
         Args:
             database: The primary database. Its pool need not be open.
-            force: Also restore the indexes in which the target has newer work.
+            force: Continue if an index looks healthier in the target.
         """
         self._file = file
         self._database = database
         self._force = force
         self._on_progress = on_progress
 
-    async def plan(self) -> RestorePlan:
-        """Compare the whole file with the database, without changing anything."""
+    async def plan(self, index_ids: Collection[str]) -> RestorePlan:
+        """Like `plan_contents`, but also check that the database would accept the restore."""
         schema = await inspect_schema(self._database)
         if schema.problem is not None and not schema.is_empty:
             raise BackupError(f"cannot restore into this database: {schema.problem.detail}")
-        plan = RestorePlan(creates_schema=schema.is_empty)
-        indexes = self._file.indexes()
-        on_splits = self._counter("comparing splits", sum(index.split_count for index in indexes))
-        async with self._connect() as connected:
-            target = None if plan.creates_schema else connected
-            for index in indexes:
-                comparison = IndexRestore(
-                    self._file, index, target, writes=False, force=self._force, on_splits=on_splits
-                )
-                plan.indexes.append(await comparison.run())
-            if target is not None:
+        async with self._connect() as target:
+            await _rehearse(target, creates_schema=schema.is_empty)
+            plan = await plan_contents(
+                self._file, self._on_progress, index_ids, None if schema.is_empty else target
+            )
+            plan.creates_schema = schema.is_empty
+            if not schema.is_empty:
                 await self._compare_clusters(plan, target)
-            self._compare_templates(plan, {} if target is None else await target.templates())
+            elif not await target.is_usual_owner():
+                plan.notes.append(
+                    "this user is a superuser or does not own the database, so other users may be "
+                    "unable to read the new tables: connect as their usual owner"
+                )
         return plan
 
     async def apply(self, plan: RestorePlan) -> AsyncIterator[IndexPlan]:
-        """Restore the indexes that the plan does not skip, and yield the result of each."""
+        """Restore the indexes that have no error, and yield the result of each."""
         if plan.creates_schema:
             await migrations.apply(self._database, on_progress=self._show_migration)
-        indexes = [item.index for item in plan.indexes if not item.is_skipped(force=self._force)]
-        on_splits = self._counter("restoring splits", sum(index.split_count for index in indexes))
+        indexes = [item.index for item in plan.indexes if item.error is None]
+        on_splits = _counter(self._on_progress, "restoring splits", indexes)
         async with self._connect() as target:
             await self._restore_shared_state(plan, target)
             for index in indexes:
@@ -95,14 +133,19 @@ class Restorer:
 
     async def _compare_clusters(self, plan: RestorePlan, target: Target) -> None:
         stored = await target.index_names()
-        saved_ids = {item.index.index_id for item in plan.indexes}
-        plan.other_index_ids = [name.index_id for name in stored if name.index_id not in saved_ids]
+        saved = self._file.indexes()
+        saved_ids = {index.index_id for index in saved}
+        plan.notes += [
+            f"index `{name.index_id}` is only in the target, and is left alone"
+            for name in stored
+            if name.index_id not in saved_ids
+        ]
         synced_at = to_postgres_time(self._file.header.backup.complete_until)
-        saved_uids = {item.index.index_uid for item in plan.indexes}
+        saved_uids = {index.index_uid for index in saved}
         is_older = any(name.created_at <= synced_at for name in stored)
         is_related = any(name.index_uid in saved_uids for name in stored)
         is_unrelated = is_older and not is_related
-        saved_identity = self._saved_identity()
+        saved_identity = _saved_identity(self._file)
         stored_identity = await target.identity()
         if saved_identity is None or stored_identity is None:
             # An identity is generated on the first request for it, which Quickwit 0.9 never sends.
@@ -114,40 +157,18 @@ class Restorer:
         elif saved_identity != stored_identity:
             # A database that came back empty also has a new identity.
             plan.is_other_cluster = is_unrelated
-            if not is_unrelated:
+            if plan.identity is not None and not is_unrelated:
                 plan.notes.append("the target's cluster identity is replaced by the file's")
-
-    def _compare_templates(self, plan: RestorePlan, stored: dict[str, str]) -> None:
-        saved = self._file.rows(BackupTable.INDEX_TEMPLATES)
-        # Templates have no timestamps, so only the indexes can show that the target has moved on.
-        may_replace = self._force or not any(item.conflicts for item in plan.indexes)
-        for template_id, row in sorted(saved.items()):
-            text = msgspec.json.decode(row, type=_Template).index_template_json
-            if template_id not in stored:
-                plan.template_ids.append(template_id)
-                plan.notes.append(f"template `{template_id}` is added")
-            elif stored[template_id] != text and may_replace:
-                plan.template_ids.append(template_id)
-                plan.notes.append(f"template `{template_id}` is replaced by the file's")
-            elif stored[template_id] != text:
-                plan.notes.append(f"template `{template_id}` may be newer, and is left alone")
-        for template_id in sorted(stored.keys() - saved.keys()):
-            plan.notes.append(f"template `{template_id}` is only in the target, and is left alone")
 
     async def _restore_shared_state(self, plan: RestorePlan, target: Target) -> None:
         """Run before the indexes, so that no split is ever ahead of the delete task sequence."""
         templates = self._file.rows(BackupTable.INDEX_TEMPLATES)
-        identity = self._saved_identity()
         max_opstamp = max((item.max_opstamp for item in plan.indexes), default=0)
         async with target.transaction(writes=True):
             await target.advance_opstamps(max_opstamp)
             await target.put_templates(templates[key] for key in plan.template_ids)
-            if identity is not None and not plan.is_other_cluster:
-                await target.set_identity(identity)
-
-    def _saved_identity(self) -> str | None:
-        row = self._file.rows(BackupTable.KV).get(IDENTITY_KEY)
-        return None if row is None else msgspec.json.decode(row, type=_KeyValue).value
+            if plan.identity is not None and not plan.is_other_cluster:
+                await target.set_identity(plan.identity)
 
     @asynccontextmanager
     async def _connect(self) -> AsyncIterator[Target]:
@@ -160,16 +181,53 @@ class Restorer:
         finally:
             await close_quietly(connection)
 
-    def _counter(self, step: str, total: int) -> Callable[[int], None]:
-        completed = 0
-
-        def add(count: int) -> None:
-            nonlocal completed
-            completed += count
-            self._on_progress(step, completed, total)
-
-        return add
-
     def _show_migration(self, progress: MigrationProgress) -> None:
         step = "building indexes" if progress.step.startswith("index") else "creating the schema"
         self._on_progress(step, progress.completed, progress.total)
+
+
+async def _rehearse(target: Target, *, creates_schema: bool) -> None:
+    if creates_schema and await target.has_tables():
+        raise BackupError(f"the target has tables, but no migration records: {_SCHEMA_ADVICE}")
+    try:
+        await target.rehearse(creates_schema=creates_schema)
+    except asyncpg.InsufficientPrivilegeError:
+        # `translate_schema_errors` suggests the GRANT.
+        raise
+    except (
+        asyncpg.SyntaxOrAccessError,
+        asyncpg.InvalidSchemaNameError,
+        asyncpg.ReadOnlySQLTransactionError,
+    ) as error:
+        advice = _ADVICE.get(type(error), _SCHEMA_ADVICE)
+        raise BackupError(f"cannot write to the target ({describe(error)}): {advice}") from error
+
+
+def _compare_templates(file: BackupFile, plan: RestorePlan, stored: dict[str, str]) -> None:
+    saved = file.rows(BackupTable.INDEX_TEMPLATES)
+    for template_id, row in sorted(saved.items()):
+        if stored.get(template_id) != msgspec.json.decode(row, type=_Template).index_template_json:
+            change = "replaced by the file's" if template_id in stored else "added"
+            plan.template_ids.append(template_id)
+            plan.notes.append(f"template `{template_id}` is {change}")
+    for template_id in sorted(stored.keys() - saved.keys()):
+        plan.notes.append(f"template `{template_id}` is only in the target, and is left alone")
+
+
+def _saved_identity(file: BackupFile) -> str | None:
+    row = file.rows(BackupTable.KV).get(IDENTITY_KEY)
+    return None if row is None else msgspec.json.decode(row, type=_KeyValue).value
+
+
+def _counter(
+    on_progress: ProgressCallback, step: str, indexes: Collection[SavedIndex]
+) -> Callable[[int], None]:
+    total = sum(index.split_count for index in indexes)
+    completed = 0
+
+    def add(count: int) -> None:
+        nonlocal completed
+        completed += count
+        on_progress(step, completed, total)
+
+    return add

@@ -18,6 +18,9 @@ PUBLISHED: Final = "Published"
 MARKED_STATES: Final = ("MarkedForDeletion", "ScheduledForDeletion")
 # The binary form of `-infinity`, which stands for NULL in `CachedSplit.backup_columns`.
 NO_TIMESTAMP: Final = -(2**63)
+# A row has the time at which its transaction began, so a publish from just before the last sync may
+# have committed after it. This is longer than Quickwit waits for a call, including retries.
+COMMIT_MARGIN_MICROSECONDS: Final = 60_000_000
 
 
 class TargetSplit(msgspec.Struct, gc=False):
@@ -31,6 +34,7 @@ class TargetSplit(msgspec.Struct, gc=False):
     split_id: str
     split_state: str
     ctid: tuple[int, int]
+    time_range_end: int | None
     created_at: int
     updated_at: int
     published_at: int
@@ -43,20 +47,20 @@ class SplitAction(Enum):
         ADD: Write the file's row, because the target does not list the split as published.
         UNMARK: Like `ADD`, but Quickwit has marked it since the last sync, while it was staged.
         REFRESH: Write the file's row, because the target has an older version of it.
-        RETIRE: Mark it for deletion, because it was removed before the file's last sync.
+        REMOVE: Delete its row. Marking it would destroy its documents if the file is wrong.
         KEEP: The target is already right.
         MALFORMED: The target needs it, but the file has no usable document.
-        NEWER_PUBLISH: Quickwit has published it since the last sync.
-        NEWER_MARK: Quickwit has marked it since the last sync.
+        NEWER: Keep it, because Quickwit may have written it since the last sync.
+        NEWER_MARK: Keep it marked for deletion, although the file lists it as published.
     """
 
     ADD = auto()
     UNMARK = auto()
     REFRESH = auto()
-    RETIRE = auto()
+    REMOVE = auto()
     KEEP = auto()
     MALFORMED = auto()
-    NEWER_PUBLISH = auto()
+    NEWER = auto()
     NEWER_MARK = auto()
 
 
@@ -72,7 +76,9 @@ def decide(saved: SavedSplit | None, target: TargetSplit | None, synced_at: int)
                 return SplitAction.NEWER_MARK
             action = SplitAction.UNMARK
     elif target is not None and target.split_state == PUBLISHED:
-        if target.updated_at >= saved.updated_at or saved.metadata_json is None:
+        if target.updated_at > saved.updated_at:
+            return SplitAction.NEWER
+        if target.updated_at == saved.updated_at or saved.metadata_json is None:
             return SplitAction.KEEP
         action = SplitAction.REFRESH
     return SplitAction.MALFORMED if saved.metadata_json is None else action
@@ -88,10 +94,7 @@ def _is_abandoned(saved: SavedSplit, target: TargetSplit) -> bool:
 
 
 def _decide_unsaved(target: TargetSplit, synced_at: int) -> SplitAction:
-    if target.split_state == PUBLISHED:
-        return SplitAction.NEWER_PUBLISH if target.published_at > synced_at else SplitAction.RETIRE
-    # A restore records the splits that it retires as replaced at the time of the file's last sync.
-    is_retired = target.published_at == synced_at
-    if target.split_state in MARKED_STATES and target.updated_at > synced_at and not is_retired:
-        return SplitAction.NEWER_MARK
-    return SplitAction.KEEP
+    if target.split_state != PUBLISHED:
+        return SplitAction.NEWER if target.updated_at > synced_at else SplitAction.KEEP
+    is_newer = target.published_at >= synced_at - COMMIT_MARGIN_MICROSECONDS
+    return SplitAction.NEWER if is_newer or target.updated_at > synced_at else SplitAction.REMOVE

@@ -13,7 +13,7 @@ from proxy.cache.records import IDENTITY_KEY, RESTORE_KEY
 from proxy.metastore import documents
 from proxy.postgres import read_query
 from proxy.postgres.connection import Connection
-from proxy.postgres.schema import schema_query
+from proxy.postgres.schema import known_migrations, schema_query
 from proxy.restore.backup_file import SavedIndex, SavedSplit
 from proxy.restore.split_merge import NO_TIMESTAMP, PUBLISHED, TargetSplit
 
@@ -64,11 +64,11 @@ class DeleteTaskClashes(msgspec.Struct, frozen=True):
 
     Attributes:
         reused: The file's tasks whose opstamp the target has given to another task.
-        overtaken: The index's tasks that only the target has, and that restored splits would skip.
+        newer: The index's tasks that only the target has.
     """
 
     reused: list[int]
-    overtaken: list[int]
+    newer: list[int]
 
 
 def to_postgres_time(moment: datetime) -> int:
@@ -106,6 +106,36 @@ class Target:
             yield
 
     # The whole database
+
+    async def rehearse(self, *, creates_schema: bool) -> None:
+        """Try every kind of write and roll it back, without locking any of Quickwit's rows."""
+        execute = self._connection.execute
+        # No real index has this ID.
+        index = SavedIndex(":rehearsal", ":rehearsal", 0, None)
+        await execute("BEGIN")
+        if creates_schema:
+            await execute(schema_query("create_table"))
+            for migration in known_migrations(deferred=False):
+                await execute(migration.sql)
+        await execute(_sql("check_sequence"))
+        await execute("DELETE FROM delete_tasks WHERE false")
+        await self.put_templates([])
+        await self.create_index(index, "{}", 0, replaced=":replaced")
+        await self.delete_splits([])
+        await self.add_splits(index.index_uid, [])
+        await self.add_delete_tasks([])
+        await self.put_shards([])
+        await self.announce_restore()
+        await execute("ROLLBACK")
+
+    async def has_tables(self) -> bool:
+        """Return whether either of Quickwit's main tables exists."""
+        sql = "SELECT coalesce(to_regclass('indexes'), to_regclass('splits')) IS NOT NULL"
+        return bool(await self._connection.fetchval(sql))
+
+    async def is_usual_owner(self) -> bool:
+        """Return whether the role owns the database, and is not a superuser."""
+        return bool(await self._connection.fetchval(_sql("is_usual_owner")))
 
     async def index_names(self) -> list[IndexName]:
         """List all indexes, ordered by ID."""
@@ -183,26 +213,21 @@ class Target:
         """Store the metadata of an index."""
         await self._connection.execute(_sql("set_metadata"), index_uid, text)
 
-    async def put_shards(
-        self, index_uid: str, rows: Iterable[msgspec.Raw], *, keeps_newer_work: bool
-    ) -> None:
-        """Add or replace shards, except for those that have advanced further in the target."""
-        sql = _sql("put_shards")
-        await self._connection.execute(sql, index_uid, _json_array(rows), keeps_newer_work)
+    async def put_shards(self, rows: Iterable[msgspec.Raw]) -> None:
+        """Add or replace shards. Others stay, or their ingesters would drop their documents."""
+        await self._connection.execute(_sql("put_shards"), _json_array(rows))
 
-    async def delete_other_shards(
-        self, index_uid: str, rows: Iterable[msgspec.Raw], synced_at: int
-    ) -> None:
-        """Delete the shards that are not among `rows`, unless they were updated after this time."""
-        sql = _sql("delete_other_shards")
-        await self._connection.execute(sql, index_uid, _json_array(rows), synced_at)
+    async def sources_ahead(self, index_uid: str, shards: Iterable[msgspec.Raw]) -> set[str]:
+        """Return the sources in which one of these shards has a further position."""
+        rows = await self._connection.fetch(_sql("shards_ahead"), index_uid, _json_array(shards))
+        return {row["source_id"] for row in rows}
 
     async def compare_delete_tasks(
-        self, index_uid: str, rows: Iterable[msgspec.Raw], max_opstamp: int, replaced: str | None
+        self, index_uid: str, rows: Iterable[msgspec.Raw], replaced: str | None
     ) -> DeleteTaskClashes:
         """Compare an index's delete tasks, ignoring those of the index that it replaces."""
         (row,) = await self._connection.fetch(
-            _sql("compare_delete_tasks"), index_uid, _json_array(rows), max_opstamp, replaced
+            _sql("compare_delete_tasks"), index_uid, _json_array(rows), replaced
         )
         return DeleteTaskClashes(**row)
 
@@ -223,16 +248,12 @@ class Target:
         """Return the number of documents in some splits."""
         return int(await self._connection.fetchval(_sql("count_documents"), *_locations(splits)))
 
-    async def mark_splits(self, splits: Collection[TargetSplit], synced_at: int) -> None:
-        """Mark locked splits for deletion, on behalf of the file with this last sync."""
-        await self._connection.execute(_sql("mark_splits"), *_locations(splits), synced_at)
+    async def delete_splits(self, splits: Collection[TargetSplit]) -> None:
+        """Delete the rows of locked splits."""
+        await self._connection.execute(_sql("delete_splits"), *_locations(splits))
 
-    async def put_splits(
-        self, index_uid: str, splits: Sequence[SavedSplit], replaced: Collection[TargetSplit]
-    ) -> None:
-        """Add published splits, in place of the locked rows that have the same IDs."""
-        if replaced:
-            await self._connection.execute(_sql("delete_splits"), *_locations(replaced))
+    async def add_splits(self, index_uid: str, splits: Sequence[SavedSplit]) -> None:
+        """Add published splits."""
         records = [
             (
                 index_uid,

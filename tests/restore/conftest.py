@@ -29,6 +29,16 @@ async def select(metastore: MetastoreWriter, sql: str, *arguments: object) -> li
     return [tuple(row) for row in rows]
 
 
+async def backdate(metastore: MetastoreWriter, seconds: int) -> None:
+    """Move the split timestamps of the last ten minutes into the past."""
+    assignments = ", ".join(
+        f"{column} = {column} - make_interval(secs => $1::int * ({column} > cutoff)::int)"
+        for column in ("create_timestamp", "update_timestamp", "publish_timestamp")
+    )
+    cutoff = "timezone('UTC', now() - interval '10 minutes') AS cutoff"
+    await metastore.execute(f"UPDATE splits SET {assignments} FROM {cutoff}", seconds)
+
+
 class Scenario:
     """An original database with a cache, and a target with the schema.
 
@@ -66,24 +76,38 @@ class Scenario:
             sql = "SELECT setval('delete_tasks_opstamp_seq', $1::bigint + 1, false)"
             await connection.execute(sql, last_opstamp)
 
-    async def save(self, **cache_options: object) -> None:
+    async def load_old_dump(self) -> None:
+        """Copy the original to the target, as if its splits had been written an hour ago."""
+        await backdate(self.original, 3600)
+        await self.load(await self.dump())
+
+    async def save(self, *, status: int = 0, **cache_options: object) -> None:
         """Sync a cache of the original, and save it while it runs."""
         async with self.original.synced_cache(**cache_options) as cache:
             # A file is sure only of the time at which the poll before its last one ended.
             await self.original.sync(cache)
-            await self.save_live_cache()
+            await self.save_live_cache(status)
 
-    async def save_live_cache(self) -> None:
+    async def save_live_cache(self, status: int = 0) -> None:
         """Run `cache save`."""
         self.path.unlink(missing_ok=True)
         result = await self.run("cache", "save", str(self.path))
-        assert result.status == 0, result
+        assert result.status == status, result
 
     async def restore(self, *options: str, status: int = 0) -> CommandResult:
         """Run `restore`, and check its exit status."""
         result = await self.run("restore", str(self.path), *options)
         assert result.status == status, result
         return result
+
+    async def refused(self, *options: str) -> str:
+        """Check that a restore is refused and changes nothing, and return its plan."""
+        before = await self.contents()
+        await self.restore(*options, status=1)
+        result = await self.restore("--yes", *options, status=1)
+        assert "because of the conflicts" in result.err
+        assert await self.contents() == before
+        return result.out
 
     async def states(self) -> dict[str, str]:
         """Return the state of each of the target's splits."""

@@ -1,4 +1,4 @@
-"""Restores the cache of a random history into a random earlier state, with random interruptions.
+"""Restores the cache of a random history into earlier, later and diverged states.
 
 Set `METASTORE_PROXY_TEST_SEQUENCES` to change the number of histories.
 """
@@ -8,11 +8,13 @@ from __future__ import annotations
 import functools
 import inspect
 import json
+import math
 import os
 import re
 import time
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
 from random import Random
 from typing import Any
 
@@ -20,23 +22,30 @@ import grpc
 import pytest
 
 from proxy.cache.records import BackupTable
-from proxy.restore import index_restore, target
+from proxy.restore import index_restore, split_merge, target
 from proxy.restore.split_merge import SplitAction, decide
 from proxy.roles import Role
 from proxy.rpcs import RPCS
 from tests.cache.support import MetastoreWriter, response
-from tests.cache.test_backup_poller import until_equal
+from tests.cache.test_backup_poller import INSERT_SHARDS, until_equal
 from tests.contract.checker import Request
 from tests.contract.test_random_calls import (
     INDEX_IDS,
     SEQUENCES_VARIABLE,
-    SOURCE_IDS,
     SPLIT_IDS,
     RequestGenerator,
     reset_metastore,
 )
 from tests.restore.conftest import Dump, Scenario, select
-from tests.support.documents import CREATED, Document, compact, immature, split_query, uid_message
+from tests.support.documents import (
+    CREATED,
+    Document,
+    compact,
+    immature,
+    split_query,
+    uid_message,
+    uid_text,
+)
 from tests.support.local import address, local_config, running
 from tests.support.metastore import MetastoreDriver, empty_tables
 from tests.support.postgres import ScratchDatabase
@@ -114,10 +123,14 @@ async def read_everything(metastore: MetastoreWriter, index_uids: list[str]) -> 
     results: list[object] = [await metastore.write("GetClusterIdentity")]
     for index_uid in index_uids:
         uid = uid_message(index_uid)
+        by_id, _ = await read("IndexesMetadata", subrequests=[{"index_id": uid.index_id}])
+        listed, _ = await read("ListIndexesMetadata", index_id_patterns=[uid.index_id])
+        indexes = [await read("IndexMetadata", index_uid=uid), *by_id, *listed]
+        for index in indexes:
+            # `check_no_harm` covers what a restore may keep from the target.
+            del index["index_config"]["retention"], index["sources"], index["checkpoint"]
         results += [
-            await read("IndexMetadata", index_uid=uid),
-            await read("IndexesMetadata", subrequests=[{"index_id": uid.index_id}]),
-            await read("ListIndexesMetadata", index_id_patterns=[uid.index_id]),
+            *indexes,
             await metastore.write("ListDeleteTasks", index_uid=uid),
             await metastore.write("LastDeleteOpstamp", index_uid=uid),
             await select(metastore, PUBLISHED_ROWS, index_uid),
@@ -126,8 +139,6 @@ async def read_everything(metastore: MetastoreWriter, index_uids: list[str]) -> 
             "ListStaleSplits", index_uid=uid, delete_opstamp=3, num_splits=100
         )
         results.append(sorted(map(compact, json.loads(stale.splits_serialized_json))))
-        sources = [{"index_uid": uid, "source_id": name} for name in SOURCE_IDS]
-        results.append(await metastore.write("ListShards", subrequests=sources))
         stats = await metastore.write("ListIndexStats", index_id_patterns=[uid.index_id])
         results += [index.published for index in stats.index_stats]
         for mature in ("Unbounded", {"Included": CREATED + 4}, {"Included": CREATED + 5}):
@@ -173,19 +184,108 @@ async def mark_lost_publishes(scenario: Scenario) -> bool:
     return bool(lost)
 
 
-async def check_restore(scenario: Scenario, killer: Killer, rng: Random) -> int:
+async def write_newer_work(metastore: MetastoreWriter, index_uid: str, rng: Random) -> None:
+    """Publish, merge, mark and delete splits, as a Quickwit that reached the target would."""
+    uid = uid_message(index_uid)
+    sql = "SELECT split_id FROM splits WHERE index_uid = $1 AND split_state = $2 ORDER BY 1"
+
+    async def sample(state: str) -> list[str]:
+        return [
+            key for (key,) in await select(metastore, sql, index_uid, state) if rng.random() < 0.3
+        ]
+
+    await metastore.execute(f"{INSERT_SHARDS} ON CONFLICT DO NOTHING", index_uid, 3)
+    for number in range(rng.randrange(1, 4)):
+        marked = await sample("Published")
+        await metastore.write("MarkSplitsForDeletion", index_uid=uid, split_ids=marked)
+        await metastore.publish(uid, f"newer-{number}", replaced=await sample("Published"))
+        deleted = await sample("MarkedForDeletion")
+        await metastore.write("DeleteSplits", index_uid=uid, split_ids=deleted)
+
+
+@dataclass
+class State:
+    """What the rules of a restore are about. Splits are pairs of an index ID and a split ID."""
+
+    published: set[tuple]
+    marked: set[tuple]
+    shards: dict[tuple, str]
+    indexes: dict[str, Document]
+
+    @classmethod
+    async def read(cls, metastore: MetastoreWriter) -> State:
+        splits = "SELECT split_part(index_uid, ':', 1), split_id FROM splits WHERE split_state = $1"
+        shards = "SELECT (index_uid, source_id, shard_id), shards::text FROM shards"
+        indexes = await select(metastore, "SELECT index_id, index_metadata_json FROM indexes")
+        return cls(
+            published=set(await select(metastore, splits, "Published")),
+            marked=set(await select(metastore, splits, "MarkedForDeletion")),
+            shards=dict(await select(metastore, shards)),
+            indexes={index_id: json.loads(text) for index_id, text in indexes},
+        )
+
+
+def retention_days(index: Document) -> float:
+    retention = index["index_config"]["retention"]
+    return math.inf if retention is None else int(retention["period"].removesuffix(" days"))
+
+
+def check_no_harm(saved: State, before: State, after: State) -> None:
+    assert after.marked <= before.marked
+    newer = {split for split in before.published if split[1].startswith("newer")}
+    assert after.published >= newer | (saved.published - before.marked)
+    assert {
+        split for split in after.published if split[0] in saved.indexes
+    } <= newer | saved.published
+    uids = {index["index_uid"] for index in after.indexes.values()}
+    kept_shards = {key: row for key, row in before.shards.items() if key[0] in uids}
+    assert after.shards == kept_shards | saved.shards
+    for index_id, index in saved.indexes.items():
+        earlier = before.indexes.get(index_id, index)
+        restored = after.indexes[index_id]
+        assert retention_days(restored) == max(retention_days(index), retention_days(earlier))
+        saved_ids = {source["source_id"] for source in index["sources"]}
+        kept = [
+            source | {"enabled": source["enabled"] and source["source_type"] == "ingest"}
+            for source in sorted(earlier["sources"], key=lambda source: source["source_id"])
+            if source["source_id"] not in saved_ids
+        ]
+        assert restored["sources"] == index["sources"] + kept
+        empty = {source["source_id"]: {} for source in kept}
+        assert restored["checkpoint"] == index["checkpoint"] | empty
+
+
+async def check_newer_target(scenario: Scenario, rng: Random) -> None:
+    """Let Quickwit write to one of the target's indexes, and restore without and with --force."""
+    saved = await State.read(scenario.original)
+    if not saved.indexes:
+        return
+    index_id = rng.choice(sorted(saved.indexes))
+    uids = dict(await select(scenario.target, "SELECT index_id, index_uid FROM indexes"))
+    index_uid = uids.get(index_id) or uid_text(await scenario.target.create_index(index_id))
+    await write_newer_work(scenario.target, index_uid, rng)
+    before = await State.read(scenario.target)
+    await scenario.refused()
+    await scenario.restore("--yes", "--force")
+    check_no_harm(saved, before, await State.read(scenario.target))
+
+
+async def check_earlier_target(scenario: Scenario, killer: Killer, rng: Random) -> int:
     """Restore until a run is not killed, check the result, and return the number of kills."""
     original_uids = dict(await select(scenario.original, "SELECT index_id, index_uid FROM indexes"))
-    earlier_uids = dict(await select(scenario.target, "SELECT index_id, index_uid FROM indexes"))
-    earlier_splits = set(await select(scenario.target, "SELECT split_id FROM splits"))
     has_marks = rng.random() < 0.5 and await mark_lost_publishes(scenario)
-    # Otherwise, only an index that was deleted and created again needs --force.
-    is_recreated = any(earlier_uids.get(key, uid) != uid for key, uid in original_uids.items())
-    options = ["--yes", "--force"] if has_marks or is_recreated else ["--yes"]
+    earlier = await State.read(scenario.target)
+    # Histories also recreate indexes, drop most of their documents and reset their sources.
+    plan = await scenario.run("restore", str(scenario.path))
+    assert ("Quickwit has written" in plan.out) == has_marks, plan
+    options = ["--yes"]
+    if plan.status != 0:
+        await scenario.refused()
+        options.append("--force")
     before = dict(await select(scenario.target, INDEX_ROWS))
     interrupted = []
     while True:
-        killer.remaining = rng.randrange(1, 50)
+        killer.remaining = rng.randrange(1, 80)
         result = await scenario.run("restore", str(scenario.path), *options)
         if result.status == 0:
             break
@@ -200,7 +300,8 @@ async def check_restore(scenario: Scenario, killer: Killer, rng: Random) -> int:
             assert state.get(index_id) in (before.get(index_id), after.get(index_id))
         if index_id not in original_uids:
             assert after.get(index_id) == before.get(index_id)
-    assert set(await select(scenario.target, "SELECT split_id FROM splits")) >= earlier_splits
+    saved = await State.read(scenario.original)
+    check_no_harm(saved, earlier, await State.read(scenario.target))
     uids = sorted(original_uids.values())
     expected = await read_everything(scenario.original, uids)
     assert await read_everything(scenario.target, uids) == expected
@@ -236,6 +337,8 @@ async def test_restore_matches_the_original(
     monkeypatch.setattr(index_restore, "decide", counting_decide)
     monkeypatch.setattr(index_restore, "BATCH_ROWS", 2)
     monkeypatch.setattr(target, "CURSOR_ROWS", 2)
+    # A whole history is shorter than the margin, which has its own tests.
+    monkeypatch.setattr(split_merge, "COMMIT_MARGIN_MICROSECONDS", 0)
     killer = Killer(monkeypatch)
     kills = 0
     async with (
@@ -248,11 +351,14 @@ async def test_restore_matches_the_original(
             try:
                 dump = await write_history(scenario, MetastoreDriver(channel, connection), rng)
                 await scenario.load(dump)
-                kills += await check_restore(scenario, killer, rng)
+                kills += await check_earlier_target(scenario, killer, rng)
+                # Newer work makes the first a diverged state, and the second a later one.
+                for base in (dump, await scenario.dump()):
+                    await scenario.load(base)
+                    await check_newer_target(scenario, rng)
             except AssertionError as error:
                 error.add_note(f"seed {seed}")
                 raise
     # Guard against a weak generator.
     assert kills > 0
-    changes = {SplitAction.ADD, SplitAction.UNMARK, SplitAction.REFRESH, SplitAction.RETIRE}
-    assert actions.keys() >= changes, actions
+    assert actions.keys() == set(SplitAction) - {SplitAction.MALFORMED}, actions

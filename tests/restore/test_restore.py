@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 import json
-import os
 import re
 import shutil
 import sqlite3
@@ -73,7 +73,7 @@ async def uid(scenario: Scenario) -> IndexUid:
     uid = await create_index(original)
     await original.publish(uid, "a", "b", "kept")
     await original.stage(uid, "merged", num_docs=20)
-    await scenario.load(await scenario.dump())
+    await scenario.load_old_dump()
     await original.publish(uid, "merged", replaced=["a", "b"], num_docs=20)
     await original.publish(uid, "new", num_docs=5)
     await advance(original, uid, "kafka", first=20, second=20)
@@ -82,7 +82,7 @@ async def uid(scenario: Scenario) -> IndexUid:
     return uid
 
 
-RESTORED = {"a": MARKED, "b": MARKED, "kept": PUBLISHED, "merged": PUBLISHED, "new": PUBLISHED}
+RESTORED = {"kept": PUBLISHED, "merged": PUBLISHED, "new": PUBLISHED}
 
 
 async def test_plan_changes_nothing_and_restore_follows_it(
@@ -96,24 +96,17 @@ async def test_plan_changes_nothing_and_restore_follows_it(
     assert re.search(rf"^Target: .*{scenario.target_database.name}$", out, re.MULTILINE)
     assert re.search(r"^logs +2 +25 +2 +20$", out, re.MULTILINE)
     assert "index `other` is only in the target" in out
-    assert "comparing splits (3 of 3)" in err
+    assert "checking splits (3 of 3)" in err
     assert "audit" not in err
     assert await scenario.contents() == before
 
     _, out, err = await scenario.restore("--yes")
-    assert "Restored 1 of 1 indexes: 2 splits added, 2 retired." in out
+    assert "Restored 1 of 1 indexes: 2 splits added, 2 removed." in out
     assert f"audit rpc=Restore resource=index/{uid_text(uid)} outcome=succeeded" in err
     assert scenario.target_database.pair.password not in out + err
     assert await scenario.states() == RESTORED
     assert await metadata(scenario.target) == await metadata(scenario.original)
     assert (HEARTBEAT_KEY, "beat") in await select(scenario.target, "TABLE kv")
-    # The janitor's grace period must start now, because searches may still be using the files.
-    ((is_recent,),) = await select(
-        scenario.target,
-        "SELECT update_timestamp > (SELECT create_timestamp FROM indexes WHERE index_id = 'other')"
-        " FROM splits WHERE split_id = 'a'",
-    )
-    assert is_recent
 
 
 @pytest.mark.usefixtures("uid")
@@ -129,7 +122,7 @@ async def test_schema_is_created_only_with_yes(
 
 
 @pytest.mark.parametrize("work", ["publish", "mark saved split", "mark other split", "merge"])
-async def test_newer_work_is_skipped_or_kept(scenario: Scenario, uid: IndexUid, work: str) -> None:
+async def test_newer_work_is_refused_or_kept(scenario: Scenario, uid: IndexUid, work: str) -> None:
     await scenario.original.create_index("untouched")
     await scenario.save()
     target = scenario.target
@@ -144,20 +137,13 @@ async def test_newer_work_is_skipped_or_kept(scenario: Scenario, uid: IndexUid, 
         expected |= {"newer": PUBLISHED} | dict.fromkeys(replaced, MARKED)
     await advance(target, uid, "kafka", first=10, second=30, third=5)
     await advance(target, uid, "ingest", shard=30)
-    before = await scenario.states(), await metadata(target)
+    assert "index `logs`: Quickwit has written" in await scenario.refused()
 
-    await scenario.restore(status=1)
-    _, out, err = await scenario.restore("--yes", status=1)
-    assert "index `logs` is skipped: since the file's last sync, Quickwit has" in out
-    assert "skipped_indexes=1" in err
-    assert (await scenario.states(), await metadata(target)) == before
-    assert await metadata(target, "untouched") == await metadata(scenario.original, "untouched")
-
-    assert "Documents may be duplicated" in (await scenario.restore("--yes", "--force")).out
+    assert "documents may be duplicated" in (await scenario.restore("--yes", "--force")).out
     assert await scenario.states() == expected
-    positions = {"first": offset(20), "second": offset(30), "third": offset(5)}
+    positions = {"first": offset(20), "second": offset(20)}
     assert (await metadata(target))["checkpoint"]["kafka"] == positions
-    assert await select(target, SHARDS) == [("1", offset(30))]
+    assert await select(target, SHARDS) == [("1", offset(20))]
 
 
 @pytest.mark.parametrize("is_newer", [False, True])
@@ -167,8 +153,8 @@ async def test_estimated_lag_is_not_trusted(scenario: Scenario, is_newer: bool) 
     original.standby.database.meter = LagMeter(max_lag=None)
     uid = await original.create_index()
     await original.publish(uid, "a")
-    await scenario.load(await scenario.dump())
-    await original.execute("DELETE FROM splits")
+    await scenario.load_old_dump()
+    await original.publish(uid, "merged", replaced=["a"])
     async with original.synced_cache() as cache, original.pair.frozen_wal_senders():
         if is_newer:
             await original.publish(uid, "unseen")
@@ -178,7 +164,8 @@ async def test_estimated_lag_is_not_trusted(scenario: Scenario, is_newer: bool) 
             await until(lambda now=now: cache.status.lag(now) == 0)
         await scenario.save_live_cache()
     await scenario.restore("--yes", status=1 if is_newer else 0)
-    assert await scenario.states() == ({"unseen": PUBLISHED} if is_newer else {"a": MARKED})
+    newer = {"a": MARKED, "unseen": PUBLISHED} if is_newer else {}
+    assert await scenario.states() == {"merged": PUBLISHED} | newer
 
 
 @pytest.mark.parametrize("was_published", [False, True])
@@ -190,7 +177,7 @@ async def test_mark_is_kept_only_if_the_target_had_published_the_split(
     if was_published:
         await target.write("PublishSplits", index_uid=uid, staged_split_ids=["merged"])
     await target.write("MarkSplitsForDeletion", index_uid=uid, split_ids=["merged"])
-    assert "marked 1 of its splits" in (await scenario.restore("--yes", status=1)).out
+    assert "written 1 of its splits" in await scenario.refused()
     out = (await scenario.restore("--yes", "--force")).out
     assert f"{1 if was_published else 2} splits added" in out
     assert await scenario.states() == RESTORED | {"merged": MARKED if was_published else PUBLISHED}
@@ -202,12 +189,12 @@ async def test_replaced_source_is_listed(scenario: Scenario, uid: IndexUid) -> N
     assert "source `kafka` is replaced by the file's" in (await scenario.restore()).out
 
 
-async def test_shard_that_was_opened_since_is_kept(scenario: Scenario, uid: IndexUid) -> None:
+async def test_shards_that_the_file_lacks_are_kept(scenario: Scenario, uid: IndexUid) -> None:
     await scenario.target.execute("DELETE FROM shards")
     await scenario.target.execute(INSERT_SHARDS, uid_text(uid), 3)
     await scenario.target.execute("UPDATE shards SET update_timestamp = now() WHERE shard_id = '3'")
     await scenario.restore("--yes")
-    assert await select(scenario.target, SHARDS) == [("1", offset(20)), ("3", "")]
+    assert await select(scenario.target, SHARDS) == [("1", offset(20)), ("2", ""), ("3", "")]
 
 
 async def test_work_between_the_plan_and_the_restore_is_noticed(
@@ -221,7 +208,7 @@ async def test_work_between_the_plan_and_the_restore_is_noticed(
         )
         restore = asyncio.create_task(scenario.restore("--yes", status=1))
         await until_blocked(scenario)
-    assert "index `logs` is skipped" in (await restore).out
+    assert "stopped at index `logs`" in (await restore).err
     assert await scenario.states() == {"merged": MARKED} | dict.fromkeys(
         ["a", "b", "kept"], PUBLISHED
     )
@@ -240,7 +227,7 @@ async def test_killed_process_leaves_the_index_unchanged(scenario: Scenario) -> 
     before = await scenario.contents()
     async with QueryRunner(scenario.target.primary.database).transaction() as connection:
         # The restore writes the shards after the splits.
-        await connection.execute("LOCK shards IN SHARE MODE")
+        await connection.execute("SELECT FROM shards FOR UPDATE")
         command = [sys.executable, "-m", "proxy", "restore", scenario.path, "--yes"]
         process = await asyncio.create_subprocess_exec(*command)
         await until_blocked(scenario)
@@ -287,7 +274,7 @@ async def test_reused_opstamp_is_a_conflict(scenario: Scenario, uid: IndexUid) -
     assert "now have its opstamps [1]" in (await scenario.restore("--yes", status=1)).out
     out = (await scenario.restore("--yes", "--force")).out
     assert "the file's delete tasks [1] must be created again" in out
-    assert "the target's delete tasks [1] may skip restored splits" in out
+    assert "the target's delete tasks [1] still apply, but may skip restored splits" in out
     ((query,),) = await select(scenario.target, "SELECT delete_query_json FROM delete_tasks")
     assert "newer" in query
 
@@ -302,12 +289,9 @@ async def test_primary_nodes_role_can_restore(
     database = scenario.target_database
     async with select_only_user(database) as login:
         monkeypatch.setenv("QW_METASTORE_URI", database.uris_for(login)[0])
-        await scenario.restore()
-        assert "GRANT" in (await scenario.restore("--yes", status=1)).err
-        await database.execute(
-            f"GRANT INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {login.user};"
-            f"GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {login.user}"
-        )
+        for grant in ("INSERT, UPDATE, DELETE ON ALL TABLES", "USAGE ON ALL SEQUENCES"):
+            assert "GRANT" in (await scenario.restore(status=1)).err
+            await database.execute(f"GRANT {grant} IN SCHEMA public TO {login.user}")
         await scenario.restore("--yes")
     assert (await scenario.target.write("CreateDeleteTask", index_uid=uid)).opstamp == 71
 
@@ -342,9 +326,7 @@ async def test_file_of_another_cluster_needs_force(scenario: Scenario) -> None:
     ours = await scenario.original.write("GetClusterIdentity")
     await scenario.original.create_index()
     await scenario.save()
-    before = await scenario.contents()
-    assert "another Quickwit cluster" in (await scenario.restore("--yes", status=1)).err
-    assert await scenario.contents() == before
+    assert "another Quickwit cluster" in await scenario.refused()
     await scenario.restore("--yes", "--force")
     assert await scenario.target.write("GetClusterIdentity") == theirs
 
@@ -371,7 +353,7 @@ async def test_templates_are_not_rolled_back_in_a_newer_target(
     newer = compact(json.loads(template("one")) | {"priority": 9})
     await scenario.target.write("CreateIndexTemplate", index_template_json=newer)
     await scenario.target.publish(uid, "newer")
-    assert "template `one` may be newer" in (await scenario.restore("--yes", status=1)).out
+    assert "template `one` is replaced" in await scenario.refused()
     assert await select(scenario.target, "SELECT priority FROM index_templates") == [(9,)]
 
 
@@ -394,7 +376,7 @@ async def test_malformed_rows_are_reported_and_the_rest_is_restored(
         """UPDATE splits SET split_metadata_json = '{"footer_offsets": {"end": 1}}'"""
         " WHERE split_id IN ('kept', 'new')"
     )
-    await scenario.save()
+    await scenario.save(status=1)
     out = (await scenario.restore("--yes", status=1)).out
     assert "index `broken` is skipped: its metadata was malformed" in out
     assert "index `logs`: 1 of its splits are left out" in out
@@ -473,6 +455,7 @@ async def test_unusable_files_are_rejected(scenario: Scenario, tmp_path: Path) -
         (lambda path: path.write_bytes(b"PGDMP" * 1000), "is not a cache file"),
         (lambda path: path.write_bytes(intact[:-4096]), "is damaged"),
         (lambda path: path.write_bytes(intact.replace(b'docs":5', b'docs":4')), "has changed"),
+        (lambda path: path.write_bytes(gzip.compress(intact)[:-20]), "is damaged"),
         (zero_a_page, "is damaged"),
         (edit("PRAGMA user_version = 2"), "has cache format 2"),
         (edit("DELETE FROM header"), "is incomplete"),
@@ -495,17 +478,10 @@ async def test_unusable_files_are_rejected(scenario: Scenario, tmp_path: Path) -
     assert await scenario.states() == RESTORED
 
 
-async def test_pipe_is_rejected(scenario: Scenario) -> None:
-    reader, writer = os.pipe()
-    with os.fdopen(reader), os.fdopen(writer, "w"):
-        scenario.path = Path(f"/dev/fd/{reader}")
-        assert "is not a regular file" in (await scenario.restore(status=1)).err
-
-
 @pytest.mark.usefixtures("uid")
 async def test_incomplete_backup_needs_an_explicit_option(scenario: Scenario) -> None:
     await scenario.original.execute("DROP TABLE shards")
-    await scenario.save()
+    await scenario.save(status=1)
     assert "cannot read `shards`" in (await scenario.restore("--yes", status=1)).err
     await scenario.restore("--yes", "--allow-incomplete")
     assert await scenario.states() == RESTORED

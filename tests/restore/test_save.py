@@ -3,22 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import re
 import shlex
 import shutil
+import signal
 import sqlite3
 import stat
 import sys
+import time
 from asyncio.subprocess import PIPE
 from contextlib import closing
+from datetime import datetime
 from pathlib import Path
 
 import pytest
 
 from proxy.cache.file import new_saved_path
+from proxy.postgres.lag import LagMeter
 from proxy.restore import export
 from proxy.restore.backup_file import BackupFile
 from tests.cache.support import until_listed
 from tests.restore.conftest import Scenario
+from tests.restore.test_restore import edit, zero_a_page
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.background
 
@@ -70,8 +78,8 @@ async def test_copy_is_one_snapshot_while_the_node_commits(
                 asyncio.run_coroutine_threadsafe(publish_and_sync(), loop).result()
 
         def save() -> None:
-            with BackupFile.open(original.file) as source:
-                export.export_to_path(source, scenario.path, on_progress)
+            with export.export(original.file, str(scenario.path), on_progress):
+                pass
 
         await asyncio.to_thread(save)
     assert len(steps) > 2
@@ -146,3 +154,82 @@ async def test_errors_say_where_the_cache_is(
     status, _, err = await scenario.run("cache", "save", "-")
     assert status == 1
     assert f"other cache files: {scenario.original.file}" in err
+
+
+async def test_damaged_cache_is_not_saved(scenario: Scenario) -> None:
+    await scenario.original.publish(await scenario.original.create_index(), "a")
+    await scenario.save()
+    intact = scenario.path.read_bytes()
+    scenario.path.unlink()
+    zero_documents = edit("UPDATE documents SET document = zeroblob(length(document))")
+    for damage in (zero_a_page, zero_documents):
+        scenario.original.file.write_bytes(intact)
+        damage(scenario.original.file)
+        for destination in ("-", str(scenario.path)):
+            status, out, err = await scenario.run("cache", "save", destination)
+            assert (status, out, "is damaged" in err) == (1, "", True)
+    assert [path.name for path in scenario.path.parent.iterdir()] == ["data"]
+
+
+async def test_unread_pipe_holds_no_snapshot(scenario: Scenario) -> None:
+    original = scenario.original
+    await original.publish_copies(await original.create_index(), 1000)
+    await scenario.save()
+    # This connection takes the node's place.
+    with closing(sqlite3.connect(original.file, isolation_level=None, timeout=0)) as node:
+        node.execute("CREATE TABLE earlier (value)")
+        before = sorted(original.file.parent.iterdir())
+        command = [sys.executable, "-m", "proxy", "cache", "save", "-"]
+        process = await asyncio.create_subprocess_exec(*command, stdout=PIPE)
+        try:
+            assert await process.stdout.read(1) == b"S"
+            node.execute("CREATE TABLE later (value)")
+            assert node.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone() == (0, 0, 0)
+        finally:
+            process.kill()
+            await process.communicate()
+        assert process.returncode == -signal.SIGKILL
+        assert sorted(original.file.parent.iterdir()) == before
+
+
+# Sends itself a signal at the first progress report, which comes during the copy.
+SIGNALED_SAVE = """
+import signal, sys
+signal.signal(signal.SIGHUP, signal.SIG_DFL)
+from proxy.__main__ import main
+from proxy.cli.progress import ProgressDisplay
+ProgressDisplay.update = lambda *_: signal.raise_signal(int(sys.argv[1]))
+main(["cache", "save", sys.argv[2]])
+"""
+
+
+async def test_signal_leaves_no_copy(scenario: Scenario) -> None:
+    await scenario.save()
+    scenario.path.unlink()
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        command = [sys.executable, "-c", SIGNALED_SAVE, str(number.value), scenario.path]
+        process = await asyncio.create_subprocess_exec(*command, stderr=PIPE)
+        _, err = await process.communicate()
+        assert (process.returncode, err) == (128 + number, b"")
+        assert [path.name for path in scenario.path.parent.iterdir()] == ["data"]
+
+
+async def test_printed_time_stops_when_the_standby_stalls(scenario: Scenario) -> None:
+    original = scenario.original
+    original.standby.database.meter = LagMeter(max_lag=None)
+    uid = await original.create_index()
+    started_at = int(time.time())
+    await original.publish(uid, "seen")
+    async with original.synced_cache() as cache, original.pair.frozen_wal_senders():
+        stalled_at = time.time()
+        await original.publish(uid, "unseen")
+
+        def header_is_from_a_later_second() -> bool:
+            with closing(sqlite3.connect(original.file)) as connection:
+                ((text,),) = connection.execute("SELECT json FROM header")
+            return json.loads(text)["synced_at"]["unix_time"] > stalled_at + 1.1
+
+        await until(header_is_from_a_later_second, lambda: cache.status)
+        _, _, err = await scenario.run("cache", "save", str(scenario.path))
+    printed = re.search(r"1 splits, .* \((.*) UTC\)", err)[1]
+    assert started_at <= datetime.fromisoformat(f"{printed}Z").timestamp() <= stalled_at

@@ -1,5 +1,5 @@
--- Compare the delete tasks of the index $1 with $2, a JSON array of rows. $3 is the highest restored
--- opstamp, and $4 is NULL or an index whose tasks are about to be deleted. See DeleteTaskClashes.
+-- Compare the delete tasks of the index $1 with $2, a JSON array of rows. $3 is NULL or an index
+-- whose tasks are about to be deleted. See DeleteTaskClashes.
 WITH saved AS (
     SELECT * FROM json_populate_recordset(NULL::delete_tasks, $2::text::json)
 )
@@ -11,7 +11,7 @@ SELECT
         INNER JOIN delete_tasks AS stored USING (opstamp)
         WHERE
             (stored.index_uid, stored.delete_query_json) <> (saved.index_uid, saved.delete_query_json)
-            AND stored.index_uid IS DISTINCT FROM $4::text
+            AND stored.index_uid IS DISTINCT FROM $3::text
         ORDER BY opstamp
     ) AS reused,
     ARRAY(
@@ -19,7 +19,6 @@ SELECT
         FROM delete_tasks
         WHERE
             index_uid = $1
-            AND opstamp <= $3::bigint
             AND (opstamp, delete_query_json) NOT IN (SELECT opstamp, delete_query_json FROM saved)
         ORDER BY opstamp
-    ) AS overtaken
+    ) AS newer

@@ -3,6 +3,7 @@ SELECT
     split_id,
     split_state,
     ctid,
+    time_range_end,
     create_timestamp,
     update_timestamp,
     -- Old Quickwit versions did not record when a split was published.

@@ -1,0 +1,131 @@
+"""The inputs and the dry run of `metastore-proxy restore`.
+
+`data/0.5.0.sqlite.gz` was written by that release's `cache save`, and `data/0.5.0.json` has the
+rows of its database. Every later release must restore it, so never regenerate these files.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from proxy.cache.records import RESTORE_KEY
+from tests.cli.conftest import Run
+from tests.support.postgres import ScratchDatabase, select_only_user
+
+pytestmark = pytest.mark.background
+
+DATA = Path(__file__).with_name("data")
+BACKUP = str(DATA / "0.5.0.sqlite.gz")
+CONTENTS = re.compile(r"^logs +2 +30 ", re.MULTILINE)
+
+
+def comparable(row: dict) -> dict:
+    """Parse a row's documents, without the members that its columns override."""
+    overridden = dict.fromkeys(["create_timestamp", "delete_opstamp"])
+    return row | {
+        column: json.loads(value) | overridden
+        for column, value in row.items()
+        if column.endswith("metadata_json")
+    }
+
+
+async def test_backup_of_0_5_0(
+    run: Run, fresh_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QW_METASTORE_URI", fresh_database.primary_uri)
+    result = await run("restore", BACKUP, "--yes")
+    assert result.status == 0, result
+    await fresh_database.execute(f"DELETE FROM kv WHERE key = '{RESTORE_KEY}'")
+    tables = json.loads((DATA / "0.5.0.json").read_text())
+    # A cache has an index's creation time in whole seconds.
+    (index,) = tables["indexes"]
+    index["create_timestamp"] = index["create_timestamp"].partition(".")[0]
+    for table, expected in tables.items():
+        rows = await fresh_database.value(f"SELECT json_agg(t ORDER BY t)::text FROM {table} AS t")
+        assert list(map(comparable, json.loads(rows))) == list(map(comparable, expected))
+
+
+async def test_file_is_listed_without_a_uri(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    status, out, _ = await run("restore", BACKUP)
+    assert status == 0
+    assert CONTENTS.search(out)
+    assert "Quickwit will apply its delete tasks [1]" in out
+    assert "Quickwit will delete splits past its retention of 90 days" in out
+    assert (await run("restore", __file__)).status == 1
+
+    status, _, err = await run("restore", BACKUP, "--yes")
+    assert (status, "metastore_uri" in err) == (2, True)
+    monkeypatch.setenv("QW_METASTORE_URI", "typo://database")
+    assert (await run("restore", BACKUP)).status == 2
+
+
+@pytest.mark.parametrize("is_compressed", [False, True])
+@pytest.mark.parametrize("name", ["-", "/dev/fd/{}"])
+async def test_pipe_needs_only_the_data_directory(
+    *, run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, name: str, is_compressed: bool
+) -> None:
+    monkeypatch.delenv("TMPDIR", raising=False)
+    monkeypatch.setattr("tempfile.tempdir", "/nonexistent")
+    monkeypatch.setenv("QW_DATA_DIR", str(tmp_path))
+    command = ["cat", BACKUP] if is_compressed else ["gzip", "-dc", BACKUP]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:  # noqa: ASYNC220
+        monkeypatch.setattr("sys.stdin", process.stdout)
+        result = await run("restore", name.format(process.stdout.fileno()))
+    assert result.status == 0, result
+    assert CONTENTS.search(result.out)
+    assert not list(tmp_path.iterdir())  # noqa: ASYNC240
+
+
+async def assert_both_runs_fail(run: Run, advice: str) -> None:
+    for options in ([], ["--yes"]):
+        result = await run("restore", BACKUP, *options)
+        assert (result.status, advice in result.err) == (1, True), result
+
+
+@pytest.mark.parametrize(
+    ("damage", "advice"),
+    [
+        ("DELETE FROM _sqlx_migrations", "no migration records: finish loading"),
+        ("DROP TABLE shards", "finish loading"),
+        ("DROP TABLE splits", "finish loading"),
+        ("ALTER TABLE kv DROP CONSTRAINT kv_pkey", "finish loading"),
+        ("ALTER TABLE splits DROP node_id", "finish loading"),
+        ("ALTER DATABASE {} SET search_path = missing", "set `search_path`"),
+        ("ALTER DATABASE {} SET default_transaction_read_only = on", "writable"),
+    ],
+)
+async def test_dry_run_fails_on_an_unusable_target(
+    run: Run,
+    migrated_database: ScratchDatabase,
+    monkeypatch: pytest.MonkeyPatch,
+    damage: str,
+    advice: str,
+) -> None:
+    monkeypatch.setenv("QW_METASTORE_URI", migrated_database.primary_uri)
+    await migrated_database.execute(damage.format(migrated_database.name))
+    await assert_both_runs_fail(run, advice)
+    assert await migrated_database.value("SELECT count(*) FROM public.indexes") == 0
+
+
+async def test_dry_run_checks_who_creates_the_schema(
+    run: Run, fresh_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    warning = "other users may be unable to read the new tables"
+    monkeypatch.setenv("QW_METASTORE_URI", fresh_database.primary_uri)
+    assert warning in (await run("restore", BACKUP)).out
+    await fresh_database.execute("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+    async with select_only_user(fresh_database) as login:
+        monkeypatch.setenv("QW_METASTORE_URI", fresh_database.uris_for(login)[0])
+        await assert_both_runs_fail(run, "GRANT USAGE, CREATE ON SCHEMA public")
+        await fresh_database.execute(
+            f"ALTER DATABASE {fresh_database.name} OWNER TO {login.user};"
+            f"GRANT CREATE ON SCHEMA public TO {login.user}"
+        )
+        status, out, _ = await run("restore", BACKUP)
+        await fresh_database.execute(f"REASSIGN OWNED BY {login.user} TO CURRENT_USER")
+    assert (status, warning in out) == (0, False)
