@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
 
 from proxy.cache.records import SplitRange, SplitVersion, batch_by_size, next_split_id
@@ -42,6 +42,11 @@ class Reconciler:
             if count != self._store.digest(index_uid).row_count
         }
 
+    async def find_cleared(self, index_uids: Sequence[str]) -> set[str]:
+        """Return the indexes whose first cached split is gone, even if they have new ones."""
+        splits = await self._source.split_versions(await self._store.first_split_keys(index_uids))
+        return {split.key.index_uid for split in splits if split.version is None}
+
     async def compare_range(self, split_range: SplitRange) -> set[str]:
         """Return the indexes that differ within a range."""
         if not split_range.is_partial:
@@ -62,7 +67,9 @@ class Reconciler:
             last_id = await self._store.last_split_id(split_range)
             index_uid = split_range.index_uids[0]
             missing_count = split_counts[index_uid] - self._store.digest(index_uid).row_count
-            if last_id is None:
+            if not any(split_counts[uid] for uid in split_range.index_uids):
+                await self._store.replace_splits(await self._store.split_keys(split_range), [])
+            elif last_id is None:
                 await self._fill(split_range)
             elif split_range.end is None and missing_count > self._range_size:
                 # An interrupted load, or a long downtime, leaves the end of the index empty.

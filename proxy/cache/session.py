@@ -39,6 +39,8 @@ INDEX_POLL_CPU_SHARE: Final = 0.05
 # Polling `indexes` scans the table, so the interval grows with the number of indexes.
 INDEX_POLL_SECONDS_PER_INDEX: Final = 0.00015
 MAX_INDEX_POLL_INTERVAL_SECONDS: Final = 1.5
+# How many indexes one step checks for having been cleared.
+CLEAR_CHECK_INDEXES: Final = 500
 # A reconciliation is overdue after this long. Within its budget, it needs 0.2 to 0.6 ms per row.
 OVERDUE_BASE_SECONDS: Final = 30.0
 OVERDUE_SECONDS_PER_ROW: Final = 0.001
@@ -113,6 +115,9 @@ class SyncSession:
         # When the latest reconciliation finished, or else when the session started.
         self._reconciled_at = self._reconciliation_start.monotonic
         self._expected_split_count = 0
+        # The indexes that remain in the current round of `_find_cleared`, and when that started.
+        self._unchecked_uids: list[str] = []
+        self._clear_check_at = clock.monotonic()
 
     @property
     def is_reconciliation_overdue(self) -> bool:
@@ -189,7 +194,7 @@ class SyncSession:
             elif not await self._poll_within_budget(snapshot):
                 return
             await self._poll_backup(snapshot)
-            differing = await self._continue_reconciliation()
+            differing = await self._find_cleared() or await self._continue_reconciliation()
         if differing:
             log.info("reconciliation found differences", extra={"indexes": len(differing)})
             # A repair is never paused, because it delays polls. Later comparisons pay for it.
@@ -308,6 +313,20 @@ class SyncSession:
         self._applied_snapshot = snapshot
         self._applied_at = self._clock.monotonic()
         self._applied_lag = self._lag
+
+    async def _find_cleared(self) -> set[str]:
+        """Check the next few indexes. Quickwit clears one too quickly for polls to see marks."""
+        now = self._clock.monotonic()
+        is_due = now - self._clear_check_at >= self._options.reconcile_interval
+        if is_due and not self._unchecked_uids:
+            self._unchecked_uids = list(self._store.digests)
+            self._clear_check_at = now
+        if not self._unchecked_uids or self._poll_budget.is_exhausted() or self.is_database_slow:
+            return set()
+        index_uids = self._unchecked_uids[:CLEAR_CHECK_INDEXES]
+        del self._unchecked_uids[:CLEAR_CHECK_INDEXES]
+        with self._charging(self._poll_budget):
+            return await self._reconciler.find_cleared(index_uids)
 
     async def _continue_reconciliation(self) -> set[str]:
         """Compare as many ranges as the budget allows, and return the indexes that differ."""

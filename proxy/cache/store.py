@@ -241,6 +241,14 @@ class Store:
         return max((row["split_id"] for row in split_ids if row is not None), default=None)
 
     @_in_writer_thread
+    def first_split_keys(self, index_uids: Sequence[str]) -> list[SplitKey]:
+        """Return the key with the lowest split ID in each of these indexes that has splits."""
+        sql = read_query(__package__, "store/first_splits")
+        (first_ids,) = self._sqlite.execute(sql, (_to_json(index_uids),)).fetchone()
+        split_ids = msgspec.json.decode(first_ids)
+        return [SplitKey(uid, split_id) for uid, split_id in split_ids.items() if split_id]
+
+    @_in_writer_thread
     def split_keys(self, split_range: SplitRange) -> set[SplitKey]:
         """Return the keys of the cached splits in a range."""
         keys: set[SplitKey] = set()

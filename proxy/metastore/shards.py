@@ -64,11 +64,10 @@ async def open_shards(
         for position, subrequest in enumerate(request.subrequests)
     ]
     response = pb.OpenShardsResponse()
-    if new_shards:
+    for subrequest, new_shard in zip(request.subrequests, new_shards, strict=True):
         async with database.acquire() as connection:
-            for subrequest, new_shard in zip(request.subrequests, new_shards, strict=True):
-                shard = await _open_shard(connection, new_shard)
-                response.subresponses.add(subrequest_id=subrequest.subrequest_id, open_shard=shard)
+            shard = await _open_shard(connection, new_shard)
+        response.subresponses.add(subrequest_id=subrequest.subrequest_id, open_shard=shard)
     return response
 
 

@@ -34,6 +34,10 @@ from proxy.redaction import redact, redact_words
 
 # Minimum interval between login attempts while the server rejects them, or is superseded.
 LOGIN_BACKOFF_SECONDS: Final = 1.0
+# The same for a missing database, which may be in the middle of being renamed into place.
+MISSING_DATABASE_BACKOFF_SECONDS: Final = 0.001
+# While the URI's credentials or database stay invalid, the interval doubles up to this.
+MAX_LOGIN_BACKOFF_SECONDS: Final = 10.0
 CLOSE_TIMEOUT_SECONDS: Final = 2.0
 # How often a new connection checks where the URI leads, with one host and with several.
 FOLLOW_INTERVAL_SECONDS: Final = 5.0
@@ -73,6 +77,7 @@ class Connector:
         self._needs_primary = needs_primary
         self._last_error: Exception | None = None
         self._last_error_at = 0.0
+        self._backoff_seconds = 0.0
         self._connections: dict[TrackedConnection, DatabaseServer] = {}
         self._unsupported_queries: UnsupportedQueries = set()
 
@@ -107,11 +112,12 @@ class Connector:
             command_timeout: Default client-side timeout for statements, in seconds.
             reselect: Compare all hosts even if the current one is still usable.
         """
-        is_backing_off = time.monotonic() - self._last_error_at < LOGIN_BACKOFF_SECONDS
-        if is_backing_off and isinstance(
-            self._last_error, (*LOGIN_REJECTED, SupersededServerError)
-        ):
-            raise self._last_error.with_traceback(None)
+        if self._last_error is not None and self._backoff_seconds > 0:
+            if time.monotonic() - self._last_error_at < self._backoff_seconds:
+                raise self._last_error.with_traceback(None)
+            # Only one of several concurrent callers retries.
+            self._last_error_at = time.monotonic()
+        previous_backoff_seconds = self._backoff_seconds
         dial = partial(self._dial, application_name, command_timeout)
         try:
             server, connection = await self.selector.connect(dial, reselect=reselect)
@@ -123,12 +129,14 @@ class Connector:
         except DRIVER_ERRORS as error:
             # A host that was not selected may still have shown a newer timeline.
             self._close_superseded(None)
+            self._backoff_seconds = _next_backoff(error, previous_backoff_seconds)
             self._last_error = error
             self._last_error_at = time.monotonic()
             if isinstance(error, TEMPORARILY_UNAVAILABLE):
                 self.unavailable_at = self._last_error_at
             raise
         self._last_error = None
+        self._backoff_seconds = 0.0
         if self._max_lifetime is not None:
             connection.limit_lifetime(self._max_lifetime)
         return connection
@@ -227,6 +235,19 @@ class Connector:
             elif is_writable and server.info.is_read_only and connection.acquired_at is None:
                 # A session keeps the `ALTER DATABASE` settings that it started with.
                 connection.terminate()
+
+
+def _next_backoff(error: Exception, previous_seconds: float) -> float:
+    """Return how long to refrain from connecting after an error."""
+    if isinstance(error, (asyncpg.TooManyConnectionsError, SupersededServerError)):
+        return LOGIN_BACKOFF_SECONDS
+    doubled_seconds = min(2 * previous_seconds, MAX_LOGIN_BACKOFF_SECONDS)
+    # PgBouncer reports a wrong password as a protocol violation.
+    if isinstance(error, LOGIN_REJECTED) or "authentication failed" in str(error):
+        return max(doubled_seconds, LOGIN_BACKOFF_SECONDS)
+    if isinstance(error, asyncpg.InvalidCatalogNameError):
+        return max(doubled_seconds, MISSING_DATABASE_BACKOFF_SECONDS)
+    return 0.0
 
 
 def _replaces(new: DatabaseServer, old: DatabaseServer) -> bool:

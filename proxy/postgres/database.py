@@ -56,8 +56,6 @@ class Database:
         quota = max(1, settings.max_connections - RESERVED_CONNECTIONS)
         self.stream_quota = asyncio.Semaphore(quota)
         self.write_quota = asyncio.Semaphore(quota)
-        # PgBouncer does not preserve the setting that makes a whole session read-only.
-        self.needs_read_only_transactions = uri.is_pooled and read_only
 
     async def open(self) -> None:
         """Open the pool, unless it is already open.

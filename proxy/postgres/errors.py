@@ -18,6 +18,9 @@ READ_ONLY_MESSAGE: Final = (
     "progress, or `default_transaction_read_only` is on"
 )
 DATABASE_ERROR_PREFIX: Final = "error returned from database: "
+ROW_SECURITY_HINT: Final = (
+    "run `ALTER TABLE ... DISABLE ROW LEVEL SECURITY`, or give the role the BYPASSRLS attribute"
+)
 POOLER_HINT: Final = (
     "if the URI points to a connection pooler, add `pgbouncer=true` to it and move any `options` "
     "to the database role with `ALTER ROLE ... SET`"
@@ -72,6 +75,7 @@ _HINTS: Final = {
     "no encryption": "`pg_hba.conf` may require TLS; set `sslmode=require` in the URI",
     "CERTIFICATE_VERIFY_FAILED": "set `sslrootcert` in the URI to the server's CA certificate",
     "password authentication": "check the user and password in the URI or the password file",
+    "row-level security": ROW_SECURITY_HINT,
     "unsupported startup parameter": POOLER_HINT,
 }
 _PERMISSION_DENIED: Final = re.compile(

@@ -8,7 +8,7 @@ from typing import Final
 from proxy import errors
 from proxy.postgres.connection import Connection, TrackedConnection
 from proxy.postgres.database import Database
-from proxy.postgres.errors import suggest_grant
+from proxy.postgres.errors import ROW_SECURITY_HINT, suggest_grant
 from proxy.postgres.queries import read_query
 from proxy.postgres.schema import MIGRATIONS_TABLE, SchemaStatus, read_schema_status
 from proxy.problems import Problem, ProblemCode
@@ -124,6 +124,8 @@ class SchemaHealth:
             for orphaned in self._database.connector.open_connections:
                 orphaned.terminate()
             return Problem(code, "the node's database role was dropped: recreate it and its grants")
+        if hidden := ", ".join(table["name"] for table in denied if table["has_row_security"]):
+            return Problem(code, f"row-level security applies to {hidden}: {ROW_SECURITY_HINT}")
         if denied[0]["can_use_schema"]:
             tables = ", ".join(f"{table['schema']}.{table['name']}" for table in denied)
             fix = suggest_grant("table", tables, user, read_only=read_only)

@@ -31,6 +31,8 @@ RANDOM_PAGE_COST: Final = "1.1"
 _TLS_PARAMETERS: Final = ("sslcert", "sslcrl", "sslkey", "sslmode", "sslpassword", "sslrootcert")
 # host:port:database:user:password, where a backslash escapes the next character.
 _PASSWORD_FILE_ENTRY: Final = re.compile(":".join([r"((?:\\.|\\$|[^\\:])*)"] * 5))
+# Makes a transaction fail if row-level security would hide rows from it.
+REQUIRE_ALL_ROWS: Final = "SET LOCAL row_security = off"
 
 
 def session_settings(
@@ -49,6 +51,8 @@ def session_settings(
     if uri.is_pooled:
         return uri.server_settings | required
     required["extra_float_digits"] = "2"
+    # Fail instead of silently omitting rows. Behind a pooler, use `REQUIRE_ALL_ROWS` instead.
+    required["row_security"] = "off"
     # At a stricter level, a single statement can fail after waiting for a row lock.
     required["default_transaction_isolation"] = "read committed"
     if read_only:

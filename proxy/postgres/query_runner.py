@@ -14,6 +14,7 @@ from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.cursors import open_cursor
 from proxy.postgres.database import Database
 from proxy.postgres.errors import DRIVER_ERRORS
+from proxy.postgres.parameters import REQUIRE_ALL_ROWS
 from proxy.postgres.pool import CLEANUP_TIMEOUT_SECONDS, FailFast, never
 from proxy.routing.freshness import Freshness, is_stale
 from proxy.telemetry.calls import current_call
@@ -66,7 +67,8 @@ class QueryRunner:
 
         Sessions are not reset between users, so use `SET LOCAL` and transaction-level locks.
         """
-        if self.database.needs_read_only_transactions:
+        if self.database.uri.is_pooled:
+            # A pooler preserves neither read-only mode nor `row_security` between transactions.
             return self.transaction()
         if self._lag_check is None:
             return self._acquire()
@@ -79,12 +81,14 @@ class QueryRunner:
         """Acquire a connection in a transaction that commits unless the block raises."""
         async with self._acquire() as connection:
             transaction = connection.transaction(
-                isolation="read_committed", readonly=self.database.needs_read_only_transactions
+                isolation="read_committed", readonly=self.database.read_only
             )
             # `async with` would roll back without a timeout. Leave that to the pool's release,
             # which does so silently only for transactions that were entered as a context.
             await transaction.__aenter__()
             await self._check_lag(connection)
+            if self.database.uri.is_pooled:
+                await connection.execute(REQUIRE_ALL_ROWS)
             yield connection
             try:
                 await transaction.__aexit__(None, None, None)

@@ -238,7 +238,10 @@ async def read_migration_states(
 ) -> list[MigrationStatus]:
     """Return the state of the expected migrations and of all recorded ones, in version order."""
     has_table = await connection.fetchval(schema_query("table_exists"))
-    rows = await connection.fetch(schema_query("list")) if has_table else []
+    rows = []
+    if has_table:
+        await connection.execute(schema_query("check_visible"))
+        rows = await connection.fetch(schema_query("list"))
     recorded = {row["version"]: row for row in rows}
     known = {migration.version: migration for migration in expected}
     statuses = []

@@ -56,6 +56,10 @@ _DATABASE_SYMPTOMS: Final = STALENESS | {
     ProblemCode.PRIVILEGES_INCOMPLETE,
     ProblemCode.SYNCHRONOUS_STANDBY_MISSING,
 }
+_GRANT_ADVICE: Final = (
+    "Run the `GRANT` statement, or disable the row-level security, as shown on the affected node's "
+    "status page."
+)
 
 # Diagnostics of equal severity are displayed in this order.
 CAUSES: Final[Mapping[ProblemCode, Cause]] = {
@@ -97,7 +101,7 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ),
     ProblemCode.PRIVILEGES_MISSING: Cause(
         title="The database role lacks privileges on Quickwit's tables.",
-        advice="Run the `GRANT` statement shown on the affected node's status page.",
+        advice=_GRANT_ADVICE,
         severity=Severity.ERROR,
         is_disruptive=True,
         symptoms=_DATABASE_SYMPTOMS,
@@ -164,7 +168,7 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ),
     ProblemCode.PRIVILEGES_INCOMPLETE: Cause(
         title="Some requests will fail because the database role lacks privileges.",
-        advice="Run the `GRANT` statement shown on the affected node's status page.",
+        advice=_GRANT_ADVICE,
     ),
     ProblemCode.SCHEMA_CHANGED: Cause(
         title="The database schema no longer matches the expected migrations.",
@@ -452,9 +456,9 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ),
     ProblemCode.CACHE_SYNC_FAILED: Cause(
         title="Cache sync is failing.",
-        advice="See the affected node's log for the error. Sync is retried automatically.",
+        advice="See the affected node's status page for the error. Sync is retried automatically.",
         is_disruptive=True,
-        symptoms=STALENESS,
+        symptoms=STALENESS | {ProblemCode.WARMING_UP},
     ),
     ProblemCode.CACHE_RECONCILIATION_OVERDUE: Cause(
         title="Cache reconciliation is overdue, so searches may list deleted splits.",

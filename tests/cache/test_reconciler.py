@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.cache import Cache, poller, source, store
+from proxy.cache import Cache, poller, session, source, store
 from proxy.cache.cpu_budget import CpuBudget
 from proxy.cache.session import RECONCILE_CPU_SHARE
 from proxy.postgres import read_query
@@ -199,6 +199,29 @@ async def test_overdue_reconciliation_is_reported(
             clock.monotonic_shift += 60
             assert cache.status.problem.code is ProblemCode.CACHE_RECONCILIATION_OVERDUE
         await until(lambda: cache.status.problem is None)
+
+
+@pytest.mark.parametrize("remaining", [set(), {"new"}])
+async def test_cleared_index_is_noticed_without_a_reconciliation(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch, remaining: set[str]
+) -> None:
+    # As on a large database, reconciliation makes no progress and polls do not count splits.
+    monkeypatch.setattr(
+        CpuBudget, "is_exhausted", lambda budget: budget.share == RECONCILE_CPU_SHARE
+    )
+    monkeypatch.setattr(poller, "MAX_CHEAP_RECOUNT_SPLITS", 0)
+    monkeypatch.setattr(session, "CLEAR_CHECK_INDEXES", 2)
+    for number in range(5):
+        uid = await harness.create_index(f"logs-{number}")
+        await harness.publish_copies(uid, 20)
+    async with harness.synced_cache(reconcile_interval=0.2, range_size=7) as cache:
+        for split_id in remaining:
+            await harness.publish(uid, split_id)
+        await harness.execute(
+            "DELETE FROM splits WHERE index_uid LIKE 'logs-4:%' AND split_id <> 'new'"
+        )
+        await until_listed(cache, uid, remaining)
+        assert cache.status.split_count == 80 + len(remaining)
 
 
 async def test_syncs_with_only_the_select_privilege(

@@ -19,13 +19,14 @@ from msgspec.structs import replace
 
 from proxy import errors
 from proxy.cache import Cache, source, split_queries, store
+from proxy.cache.contents import CacheContents
 from proxy.cache.failures import DamagedFileError
 from proxy.cache.file import cache_path
 from proxy.cache.reader import CacheReader, to_cache_query
 from proxy.cache.records import CachedSplit, SplitKey
 from proxy.cache.size_limit import SizeLimit
 from proxy.config.uri import parse_postgres_uri
-from proxy.problems import ProblemCode
+from proxy.problems import Problem, ProblemCode
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.consistency import CACHE
@@ -117,6 +118,45 @@ async def test_interrupted_load_resumes(
             await harness.assert_matches_database(cache, uid)
     # One split is removed, and 170 are added.
     assert len(written) == 171
+
+
+@pytest.mark.parametrize("error_type", [source.ReconciliationNeededError, ConnectionResetError])
+async def test_load_that_keeps_restarting_reports_why(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch, error_type: type[Exception]
+) -> None:
+    problems = []
+
+    async def fail(_: source.SyncSource) -> None:
+        problems.append(cache.status.problem)
+        raise error_type("the cause")
+
+    monkeypatch.setattr(source.SyncSource, "all_digests", fail)
+    async with harness.running_cache() as cache:
+        await until(lambda: len(problems) >= 4)
+        assert problems[0].code is ProblemCode.CACHE_LOADING
+        assert set(problems[2:]) == {Problem(ProblemCode.CACHE_SYNC_FAILED, "the cause")}
+        monkeypatch.undo()
+        await until(lambda: cache.status.problem is None)
+
+
+@pytest.mark.parametrize("statement", ["DROP TABLE splits", "TRUNCATE splits"])
+async def test_checks_of_an_empty_database_share_a_login(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch, statement: str
+) -> None:
+    connections = []
+    decide = CacheContents.decide
+
+    async def record(contents: CacheContents, sync_source: source.SyncSource) -> object:
+        connections.append(sync_source.connection)
+        return await decide(contents, sync_source)
+
+    await harness.publish(await harness.create_index(), "a")
+    async with harness.synced_cache(retry_interval=0.1):
+        monkeypatch.setattr(CacheContents, "decide", record)
+        await harness.execute(statement)
+        await until(lambda: len(connections) >= 6)
+    assert len(set(connections)) <= 3
+    assert all(connection.is_closed() for connection in connections)
 
 
 async def test_failed_write_does_not_hide_a_cancellation(

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import asyncpg
 import pytest
 
 from proxy import errors
-from proxy.postgres import QueryRunner, migrations
+from proxy.postgres import QueryRunner, connector, migrations
 from proxy.postgres.connection import TrackedConnection
 from tests.postgres.support import Network, database_at, opened
 from tests.support.postgres import Credentials, ScratchDatabase
@@ -81,3 +83,39 @@ async def test_query_waits_for_a_standby_that_closes_a_connection_being_measured
     async with opened(migrated_database.standby_uri) as database, QueryRunner(database).acquire():
         monkeypatch.setattr(database.meter, "read", lose_connection)
         assert await QueryRunner(database).fetchval("SELECT 1") == 1
+
+
+@pytest.mark.parametrize("mistake", ["password", "database"])
+async def test_rejected_logins_back_off_and_recover(
+    migrated_database: ScratchDatabase,
+    readonly_user: Credentials,
+    monkeypatch: pytest.MonkeyPatch,
+    mistake: str,
+) -> None:
+    name = migrated_database.name
+    breaks, repairs = {
+        "password": (
+            f"ALTER ROLE {readonly_user.user} PASSWORD 'new'",
+            f"ALTER ROLE {readonly_user.user} PASSWORD '{readonly_user.password}'",
+        ),
+        "database": (
+            f"ALTER DATABASE {name} RENAME TO {name}_moved",
+            f"ALTER DATABASE {name}_moved RENAME TO {name}",
+        ),
+    }[mistake]
+    now = 0
+    monkeypatch.setattr(connector, "time", SimpleNamespace(monotonic=lambda: now))
+    async with Network(migrated_database.uris_for(readonly_user)[0]).run() as network:
+        log_in = database_at(f"{network.uri}?sslmode=disable").connector.check_login
+        await migrated_database.pair.primary.execute(breaks)
+        while now < 120:
+            if now == 60:
+                assert network.connection_count <= 20
+                network.connection_count = 0
+            await asyncio.gather(log_in(), log_in(), return_exceptions=True)
+            now += 1
+        await migrated_database.pair.primary.execute(repairs)
+        assert network.connection_count == 6
+        now += 10
+        await log_in()
+        await log_in()

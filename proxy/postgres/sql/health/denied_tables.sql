@@ -1,10 +1,11 @@
--- List the tables in $1 that this role cannot read, and those in $2 that it cannot write.
+-- List the tables in $1 that this role cannot read in full, and those in $2 that it cannot write.
 WITH metastore_tables AS (
     SELECT
         relname AS name,
         relnamespace::regnamespace::text AS schema,
         has_schema_privilege(relnamespace, 'USAGE') AS can_use_schema,
-        has_table_privilege(oid, 'SELECT') AS can_select,
+        row_security_active(oid) AS has_row_security,
+        has_table_privilege(oid, 'SELECT') AND NOT row_security_active(oid) AS can_select,
         has_table_privilege(oid, 'INSERT')
         AND has_table_privilege(oid, 'UPDATE')
         AND has_table_privilege(oid, 'DELETE') AS can_write
@@ -21,7 +22,7 @@ WITH metastore_tables AS (
         )
 )
 
-SELECT name, schema, can_use_schema, can_use_schema AND can_select AS can_read
+SELECT name, schema, has_row_security, can_use_schema, can_use_schema AND can_select AS can_read
 FROM metastore_tables
 WHERE NOT (can_use_schema AND can_select) OR (name = ANY($2::name[]) AND NOT can_write)
 ORDER BY name
