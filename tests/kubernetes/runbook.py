@@ -6,12 +6,16 @@ import os
 import re
 import shlex
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.docs.pages import ROOT, blocks
 from tests.kubernetes.cluster import CONTEXT_VARIABLE, Namespace
 from tests.support.programs import find_program
+
+PAGE = ROOT / "docs" / "recovery.md"
 
 
 @dataclass(frozen=True)
@@ -24,7 +28,9 @@ class Runbook:
     def save_caches(self) -> list[Path]:
         """Follow step 1, and return the files. The newest is also available as `backup.sqlite`."""
         # The pods are listed in alphabetical order.
-        times = re.findall(r"^Saved .* \((.+) UTC\)\.$", self._run("cache save"), re.MULTILINE)
+        times = re.findall(
+            r"^Saved .* \((.+) UTC\)\.$", self._run(_block("cache save")), re.MULTILINE
+        )
         files = sorted(self.directory.glob("caches-*/*.sqlite"))
         _, newest = max(zip(times, files, strict=True))
         (self.directory / "backup.sqlite").symlink_to(newest)
@@ -32,14 +38,23 @@ class Runbook:
 
     def restore(self) -> str:
         """Follow step 4, with the Service `new-server` as the target, and return the output."""
-        return self._run("metastore-proxy restore")
+        return self._run(_block("metastore-proxy restore"))
 
-    def _run(self, command: str) -> str:
-        (script,) = (
-            block.text
-            for block in blocks(ROOT / "docs" / "recovery.md")
-            if "kubectl" in block.text and command in block.text
-        )
+    @contextmanager
+    def quickwit_stopped(self, *, has_kafka: bool) -> Iterator[None]:
+        """Follow items 1 to 4 of step 5. The block moves the address."""
+        kafka = "yes" if has_kafka else "no"
+        output = self._run(f"kafka={kafka}\n{_block('--replicas=0')}\necho $indexers")
+        yield
+        self._run(f"indexers={output.split()[-1]}\n{_block('--replicas=1')}")
+
+    def restart_indexers(self) -> None:
+        """Follow item 5 of step 5, and wait for the new pods."""
+        (command,) = re.findall(r"`(kubectl [^`]* rollout restart [^`]*)`", PAGE.read_text())
+        self._run(command)
+        self._run("kubectl -n quickwit rollout status statefulset/quickwit-indexer --timeout=10m")
+
+    def _run(self, script: str) -> str:
         context = f"--context={os.environ[CONTEXT_VARIABLE]}"
         kubectl = shlex.join([str(find_program("kubectl")), context, "-n", self.namespace.name])
         script = script.replace("kubectl -n quickwit", kubectl)
@@ -56,3 +71,10 @@ class Runbook:
         )
         assert result.returncode == 0, result.stdout
         return result.stdout
+
+
+def _block(command: str) -> str:
+    (script,) = (
+        block.text for block in blocks(PAGE) if "kubectl" in block.text and command in block.text
+    )
+    return script

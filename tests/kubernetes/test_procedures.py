@@ -304,7 +304,10 @@ def test_database_outage_with_primary_nodes(main: Installation) -> None:
 
 def test_recovery_runbook(main: Installation, tmp_path: Path) -> None:
     def restart_counts() -> dict[str, int]:
-        pods = main.namespace.get("pods", "--selector=app.kubernetes.io/instance")["items"]
+        others = "app.kubernetes.io/component notin (control-plane,indexer)"
+        pods = main.namespace.get("pods", f"--selector=app.kubernetes.io/instance,{others}")[
+            "items"
+        ]
         return {
             pod["metadata"]["name"]: pod["status"]["containerStatuses"][0]["restartCount"]
             for pod in pods
@@ -328,12 +331,14 @@ def test_recovery_runbook(main: Installation, tmp_path: Path) -> None:
         output = runbook.restore()
         assert "Nothing was changed" in output
         assert re.search(r"Restored (\d+) of \1 indexes", output), output
-        main.primary.take_address("primary")
-        main.standby.create()
+        with runbook.quickwit_stopped(has_kafka=False):
+            main.primary.take_address("primary")
+            main.standby.create()
         wait_until_healthy(main)
 
         description = "the documents from the outage are searchable"
         wait_until(lambda: main.count(GROWING_INDEX_ID) == 7, description, TIMEOUT_SECONDS)
+        runbook.restart_indexers()
         main.ingest(5, GROWING_INDEX_ID)
         wait_until(lambda: main.count(GROWING_INDEX_ID) == 12, "new documents are searchable")
     assert restart_counts() == restarts_before
