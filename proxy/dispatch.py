@@ -23,7 +23,6 @@ from typing import Final, Generic, Protocol, TypeVar, cast
 from proxy import errors
 from proxy.routing.backends import NO_PEERS, Peers
 from proxy.routing.ranking import (
-    LOST_DATA,
     Candidate,
     CandidateKey,
     CandidateKind,
@@ -37,7 +36,7 @@ from proxy.rpcs import Rpc
 from proxy.state.candidates import is_stalled, list_candidates
 from proxy.state.upstream_report import UpstreamReport
 
-# A read moves to a cache if it has no response after this long. Quickwit gives up after 10 s.
+# A read without a response moves to the node's cache after this long. Quickwit gives up after 10 s.
 SLOW_READ_SECONDS: Final = 3.0
 # A request that causes errors must not run on every node of a large cluster.
 MAX_ERRORS_PER_KIND: Final = 3
@@ -69,8 +68,8 @@ class LocalRead(Protocol[LocalT_co]):
             AttemptError: The attempt failed.
         """
 
-    def record_timeout(self) -> None:
-        """Open the circuit breaker of `current_part`."""
+    def measure_speed(self) -> None:
+        """Have the monitor find out whether the database of `current_part` is slow in general."""
 
     def explain(self) -> errors.MetastoreError:
         """Return why the node's own data cannot serve the read, if no attempt has said so."""
@@ -97,9 +96,6 @@ class PeerCall(Protocol[PeerT_co]):
             AttemptError: The attempt failed.
         """
 
-    def record_timeout(self, candidate: Candidate) -> None:
-        """Open a node's circuit breaker."""
-
     def explain(self) -> errors.MetastoreError:
         """Return why no node could be tried."""
 
@@ -122,7 +118,6 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         local: LocalRead[LocalT_co] | None = None,
         local_error: errors.MetastoreError | None = None,
         prepare_remote: Callable[[], PeerCall[PeerT_co]] | None = None,
-        has_waiting_peer: bool = False,
     ) -> None:
         """Prepare a call to this node's own data, to other nodes or to both.
 
@@ -130,21 +125,19 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             request: The serialized request.
             local_error: Why a node that has data passes no `local`.
             prepare_remote: Called at most once, and not at all if a fresh cache serves the call.
-            has_waiting_peer: Whether a peer's cache is waiting, and may outrank a fresh local one.
         """
         self._rpc = rpc
         self._request = request
         self._requirements = requirements
+        self._limits = requirements.ranking_limits
         self._local = local
         self._prepare_remote = prepare_remote
-        self._has_waiting_peer = has_waiting_peer
         self._remote: PeerCall[PeerT_co] | None = None
         self._databases = None if local is None else requirements.databases
         self._failures: dict[CandidateKey, Failure] = {}
         # The lags that candidates have reported when they rejected the call as stale.
         self._rejected_lags: dict[CandidateKey, float | None] = {}
-        # The database or peer that was abandoned as slow, if any.
-        self._slow: Candidate | None = None
+        self._was_slow = False
         self._local_error = local_error
         self._peer_error: errors.MetastoreError | None = None
         self._busy_deadline: float | None = None
@@ -158,8 +151,10 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         try:
             while True:
                 candidate = self._fresh_cache() or await self._select()
+                if candidate.is_slow or self._was_slow:
+                    candidate = self._own_cache() or candidate
                 try:
-                    if candidate.kind is CandidateKind.CACHE or not self._rpc.is_read:
+                    if candidate.is_cache or not self._rpc.is_read:
                         return await self._start(candidate)
                     return await self._start_and_watch(candidate)
                 except AttemptError as failed:
@@ -172,22 +167,33 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
 
     def _fresh_cache(self) -> Candidate | None:
         """Return the cache if it is fresh. Nothing outranks it, so the peers are not examined."""
-        if self._local is None or self._has_waiting_peer:
+        if self._local is None:
             return None
-        best = self._best_usable(self._remaining(self._list(self._requirements, NO_PEERS)))
-        if best is None or best.kind is not CandidateKind.CACHE:
+        best = self._best_usable(self._candidates(NO_PEERS))
+        if best is None or not best.is_cache:
             return None
-        return best if self._requirements.limits.is_fresh(best.lag) else None
+        return best if self._limits.is_fresh(best.lag) else None
+
+    def _own_cache(self) -> Candidate | None:
+        """Return the cache for a slow read, however stale, unless the caller's limit forbids it.
+
+        An expensive query would be just as slow on another node. Of several databases, those
+        without a cache keep their parts of the read.
+        """
+        limits = self._requirements.limits
+        own = self._candidates(NO_PEERS)
+        caches = {part.name: part for part in own if part.is_cache and limits.admits(part.lag)}
+        if not caches:
+            return None
+        return best_usable([caches.get(part.name, part) for part in own], limits, self._databases)
 
     async def _select(self) -> Candidate:
         """Return the best candidate. Before a last resort, wait briefly for a better one."""
         self._open_remote()
         while True:
             peers = self._peers()
-            candidates = self._remaining(self._list(self._requirements, peers))
-            if self._slow is not None and self._best_usable(_caches(candidates, self._slow)):
-                candidates = _caches(candidates, self._slow)
-            best = best_candidates(candidates, self._requirements.limits, self._databases)
+            candidates = self._candidates(peers)
+            best = best_candidates(candidates, self._limits, self._databases)
             if not (best and best[0].is_usable) and await self._wait(candidates, best):
                 continue
             if not best:
@@ -208,19 +214,16 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
     def _peers(self) -> Peers:
         return NO_PEERS if self._remote is None else self._remote.peers()
 
-    def _list(self, requirements: Requirements, peers: Peers) -> list[Candidate]:
+    def _candidates(self, peers: Peers) -> list[Candidate]:
+        """List the candidates, and apply what the call's earlier attempts have shown."""
         upstreams = () if self._local is None else self._local.reports()
-        return list_candidates(requirements, upstreams, peers, time.monotonic())
-
-    def _remaining(self, candidates: list[Candidate]) -> list[Candidate]:
-        """Apply what the call's earlier attempts have shown."""
+        candidates = list_candidates(self._requirements, upstreams, peers, time.monotonic())
         if not self._failures and not self._rejected_lags:
             return candidates
         for candidate in candidates:
             if candidate.key in self._rejected_lags:
                 candidate.has_rejected = True
-                if candidate.lag != LOST_DATA:
-                    candidate.lag = self._rejected_lags[candidate.key]
+                candidate.lag = self._rejected_lags[candidate.key]
         error_counts = Counter(
             kind for (kind, _), failure in self._failures.items() if failure is Failure.BACKEND
         )
@@ -232,7 +235,7 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         ]
 
     def _best_usable(self, candidates: Sequence[Candidate]) -> Candidate | None:
-        return best_usable(candidates, self._requirements.limits, self._databases)
+        return best_usable(candidates, self._limits, self._databases)
 
     async def _wait(self, candidates: Sequence[Candidate], best: Sequence[Candidate]) -> bool:
         """Back off if a node may soon have capacity or connect, and return whether it did."""
@@ -274,10 +277,7 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
 
     async def _start(self, candidate: Candidate) -> LocalT_co | PeerT_co:
         if self._remote is not None and not candidate.is_local:
-            requirements = self._requirements
-            if self._slow is not None and candidate.is_cache:
-                requirements = replace(requirements, needs_cache=True)
-            return await self._remote.start(candidate, requirements)
+            return await self._remote.start(candidate, self._requirements)
         local = cast("LocalRead[LocalT_co]", self._local)
         return await local.start(candidate, self._should_fail_fast)
 
@@ -311,10 +311,10 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
 
     def _reason_to_abandon(self, part: Candidate, *, is_slow: bool) -> AttemptError | None:
         """Decide whether to give up on an attempt that has not sent its first message."""
-        if part.kind is CandidateKind.CACHE:
+        if part.is_cache:
             return None
         peers = self._peers()
-        candidates = self._remaining(self._list(self._requirements, peers))
+        candidates = self._candidates(peers)
         others = [other for other in candidates if other.key != part.key]
         has_alternative = self._best_usable(others) is not None
         if self._local is not None and part.is_local:
@@ -326,7 +326,8 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             message = f"{part.name} is unresponsive, or cannot use its database"
             return AttemptError(Failure.CONNECTION, errors.Unavailable(message))
 
-        if is_slow and self._slow is None and self._best_usable(_caches(candidates, part)):
+        cache = self._own_cache() if is_slow and not self._was_slow else None
+        if cache is not None and all(other.key != part.key for other in cache.parts):
             subject = "the database" if part.is_local else part.name
             message = f"{subject} did not respond within {SLOW_READ_SECONDS:g} s"
             return AttemptError(Failure.SLOW, errors.Unavailable(message))
@@ -336,7 +337,7 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         """Return whether to fail the attempt instead of waiting for an unreachable database."""
         if self._local is None or self._requirements.is_forwarded:
             return True
-        candidates = self._remaining(self._list(self._requirements, self._peers()))
+        candidates = self._candidates(self._peers())
         key = self._local.current_part.key
         return self._best_usable([other for other in candidates if other.key != key]) is not None
 
@@ -363,23 +364,6 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         elif failure is not Failure.SLOW:
             self._failures[part.key] = failure
         else:
-            self._slow = part
+            self._was_slow = True
             if self._local is not None and part.is_local:
-                self._local.record_timeout()
-            elif self._remote is not None:
-                self._remote.record_timeout(part)
-
-
-def _caches(candidates: Sequence[Candidate], slow: Candidate) -> list[Candidate]:
-    """Return the candidates that a slow read may move to.
-
-    An expensive query would be just as slow on another database, and a read that is slow in one
-    peer's cache would be in the next. This node's other databases keep their parts of the read.
-    """
-    if slow.is_cache:
-        return [other for other in candidates if other.kind is CandidateKind.CACHE]
-    return [
-        other
-        for other in candidates
-        if other.is_cache or (slow.is_local and other.is_local and other.name != slow.name)
-    ]
+                self._local.measure_speed()

@@ -20,7 +20,7 @@ from proxy.routing import consistency
 from proxy.routing.backends import Backend, BackendRole
 from proxy.routing.consistency import Consistency, Route
 from proxy.routing.freshness import NO_LAG, LagSource
-from proxy.routing.ranking import LOST_DATA, Candidate, CandidateKind
+from proxy.routing.ranking import Candidate, CandidateKind
 from proxy.routing.requirements import Requirements
 from proxy.routing.retries import AttemptError, Failure
 from proxy.rpcs import Metadata
@@ -32,12 +32,7 @@ T = TypeVar("T")
 _ROUTES: Final = frozenset(Route)
 # These headers are rebuilt from the call's requirements rather than copied from its metadata.
 _DERIVED_HEADERS: Final = frozenset(
-    {
-        consistency.MAX_LAG,
-        consistency.PREFERRED_LAG,
-        consistency.CACHE_ONLY,
-        consistency.CONSISTENCY,
-    }
+    {consistency.MAX_LAG, consistency.PREFERRED_LAG, consistency.CONSISTENCY}
 )
 
 
@@ -72,7 +67,6 @@ class Attempt:
         self.is_complete = False
         self._channel = channel
         self._observer = observer
-        self._lacks_data = candidate.lag == LOST_DATA
         self._is_abandoned = False
         self._buffer: deque[bytes] = deque()
         self._code = Code.CANCELLED
@@ -196,8 +190,7 @@ class Attempt:
             served_by=metadata.get(consistency.SERVED_BY) or self.backend.address,
             role=metadata.get(consistency.ROLE) or self.backend.role.value,
             route=metadata[consistency.ROUTE] if was_rerouted else self.route.value,
-            # The node does not know that its database has lost data.
-            lag=None if self._lacks_data else lag,
+            lag=lag,
             is_lag_estimate=metadata.get(consistency.LAG_SOURCE) == LagSource.ESTIMATE,
             backend=self.backend.address,
             initial_metadata=initial,
@@ -230,19 +223,17 @@ def _request_metadata(
     metadata = [(key, value) for key, value in call.metadata if key not in _DERIVED_HEADERS]
     if requirements.consistency is not Consistency.EVENTUAL:
         metadata.append((consistency.CONSISTENCY, requirements.consistency))
-    if requirements.needs_cache or candidate.kind is CandidateKind.PEER_CACHE:
-        metadata.append((consistency.CACHE_ONLY, "true"))
     limits = requirements.limits
-    is_replica = backend.role is BackendRole.REPLICA
-    if is_replica and backend.freshness is not NO_LAG:
-        # The node checks the limit against the cache or connection that it actually reads from.
-        limits = limits.for_attempt(candidate)
-    elif limits.max_lag is not None and limits.max_lag != limits.hard_limit:
-        metadata.append((consistency.PREFERRED_LAG, consistency.format_max_lag(limits.max_lag)))
+    preferred_lag = limits.max_lag
+    if backend.freshness is not NO_LAG:
+        # The node checks this against the cache or connection that it actually reads from.
+        preferred_lag = limits.for_attempt(candidate).hard_limit
+    if preferred_lag is not None and preferred_lag != limits.hard_limit:
+        metadata.append((consistency.PREFERRED_LAG, consistency.format_max_lag(preferred_lag)))
     if limits.hard_limit is not None:
         metadata.append((consistency.MAX_LAG, consistency.format_max_lag(limits.hard_limit)))
     # This replica was selected for its lag, so it must not forward the call to another.
     is_forwarded = any(key == consistency.FORWARDED for key, _ in metadata)
-    if is_replica and limits.max_lag is not None and not is_forwarded:
+    if backend.role is BackendRole.REPLICA and limits.max_lag is not None and not is_forwarded:
         metadata.append((consistency.FORWARDED, "client"))
     return metadata

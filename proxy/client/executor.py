@@ -135,6 +135,11 @@ class CallExecutor:
 
     # Status
 
+    @property
+    def is_connecting(self) -> bool:
+        """Whether a backend has yet to be discovered, or is making its first connection."""
+        return not self._monitor.discovery.is_complete or self._monitor.topology.is_connecting()
+
     def peers(self) -> Peers:
         """Return the current topology and traffic."""
         topology = self._monitor.topology
@@ -209,7 +214,7 @@ class BackendCall:
         self._executor.check_open()
         if self._failures:
             self._executor.observer.retried(call.rpc)
-        breaker = self._breaker(candidate) or CircuitBreaker()
+        breaker = self._executor.peers().traffic[candidate.name].breaker
         breaker.record_start(now)
         try:
             attempt = await self._executor.attempt(call, candidate, requirements)
@@ -222,11 +227,6 @@ class BackendCall:
             raise
         self._record_response(breaker)
         return attempt
-
-    def record_timeout(self, candidate: Candidate) -> None:
-        """Eject a backend that was too slow."""
-        if (breaker := self._breaker(candidate)) and breaker.record_timeout(time.monotonic()):
-            self._report_ejection(candidate.name, "backend ejected after a slow read")
 
     def explain(self) -> errors.MetastoreError:
         """Return why no backend could be tried."""
@@ -252,13 +252,6 @@ class BackendCall:
         if record := current_call.get():
             record.attempts += len(self._call.attempted)
 
-    def _breaker(self, candidate: Candidate) -> CircuitBreaker | None:
-        """Return a backend's breaker. It does not cover a cache that the node does not prefer."""
-        traffic = self._executor.peers().traffic.get(candidate.name)
-        if traffic is None or candidate.kind is CandidateKind.PEER_CACHE:
-            return None
-        return traffic.breaker
-
     def _addresses_with(self, failure: Failure) -> list[str]:
         return [address for address, failed in self._failures.items() if failed.failure is failure]
 
@@ -270,9 +263,6 @@ class BackendCall:
         for address in self._addresses_with(Failure.BACKEND):
             traffic = self._executor.peers().traffic.get(address)
             if traffic is not None and traffic.breaker.record_failure(time.monotonic()):
-                self._report_ejection(address, "backend ejected after repeated failures")
-
-    def _report_ejection(self, address: str, message: str) -> None:
-        backend = self._executor.peers().backends[address]
-        log.warning(message, extra=log_fields(backend))
-        self._executor.observer.ejected(address, backend.role)
+                backend = self._executor.peers().backends[address]
+                log.warning("backend ejected after repeated failures", extra=log_fields(backend))
+                self._executor.observer.ejected(address, backend.role)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import time
 from collections.abc import Awaitable, Callable
@@ -237,22 +238,24 @@ def with_jitter(interval: float) -> float:
 
 
 def _parse_database(state: pb.DatabaseState, requested_at: float) -> BackendDatabase:
-    # Version 0.4 does not describe its cache, and cannot be asked to use nothing else.
-    is_opaque = state.has_cache and not state.HasField("cache")
+    latest_change = state.cache.latest_change
+    if state.cache.is_waiting and not state.cache.HasField("latest_change"):
+        # Version 0.5 does not report it, and an upgrade must not replace the only copy of the data.
+        latest_change = math.inf
     return BackendDatabase(
         state.name,
         has_database=state.has_database,
         has_cache=state.has_cache,
         freshness=_parse_freshness(state, requested_at),
-        prefers_cache=state.cache.is_preferred or is_opaque,
-        cache_freshness=_parse_freshness(state.cache, requested_at),
-        is_cache_syncing=state.cache.is_syncing or is_opaque,
+        prefers_cache=state.cache.is_preferred,
+        is_cache_syncing=state.cache.is_syncing,
         is_cache_waiting=state.cache.is_waiting,
+        latest_change=latest_change,
     )
 
 
 def _parse_freshness(
-    response: pb.GetReplicationResponse | pb.DatabaseState | pb.CacheState, requested_at: float
+    response: pb.GetReplicationResponse | pb.DatabaseState, requested_at: float
 ) -> Freshness | None:
     if not response.HasField("lag") or response.lag_source not in list(LagSource):
         return None

@@ -19,7 +19,7 @@ from proxy.gossip.members import MemberSnapshot
 from proxy.gossip.misconfiguration import MisconfigurationDetector
 from proxy.gossip.reports import MemberReport
 from proxy.gossip.searcher_fallback import SearcherFallback, needs_placeholder
-from proxy.gossip.view import ClusterView, MemberView, is_loopback, member_status
+from proxy.gossip.view import ClusterView, MemberStatus, MemberView, is_loopback, member_status
 from proxy.postgres.heartbeat import Heartbeat, HeartbeatWriter
 from proxy.problems import WRITE_ACCESS_PROBLEMS, Problem, ProblemCode
 from proxy.roles import Role
@@ -98,6 +98,17 @@ class Membership:
             return False
         has_ready_peer = any(member.is_ready and not member.is_self for member in self.view.members)
         return not has_ready_peer and bool(self._agent.rejecting_seeds)
+
+    @property
+    def has_found_peers(self) -> bool:
+        """Whether the node has no seeds, or knows a ready member and the status of all others."""
+        if not self._config.proxy.gossip or not self._config.peer_seeds:
+            return True
+        members = () if self.view is None else self.view.members
+        statuses = {member.status for member in members if not member.is_self}
+        # A new member's keys can arrive later than its heartbeats.
+        has_keys = all(keys.READINESS in member.keys for member in members)
+        return has_keys and MemberStatus.READY in statuses and MemberStatus.UNKNOWN not in statuses
 
     @property
     def has_writable_peer(self) -> bool:

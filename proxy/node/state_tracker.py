@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -18,15 +19,15 @@ from proxy.roles import Role
 from proxy.routing.freshness import lag_seconds
 from proxy.rpcs import SERVICE
 from proxy.server import health
-from proxy.state.cache_status import CacheState
 from proxy.state.database_report import DatabaseReport
-from proxy.state.node_state import NodeReport, NodeState, evaluate
+from proxy.state.node_report import NodeReport
+from proxy.state.node_state import NodeState, evaluate
 from proxy.state.upstream_report import UpstreamReport
 from proxy.tls import TlsFiles
 
 log = logging.getLogger(__name__)
 
-# How long a starting node waits to discover a primary node before it serves without one.
+# The longest that a new node waits for its peers and its database before it compares itself.
 DISCOVERY_TIMEOUT_SECONDS: Final = 5.0
 # Lag grows and timeouts expire without any component reporting a change.
 REFRESH_INTERVAL_SECONDS: Final = 0.5
@@ -55,9 +56,8 @@ class StateTracker:
         self.has_been_ready = False
         self._config = config
         self._components = components
-        self._discovery_deadline = time.monotonic() + DISCOVERY_TIMEOUT_SECONDS
-        self._has_loaded = False
-        self._has_had_access = False
+        self._discovery_deadline = math.inf
+        self._is_new = config.role is not Role.ROUTER
         self._is_draining = False
         self._logged_ready = False
         self._changed = asyncio.Event()
@@ -90,12 +90,13 @@ class StateTracker:
 
     async def run(self, health_service: health.HealthService) -> None:
         """Publish every change of state until canceled."""
+        self._discovery_deadline = time.monotonic() + DISCOVERY_TIMEOUT_SECONDS
         while True:
             if not self._changed.is_set():
                 self.refresh()
             self._changed.clear()
             state = self._state
-            if state.is_in_service:
+            if state.is_ready:
                 self.has_been_ready = True
             health_service.publish(health_statuses(state, self._config.role))
             self._publish_to_gossip(state)
@@ -117,30 +118,39 @@ class StateTracker:
             warnings.append(components.unused_files.problem)
         if components.union_check is not None:
             warnings += components.union_check.problems
-        is_starting = not self.has_been_ready and now < self._discovery_deadline
         upstreams = self.get_upstream_reports()
-        caches = [upstream.cache for upstream in upstreams if upstream.cache is not None]
-        if all(cache.state is not CacheState.LOADING for cache in caches):
-            self._has_loaded = True
         role = self._config.role
-        if all(_has_access(upstream.database, role) for upstream in upstreams):
-            self._has_had_access = True
-        is_unproven_writer = role is Role.METASTORE and not self._has_had_access
+        if role is Role.METASTORE:
+            self._is_new = self._is_new and not _has_write_access(upstreams[0].database)
+        elif self._state.is_ready:
+            self._is_new = False
         return NodeReport(
             upstreams=upstreams,
             peers=None if client is None else client.executor.peers(),
             warnings=warnings,
-            is_standalone=settings.forward and not self._config.has_backends,
-            is_starting=is_starting,
-            is_discovering=is_starting and not settings.search_only,
-            has_loaded=self._has_loaded,
-            has_had_access=self._has_had_access,
-            yields_writes=is_unproven_writer and components.membership.has_writable_peer,
-            is_rejected=components.membership.is_rejected,
+            is_new=self._is_new,
+            is_starting=now < self._discovery_deadline and self._is_connecting(upstreams),
+            has_writable_peer=role is Role.METASTORE and components.membership.has_writable_peer,
+            has_wrong_cluster_id=components.membership.is_rejected,
             is_draining=self._is_draining,
             max_lag=None if role is Role.METASTORE else settings.max_lag,
             serve_stale=settings.serve_stale,
         )
+
+    def _is_connecting(self, upstreams: Sequence[UpstreamReport]) -> bool:
+        """Return whether the first contact with a database or a peer is still outstanding."""
+        problems = (upstream.database.problem for upstream in upstreams)
+        if any(problem and problem.code is ProblemCode.STARTING for problem in problems):
+            return True
+        if not self._components.membership.has_found_peers:
+            return True
+        if (client := self._components.client) is None:
+            return False
+        # An estimate predates the discovery of the heartbeat's writer, and may hide a wrong URI.
+        parts = [part for upstream in upstreams for part in (upstream.database, upstream.cache)]
+        is_estimate = any(part and part.freshness and part.freshness.is_estimate for part in parts)
+        is_outdated = is_estimate and client.primary_database.has_heartbeat
+        return client.executor.is_connecting or is_outdated
 
     def _publish_to_gossip(self, state: NodeState) -> None:
         freshness = state.freshness
@@ -170,11 +180,8 @@ class StateTracker:
             log.warning("node is not ready", extra={"reason": not_ready_reason(state)})
 
 
-def _has_access(database: DatabaseReport, role: Role) -> bool:
-    """Return whether a node can use a database as its role requires."""
-    codes = {warning.code for warning in database.warnings}
-    lacks_write_access = role is Role.METASTORE and not codes.isdisjoint(WRITE_ACCESS_PROBLEMS)
-    return database.problem is None and not lacks_write_access
+def _has_write_access(database: DatabaseReport) -> bool:
+    return database.problem is None and not database.has_warning(*WRITE_ACCESS_PROBLEMS)
 
 
 def _certificate_problems(tls_files: Iterable[TlsFiles]) -> Iterator[Problem]:
@@ -208,10 +215,12 @@ def health_statuses(state: NodeState, role: Role) -> dict[str, bool]:
         can_read = state.can_read
         can_read_fresh = can_read and not state.is_stale and state.freshness is not None
         can_write = can_read and not role.is_read_only
+    # Otherwise, with `serve_stale: false`, routers would move to the incomplete database.
+    is_cache_waiting = any(upstream.is_cache_waiting for upstream in state.report.upstreams)
     return {
         "": state.is_ready,
         SERVICE: state.is_ready,
-        health.READ_STALE: state.is_in_service and can_read,
+        health.READ_STALE: state.is_ready and (can_read or is_cache_waiting),
         health.READ_FRESH: state.is_ready and can_read_fresh,
         health.WRITE: state.is_ready and can_write,
     }
@@ -219,7 +228,7 @@ def health_statuses(state: NodeState, role: Role) -> dict[str, bool]:
 
 def gossip_availability(state: NodeState, role: Role) -> Availability:
     """Return the availability that the node announces through gossip."""
-    if state.is_in_service:
+    if state.is_ready:
         return Availability.READY
     is_outage = state.failure is not None and state.failure.code in _OUTAGES
     if role is Role.METASTORE and is_outage and not state.is_draining:

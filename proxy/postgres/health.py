@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from typing import Final
 
+import asyncpg
+
 from proxy import errors
 from proxy.postgres.connection import Connection, TrackedConnection
 from proxy.postgres.database import Database
@@ -33,6 +35,17 @@ _DATA_TABLES: Final = (
 async def read_tables(connection: Connection) -> None:
     """Read `indexes` and `splits`. Driver errors propagate, including a lock timeout."""
     await connection.execute(read_query(__package__, "health/read_tables"))
+
+
+async def reads_splits_slowly(connection: Connection) -> bool:
+    """Return whether a small sample of `splits` takes too long to read. Driver errors propagate."""
+    try:
+        await connection.execute(read_query(__package__, "health/sample_splits"))
+    except asyncpg.QueryCanceledError:
+        return True
+    except asyncpg.FeatureNotSupportedError:
+        pass  # Only a table can be sampled, and `splits` may be a view.
+    return False
 
 
 async def lacks_synchronous_standby(connection: TrackedConnection) -> bool:

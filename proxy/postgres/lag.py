@@ -130,7 +130,7 @@ def _is_wrong_database(
     heartbeat: Heartbeat | None, identity: str, primary: PrimaryDatabase
 ) -> bool:
     if heartbeat is None:
-        return False
+        return primary.has_heartbeat and primary.is_other(identity)
     if primary.is_other(heartbeat.identity):
         # After a restore or an upgrade, the right database starts with its predecessor's heartbeat.
         return identity != primary.identity

@@ -24,7 +24,7 @@ from proxy.postgres import Database
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.dedicated import DedicatedConnection
 from proxy.postgres.errors import LOGIN_REJECTED
-from proxy.postgres.health import SchemaHealth, read_tables
+from proxy.postgres.health import SchemaHealth, read_tables, reads_splits_slowly
 from proxy.postgres.heartbeat import Heartbeat, HeartbeatWriter
 from proxy.postgres.migrator import Migrator
 from proxy.postgres.schema import MigrationState, SchemaStatus
@@ -51,6 +51,7 @@ _PROMOTED: Final = (
     "it, or point the node at another standby"
 )
 _HEARTBEAT_STOPPED: Final = "the heartbeat has stopped, although the database appears to be current"
+_SLOW: Final = "the database reads splits very slowly, so searches use the cache instead"
 _TABLES_LOCKED: Final = Problem(
     ProblemCode.LOCK_WAIT, "another session holds an exclusive lock on the metastore's tables"
 )
@@ -103,6 +104,7 @@ class DatabaseMonitor:
         self._sample: ServerSample | None = None
         self._is_probe_failing = False
         self._is_locked = False
+        self._may_be_slow = False
         self._was_standby = False
         self._writes_heartbeat = False
         self._logged_stale = False
@@ -135,6 +137,10 @@ class DatabaseMonitor:
                     tasks.create_task(self._heartbeat_loop(writer, config.proxy.heartbeat_interval))
                 if migrator is not None:
                     tasks.create_task(migrator.maintain_indexes())
+
+    def measure_speed(self) -> None:
+        """Make each probe time a sample of `splits`, until one finds that the database is fast."""
+        self._may_be_slow = True
 
     async def _retry_until_connected(self, operation: Callable[[], Awaitable[None]]) -> None:
         while True:
@@ -191,6 +197,9 @@ class DatabaseMonitor:
             await self._schema.check(connection)
             if self._schema.problem is None:
                 await read_tables(connection)
+                if self._may_be_slow:
+                    self._may_be_slow = await reads_splits_slowly(connection)
+            self._set_warning(ProblemCode.DATABASE_SLOW, _SLOW if self._may_be_slow else None)
         except asyncpg.LockNotAvailableError:
             return False
         return True

@@ -109,9 +109,9 @@ class BackendDatabase:
         has_cache: Whether the cache is loaded.
         freshness: The freshness of the data that searches get, if known.
         prefers_cache: Whether that data comes from the cache.
-        cache_freshness: The freshness of the cache, if known.
         is_cache_syncing: See `CacheStatus.is_syncing`.
         is_cache_waiting: See `CacheStatus.is_waiting`.
+        latest_change: See `CacheStatus.latest_change`.
     """
 
     name: str
@@ -119,9 +119,9 @@ class BackendDatabase:
     has_cache: bool
     freshness: Freshness | None
     prefers_cache: bool = False
-    cache_freshness: Freshness | None = None
     is_cache_syncing: bool = False
     is_cache_waiting: bool = False
+    latest_change: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,14 +176,16 @@ class Backend:
         return lag_seconds(self.freshness, now)
 
     @property
-    def is_warm(self) -> bool:
-        """Whether it is a replica node that has loaded all of its caches."""
-        return self.has_cache and all(database.has_cache for database in self.databases)
+    def waiting_caches(self) -> list[BackendDatabase]:
+        """Those of its databases that lack some of their cache's data."""
+        return [database for database in self.databases if database.is_cache_waiting]
 
-    @property
-    def has_waiting_cache(self) -> bool:
-        """Whether one of its caches has data that the database lacks."""
-        return any(database.is_cache_waiting for database in self.databases)
+    def has_cached(self, name: str, change: float) -> bool:
+        """Return whether its cache of a database has seen a change at this Unix time or later."""
+        return any(
+            database.name == name and database.has_cache and database.latest_change >= change
+            for database in self.databases
+        )
 
     def restricted_to(self, names: Collection[str] | None) -> Backend:
         """Describe the backend by the worst of some of its databases, if any are named."""
@@ -271,12 +273,21 @@ class Peers:
         return sum(traffic.fallbacks for traffic in self.traffic.values())
 
     @property
-    def waiting(self) -> list[Backend]:
-        """The backends with a waiting cache, even if they are too stale to serve."""
+    def has_primary(self) -> bool:
+        """Whether a backend accepts writes."""
+        return any(
+            backend.role is BackendRole.PRIMARY and backend.state is BackendState.SERVING
+            for backend in self.backends.values()
+            if not backend.in_recovery and not backend.is_foreign
+        )
+
+    @property
+    def serving_replicas(self) -> list[Backend]:
+        """The replica nodes that are ready and have data of their own, even foreign ones."""
         return [
             backend
             for backend in self.backends.values()
-            if backend.is_connected and not backend.is_foreign and backend.has_waiting_cache
+            if backend.role is BackendRole.REPLICA and backend.state is BackendState.SERVING
         ]
 
     def idle(self) -> Peers:

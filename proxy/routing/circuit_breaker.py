@@ -1,4 +1,4 @@
-"""A circuit breaker that temporarily ejects a failing backend or a slow database.
+"""A circuit breaker that temporarily ejects a failing backend.
 
 | State     | Event                          | Next state                     |
 |-----------|--------------------------------|--------------------------------|
@@ -7,7 +7,6 @@
 | half-open | the call succeeds              | closed                         |
 | half-open | the call fails                 | open, with twice the backoff   |
 | half-open | the call has no result in time | half-open: one more is allowed |
-| any       | a call is abandoned as slow    | open, with the longest backoff |
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ HALF_OPEN_TIMEOUT_SECONDS: Final = 1.0
 
 
 class CircuitBreaker:
-    """The circuit breaker of one candidate. All times are monotonic seconds.
+    """The circuit breaker of one backend. All times are monotonic seconds.
 
     Attributes:
         open_until: When the next call is allowed, or None while the breaker is closed.
@@ -64,16 +63,3 @@ class CircuitBreaker:
         self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
         self._is_half_open = False
         return True
-
-    def record_timeout(self, now: float) -> bool:
-        """Record a call that was abandoned as slow, and return whether that opened the breaker.
-
-        One is enough. A slow database still serves small reads between the large ones, so failures
-        would never be consecutive, and each of them holds up a searcher for seconds.
-        """
-        was_open = self.open_until is not None and not self._is_half_open
-        self._consecutive_failures = FAILURE_THRESHOLD
-        self._backoff = MAX_BACKOFF_SECONDS
-        self._is_half_open = False
-        self.open_until = now + MAX_BACKOFF_SECONDS
-        return not was_open

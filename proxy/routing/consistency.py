@@ -29,7 +29,6 @@ PRIMARY: Final = "x-metastore-primary"  # in errors: the gRPC address of a prima
 ALLOW_REPLICA: Final = "x-metastore-allow-replica"
 MAX_LAG: Final = "x-metastore-max-lag"
 PREFERRED_LAG: Final = "x-metastore-preferred-lag"
-CACHE_ONLY: Final = "x-metastore-cache-only"
 CONSISTENCY: Final = "x-metastore-consistency"
 FORWARDED: Final = "x-metastore-forwarded"  # the nodes that forwarded the call, to detect loops
 
@@ -70,15 +69,14 @@ class RequestHeaders:
         max_lag: Maximum staleness of the response, in seconds. It is never exceeded.
         consistency: The requested level, if any.
         allow_replica: Whether a replica may serve a read that normally requires the primary.
-        preferred_lag: Lowers `proxy.max_lag` for this call. It yields to `proxy.serve_stale`.
-        cache_only: Whether only a cache may serve the read, because a database was too slow.
+        preferred_lag: Lowers `proxy.max_lag` for this call. It yields to `proxy.serve_stale`. On a
+            forwarded call, it is `Requirements.expected_lag`.
     """
 
     max_lag: float | None = None
     consistency: Consistency | None = None
     allow_replica: bool = False
     preferred_lag: float | None = None
-    cache_only: bool = False
 
 
 NO_HEADERS: Final = RequestHeaders()
@@ -137,7 +135,6 @@ _LEVELS: Final = {level.value: level for level in Consistency}
 _REQUEST_HEADERS: Final = {
     MAX_LAG: _HeaderFormat("max_lag", parse_lag, "a number of seconds such as `0.5`"),
     PREFERRED_LAG: _HeaderFormat("preferred_lag", parse_lag, "a number of seconds such as `0.5`"),
-    CACHE_ONLY: _HeaderFormat("cache_only", _FLAGS.get, "`true` or `false`"),
     CONSISTENCY: _HeaderFormat(
         "consistency", _LEVELS.get, "`eventual`, `read_your_writes` or `primary`"
     ),

@@ -11,15 +11,11 @@
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from typing import Final, Self, TypeAlias
 
-# The lag of a database that lacks some of a cache's data. It is stale even without a limit, and
-# older than an unknown lag.
-LOST_DATA: Final = math.inf
 # Two measurements of the same heartbeat differ by less than this.
 EQUAL_LAG_SECONDS: Final = 1.0
 
@@ -33,7 +29,6 @@ class CandidateKind(IntEnum):
         ROUTER: A router, which ranks its own backends.
         REPLICA_NODE: Whichever of its cache and database a replica node prefers.
         PRIMARY_NODE: A primary node.
-        PEER_CACHE: The cache of a replica node that prefers its database.
     """
 
     CACHE = auto()
@@ -41,7 +36,6 @@ class CandidateKind(IntEnum):
     ROUTER = auto()
     REPLICA_NODE = auto()
     PRIMARY_NODE = auto()
-    PEER_CACHE = auto()
 
 
 class Condition(IntEnum):
@@ -74,7 +68,7 @@ class Candidate:
         lag: The age of its data in seconds, or None if unknown.
         condition: Whether it is usable.
         name: Another node's gRPC address, or the key of one of this node's `proxy.databases`.
-        is_cache: Whether it would serve the call without querying a database.
+        is_slow: Whether it is this node's database, and background measurements find it slow.
         is_frozen: Whether it is a cache that is not syncing.
         has_rejected: Whether it has already rejected the call as stale, and reported `lag`.
         parts: If it combines several of this node's databases, the candidate chosen for each.
@@ -84,7 +78,7 @@ class Candidate:
     lag: float | None
     condition: Condition = Condition.USABLE
     name: str = ""
-    is_cache: bool = False
+    is_slow: bool = False
     is_frozen: bool = False
     has_rejected: bool = False
     parts: Sequence[Candidate] = ()
@@ -98,6 +92,11 @@ class Candidate:
     def is_usable(self) -> bool:
         """Whether it is expected to serve the call."""
         return self.condition is Condition.USABLE
+
+    @property
+    def is_cache(self) -> bool:
+        """Whether it is this node's cache."""
+        return self.kind is CandidateKind.CACHE
 
     @property
     def is_local(self) -> bool:
@@ -132,7 +131,7 @@ class LagLimits:
 
     def is_fresh(self, lag: float | None) -> bool:
         """Return whether a response with this lag needs no stale mark."""
-        return lag != LOST_DATA if self.max_lag is None else _age(lag) <= self.max_lag
+        return self.max_lag is None or _age(lag) <= self.max_lag
 
     def admits(self, lag: float | None) -> bool:
         """Return whether data with this lag may be served at all."""
@@ -147,7 +146,7 @@ class LagLimits:
             return self
         if not candidate.is_usable or self.is_fresh(candidate.lag):
             return self.restricted_to(self.max_lag)
-        if candidate.lag is None or candidate.lag == LOST_DATA:
+        if candidate.lag is None:
             return self
         return self.restricted_to(candidate.lag + self.max_lag)
 
@@ -219,7 +218,7 @@ def _combine_databases(
         kind=max((part.kind for part in parts), default=CandidateKind.CACHE),
         lag=max((part.lag for part in parts), key=_age, default=0.0),
         condition=max((part.condition for part in parts), default=Condition.USABLE),
-        is_cache=all(part.is_cache for part in parts),
+        is_slow=any(part.is_slow for part in parts),
         is_frozen=any(part.is_frozen for part in parts),
         parts=parts,
     )
@@ -238,7 +237,7 @@ def _is_overtaken(candidate: Candidate, others: Iterable[Candidate]) -> bool:
 
 
 def _age(lag: float | None) -> float:
-    return sys.float_info.max if lag is None else lag
+    return math.inf if lag is None else lag
 
 
 def _of_kind(candidates: Iterable[Candidate], kind: CandidateKind) -> list[Candidate]:

@@ -35,20 +35,25 @@ class Requirements:
     Attributes:
         allows_replica: Whether a replica may serve the call.
         allows_cache: Whether a cache may serve it.
-        needs_cache: Whether only a cache may serve it.
         is_forwarded: Whether another node or client has selected this one, and has other choices.
-        limits: The acceptable lag.
+        limits: The lag that the original caller and this node accept.
+        expected_lag: The most lag in seconds for which the sender would have selected this node.
         consistency: The requested level, which is passed on to the backend.
         databases: The names in `proxy.databases` that the call needs, or None if unknown.
     """
 
     allows_replica: bool = True
     allows_cache: bool = True
-    needs_cache: bool = False
     is_forwarded: bool = False
     limits: LagLimits = NO_LIMITS
+    expected_lag: float | None = None
     consistency: Consistency = Consistency.EVENTUAL
     databases: tuple[str, ...] | None = None
+
+    @property
+    def ranking_limits(self) -> LagLimits:
+        """The limits for selecting a candidate. Only a slow read may exceed `expected_lag`."""
+        return self.limits.restricted_to(self.expected_lag)
 
     def lag_of(self, freshness: Freshness | None, now: float) -> float | None:
         """Return the lag in seconds to rank data by, or None if it is unknown to this call."""
@@ -81,7 +86,6 @@ def resolve_requirements(rpc: Rpc, headers: RequestHeaders, limits: LagLimits) -
         limits = replace(limits, max_lag=lowest_limit(limits.max_lag, headers.preferred_lag))
     return Requirements(
         allows_cache=rpc.is_cacheable,
-        needs_cache=headers.cache_only,
         limits=limits.restricted_to(headers.max_lag),
     )
 

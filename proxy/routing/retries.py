@@ -21,7 +21,7 @@ class Failure(Enum):
         CONNECTION: The connection broke or the node became unresponsive.
         BUSY: The node was overloaded and rejected the request without processing it.
         STALE: The node exceeds the lag limit. It remains a candidate for a stale response.
-        SLOW: There was no response in time, and a cache can serve the read instead.
+        SLOW: There was no response in time, and this node's cache can serve the read instead.
         BACKEND: The node returned an error that another node might not.
         UNSUPPORTED: The node is healthy, but only a newer one can understand the request.
         REQUEST: The node returned an error that every node would, such as `NotFound`.

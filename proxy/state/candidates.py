@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 
 from proxy.routing.backends import Backend, BackendRole, BackendState, Peers
-from proxy.routing.consistency import Consistency
-from proxy.routing.freshness import oldest
-from proxy.routing.ranking import LOST_DATA, Candidate, CandidateKind, Condition
+from proxy.routing.ranking import Candidate, CandidateKind, Condition
 from proxy.routing.requirements import Requirements
 from proxy.state.upstream_report import UpstreamReport
 
@@ -27,22 +25,16 @@ def list_candidates(
         backend.restricted_to(requirements.databases)
         for backend in _current_backends(peers, requirements)
     ]
-    waiting_peers = [backend.restricted_to(requirements.databases) for backend in peers.waiting]
-    waiting = _waiting_caches(upstreams, waiting_peers, requirements)
+    if backends and requirements.allows_cache:
+        backends = _as_new_as_waiting_caches(backends, upstreams)
     candidates: list[Candidate] = []
     for upstream in upstreams:
-        for candidate in _local_candidates(upstream, requirements, waiting, now):
-            if candidate.is_cache and _is_copy_of_loss(upstream, waiting_peers):
-                candidate.lag = LOST_DATA
-            candidates.append(candidate)
+        candidates += _local_candidates(upstream, requirements, now)
     for backend in backends:
-        for candidate in _peer_candidates(backend, peers, requirements, now):
-            if _lacks_data(backend, waiting, requirements):
-                candidate.lag = LOST_DATA
-            if _may_try(candidate, backend, requirements):
-                candidates.append(candidate)
-    if requirements.needs_cache:
-        return [candidate for candidate in candidates if candidate.is_cache]
+        candidate = _peer_candidate(backend, peers, requirements, now)
+        # Quickwit's nodes ignore the lag headers, so they are no last resort beyond a hard limit.
+        if backend.has_proxy_service or requirements.limits.admits(candidate.lag):
+            candidates.append(candidate)
     return candidates
 
 
@@ -58,15 +50,15 @@ def is_stalled(backend: Backend | None, requirements: Requirements) -> bool:
 
 
 def _local_candidates(
-    upstream: UpstreamReport, requirements: Requirements, waiting: Mapping[str, str], now: float
+    upstream: UpstreamReport, requirements: Requirements, now: float
 ) -> Iterator[Candidate]:
     name = upstream.name
     cache = upstream.cache
     if cache is not None and cache.is_available and requirements.allows_cache:
         is_frozen = not cache.is_syncing
-        yield Candidate(
-            CandidateKind.CACHE, cache.lag(now), name=name, is_cache=True, is_frozen=is_frozen
-        )
+        yield Candidate(CandidateKind.CACHE, cache.lag(now), name=name, is_frozen=is_frozen)
+        if cache.is_waiting:
+            return
 
     database = upstream.database
     condition = Condition.USABLE
@@ -77,13 +69,8 @@ def _local_candidates(
         if requirements.is_forwarded or (is_one_of_several and database.problem is not None):
             return
         condition = Condition.FAILING
-    elif upstream.is_ejected and requirements.allows_cache:
-        condition = Condition.EJECTED
-    if name not in waiting:
-        lag = requirements.lag_of(database.freshness, now)
-        yield Candidate(CandidateKind.DATABASE, lag, condition, name)
-    elif requirements.limits.admits(LOST_DATA):
-        yield Candidate(CandidateKind.DATABASE, LOST_DATA, condition, name)
+    lag = requirements.lag_of(database.freshness, now)
+    yield Candidate(CandidateKind.DATABASE, lag, condition, name, is_slow=upstream.is_database_slow)
 
 
 def _current_backends(peers: Peers, requirements: Requirements) -> list[Backend]:
@@ -98,6 +85,8 @@ def _current_backends(peers: Peers, requirements: Requirements) -> list[Backend]
     primaries = [backend for backend in backends if backend.role is BackendRole.PRIMARY]
     if not requirements.allows_replica:
         primaries = [primary for primary in primaries if not primary.in_recovery]
+    elif peers.max_fallbacks == 0:
+        primaries = []
     timeline = max((primary.timeline for primary in primaries), default=0)
     roles = [BackendRole.ROUTER]
     if requirements.allows_replica:
@@ -108,37 +97,39 @@ def _current_backends(peers: Peers, requirements: Requirements) -> list[Backend]
     ]
 
 
-def _peer_candidates(
+def _as_new_as_waiting_caches(
+    backends: list[Backend], upstreams: Sequence[UpstreamReport]
+) -> list[Backend]:
+    """Omit the nodes that a waiting cache must not yield to: all whose cache is missing or older.
+
+    They may be reading the database that has lost data. This node's own data is never omitted.
+    """
+    for own in upstreams:
+        if own.is_cache_waiting:
+            backends = [node for node in backends if node.has_cached(own.name, own.latest_change)]
+    waiting = [database for node in backends for database in node.waiting_caches]
+    return [
+        node
+        for node in backends
+        if node.waiting_caches
+        or all(node.has_cached(database.name, database.latest_change) for database in waiting)
+    ]
+
+
+def _peer_candidate(
     backend: Backend, peers: Peers, requirements: Requirements, now: float
-) -> Iterator[Candidate]:
+) -> Candidate:
     address = backend.address
     condition = _peer_condition(backend, peers, requirements, now)
     lag = requirements.lag_of(backend.freshness, now)
     if backend.role is BackendRole.ROUTER:
-        yield Candidate(CandidateKind.ROUTER, 0.0, condition, address)
-    elif backend.role is BackendRole.PRIMARY:
-        if not requirements.allows_replica or peers.max_fallbacks != 0:
-            yield Candidate(CandidateKind.PRIMARY_NODE, lag, condition, address)
-    elif not (requirements.allows_cache and backend.databases and backend.is_warm):
-        yield Candidate(CandidateKind.REPLICA_NODE, lag, condition, address)
-    else:
-        databases = backend.databases
-        prefers_cache = all(database.prefers_cache for database in databases)
-        is_frozen = not all(database.is_cache_syncing for database in databases)
-        yield Candidate(
-            CandidateKind.REPLICA_NODE,
-            lag,
-            condition,
-            address,
-            is_cache=prefers_cache,
-            is_frozen=prefers_cache and is_frozen,
-        )
-        if not prefers_cache:
-            freshness = oldest(database.cache_freshness for database in databases)
-            lag = requirements.lag_of(freshness, now)
-            yield Candidate(
-                CandidateKind.PEER_CACHE, lag, name=address, is_cache=True, is_frozen=is_frozen
-            )
+        return Candidate(CandidateKind.ROUTER, 0.0, condition, address)
+    if backend.role is BackendRole.PRIMARY:
+        return Candidate(CandidateKind.PRIMARY_NODE, lag, condition, address)
+    is_frozen = requirements.allows_cache and any(
+        database.prefers_cache and not database.is_cache_syncing for database in backend.databases
+    )
+    return Candidate(CandidateKind.REPLICA_NODE, lag, condition, address, is_frozen=is_frozen)
 
 
 def _peer_condition(
@@ -165,55 +156,3 @@ def _peer_condition(
 def _has_data(backend: Backend, requirements: Requirements) -> bool:
     has_cache = backend.has_cache and requirements.allows_cache
     return backend.has_database or has_cache or backend.role is BackendRole.ROUTER
-
-
-def _may_try(candidate: Candidate, backend: Backend, requirements: Requirements) -> bool:
-    """Exclude a last resort that would exceed the hard limit without noticing it."""
-    # Quickwit's nodes ignore the lag headers, and a node may not know that data has been lost.
-    is_enforced = backend.has_proxy_service and candidate.lag != LOST_DATA
-    return is_enforced or requirements.limits.admits(candidate.lag)
-
-
-def _waiting_caches(
-    upstreams: Sequence[UpstreamReport], backends: Sequence[Backend], requirements: Requirements
-) -> dict[str, str]:
-    """Return the names of the databases that lack some of a cache's data, with their identities."""
-    if not requirements.allows_replica or requirements.consistency is not Consistency.EVENTUAL:
-        return {}
-    waiting = {
-        database.name: backend.identity
-        for backend in backends
-        for database in backend.databases
-        if database.is_cache_waiting
-    }
-    for upstream in upstreams:
-        if upstream.cache is not None and upstream.cache.is_waiting:
-            waiting[upstream.name] = upstream.database.identity
-    return waiting
-
-
-def _is_copy_of_loss(upstream: UpstreamReport, waiting_peers: Sequence[Backend]) -> bool:
-    """Return whether this node's cache follows a database that a peer's cache is waiting for."""
-    if upstream.cache is None or upstream.cache.is_waiting:
-        return False
-    # A peer that cannot read its database would not notice that there is no more reason to wait.
-    return any(
-        database.name == upstream.name and database.is_cache_waiting and database.has_database
-        for backend in waiting_peers
-        for database in backend.databases
-    )
-
-
-def _lacks_data(backend: Backend, waiting: Mapping[str, str], requirements: Requirements) -> bool:
-    """Return whether a backend reads a database that a cache is waiting for."""
-    if not waiting or backend.role is BackendRole.ROUTER:
-        return False
-    intact = {
-        database.name
-        for database in backend.databases
-        if database.is_cache_waiting and requirements.allows_cache
-    }
-    return any(
-        name not in intact and (not identity or backend.identity in ("", identity))
-        for name, identity in waiting.items()
-    )

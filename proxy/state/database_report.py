@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from proxy.problems import Problem
+from proxy.problems import Problem, ProblemCode
 from proxy.routing.freshness import Freshness, lag_since
 
 
@@ -46,6 +46,10 @@ class DatabaseReport:
     def is_usable(self) -> bool:
         """Whether a read is expected to succeed right now."""
         return self.problem is None and not self.is_probe_failing
+
+    def has_warning(self, *codes: ProblemCode) -> bool:
+        """Return whether `warnings` includes any of these problems."""
+        return any(warning.code in codes for warning in self.warnings)
 
     def heartbeat_age(self, now: float) -> float | None:
         """Return the seconds since the latest heartbeat, or None if there is none."""

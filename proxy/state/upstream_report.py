@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from proxy.state.cache_status import CacheStatus
+from proxy.problems import ProblemCode
+from proxy.state.cache_status import CacheState, CacheStatus
 from proxy.state.database_report import DatabaseReport
 
 
@@ -16,15 +17,65 @@ class UpstreamReport:
         database: The monitor's latest report.
         cache: The state of the cache, or None if it is disabled.
         name: The key in `proxy.databases`, or empty on a node without that setting.
-        is_ejected: Whether the database's circuit breaker is open, because a read was too slow.
     """
 
     database: DatabaseReport
     cache: CacheStatus | None = None
     name: str = ""
-    is_ejected: bool = False
 
     @property
     def has_cache(self) -> bool:
         """Whether the cache can serve searches, however stale."""
         return self.cache is not None and self.cache.is_available
+
+    @property
+    def has_data(self) -> bool:
+        """Whether the database or the cache can serve searches, however stale."""
+        return self.database.problem is None or self.has_cache
+
+    @property
+    def has_access(self) -> bool:
+        """Whether the database can be read, and is not known to differ from the primary nodes'."""
+        is_wrong = self.database.has_warning(ProblemCode.DATABASE_DIVERGED)
+        return self.database.problem is None and not is_wrong
+
+    @property
+    def is_database_slow(self) -> bool:
+        """Whether the monitor or cache sync has measured that the database reads splits slowly."""
+        code = ProblemCode.DATABASE_SLOW
+        return self.database.has_warning(code) or self._has_cache_problem(code)
+
+    @property
+    def is_cache_in_use(self) -> bool:
+        """Whether the cache is enabled, and has both a usable file and a database to sync from."""
+        has_file = self.cache is not None and self.cache.state is not CacheState.UNAVAILABLE
+        return has_file and self.database.problem is None
+
+    @property
+    def is_cache_loading(self) -> bool:
+        """Whether the cache is loading or about to be rebuilt, rather than unable to."""
+        if self.cache is None or not self.is_cache_in_use:
+            return False
+        if self.cache.is_available:
+            return self._has_cache_problem(ProblemCode.CACHE_REBUILD_PENDING)
+        # A load that has made progress resumes after an interruption.
+        has_failed = self._has_cache_problem(ProblemCode.CACHE_SYNC_FAILED)
+        return self.cache.split_count > 0 or not has_failed
+
+    @property
+    def is_cache_waiting(self) -> bool:
+        """See `CacheStatus.is_waiting`."""
+        return self.cache is not None and self.cache.is_waiting
+
+    @property
+    def latest_change(self) -> float:
+        """See `CacheStatus.latest_change`."""
+        return 0.0 if self.cache is None else self.cache.latest_change
+
+    def debounced(self) -> UpstreamReport:
+        """Ignore failed probes until they persist, so that readiness does not flap."""
+        return replace(self, database=replace(self.database, is_probe_failing=False))
+
+    def _has_cache_problem(self, code: ProblemCode) -> bool:
+        problem = None if self.cache is None else self.cache.problem
+        return problem is not None and problem.code is code

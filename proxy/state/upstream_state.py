@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from typing import Final
+from dataclasses import dataclass
 
 from proxy.problems import Problem, ProblemCode
 from proxy.routing.backends import NO_PEERS
 from proxy.routing.freshness import Freshness, is_stale
-from proxy.routing.ranking import LOST_DATA, LagLimits, best_usable
+from proxy.routing.ranking import LagLimits, best_usable
 from proxy.routing.requirements import Requirements
 from proxy.state.candidates import list_candidates
 from proxy.state.upstream_report import UpstreamReport
-
-_SLOW: Final = Problem(
-    ProblemCode.DATABASE_SLOW, "a read took too long, and was served from a cache instead"
-)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,12 +39,6 @@ class UpstreamState:
         return self.can_read and not self.has_database
 
     @property
-    def is_waiting_for_contents(self) -> bool:
-        """Whether the database is in service, but lacks some of the cache's data."""
-        cache = self.report.cache
-        return self.has_database and cache is not None and cache.is_waiting
-
-    @property
     def failure(self) -> Problem | None:
         """Why the database is not used, or None if it is."""
         if self.has_database and not self.can_read:
@@ -62,14 +51,13 @@ class UpstreamState:
     def problems(self) -> list[Problem]:
         """All problems of the database and the cache, the most fundamental first."""
         database = self.report.database
-        slowness = _SLOW if self.report.is_ejected else None
         cache = self.report.cache
         warnings = list(database.warnings)
         is_frozen = cache is not None and cache.is_available and not cache.is_syncing
         if is_frozen or not self.has_database:
             # The data is falling behind for real, which this warning would explain away.
             warnings = [item for item in warnings if item.code is not ProblemCode.HEARTBEAT_STOPPED]
-        problems = [database.problem, slowness, self.staleness, *warnings]
+        problems = [database.problem, self.staleness, *warnings]
         if cache is not None:
             problems += [cache.problem, cache.size_warning]
             problems += [saved.problem for saved in cache.saved]
@@ -80,21 +68,14 @@ class UpstreamState:
 
 def evaluate_upstream(report: UpstreamReport, limits: LagLimits, now: float) -> UpstreamState:
     """Rank a database and its cache at monotonic time `now`."""
-    candidates = list_candidates(Requirements(limits=limits), [debounce(report)], NO_PEERS, now)
+    candidates = list_candidates(Requirements(limits=limits), [report.debounced()], NO_PEERS, now)
     freshness, _ = served_data(report, limits.max_lag, now)
-    has_data = report.database.problem is None or report.has_cache
     return UpstreamState(
         report=report,
         can_read=best_usable(candidates, limits) is not None,
         freshness=freshness,
-        staleness=describe_staleness(freshness, limits.max_lag, now) if has_data else None,
+        staleness=describe_staleness(freshness, limits.max_lag, now) if report.has_data else None,
     )
-
-
-def debounce(report: UpstreamReport) -> UpstreamReport:
-    """Ignore an ejection, and failed probes until they persist, so that readiness does not flap."""
-    database = replace(report.database, is_probe_failing=False)
-    return replace(report, database=database, is_ejected=False)
 
 
 def served_data(
@@ -107,8 +88,7 @@ def served_data(
     )
     if report.cache is not None and best is not None and best.is_cache:
         return report.cache.freshness, True
-    is_known = report.database.problem is None and (best is None or best.lag != LOST_DATA)
-    return (report.database.freshness if is_known else None), False
+    return (report.database.freshness if report.database.problem is None else None), False
 
 
 def describe_staleness(

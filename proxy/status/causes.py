@@ -413,7 +413,7 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         symptoms=STALENESS,
     ),
     ProblemCode.PEER_CACHE_WAITING: Cause(
-        title="Another node's cache has data that the database lacks.",
+        title="Another node's cache may have data that the database lacks.",
         advice="Keep that node and its volume, and check its status.",
         is_disruptive=True,
     ),

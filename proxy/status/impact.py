@@ -90,32 +90,28 @@ def _to_backend(node: NodeStatus) -> Backend | None:
     A primary node has no client, and a client does not know its own node. The status page covers
     the whole cluster, so it starts from what gossip and the client report together.
     """
-    is_serving = node.condition in _SERVING_CONDITIONS
-    is_waiting = ProblemCode.CACHE_WAITING in node.codes
-    is_too_stale = is_waiting and node.condition is NodeCondition.NOT_READY
-    if node.kind not in _ROLES or not (is_serving or is_too_stale):
+    if node.kind not in _ROLES or node.condition not in _SERVING_CONDITIONS:
         return None
     is_replica = node.kind is NodeKind.REPLICA
     # Gossip rounds the lag up, but a node that is ready knows that it is fresh.
     lag = 0.0 if node.condition is NodeCondition.READY else node.lag
     freshness = None if lag is None else Freshness(-lag, LagSource.HEARTBEAT)
-    waiting_database = BackendDatabase(
+    database = BackendDatabase(
         "",
         has_database=node.has_database,
-        has_cache=True,
+        has_cache=is_replica,
         freshness=freshness,
-        prefers_cache=True,
-        is_cache_waiting=True,
+        is_cache_waiting=ProblemCode.CACHE_WAITING in node.codes,
     )
     return Backend(
         node.name,
         _ROLES[node.kind],
-        state=BackendState.SERVING if is_serving else BackendState.NOT_SERVING,
+        state=BackendState.SERVING,
         has_proxy_service=True,
         has_database=node.has_database,
         has_cache=is_replica,
         freshness=freshness,
-        databases=[waiting_database] if is_waiting else [],
+        databases=[database],
     )
 
 

@@ -123,9 +123,10 @@ class DatabaseHandler:
     def explain_lag(self, lag: float | None, requirements: Requirements) -> errors.Unavailable:
         """Return the error for data that exceeds the hard limit. It carries the lag."""
         measured = "unknown" if lag is None else f"{lag:.3f} s"
+        limit = requirements.ranking_limits.hard_limit
         error = errors.Unavailable(
             f"the lag of node {self._config.node_id} is {measured}, but `proxy.max_lag` or "
-            f"`{consistency.MAX_LAG}` allows {requirements.limits.hard_limit:g} s: try another node"
+            f"`{consistency.MAX_LAG}` allows {limit:g} s: try another node"
         )
         error.route = Route.STALE.value
         error.lag = lag

@@ -16,10 +16,10 @@ from proxy.config import NodeConfig
 from proxy.metastore import Metastore
 from proxy.postgres.pool import FailFast
 from proxy.routing.backends import NO_PEERS
-from proxy.routing.ranking import LOST_DATA, Candidate, CandidateKind, best_usable
+from proxy.routing.ranking import Candidate, best_usable
 from proxy.routing.requirements import Requirements
 from proxy.rpcs import Rpc
-from proxy.server.server_call import Origin, ServerCall, StartedResponse
+from proxy.server.server_call import ServerCall, StartedResponse
 from proxy.state.candidates import list_candidates
 from proxy.state.upstream_report import UpstreamReport
 from proxy.upstream.cache_handler import CacheRead
@@ -84,11 +84,11 @@ class UpstreamRead:
         """Return the current state of the databases that the read needs."""
         return [upstream.report() for upstream in self._needed]
 
-    def record_timeout(self) -> None:
-        """Eject the database that the latest attempt was waiting for."""
+    def measure_speed(self) -> None:
+        """Have the monitor measure the database that the latest attempt was waiting for."""
         for upstream in self._needed:
             if upstream.name == self.current_part.name:
-                upstream.breaker.record_timeout(time.monotonic())
+                upstream.monitor.measure_speed()
 
     def explain(self) -> errors.MetastoreError:
         """Return what is wrong with the first database that cannot serve the read."""
@@ -113,19 +113,13 @@ class UpstreamRead:
         """
         self.current_part = part
         requirements = self.requirements
-        if part.kind is CandidateKind.CACHE and upstream.cache_handler and operation.cache_read:
+        if part.is_cache and upstream.cache_handler and operation.cache_read:
             self._tried_caches.add(upstream.name)
             is_stale = not requirements.limits.is_fresh(part.lag)
-            response = await upstream.cache_handler.start(operation.cache_read, is_stale=is_stale)
-        else:
-            requirements = replace(requirements, limits=requirements.limits.for_attempt(part))
-            upstream.breaker.record_start(time.monotonic())
-            handler = upstream.database_handler
-            response = await handler.start(self._call, operation.query, requirements, fail_fast)
-            upstream.breaker.record_success()
-        if part.lag == LOST_DATA:
-            response.origin = Origin(is_stale=True, is_cached=part.is_cache)
-        return response
+            return await upstream.cache_handler.start(operation.cache_read, is_stale=is_stale)
+        requirements = replace(requirements, limits=requirements.ranking_limits.for_attempt(part))
+        handler = upstream.database_handler
+        return await handler.start(self._call, operation.query, requirements, fail_fast)
 
 
 class SingleRead(UpstreamRead):
@@ -150,20 +144,16 @@ class SingleRead(UpstreamRead):
 def can_serve(upstream: Upstream, requirements: Requirements) -> bool:
     """Return whether a database or its cache is a usable candidate for a read."""
     candidates = list_candidates(requirements, [upstream.report()], NO_PEERS, time.monotonic())
-    return best_usable(candidates, requirements.limits) is not None
+    return best_usable(candidates, requirements.ranking_limits) is not None
 
 
 def explain_upstream(upstream: Upstream, requirements: Requirements) -> errors.MetastoreError:
     """Return why neither a database nor its cache can serve a read."""
     handler = upstream.database_handler
     for candidate in list_candidates(requirements, [upstream.report()], NO_PEERS, time.monotonic()):
-        if candidate.is_usable and not requirements.limits.admits(candidate.lag):
+        if candidate.is_usable and not requirements.ranking_limits.admits(candidate.lag):
             return name_database(upstream, handler.explain_lag(candidate.lag, requirements))
-    if not upstream.monitor.report.is_usable:
-        return name_database(upstream, handler.explain_unusable())
-    if requirements.needs_cache:
-        return name_database(upstream, errors.Unavailable("only a cache may serve this read"))
-    return name_database(upstream, errors.Unavailable("the database lacks data that a cache has"))
+    return name_database(upstream, handler.explain_unusable())
 
 
 def name_database(upstream: Upstream, error: errors.MetastoreError) -> errors.MetastoreError:

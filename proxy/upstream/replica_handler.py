@@ -51,7 +51,8 @@ class ReplicaHandler:
         if not requirements.allows_replica:
             return self._handle_call_for_primary(call, headers)
         if call.is_forwarded:
-            return self._serve(call, replace(requirements, is_forwarded=True), None)
+            forwarded = replace(requirements, is_forwarded=True, expected_lag=headers.preferred_lag)
+            return self._serve(call, forwarded, None)
         return self._serve(call, requirements, self._forwarding)
 
     def _handle_call_for_primary(
@@ -100,10 +101,6 @@ class ReplicaHandler:
             # A peer with a newer version may understand the request.
             return await new_dispatch(requirements, local_error=rejection).run()
         try:
-            has_waiting_peer = self._get_state().has_waiting_peer
-            dispatch = new_dispatch(
-                read.requirements, local=read, has_waiting_peer=has_waiting_peer
-            )
-            return await dispatch.run()
+            return await new_dispatch(read.requirements, local=read).run()
         finally:
             read.count_cache_misses()

@@ -15,7 +15,7 @@ from proxy.metastore import Metastore
 from proxy.metastore.index_patterns import IndexPatterns
 from proxy.metastore.index_reads import IndexBatches, IndexOperation, IndexReader
 from proxy.postgres.pool import FailFast
-from proxy.routing.ranking import Candidate, CandidateKind
+from proxy.routing.ranking import Candidate
 from proxy.routing.retries import AttemptError, Failure
 from proxy.server.server_call import (
     Origin,
@@ -134,7 +134,7 @@ class UnionParts:
         check, because it measures the connection that it reads from.
         """
         part = self.parts[upstream]
-        if part.kind is CandidateKind.CACHE and upstream.cache is not None:
+        if part.is_cache and upstream.cache is not None:
             requirements = self._read.requirements
             requirements = replace(requirements, limits=requirements.limits.for_attempt(part))
             lag = requirements.lag_of(upstream.cache.freshness, time.monotonic())
@@ -147,7 +147,7 @@ class UnionParts:
     async def _find_uids(self, upstream: Upstream, index_uids: Collection[str] | None) -> list[str]:
         """Return those of these UIDs, or of all for None, that a database has and does not hide."""
         part = self._recheck(upstream)
-        cache = upstream.cache if part.kind is CandidateKind.CACHE else None
+        cache = upstream.cache if part.is_cache else None
         if cache is not None and (cached := cache.index_uids) is not None:
             is_stale = not self._read.requirements.limits.is_fresh(part.lag)
             self.origins.append(Origin(cache.freshness, is_stale, is_cached=True))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 
@@ -14,7 +13,6 @@ from proxy.postgres.heartbeat import Heartbeat, HeartbeatWriter
 from proxy.postgres.lag import LagMeter
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.roles import Role
-from proxy.routing.circuit_breaker import CircuitBreaker
 from proxy.routing.primary_database import PrimaryDatabase
 from proxy.server.server_call import ResponseMessages, ServerCall
 from proxy.state.upstream_report import UpstreamReport
@@ -34,7 +32,6 @@ class Upstream:
         database: The connections. They are read-only on a replica node.
         monitor: Probes the database and, on a primary node, migrates it and writes the heartbeat.
         cache: The cache, or None unless this is a replica node with `proxy.cache.enabled`.
-        breaker: Ejects the database after a slow read that a cache could serve.
     """
 
     def __init__(
@@ -63,7 +60,6 @@ class Upstream:
         self.name = name
         self.admits = settings.index_filter()
         self.index_patterns = settings.indexes
-        self.breaker = CircuitBreaker()
         is_replica = config.role is Role.READ_REPLICA
         read_only = config.is_database_read_only
         self.database = Database(
@@ -101,12 +97,8 @@ class Upstream:
 
     def report(self) -> UpstreamReport:
         """Return the current state of the database and the cache, without any I/O."""
-        return UpstreamReport(
-            self.monitor.report,
-            None if self.cache is None else self.cache.status,
-            self.name,
-            is_ejected=not self.breaker.allows_call(time.monotonic()),
-        )
+        cache = None if self.cache is None else self.cache.status
+        return UpstreamReport(self.monitor.report, cache, self.name)
 
     def handle(self, call: ServerCall) -> ResponseMessages:
         """Serve a call as the primary, without ranking it. A replica node rejects the call."""

@@ -84,7 +84,7 @@ async def test_stale_cache_serves_during_a_table_lock(nodes: Nodes) -> None:
 
 async def test_replica_that_becomes_stale_during_a_call_is_retried(nodes: Nodes) -> None:
     async def reject_limited_reads(_name: str, _request: bytes, context: Any) -> bytes:
-        if "x-metastore-max-lag" in dict(context.invocation_metadata()):
+        if "x-metastore-preferred-lag" in dict(context.invocation_metadata()):
             trailers = [("x-metastore-route", "stale"), ("x-metastore-lag", "5.1")]
             await abort_with(context, errors.Unavailable("too old"), *trailers)
         return b""
@@ -138,7 +138,7 @@ async def test_requirements_are_sent_as_metadata(nodes: Nodes) -> None:
             return {key.removeprefix(prefix): metadata[key] for key in metadata if prefix in key}
 
         # The replica must not forward the call, and needs the limit to check its cache.
-        replica_headers = {"forwarded": "client", "max-lag": "5"}
+        replica_headers = {"forwarded": "client", "preferred-lag": "5"}
         assert await sent_headers(nodes.fresh) == replica_headers
         forwarded = [("x-metastore-forwarded", "router-1"), ("x-metastore-max-lag", "3")]
         expected = {"forwarded": "router-1", "max-lag": "3"}

@@ -348,7 +348,7 @@ async def respond_slowly(*_: object) -> bytes:
     return b""
 
 
-async def test_slow_read_does_not_move_from_one_cache_to_the_next(
+async def test_slow_read_is_not_retried_and_ejects_nothing(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatch, "SLOW_READ_SECONDS", 0.1)
@@ -359,21 +359,3 @@ async def test_slow_read_does_not_move_from_one_cache_to_the_next(
         await client.rpc.index_metadata(REQUEST)
     assert sum(node.calls.total() for node in nodes.all) == 1
     assert nodes.observer.ejected.call_count == 0
-
-
-@pytest.mark.parametrize(
-    ("cache", "served_by"),
-    [(empty_response, "fresh"), (failing(errors.Unavailable("damaged")), "primary")],
-    ids=["cache serves", "cache fails"],
-)
-async def test_slow_read_moves_from_the_primary_to_a_stale_cache(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, cache: UnaryHandler, served_by: str
-) -> None:
-    monkeypatch.setattr(dispatch, "SLOW_READ_SECONDS", 0.1)
-    await nodes.lagging.stop()
-    nodes.fresh.replication = reporting_cache(60.0)
-    nodes.fresh.unary = cache
-    nodes.primary.unary = respond_slowly
-    async with nodes.client(max_lag=10.0) as client:
-        assert (await client.rpc.index_metadata(REQUEST)).served_by == served_by
-    assert nodes.fresh.metadata[-1]["x-metastore-cache-only"] == "true"

@@ -42,12 +42,15 @@ async def _restart(node: NodeProcess) -> None:
     node.start()
 
 
-async def test_stale_node_without_forwarding_is_not_ready(
+async def test_stale_node_is_not_ready_if_it_may_neither_forward_nor_serve_stale_data(
     paused_cluster: Cluster,
 ) -> None:
     uri = paused_cluster.pair.standby_uri(DATABASE)
     node = paused_cluster.add(
-        "no-forwarding", Role.READ_REPLICA, uri, proxy={**LAG_LIMIT, "forward": False}
+        "no-forwarding",
+        Role.READ_REPLICA,
+        uri,
+        proxy={**LAG_LIMIT, "forward": False, "serve_stale": False},
     )
     try:
         node.start()

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import AsyncIterator
 from typing import Any
 
+import grpc
 import pytest
 
 from proxy.roles import Role
-from proxy.routing.consistency import LAG, SERVED_BY
-from tests.cache.replacement import dump, restore
+from proxy.routing.consistency import SERVED_BY
+from tests.cache.replacement import copy_directory, dump, restore
+from tests.e2e.conftest import wait_until_not_ready
 from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.cluster import DATABASE, Cluster, dedicated_cluster
 from tests.support.endpoints import read_text, wait_for_text
@@ -49,7 +52,7 @@ async def assert_serves_stale_cache(node: NodeProcess, index_uid: str) -> None:
     assert listing.is_stale
 
 
-async def test_every_node_serves_the_waiting_cache_during_a_restore(cluster: Cluster) -> None:
+async def test_waiting_cache_keeps_serving_and_stops_a_rollout(cluster: Cluster) -> None:
     """A restore grants privileges last, and a node that is added meanwhile has nothing to keep."""
     server = cluster.pair.primary
     grant = "GRANT SELECT ON ALL TABLES IN SCHEMA public TO reader"
@@ -72,7 +75,7 @@ async def test_every_node_serves_the_waiting_cache_during_a_restore(cluster: Clu
     new_replica = cluster.add_replica(proxy=MAX_LAG)
     new_replica.start()
     await until(lambda: new_replica.count_in_log("the cache is in sync"), new_replica.log_tail)
-    await eventually(lambda: assert_serves_stale_cache(new_replica, index_uid))
+    await wait_until_not_ready(new_replica, "peer_cache_waiting")
     assert not (await read_status(new_replica))["is_ready"]
     assert (await read_status(replica))["is_ready"]
     for node in cluster.nodes:
@@ -80,9 +83,7 @@ async def test_every_node_serves_the_waiting_cache_during_a_restore(cluster: Clu
 
     # Reads that no cache can serve must not get the node with the waiting cache ejected.
     for _ in range(5):
-        listing = await search(router.address, index_uid, limit=100)
-        assert listing.is_stale
-        assert LAG not in listing.metadata
+        await search(router.address, index_uid, limit=100)
     await assert_serves_stale_cache(router, index_uid)
 
     await restore(server, DATABASE, path, "--data-only", "--table=splits")
@@ -92,20 +93,60 @@ async def test_every_node_serves_the_waiting_cache_during_a_restore(cluster: Clu
     await wait_for_text(primary, "/status.json", "Searches are served by 2 replica nodes")
 
 
-async def test_primary_is_stale_even_if_the_waiting_cache_may_not_serve(cluster: Cluster) -> None:
-    primary = cluster.add_metastore()
+async def test_searches_fail_if_the_waiting_cache_may_not_serve(cluster: Cluster) -> None:
+    """The primary node would return an empty list, which a searcher takes for a valid result."""
+    cluster.add_metastore()
     replica = cluster.add_replica(proxy={**MAX_LAG, "serve_stale": False})
     router = cluster.add_router(MAX_LAG)
     index_uid = await start_with_splits(cluster)
     await cluster.pair.primary.execute("TRUNCATE splits", database=DATABASE)
+    for code in ("cache_waiting", "data_stale"):
+        await wait_for_text(replica, "/health/readyz?verbose", code)
+    for node in (replica, router):
+        with pytest.raises(grpc.aio.AioRpcError, match=r"proxy\.max_lag"):
+            await search(node.address, index_uid)
+    assert (await read_status(replica))["is_ready"]
 
-    async def assert_primary_is_stale() -> None:
-        conditions = {
-            node["name"]: node["condition"] for node in (await read_status(router))["nodes"]
-        }
-        assert conditions[replica.node_id] == "not_ready"
-        listing = await search(router.address, index_uid)
-        assert listing.metadata[SERVED_BY] == primary.node_id
-        assert listing.is_stale
 
-    await eventually(assert_primary_is_stale)
+@pytest.mark.parametrize("stalls", [False, True], ids=["keeps running", "stalls"])
+async def test_one_nodes_old_database_affects_no_search(cluster: Cluster, stalls: bool) -> None:
+    """The standby of one of two replica nodes comes back as an old, writable copy."""
+    wrong_server = await cluster.pair.add_standby()
+    old_copy = cluster.pair.directory / "old-copy"
+    await wrong_server.stop()
+    await copy_directory(wrong_server.data, old_copy)
+    await wrong_server.start()
+    cluster.add_metastore()
+    healthy = cluster.add_replica(proxy=MAX_LAG)
+    waiting = cluster.add_replica(proxy=MAX_LAG)
+    router = cluster.add_router(MAX_LAG)
+    index_uid = await start_with_splits(cluster)
+
+    await wrong_server.stop()
+    shutil.rmtree(wrong_server.data)
+    (old_copy / "standby.signal").unlink()
+    old_copy.rename(wrong_server.data)
+    await wrong_server.start()
+    await wait_for_text(waiting, "/health/readyz?verbose", "cache_waiting")
+    if stalls:
+        wrong_server.pause()
+    await wait_for_text(waiting, "/health/readyz?verbose", "data_stale")
+
+    async def assert_searches_are_current(split_count: int) -> None:
+        assert (await read_status(healthy))["is_ready"]
+        for node in (healthy, waiting, router):
+            listing = await search(node.address, index_uid)
+            assert listing.metadata[SERVED_BY] == healthy.node_id
+            assert len(listing.split_ids) == split_count
+            assert not listing.is_stale
+
+    await eventually(lambda: assert_searches_are_current(SPLIT_COUNT))
+    assert healthy.count_in_log("node is not ready") == 0
+    healthy.kill()
+    healthy.start()
+    await healthy.wait_ready()
+    await cluster.pair.primary.execute(
+        "UPDATE splits SET split_state = 'MarkedForDeletion' WHERE split_id = 'logs-0'",
+        database=DATABASE,
+    )
+    await eventually(lambda: assert_searches_are_current(SPLIT_COUNT - 1))

@@ -43,7 +43,7 @@ async def test_nodes_with_wrong_cluster_id_stay_unready(clean_database: ScratchD
             async with running(config, is_ready=False) as second:
                 for node in (first, second):
                     await until(lambda node=node: live_members(node) == 2 and node.state.can_read)
-                    await until(lambda node=node: node.state.report.is_rejected)
+                    await until(lambda node=node: node.state.report.has_wrong_cluster_id)
                     assert not node.state.is_ready
                     assert "is not in cluster `typo`" in not_ready_reason(node.state)
 

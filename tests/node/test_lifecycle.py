@@ -95,33 +95,20 @@ async def test_cache_behind_a_router_does_not_make_a_node_ready() -> None:
                 await until(lambda: node.state.is_ready)
 
 
-async def test_replica_node_enters_service_when_discovery_times_out(
+async def test_replica_node_becomes_ready_when_discovery_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The timeout alone triggers this, without any change in the database or the peer."""
+    """Its seed never responds, and the timeout does not depend on the wall clock."""
     monkeypatch.setattr(state_tracker, "DISCOVERY_TIMEOUT_SECONDS", 0.5)
-    async with FakeNode("replica") as replica:
-        settings = {"replicas": (replica.address,), "gossip": False}
-        config = local_config("replica-1", Role.READ_REPLICA, **settings)
+    clock = SimpleNamespace(time=lambda: 0.0, monotonic=time.monotonic)
+    monkeypatch.setattr(state_tracker, "time", clock)
+    async with FakeNode("primary") as primary:
+        config = local_config("replica-1", Role.READ_REPLICA, primary=(primary.address,))
         uri = parse_postgres_uri("postgresql://quickwit@127.0.0.1:1/d")
-        async with running(replace(config, metastore_read_replica_uri=uri), is_ready=False) as node:
-            await until(lambda: node.state.is_in_service)
-
-
-async def test_discovery_timeout_ignores_the_wall_clock(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(state_tracker, "DISCOVERY_TIMEOUT_SECONDS", 0.0)
-    async with FakeNode("replica") as replica:
-        settings = {"replicas": (replica.address,), "gossip": False}
-        node = Node(local_config("router-1", Role.ROUTER, **settings))
-        clock = SimpleNamespace(time=lambda: time.time() - 3600.0, monotonic=time.monotonic)
-        monkeypatch.setattr(state_tracker, "time", clock)
-        await node.open()
-        try:
-            await until(lambda: not node.state.report.is_discovering)
-        finally:
-            await node.close()
+        config = replace(config, metastore_read_replica_uri=uri, peer_seeds=("127.0.0.1:1",))
+        async with running(config, is_ready=False) as node:
+            assert not node.state.is_ready
+            await until(lambda: node.state.is_ready)
 
 
 @pytest.mark.parametrize(

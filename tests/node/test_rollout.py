@@ -1,15 +1,24 @@
-"""A node with the wrong credentials must not be ready while a working one could be replaced."""
+"""A new node is not ready while a ready peer of its role is better."""
 
 from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from proxy.cache.contents import CacheContents
+from proxy.cache.file import cache_path
+from proxy.cache.session import SyncSession
 from proxy.config import NodeConfig, parse_postgres_uri
 from proxy.node.lifecycle import Node
 from proxy.problems import ProblemCode
 from proxy.roles import Role
-from tests.support.local import local_config, running
+from tests.cache.test_file import DOWNGRADE, run_sql
+from tests.server.support import create_splits, search
+from tests.support.local import address, local_config, running
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until
 
@@ -42,7 +51,9 @@ async def test_replica_node_is_not_ready_until_it_has_logged_in(
         async with running(config, is_ready=False) as new:
             await wait_for_problem(new, ProblemCode.LOGIN_REJECTED)
             await until(lambda: any(backend.is_serving for backend in new.state.backends))
-            await until(lambda: new.state.is_in_service and new.state.can_read == has_cache)
+            await until(
+                lambda: not new.state.report.is_starting and new.state.can_read == has_cache
+            )
             assert not new.state.is_ready
 
             await database.execute(f"ALTER ROLE {readonly_user.user} LOGIN")
@@ -69,8 +80,62 @@ async def test_primary_node_without_write_access_yields_to_one_that_has_it(
         assert not first.components.membership.has_writable_peer
 
         async with running(local_config("working", Role.METASTORE, database, first)):
-            await until(lambda: not first.state.is_in_service and not second.state.is_ready)
+            await until(lambda: not first.state.is_ready and not second.state.is_ready)
             await database.execute(
                 f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {readonly_user.user}"
             )
             await until(lambda: first.state.is_ready, lambda: first.state.problems)
+
+
+async def test_upgraded_node_is_not_ready_until_it_has_rebuilt_its_cache(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def hold(owner: type, name: str) -> asyncio.Event:
+        """Make a method wait until the returned event is set."""
+        may_run = asyncio.Event()
+        method = getattr(owner, name)
+
+        async def wait_and_run(*arguments: object) -> Any:
+            await may_run.wait()
+            return await method(*arguments)
+
+        monkeypatch.setattr(owner, name, wait_and_run)
+        return may_run
+
+    database = migrated_database
+    async with running(local_config("old", Role.READ_REPLICA, database)) as old:
+        config = local_config("new", Role.READ_REPLICA, database, old)
+        async with running(config):
+            pass
+        run_sql(DOWNGRADE)(cache_path(Path(config.data_dir), config.metastore_read_replica_uri))
+        may_discard = hold(CacheContents, "decide")
+        may_load = hold(SyncSession, "recover")
+        async with running(config, is_ready=False) as new:
+            await wait_for_problem(new, ProblemCode.CACHE_REBUILD_PENDING)
+            await wait_for_problem(new, ProblemCode.WARMING_UP)
+            assert new.state.upstreams[0].report.has_cache
+            may_discard.set()
+            await wait_for_problem(new, ProblemCode.CACHE_LOADING)
+            assert not new.state.is_ready
+            may_load.set()
+            await until(lambda: new.state.is_ready)
+            assert new.state.upstreams[0].report.has_cache
+
+
+async def test_node_with_the_uri_of_an_empty_database_never_serves_it_once_ready(
+    migrated_database: ScratchDatabase, clean_database: ScratchDatabase
+) -> None:
+    config = local_config("primary", Role.METASTORE, migrated_database, heartbeat_interval=0.1)
+    async with running(config) as primary:
+        index_uid = await create_splits(address(primary), migrated_database, "logs", 3)
+        await until(lambda: primary.state.upstreams[0].report.database.writes_heartbeat)
+        # The cache is loaded before the node finds the primary node, and looks fresh.
+        config = local_config("new", Role.READ_REPLICA, max_lag=600.0)
+        config = with_uri(config, clean_database.primary_uri)
+        async with running(config):
+            pass
+        config = replace(config, peer_seeds=(primary.components.membership.gossip_address,))
+        async with running(config, is_ready=False) as new:
+            await until(lambda: new.state.is_ready)
+            assert len((await search(address(new), index_uid)).split_ids) == 3
+            await wait_for_problem(new, ProblemCode.DATABASE_DIVERGED)

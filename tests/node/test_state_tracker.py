@@ -11,7 +11,8 @@ from proxy.roles import Role
 from proxy.server.health import READ_FRESH, READ_STALE, WRITE
 from proxy.state.cache_status import CacheStatus
 from proxy.state.database_report import DatabaseReport
-from proxy.state.node_state import NodeReport, evaluate
+from proxy.state.node_report import NodeReport
+from proxy.state.node_state import evaluate
 from tests.status.support import (
     HEALTHY,
     NOW,

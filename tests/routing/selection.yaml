@@ -193,7 +193,7 @@
   max_lag: 10
   lag: {r1: 21}
   own_cache: 30
-  expect: []
+  expect: [own cache]
 - name: much newer peer outranks a stale cache
   backends: p1- r1+
   max_lag: 10
@@ -206,7 +206,7 @@
   lag: {r1: 60}
   own_cache: 30
   failed: [p1]
-  expect: []
+  expect: [own cache]
 
 # Read-your-writes
 - name: replica that has seen a later heartbeat serves the read
@@ -487,3 +487,125 @@
   backends: p1- p2! p3? r1+
   rpc: DeleteIndex
   expect: [p2 primary]
+
+# Warm replica nodes
+- name: warm replicas share the calls
+  backends: p1+ r1+ r2+
+  max_lag: 10
+  lag: {r1: 1, r2: 2}
+  cached: [r1, r2]
+  expect: [r1 replica, r2 replica]
+- name: stale warm replica yields to the primary
+  backends: p1+ r1+
+  max_lag: 10
+  lag: {r1: 30}
+  cached: [r1]
+  expect: [p1 fallback]
+- name: frozen cache yields to an equally stale one that is syncing
+  backends: p1- r1+ r2+
+  max_lag: 10
+  lag: {r1: 30, r2: 30}
+  cached: [r1, r2]
+  no_database: [r1]
+  expect: [r2 stale]
+
+# Waiting caches
+- name: waiting cache does not yield to the primary or to a replica without a cache
+  backends: p1+ r1+ r2+
+  max_lag: 10
+  lag: {r1: 60, r2: 1}
+  waiting: [r1]
+  expect: [r1 stale]
+- name: waiting cache does not yield to a fresh cache that is older
+  backends: p1+ r1+ r2+
+  max_lag: 10
+  lag: {r1: 60, r2: 1}
+  waiting: [r1]
+  cached: [r2]
+  latest_change: {r1: 500, r2: 499}
+  expect: [r1 stale]
+- name: waiting cache does not yield to an older cache even without a lag limit
+  backends: p1+ r1+ r2+
+  waiting: [r1]
+  cached: [r2]
+  latest_change: {r1: 500, r2: 499}
+  expect: [r1 replica]
+- name: waiting cache yields to a fresh cache that is as new
+  backends: p1+ r1+ r2+
+  max_lag: 10
+  lag: {r1: 60, r2: 1}
+  waiting: [r1]
+  cached: [r2]
+  latest_change: {r1: 500, r2: 500}
+  expect: [r2 replica]
+- name: waiting caches share the calls
+  backends: p1+ r1+ r2+
+  max_lag: 10
+  lag: {r1: 60, r2: 61}
+  waiting: [r1, r2]
+  latest_change: {r1: 500, r2: 499}
+  expect: [r1 stale, r2 stale]
+- name: search fails rather than use the primary if a waiting cache is too stale
+  backends: p1+ r1+
+  max_lag: 10
+  serve_stale: false
+  lag: {r1: 60}
+  waiting: [r1]
+  expect: []
+- name: waiting cache of a node that is not serving has no effect
+  backends: p1+ r1!
+  waiting: [r1]
+  expect: [p1 fallback]
+- name: waiting cache has no effect on a read that it cannot serve
+  backends: p1+ r1+
+  rpc: ListMetricsSplits
+  max_lag: 10
+  lag: {r1: 60}
+  waiting: [r1]
+  expect: [p1 fallback]
+- name: own waiting cache outranks its fresh database and an older cache
+  backends: p1+ r1+
+  max_lag: 10
+  own_cache: 60
+  own_database: 0
+  lag: {r1: 1}
+  waiting: [own]
+  cached: [r1]
+  latest_change: {own: 500, r1: 499}
+  expect: [own cache]
+- name: own waiting cache yields to a fresh cache that is newer
+  backends: p1+ r1+
+  max_lag: 10
+  own_cache: 60
+  own_database: 0
+  lag: {r1: 1}
+  waiting: [own]
+  cached: [r1]
+  latest_change: {own: 500, r1: 501}
+  expect: [r1 replica]
+- name: own database is trusted next to a newer waiting cache
+  backends: p1+ r1+
+  max_lag: 10
+  own_cache: 60
+  own_database: 0
+  lag: {r1: 1}
+  waiting: [r1]
+  latest_change: {own: 499, r1: 500}
+  expect: [own database]
+
+# Slow databases
+- name: slow database ranks below its stale cache but not below the primary
+  backends: p1+
+  max_lag: 10
+  own_cache: 60
+  own_database: 0
+  slow: true
+  expect: [own cache]
+- name: slow database serves if stale data is forbidden
+  backends: p1+
+  max_lag: 10
+  serve_stale: false
+  own_cache: 60
+  own_database: 0
+  slow: true
+  expect: [own database]

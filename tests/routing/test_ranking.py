@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 
 from proxy.routing.ranking import (
     EQUAL_LAG_SECONDS,
-    LOST_DATA,
     Candidate,
     CandidateKind,
     Condition,
@@ -130,13 +129,3 @@ def test_frozen_cache_yields_only_to_a_working_candidate_that_is_no_older(
     other = Candidate(kind, 100 + other_lag)
     expected = other if other_lag <= cache_lag + EQUAL_LAG_SECONDS else cache
     assert best_candidates([cache, other], LagLimits(10.0)) == [expected]
-
-
-@seeded
-@given(st.none() | SECONDS, st.none() | SECONDS)
-def test_database_that_has_lost_data_ranks_below_any_cache(
-    cache_lag: float | None, max_lag: float | None
-) -> None:
-    cache = Candidate(CandidateKind.PEER_CACHE, cache_lag, is_frozen=True)
-    database = Candidate(CandidateKind.DATABASE, LOST_DATA)
-    assert best_candidates([cache, database], LagLimits(max_lag)) == [cache]

@@ -1,19 +1,21 @@
-"""Runs the scenarios in `selection.yaml`.
+"""Runs the scenarios in `selection.yaml` through the real dispatch loop.
 
 Only `name`, `backends` and `expect` are required. Times are in seconds.
 
 - `backends`: One word per backend. The first letter is its role and the last character its state;
   see `ROLES` and `STATES`.
-- `zones`, `timeline`, `lag`, `in_flight`: Values by backend name. Primaries have no lag by default.
-- `foreign`, `in_recovery`, `ejected`, `no_database`, `cached`, `estimated`: The backends in that
-  condition.
+- `zones`, `timeline`, `lag`, `in_flight`, `latest_change`: Values by backend name. Primaries have
+  no lag by default.
+- `foreign`, `in_recovery`, `ejected`, `no_database`, `cached`, `waiting`, `estimated`: The backends
+  in that condition.
 - `quickwit`: The backends that are Quickwit's own nodes.
 - `rpc`, `consistency`, `allow_replica`, `max_lag`, `serve_stale`: The call and its requirements.
-- `failed`: Backends on which the call has already failed.
-- `rejected`: The lag that each backend reported when it rejected the call as stale.
+- `failed`: Backends on which the call fails.
+- `rejected`: The lag that each backend reports when it rejects the call as stale.
 - `zone`, `fallbacks`: The client's zone, and its fallback reads in flight out of a limit of 2.
-- `own_cache`: The lag of the cache of the node that forwards the call.
-- `expect`: All outcomes seen over many selections, as `<backend> <route>`.
+- `own_cache`, `own_database`: The lags on the replica node that receives the call, which other
+  fields call `own`. Its database is unreachable by default. With `slow`, it is known to be slow.
+- `expect`: All outcomes of many calls, as `<backend> <route>`, `own cache` or `own database`.
 """
 
 from __future__ import annotations
@@ -25,17 +27,25 @@ import pytest
 from ruamel.yaml import YAML
 
 from proxy.client.attempt import route_of
-from proxy.routing.backends import Backend, BackendRole, BackendState, BackendTraffic, Peers
+from proxy.problems import Problem, ProblemCode
+from proxy.routing.backends import (
+    Backend,
+    BackendDatabase,
+    BackendRole,
+    BackendState,
+    BackendTraffic,
+    Peers,
+)
 from proxy.routing.consistency import Consistency, RequestHeaders
 from proxy.routing.freshness import NO_LAG, Freshness, LagSource
-from proxy.routing.ranking import LagLimits, best_candidates
+from proxy.routing.ranking import LagLimits
 from proxy.routing.requirements import Requirements, resolve_requirements
 from proxy.rpcs import RPCS
-from proxy.state.candidates import list_candidates
+from proxy.state.database_report import DatabaseReport
 from proxy.state.upstream_report import UpstreamReport
-from tests.status.support import UNREACHABLE, available_cache
+from tests.status.support import NOW, UNREACHABLE, aged, available_cache
+from tests.support.scripted_read import ScriptedRead
 
-NOW = 1000.0
 STATES = {
     "+": BackendState.SERVING,
     "-": BackendState.DOWN,
@@ -59,14 +69,28 @@ def build_backend(word: str, scenario: dict[str, Any]) -> Backend:
     if lag is not None:
         is_estimate = name in scenario.get("estimated", ())
         freshness = Freshness(NOW - lag, LagSource.ESTIMATE if is_estimate else LagSource.HEARTBEAT)
+    has_database = name not in scenario.get("no_database", ())
+    is_waiting = name in scenario.get("waiting", ())
+    has_cache = is_waiting or name in scenario.get("cached", ())
+    database = BackendDatabase(
+        "",
+        has_database,
+        has_cache,
+        freshness,
+        prefers_cache=has_cache,
+        is_cache_syncing=has_cache and has_database and not is_waiting,
+        is_cache_waiting=is_waiting,
+        latest_change=scenario.get("latest_change", {}).get(name, 0),
+    )
     return Backend(
         name,
         ROLES[word[0]],
         zone=scenario.get("zones", {}).get(name, ""),
         state=STATES[word[-1]],
         has_proxy_service=name not in scenario.get("quickwit", ()),
-        has_database=name not in scenario.get("no_database", ()),
-        has_cache=name in scenario.get("cached", ()),
+        has_database=has_database,
+        has_cache=has_cache,
+        databases=[database],
         freshness=freshness,
         in_recovery=in_recovery,
         timeline=scenario.get("timeline", {}).get(name, 0),
@@ -81,6 +105,21 @@ def build_traffic(backend: Backend, scenario: dict[str, Any]) -> BackendTraffic:
     if backend.role is BackendRole.PRIMARY:
         traffic.fallbacks = scenario.get("fallbacks", 0)
     return traffic
+
+
+def build_upstream(scenario: dict[str, Any]) -> UpstreamReport:
+    is_waiting = "own" in scenario.get("waiting", ())
+    cache = available_cache(
+        aged(scenario["own_cache"]),
+        is_syncing=not is_waiting,
+        is_waiting=is_waiting,
+        latest_change=scenario.get("latest_change", {}).get("own", 0),
+    )
+    if "own_database" not in scenario:
+        return UpstreamReport(UNREACHABLE, cache)
+    warnings = (Problem(ProblemCode.DATABASE_SLOW),) if scenario.get("slow") else ()
+    database = DatabaseReport(freshness=aged(scenario["own_database"]), warnings=warnings)
+    return UpstreamReport(database, cache)
 
 
 def build_requirements(scenario: dict[str, Any]) -> Requirements:
@@ -102,28 +141,16 @@ def test_selection(scenario: dict[str, Any]) -> None:
     traffic = {backend.address: build_traffic(backend, scenario) for backend in backends}
     by_address = {backend.address: backend for backend in backends}
     peers = Peers(by_address, traffic, scenario.get("zone"), max_fallbacks=2)
-    upstreams = []
-    if "own_cache" in scenario:
-        freshness = Freshness(NOW - scenario["own_cache"], LagSource.HEARTBEAT)
-        cache = available_cache(freshness, is_syncing=True)
-        upstreams.append(UpstreamReport(UNREACHABLE, cache))
+    upstreams = [build_upstream(scenario)] if "own_cache" in scenario else []
     requirements = build_requirements(scenario)
+    read = ScriptedRead(upstreams, peers, scenario.get("failed", ()), scenario.get("rejected", {}))
 
-    candidates = [
-        candidate
-        for candidate in list_candidates(requirements, upstreams, peers, NOW)
-        if candidate.name not in scenario.get("failed", ())
-    ]
-    for candidate in candidates:
-        if candidate.name in scenario.get("rejected", {}):
-            candidate.lag = scenario["rejected"][candidate.name]
-            candidate.has_rejected = True
-    best = {item.name: item for item in best_candidates(candidates, requirements.limits)}
     outcomes = set()
-    if best and "" not in best:
-        for _ in range(100):
-            name = peers.balance(list(best))
-            outcomes.add(f"{name} {route_of(best[name], by_address[name], requirements)}")
+    for served in read.run(requirements, scenario.get("rpc", "ListSplits"), count=40):
+        if served.is_local:
+            outcomes.add(f"own {served.kind.name.lower()}")
+        else:
+            outcomes.add(f"{served.name} {route_of(served, by_address[served.name], requirements)}")
     assert outcomes == set(scenario["expect"])
 
 

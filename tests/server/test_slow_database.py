@@ -1,4 +1,4 @@
-"""A cache, even a stale one, beats a timeout."""
+"""A slow read moves to the cache, even a stale one, and affects no other read."""
 
 from __future__ import annotations
 
@@ -9,34 +9,31 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
+from unittest.mock import patch
 
 import pytest
-from msgspec.structs import replace
 
 from proxy import dispatch
 from proxy.cache.contents import CacheContents
 from proxy.cache.file import FileHeader
-from proxy.config import parse_postgres_uri
+from proxy.metastore import Metastore
 from proxy.node.lifecycle import Node
+from proxy.postgres import health, read_query
 from proxy.problems import ProblemCode
 from proxy.roles import Role
 from proxy.routing import consistency
 from proxy.routing.freshness import Freshness, LagSource
-from tests.server.support import create_splits, search, wait_until_cached
+from tests.server.support import SplitListing, create_splits, search, wait_until_cached
 from tests.support.local import address, local_config, running
-from tests.support.postgres import Credentials, ScratchDatabase
+from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
 SPLITS = 10
 SLOW_READ_SECONDS = 0.3
-# Reading a split waits while a test holds this lock. The probe reads none, and stays healthy.
-_SLOW_POLICY = """
-ALTER TABLE splits ENABLE ROW LEVEL SECURITY;
-CREATE POLICY slow ON splits USING (
-    current_setting('application_name') = 'metastore-proxy-cache'
-    OR pg_advisory_xact_lock_shared(1)::text = ''
-);
-"""
+# Waits for as long as `slow_standby` holds the lock.
+_WAIT = "SELECT pg_advisory_xact_lock_shared(1)"
+# Only reads with this filter wait. It matches every split.
+EXPENSIVE = {"time_range": {"start": {"Included": -12345}, "end": "Unbounded"}}
 
 
 @dataclass(frozen=True)
@@ -54,6 +51,28 @@ class SlowCluster:
             await session.execute("SELECT pg_advisory_lock(1)")
             yield
 
+    async def search(self, node: Node, **filters: object) -> SplitListing:
+        return await search(address(node), self.index_uid, **filters)
+
+    def reports_slowness(self) -> bool:
+        diagnostics = self.replica.status.read().diagnostics
+        return any(item.code is ProblemCode.DATABASE_SLOW for item in diagnostics)
+
+    async def wait_for_standby(self, node: Node) -> None:
+        """Wait until a cheap search through a node is served from the standby."""
+
+        async def uses_standby() -> bool:
+            return is_from_standby(await self.search(node))
+
+        await until(uses_standby)
+
+    @asynccontextmanager
+    async def router(self, **settings: Any) -> AsyncIterator[Node]:
+        config = local_config("router", Role.ROUTER, None, self.primary, **settings)
+        async with running(config) as router:
+            await self.wait_for_standby(router)
+            yield router
+
     async def wait_for_blocked_read(self, seconds: float) -> None:
         """Wait until one query has been running on the standby for a while."""
         await until(
@@ -66,23 +85,33 @@ class SlowCluster:
         )
 
 
+def is_from_standby(listing: SplitListing) -> bool:
+    return listing.metadata[consistency.SERVED_BY] == "replica" and not listing.is_cached
+
+
 @pytest.fixture
 async def cluster(
     request: pytest.FixtureRequest,
     migrated_database: ScratchDatabase,
-    readonly_user: Credentials,
     monkeypatch: pytest.MonkeyPatch,
 ) -> AsyncIterator[SlowCluster]:
     database = migrated_database
     settings: dict[str, Any] = getattr(request, "param", {})
     monkeypatch.setattr(dispatch, "SLOW_READ_SECONDS", SLOW_READ_SECONDS)
-    await database.execute(_SLOW_POLICY)
+    stream = Metastore.stream
+
+    async def stream_slowly(metastore: Metastore, **arguments: Any) -> AsyncIterator[bytes]:
+        if "-12345" in str(arguments["request"]):
+            await database.pair.standby.execute(_WAIT, database=database.name)
+        async for message in stream(metastore, **arguments):
+            yield message
+
+    monkeypatch.setattr(Metastore, "stream", stream_slowly)
     config = local_config("primary", Role.METASTORE, database, heartbeat_interval=0.2)
     async with running(config) as primary:
         index_uid = await create_splits(address(primary), database, "logs", SPLITS)
         config = local_config("replica", Role.READ_REPLICA, database, primary, **settings)
-        uri = parse_postgres_uri(database.uris_for(readonly_user)[1])
-        async with running(replace(config, metastore_read_replica_uri=uri)) as replica:
+        async with running(config) as replica:
             await wait_until_cached(address(replica), index_uid, SPLITS)
             publish = CacheContents.publish
 
@@ -91,65 +120,63 @@ async def cluster(
                 await publish(contents, dataclasses.replace(header, freshness=freshness))
 
             monkeypatch.setattr(CacheContents, "publish", publish_as_old)
-
-            async def uses_standby() -> bool:
-                listing = await search(address(replica), index_uid)
-                return (
-                    not listing.is_cached and listing.metadata[consistency.SERVED_BY] == "replica"
-                )
-
-            await until(uses_standby)
-            yield SlowCluster(database, primary, replica, index_uid)
+            cluster = SlowCluster(database, primary, replica, index_uid)
+            await cluster.wait_for_standby(replica)
+            yield cluster
 
 
-async def test_slow_read_moves_to_the_cache_and_later_ones_avoid_the_database(
+async def test_slow_read_moves_to_the_cache_and_others_stay_on_the_standby(
     cluster: SlowCluster,
 ) -> None:
-    replica = address(cluster.replica)
-    async with cluster.slow_standby():
-        listing = await search(replica, cluster.index_uid)
-        # The primary node is fresh, but an expensive query would be slow there too.
-        assert listing.metadata[consistency.SERVED_BY] == "replica"
-        assert listing.is_cached
-        assert listing.is_stale
-        assert len(listing.split_ids) == SPLITS
+    async with cluster.router() as router, cluster.slow_standby():
+        for node in (cluster.replica, router) * 2:
+            listing = await cluster.search(node, **EXPENSIVE)
+            # The primary node is fresh, but an expensive query would be slow there too.
+            assert listing.metadata[consistency.SERVED_BY] == "replica"
+            assert listing.is_cached
+            assert listing.is_stale
+            assert len(listing.split_ids) == SPLITS
 
-        status = cluster.replica.status.read()
-        assert ProblemCode.DATABASE_SLOW in [item.code for item in status.diagnostics]
-        assert status.is_ready
-        assert status.summary.startswith("Searches are served by the primary database.")
-        listing = await search(replica, cluster.index_uid)
-        assert listing.metadata[consistency.SERVED_BY] == "primary"
+            with patch.object(dispatch, "SLOW_READ_SECONDS", 60):
+                assert is_from_standby(await cluster.search(node))
+            assert not cluster.reports_slowness()
+
+
+async def test_reads_skip_a_database_for_as_long_as_the_monitor_finds_it_slow(
+    cluster: SlowCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read_slow_query(package: str, name: str) -> str:
+        query = read_query(package, name)
+        return f"{query}; {_WAIT}" if name == "health/sample_splits" else query
+
+    monkeypatch.setattr(health, "read_query", read_slow_query)
+    async with cluster.slow_standby():
+        await cluster.search(cluster.replica, **EXPENSIVE)
+        await until(cluster.reports_slowness)
+        # Waiting for each of them to time out would build a queue in the searchers.
+        monkeypatch.setattr(dispatch, "SLOW_READ_SECONDS", 600)
+        assert (await cluster.search(cluster.replica, **EXPENSIVE)).is_cached
+        assert cluster.replica.state.is_ready
+    await cluster.wait_for_standby(cluster.replica)
+    assert not cluster.reports_slowness()
+
+
+async def assert_read_waits(cluster: SlowCluster, node: Node, **filters: object) -> None:
+    async with cluster.slow_standby():
+        read = asyncio.create_task(cluster.search(node, **EXPENSIVE, **filters))
+        await cluster.wait_for_blocked_read(3 * SLOW_READ_SECONDS)
+    assert is_from_standby(await read)
 
 
 @pytest.mark.parametrize("cluster", [{"serve_stale": False}], indirect=True)
-async def test_slow_read_waits_if_stale_data_is_forbidden(cluster: SlowCluster) -> None:
-    async with cluster.slow_standby():
-        read = asyncio.create_task(search(address(cluster.replica), cluster.index_uid))
-        await cluster.wait_for_blocked_read(3 * SLOW_READ_SECONDS)
-    listing = await read
-    assert listing.metadata[consistency.SERVED_BY] == "replica"
-    assert not listing.is_cached
+async def test_slow_read_waits_if_the_node_forbids_stale_data(cluster: SlowCluster) -> None:
+    await assert_read_waits(cluster, cluster.replica)
+
+
+async def test_slow_read_waits_if_the_caller_forbids_stale_data(cluster: SlowCluster) -> None:
+    async with cluster.router(serve_stale=False) as router:
+        await assert_read_waits(cluster, router)
 
 
 async def test_slow_read_waits_if_the_cache_cannot_serve_it(cluster: SlowCluster) -> None:
-    async with cluster.slow_standby():
-        read = asyncio.create_task(search(address(cluster.replica), cluster.index_uid, limit=5))
-        await cluster.wait_for_blocked_read(3 * SLOW_READ_SECONDS)
-    assert (await read).metadata[consistency.SERVED_BY] == "replica"
-
-
-async def test_router_moves_a_slow_read_to_the_cache_of_the_same_node(cluster: SlowCluster) -> None:
-    config = local_config("router", Role.ROUTER, None, cluster.primary, discovery="gossip")
-    async with running(config) as router:
-
-        async def uses_replica() -> bool:
-            listing = await search(address(router), cluster.index_uid)
-            return listing.metadata[consistency.SERVED_BY] == "replica"
-
-        await until(uses_replica)
-        async with cluster.slow_standby():
-            listing = await search(address(router), cluster.index_uid)
-    assert listing.metadata[consistency.SERVED_BY] == "replica"
-    assert listing.is_cached
-    assert listing.is_stale
+    await assert_read_waits(cluster, cluster.replica, limit=5)

@@ -7,14 +7,16 @@ from dataclasses import replace
 import pytest
 
 from proxy.problems import Problem, ProblemCode
-from proxy.state.cache_status import CacheStatus
+from proxy.state.cache_status import CacheState, CacheStatus
 from proxy.state.database_report import DatabaseReport
-from proxy.state.node_state import NodeReport, evaluate
+from proxy.state.node_report import NodeReport
+from proxy.state.node_state import evaluate
 from proxy.state.upstream_report import UpstreamReport
 from proxy.state.upstream_state import served_data
 from tests.status.support import (
     NOW,
     UNREACHABLE,
+    Peer,
     aged,
     available_cache,
     backend,
@@ -36,12 +38,25 @@ NO_SCHEMA = DatabaseReport(problem=Problem(ProblemCode.SCHEMA_INCOMPLETE))
 STALE_NODE = report_of(database=LAGGING, max_lag=10.0, backends=[DOWN])
 OUTAGE = report_of(database=UNREACHABLE, max_lag=10.0)
 STALE_CACHE = changed(OUTAGE, cache=available_cache(aged(30)), backends=[DOWN])
-LOADING = report_of(database=FRESH, cache=CacheStatus(), backends=[], has_loaded=False)
+LOADING = report_of(database=FRESH, cache=CacheStatus(), backends=[], is_new=True)
 WARM = backend("replica", has_cache=True)
-NEVER_CONNECTED = changed(OUTAGE, has_had_access=False)
+NEVER_CONNECTED = changed(OUTAGE, is_new=True)
 OLD_CACHE = changed(NEVER_CONNECTED, cache=available_cache(aged(1)))
 SYNC_FAILED = Problem(ProblemCode.CACHE_SYNC_FAILED)
 NEARLY_FULL = Problem(ProblemCode.CACHE_NEARLY_FULL)
+REBUILDING = available_cache(aged(1), problem=Problem(ProblemCode.CACHE_REBUILD_PENDING))
+DIVERGED = DatabaseReport(warnings=(Problem(ProblemCode.DATABASE_DIVERGED),))
+LOADED = changed(LOADING, cache=available_cache(aged(1), latest_change=100))
+HALF_CONNECTED = report_of(
+    upstreams=[UpstreamReport(FRESH, name="payments"), UpstreamReport(UNREACHABLE, name="platform")]
+)
+
+
+def warm(latest_change: float, eligibility: str = "eligible", **cache: bool) -> list[Peer]:
+    """Return a replica node with a loaded cache, which is not syncing by default."""
+    fields = {"latest_change": latest_change, **cache}
+    return [backend("replica", eligibility, has_cache=True, cache=fields)]
+
 
 # The report, the flags that must be set, and the problem codes.
 CASES = {
@@ -58,14 +73,22 @@ CASES = {
     "outage": (OUTAGE, "", "database_unreachable"),
     "no schema": (report_of(database=NO_SCHEMA), "", "schema_incomplete"),
     "lag without a limit": (report_of(database=LAGGING), "ready database", ""),
-    "unknown lag": (report_of(database=DatabaseReport(), max_lag=10.0), "", "lag_unknown"),
+    "unknown lag": (
+        report_of(database=DatabaseReport(), max_lag=10.0),
+        "ready database stale",
+        "lag_unknown",
+    ),
     "stale as a last resort": (STALE_NODE, "ready database stale", "data_stale"),
-    "stale without forwarding": (changed(STALE_NODE, backends=None), "", "data_stale"),
+    "stale without forwarding": (
+        changed(STALE_NODE, backends=None),
+        "ready database stale",
+        "data_stale",
+    ),
     "stale is disabled": (changed(STALE_NODE, serve_stale=False), "", "data_stale"),
     "stale during discovery": (
-        changed(STALE_NODE, backends=[REPLICA], is_discovering=True),
+        changed(STALE_NODE, backends=[REPLICA], is_new=True, is_starting=True),
         "database stale",
-        "data_stale",
+        "starting data_stale",
     ),
     "healthy with a primary": (
         report_of(database=FRESH, backends=[PRIMARY]),
@@ -93,16 +116,6 @@ CASES = {
         "database_unreachable",
     ),
     "peer is down": (changed(OUTAGE, backends=[DOWN]), "", "database_unreachable"),
-    "discovery has found only a replica": (
-        changed(OUTAGE, backends=[REPLICA], is_discovering=True),
-        "",
-        "database_unreachable",
-    ),
-    "discovery has found a primary": (
-        changed(OUTAGE, backends=[REPLICA, PRIMARY], is_discovering=True),
-        "ready primary",
-        "database_unreachable",
-    ),
     "cache and database": (
         report_of(database=FRESH, cache=available_cache(aged(1))),
         "ready database",
@@ -121,11 +134,6 @@ CASES = {
     "stale cache": (STALE_CACHE, "ready cache stale", "database_unreachable data_stale"),
     "stale cache without forwarding": (
         changed(STALE_CACHE, backends=None),
-        "",
-        "database_unreachable data_stale",
-    ),
-    "stale cache on a standalone node": (
-        changed(STALE_CACHE, backends=None, is_standalone=True),
         "ready cache stale",
         "database_unreachable data_stale",
     ),
@@ -147,12 +155,12 @@ CASES = {
         "database_unreachable",
     ),
     "restart during an outage": (
-        changed(STALE_CACHE, is_discovering=True),
+        changed(STALE_CACHE, is_new=True),
         "ready cache stale",
         "database_unreachable data_stale",
     ),
     "normal restart": (
-        changed(STALE_CACHE, database=STARTING, is_discovering=True),
+        changed(STALE_CACHE, database=STARTING, is_new=True, is_starting=True),
         "cache stale",
         "starting data_stale",
     ),
@@ -172,7 +180,7 @@ CASES = {
         "database_unreachable fallback_limit_reached",
     ),
     "first load next to a warm peer": (changed(LOADING, backends=[WARM]), "database", "warming_up"),
-    "first load before discovery": (changed(LOADING, is_starting=True), "database", "warming_up"),
+    "first load before discovery": (changed(LOADING, is_starting=True), "database", "starting"),
     "first load next to a cold peer": (changed(LOADING, backends=[REPLICA]), "ready database", ""),
     "first load next to a draining peer": (
         changed(LOADING, backends=[backend("replica", "not_serving", has_cache=True)]),
@@ -180,7 +188,7 @@ CASES = {
         "",
     ),
     "rebuild next to a warm peer": (
-        changed(LOADING, backends=[WARM], has_loaded=True),
+        changed(LOADING, backends=[WARM], is_new=False),
         "ready database",
         "",
     ),
@@ -215,8 +223,63 @@ CASES = {
         "database_unreachable",
     ),
     "never connected, with no replica node to replace": (
-        changed(NEVER_CONNECTED, backends=[DOWN, backend("replica-2", "foreign"), PRIMARY]),
+        changed(NEVER_CONNECTED, backends=[DOWN, PRIMARY]),
         "ready primary",
+        "database_unreachable",
+    ),
+    "pending rebuild next to a warm peer": (
+        changed(LOADING, cache=REBUILDING, backends=[WARM]),
+        "database",
+        "warming_up cache_rebuild_pending",
+    ),
+    "pending rebuild during an outage": (
+        changed(NEVER_CONNECTED, cache=REBUILDING, backends=[CACHE_ONLY_PEER]),
+        "ready cache",
+        "database_unreachable cache_rebuild_pending",
+    ),
+    "disabled cache next to a warm peer": (
+        changed(LOADING, cache=None, backends=warm(100)),
+        "ready database",
+        "",
+    ),
+    "unusable cache file next to a warm peer": (
+        changed(LOADING, cache=CacheStatus(CacheState.UNAVAILABLE), backends=warm(100)),
+        "ready database",
+        "",
+    ),
+    "wrong database, unlike a peer": (
+        changed(LOADED, database=DIVERGED, backends=[REPLICA]),
+        "database",
+        "database_diverged",
+    ),
+    "peer's cache is newer and waiting": (
+        changed(LOADED, backends=warm(101, is_cache_waiting=True)),
+        "database",
+        "peer_cache_waiting",
+    ),
+    "peer's cache is newer, and has not reached the new database": (
+        changed(LOADED, backends=warm(101, "foreign")),
+        "database",
+        "peer_cache_waiting",
+    ),
+    "peer's cache is newer and syncing": (
+        changed(LOADED, backends=warm(101, is_cache_syncing=True)),
+        "ready database",
+        "",
+    ),
+    "peer's cache is waiting, but no newer": (
+        changed(LOADED, backends=warm(100, is_cache_waiting=True)),
+        "ready database",
+        "",
+    ),
+    "one of two databases": (
+        changed(HALF_CONNECTED, backends=[WARM]),
+        "ready database",
+        "database_unreachable",
+    ),
+    "one of two databases on a new node": (
+        changed(HALF_CONNECTED, backends=warm(100, "foreign"), is_new=True),
+        "database",
         "database_unreachable",
     ),
     "router": (report_of(backends=[PRIMARY, DOWN]), "ready primary", ""),

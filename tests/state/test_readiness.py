@@ -2,35 +2,33 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
-from unittest.mock import patch
+from collections.abc import Sequence
+from dataclasses import replace
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from proxy import errors
-from proxy.dispatch import Dispatch
 from proxy.problems import Problem, ProblemCode
 from proxy.roles import Role
-from proxy.routing.backends import BackendDatabase, BackendRole, Peers
+from proxy.routing.backends import BackendDatabase, BackendRole, BackendState
 from proxy.routing.freshness import Freshness
-from proxy.routing.ranking import Candidate, LagLimits
+from proxy.routing.ranking import Candidate
 from proxy.routing.requirements import Requirements
-from proxy.rpcs import RPCS
 from proxy.state.cache_status import CacheState, CacheStatus
 from proxy.state.database_report import DatabaseReport
-from proxy.state.node_state import NodeReport, evaluate
+from proxy.state.node_report import NodeReport
+from proxy.state.node_state import evaluate
 from proxy.state.upstream_report import UpstreamReport
 from proxy.status.impact import search_impact
-from tests.status.support import NOW, Peer, ScriptedNode, aged, backend, changed
+from tests.status.support import NOW, Peer, ScriptedNode, aged, available_cache, backend, changed
+from tests.support.scripted_read import ScriptedRead
 
 pytestmark = [pytest.mark.slow, pytest.mark.background]
 
 MAX_LAG_SECONDS = 10.0
 LAGS = st.sampled_from([None, 0.0, 9.0, 11.0, 30.0])
+CHANGES = st.sampled_from([0.0, 100.0, 200.0])
 OUTAGE = Problem(ProblemCode.DATABASE_UNREACHABLE)
 
 
@@ -39,114 +37,118 @@ def lagging(lag: float | None) -> Freshness | None:
 
 
 @st.composite
-def upstreams(draw: st.DrawFn, name: str) -> UpstreamReport:
+def upstreams(draw: st.DrawFn, name: str, *, may_wait: bool) -> UpstreamReport:
     problem = draw(st.sampled_from([None, OUTAGE]))
     database = DatabaseReport(problem=problem, freshness=lagging(draw(LAGS)))
+    state = draw(st.sampled_from(CacheState))
     cache = CacheStatus(
-        draw(st.sampled_from(CacheState)),
+        state,
         freshness=lagging(draw(LAGS)),
         is_syncing=draw(st.booleans()),
+        is_waiting=may_wait and state is CacheState.AVAILABLE and draw(st.booleans()),
+        latest_change=draw(CHANGES),
     )
-    return UpstreamReport(database, draw(st.sampled_from([None, cache])), name)
+    return UpstreamReport(database, draw(st.sampled_from([cache, None])), name)
 
 
 @st.composite
-def peers(draw: st.DrawFn, name: str) -> Peer:
+def peers(draw: st.DrawFn, name: str, database_names: Sequence[str], *, may_wait: bool) -> Peer:
     state = draw(st.sampled_from(["eligible"] * 3 + ["down", "not_serving", "foreign"]))
     has_database = draw(st.booleans())
     if name.startswith("primary"):
         return backend(name, state, has_database=has_database)
     lag = draw(LAGS)
     has_cache = draw(st.booleans())
-    database = BackendDatabase("", has_database, has_cache, lagging(lag), prefers_cache=has_cache)
-    fields = {"has_database": has_database, "has_cache": has_cache, "databases": [database]}
+    databases = [
+        BackendDatabase(
+            database_name,
+            has_database,
+            has_cache,
+            lagging(lag),
+            prefers_cache=has_cache,
+            is_cache_syncing=draw(st.booleans()),
+            is_cache_waiting=may_wait and has_cache and draw(st.booleans()),
+            latest_change=draw(CHANGES),
+        )
+        for database_name in database_names or [""]
+    ]
+    fields = {"has_database": has_database, "has_cache": has_cache, "databases": databases}
     return backend(name, state, lag=lag, **fields)
 
 
 @st.composite
-def reports(draw: st.DrawFn, database_names: Sequence[str]) -> NodeReport:
-    names = draw(st.sets(st.sampled_from(["primary-1", "replica-1", "replica-2"])))
+def reports(draw: st.DrawFn, database_names: Sequence[str], *, may_wait: bool = True) -> NodeReport:
+    names = draw(st.sets(st.sampled_from(["replica-1", "replica-2", "primary-1"])))
     report = NodeReport(
-        upstreams=[draw(upstreams(name)) for name in database_names],
+        upstreams=[draw(upstreams(name, may_wait=may_wait)) for name in database_names],
         max_lag=draw(st.sampled_from([None, MAX_LAG_SECONDS])),
         serve_stale=draw(st.booleans()),
     )
-    backends = [draw(peers(name)) for name in sorted(names)]
+    backends = [draw(peers(name, database_names, may_wait=may_wait)) for name in sorted(names)]
     return changed(report, backends=backends, fallback_limit=draw(st.sampled_from([0, 32])))
 
 
-@dataclass
-class ScriptedSides:
-    """Both sides of a read. An attempt returns its candidate."""
-
-    report: NodeReport
-    connect_deadline = 0.0
-    busy_timeout = 0.0
-
-    def reports(self) -> Sequence[UpstreamReport]:
-        return self.report.upstreams
-
-    def peers(self) -> Peers | None:
-        return self.report.peers
-
-    async def start(self, candidate: Candidate, _: Requirements | Callable[[], bool]) -> Candidate:
-        return candidate
-
-    def explain(self) -> errors.MetastoreError:
-        return errors.Unavailable("no candidate")
-
-    def finish(self) -> None:
-        pass
-
-
-def usable_candidate(report: NodeReport) -> Candidate | None:
+def usable_candidate(report: NodeReport, failing: Sequence[str] = ()) -> Candidate | None:
     """Run a search of all of a node's databases through the real loop."""
-    limits = LagLimits.from_settings(report.max_lag, serve_stale=report.serve_stale)
     names = tuple(upstream.name for upstream in report.upstreams)
-    requirements = Requirements(limits=limits, databases=names if len(names) > 1 else None)
-    sides = ScriptedSides(report)
-    local = sides if report.upstreams else None
-    rpc = RPCS["ListIndexesMetadata"]
-    dispatch = Dispatch(rpc, b"", requirements, local=local, prepare_remote=lambda: sides)
-    loop = asyncio.new_event_loop()
-    try:
-        with patch("proxy.dispatch.time", monotonic=lambda: NOW):
-            candidate = loop.run_until_complete(dispatch.run())
-    except errors.Unavailable:
-        return None
-    finally:
-        loop.close()
-    return candidate if candidate.is_usable else None
+    requirements = Requirements(limits=report.limits, databases=names if any(names) else None)
+    served = ScriptedRead(report.upstreams, report.peers, failing).run(requirements)
+    return next((candidate for candidate in served if candidate.is_usable), None)
 
 
-def without_peer_caches(report: NodeReport) -> NodeReport:
-    backends = {
-        address: replace(peer, has_cache=False, databases=())
-        for address, peer in report.peers.backends.items()
-    }
-    return replace(report, peers=replace(report.peers, backends=backends))
-
-
+REPLICA_NODES = reports([""]) | reports(["payments", "platform"])
 seeded = settings(derandomize=True, max_examples=300)
 
 
 @seeded
-@given(reports([""]) | reports(["payments", "platform"]))
-def test_replica_node_is_ready_exactly_when_a_read_needs_no_peers_cache(report: NodeReport) -> None:
-    is_ready = evaluate(report, NOW).is_ready
-    assert is_ready == (usable_candidate(without_peer_caches(report)) is not None)
-    if is_ready:
-        assert usable_candidate(report) is not None
+@given(REPLICA_NODES, st.sampled_from([0.0, 9.0]), CHANGES)
+def test_ready_node_serves_from_its_fresh_cache_whatever_its_peers_report(
+    report: NodeReport, lag: float, latest_change: float
+) -> None:
+    cache = available_cache(aged(lag), latest_change=latest_change)
+    report = replace(report, upstreams=[replace(own, cache=cache) for own in report.upstreams])
+    assert evaluate(report, NOW).is_ready
+    served = usable_candidate(report)
+    assert served.is_cache
+    assert served.lag == lag
 
 
-def test_node_that_yields_to_a_waiting_cache_says_why_it_is_not_ready() -> None:
-    cache = CacheStatus(CacheState.AVAILABLE, freshness=aged(0), is_syncing=True)
-    report = NodeReport(upstreams=[UpstreamReport(DatabaseReport(freshness=aged(0)), cache)])
-    database = BackendDatabase("", True, True, aged(30), prefers_cache=True, is_cache_waiting=True)
-    peer = backend("replica-1", "eligible", has_cache=True, databases=[database])
-    state = evaluate(changed(report, backends=[peer]), NOW)
-    assert not state.is_ready
-    assert [problem.code for problem in state.problems] == [ProblemCode.PEER_CACHE_WAITING]
+@seeded
+@given(reports([""]), LAGS, CHANGES)
+def test_waiting_cache_yields_only_to_a_replica_node_whose_cache_is_as_new(
+    report: NodeReport, lag: float | None, latest_change: float
+) -> None:
+    cache = available_cache(lagging(lag), is_waiting=True, latest_change=latest_change)
+    served = usable_candidate(changed(report, cache=cache, serve_stale=True))
+    if not served.is_cache:
+        (database,) = report.peers.backends[served.name].databases
+        assert database.has_cache
+        assert database.latest_change >= latest_change
+
+
+@seeded
+@given(REPLICA_NODES)
+def test_replica_node_is_ready_while_it_waits_or_some_search_needs_no_peers_cache(
+    report: NodeReport,
+) -> None:
+    cache_only = [peer.address for peer in report.peers.backends.values() if not peer.has_database]
+    expected = any(
+        own.is_cache_waiting or usable_candidate(replace(report, upstreams=[own]), cache_only)
+        for own in report.upstreams
+    )
+    assert evaluate(report, NOW).is_ready == expected
+
+
+@seeded
+@given(REPLICA_NODES)
+def test_only_a_ready_replica_node_holds_a_new_one_back(report: NodeReport) -> None:
+    backends = {
+        address: peer
+        for address, peer in report.peers.backends.items()
+        if peer.role is BackendRole.PRIMARY or peer.state is not BackendState.SERVING
+    }
+    report = replace(report, peers=replace(report.peers, backends=backends))
+    assert evaluate(replace(report, is_new=True), NOW).is_ready == evaluate(report, NOW).is_ready
 
 
 @seeded
@@ -160,7 +162,8 @@ def test_router_is_ready_exactly_when_it_can_route_a_read_or_a_write(report: Nod
 
 
 @seeded
-@given(reports([""]) | reports([]))
+# The status page learns about waiting caches from gossip, which these reports do not include.
+@given(reports([""], may_wait=False) | reports([], may_wait=False))
 def test_status_says_that_searches_fail_exactly_when_a_read_would(report: NodeReport) -> None:
     role = Role.READ_REPLICA if report.upstreams else Role.ROUTER
     node = ScriptedNode(role, max_lag=report.max_lag, serve_stale=report.serve_stale)

@@ -14,11 +14,19 @@ from proxy.gossip import ClusterView, Membership, MemberStatus, MemberView, view
 from proxy.gossip.reports import MemberReport
 from proxy.problems import Problem, ProblemCode
 from proxy.roles import Role
-from proxy.routing.backends import Backend, BackendRole, BackendState, BackendTraffic, Peers
+from proxy.routing.backends import (
+    Backend,
+    BackendDatabase,
+    BackendRole,
+    BackendState,
+    BackendTraffic,
+    Peers,
+)
 from proxy.routing.freshness import Freshness, LagSource
 from proxy.state.cache_status import CacheState, CacheStatus
 from proxy.state.database_report import DatabaseReport
-from proxy.state.node_state import NodeReport, NodeState, evaluate
+from proxy.state.node_report import NodeReport
+from proxy.state.node_state import NodeState, evaluate
 from proxy.state.upstream_report import UpstreamReport
 from proxy.status.http import HttpServer
 from proxy.status.model import NodeStatus, Status
@@ -89,7 +97,8 @@ class Peer(NamedTuple):
 def backend(name: str, eligibility: str = "eligible", *, in_flight: int = 0, **fields: Any) -> Peer:
     """Return a backend, which is a primary if its name starts with `primary`.
 
-    `lag` is its lag at `NOW`, and the other fields are those of `Backend`.
+    `lag` is its lag at `NOW`, and `cache` has fields of `BackendDatabase`. The other fields are
+    those of `Backend`.
     """
     is_primary = name.startswith("primary")
     states = {state.value: state for state in BackendState}
@@ -111,7 +120,10 @@ def backend(name: str, eligibility: str = "eligible", *, in_flight: int = 0, **f
     if eligibility == "ejected":
         traffic.breaker.open_until = math.inf
     role = BackendRole.PRIMARY if is_primary else BackendRole.REPLICA
-    return Peer(Backend(role=role, node_id=name, **{**defaults, **fields}), traffic)
+    cache = fields.pop("cache", {})
+    peer = Backend(role=role, node_id=name, **{**defaults, **fields})
+    database = BackendDatabase("", peer.has_database, peer.has_cache, peer.freshness, **cache)
+    return Peer(dataclasses.replace(peer, databases=peer.databases or [database]), traffic)
 
 
 def member(
@@ -192,7 +204,8 @@ class ScriptedNode:
         if peer.freshness is None:
             return peer
         freshness = Freshness(peer.freshness.as_of + self.now - NOW, peer.freshness.source)
-        return dataclasses.replace(peer, freshness=freshness)
+        databases = [dataclasses.replace(item, freshness=freshness) for item in peer.databases]
+        return dataclasses.replace(peer, freshness=freshness, databases=databases)
 
     def update(self, **fields: Any) -> None:
         """Change fields of the node's report. See `changed`."""

@@ -16,7 +16,6 @@ from proxy import errors
 from proxy.cache import Cache
 from proxy.cache.session import SyncSession
 from proxy.config import CacheSettings
-from proxy.node import state_tracker
 from proxy.node.lifecycle import Node
 from proxy.problems import ProblemCode
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -216,7 +215,7 @@ async def test_node_without_one_database_is_unready_but_forwards_only_the_calls_
     async with running_union(config) as (peer, _), indexing_clusters["platform"].outage():
         config = union_config(indexing_clusters, SEPARATE, peer, node_id="search-2")
         async with running(config, is_ready=False) as node, Reader(node) as reader:
-            await until(lambda: node.state.is_in_service, lambda: node.state.problems)
+            await until(lambda: node.state.can_read, lambda: node.state.problems)
 
             async def is_forwarded() -> bool:
                 try:
@@ -247,7 +246,7 @@ async def test_node_does_not_forward_to_a_peer_with_other_indexes(
                 status = node.status.read()
                 return ProblemCode.DATABASES_DIFFER in {item.code for item in status.diagnostics}
 
-            await until(lambda: has_warning() and node.state.is_in_service)
+            await until(lambda: has_warning() and node.state.can_read)
             with pytest.raises(CallError, match="database `platform`") as caught:
                 await reader.list_indexes("*")
             assert caught.value.code is grpc.StatusCode.UNAVAILABLE
@@ -306,7 +305,6 @@ async def test_new_node_leaves_searches_to_a_warm_peer_until_its_first_load_ends
             await may_finish.wait()
         await recover(session)
 
-    monkeypatch.setattr(state_tracker, "DISCOVERY_TIMEOUT_SECONDS", 0.0)
     async with running_union(union_config(indexing_clusters, SEPARATE)) as (peer, _):
         monkeypatch.setattr(SyncSession, "recover", load_only_the_first)
         config = union_config(indexing_clusters, SEPARATE, peer, node_id="search-2")
@@ -318,7 +316,6 @@ async def test_new_node_leaves_searches_to_a_warm_peer_until_its_first_load_ends
 
             await until(lambda: progress() == ["the first load of the cache is 50% complete"])
             assert not node.state.is_ready
-            assert not node.state.is_in_service
             may_finish.set()
             await until(lambda: node.state.is_ready)
             assert all(upstream.report().has_cache for upstream in node.components.upstreams)

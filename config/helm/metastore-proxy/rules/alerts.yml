@@ -121,7 +121,7 @@ groups:
             Nodes:{{ range printf "metastore_proxy:database_unavailable{namespace=%q, job=%q, database=%q}" $labels.namespace $labels.job $labels.database | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxydatabaseunavailable
 
-      # `database_slow` clears every few seconds, when the node tries the database again.
+      # `database_slow` clears whenever one measurement is fast.
       - alert: MetastoreProxyDatabaseDegraded
         expr: |
           count by (namespace, job, database, problem) (

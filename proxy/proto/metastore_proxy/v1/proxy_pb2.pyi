@@ -161,6 +161,7 @@ class CacheState(_message.Message):
     IS_PREFERRED_FIELD_NUMBER: _builtins.int
     IS_SYNCING_FIELD_NUMBER: _builtins.int
     IS_WAITING_FIELD_NUMBER: _builtins.int
+    LATEST_CHANGE_FIELD_NUMBER: _builtins.int
     lag: _builtins.float
     """The age of the cached data in seconds, and how it was determined. Absent if unknown."""
     lag_source: _builtins.str
@@ -170,6 +171,10 @@ class CacheState(_message.Message):
     """Whether sync is connected to the database, and its latest step succeeded."""
     is_waiting: _builtins.bool
     """Whether the database lacks data that the cache has, as during a restore."""
+    latest_change: _builtins.float
+    """Unix time of the latest change in the cache, by the database's clock. Of two caches, the one with
+    the greater value is newer. Absent before version 0.6.
+    """
     def __init__(
         self,
         *,
@@ -178,14 +183,20 @@ class CacheState(_message.Message):
         is_preferred: _builtins.bool = ...,
         is_syncing: _builtins.bool = ...,
         is_waiting: _builtins.bool = ...,
+        latest_change: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "lag", b"lag"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "_latest_change", b"_latest_change", "lag", b"lag", "latest_change", b"latest_change"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "is_preferred", b"is_preferred", "is_syncing", b"is_syncing", "is_waiting", b"is_waiting", "lag", b"lag", "lag_source", b"lag_source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "_latest_change", b"_latest_change", "is_preferred", b"is_preferred", "is_syncing", b"is_syncing", "is_waiting", b"is_waiting", "lag", b"lag", "lag_source", b"lag_source", "latest_change", b"latest_change"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lag: _TypeAlias = _typing.Literal["lag"]  # noqa: Y015
     _WhichOneofArgType__lag: _TypeAlias = _typing.Literal["_lag", b"_lag"]  # noqa: Y015
+    _WhichOneofReturnType__latest_change: _TypeAlias = _typing.Literal["latest_change"]  # noqa: Y015
+    _WhichOneofArgType__latest_change: _TypeAlias = _typing.Literal["_latest_change", b"_latest_change"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__lag) -> _WhichOneofReturnType__lag | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__latest_change) -> _WhichOneofReturnType__latest_change | None: ...
 
 Global___CacheState: _TypeAlias = CacheState  # noqa: Y015
 

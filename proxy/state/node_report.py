@@ -1,0 +1,46 @@
+"""The reports of a node's components, from which its state is evaluated."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from proxy.problems import Problem
+from proxy.routing.backends import Peers
+from proxy.routing.ranking import LagLimits
+from proxy.state.upstream_report import UpstreamReport
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeReport:
+    """What a node knows about itself and its peers at one point in time.
+
+    Attributes:
+        upstreams: The node's databases with their caches. A router has none.
+        peers: The nodes that requests can be forwarded to, or None if forwarding is disabled.
+        warnings: Problems from other components, which never affect readiness.
+        is_new: Whether it is a replica node that has never been ready, or a primary node that has
+            never had write access.
+        is_starting: Whether it is in its first seconds, and has yet to reach its peers or database.
+        has_writable_peer: Whether it is a primary node, and another one is ready and can write.
+        has_wrong_cluster_id: Whether its seeds reject it, so that no searcher can find it.
+        is_draining: Whether the node is shutting down.
+        max_lag: The lag in seconds beyond which data is stale, or None for no limit.
+        serve_stale: Whether stale data may be served as a last resort.
+    """
+
+    upstreams: Sequence[UpstreamReport] = ()
+    peers: Peers | None = None
+    warnings: Sequence[Problem] = ()
+    is_new: bool = False
+    is_starting: bool = False
+    has_writable_peer: bool = False
+    has_wrong_cluster_id: bool = False
+    is_draining: bool = False
+    max_lag: float | None = None
+    serve_stale: bool = True
+
+    @property
+    def limits(self) -> LagLimits:
+        """The limits of a search that sets none of its own."""
+        return LagLimits.from_settings(self.max_lag, serve_stale=self.serve_stale)

@@ -1,0 +1,94 @@
+"""Decides whether a node is ready, for Kubernetes, for searchers and for its peers alike."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+from proxy.routing.backends import NO_PEERS, BackendDatabase
+from proxy.routing.ranking import best_usable
+from proxy.routing.requirements import Requirements
+from proxy.state.candidates import list_candidates
+from proxy.state.node_report import NodeReport
+from proxy.state.upstream_report import UpstreamReport
+
+
+class Readiness(Enum):
+    """Whether a node is ready and, if not, why."""
+
+    READY = auto()
+    DRAINING = auto()
+    WRONG_CLUSTER_ID = auto()
+    STARTING = auto()
+    PEER_HAS_ACCESS = auto()
+    PEER_HAS_LOADED_CACHE = auto()
+    PEER_HAS_NEWER_CACHE = auto()
+    CANNOT_SERVE = auto()
+
+
+def decide_readiness(node: NodeReport, now: float) -> Readiness:
+    """Return a node's readiness at monotonic time `now`."""
+    if node.is_draining:
+        return Readiness.DRAINING
+    if node.has_wrong_cluster_id:
+        return Readiness.WRONG_CLUSTER_ID
+
+    # The gate: a new node is not ready while a ready peer of its role is better, so that a rollout
+    # cannot replace a good node with a worse one. Once through, it is never compared again.
+    peers = node.peers or NO_PEERS
+    if node.is_new:
+        if node.is_starting:
+            return Readiness.STARTING
+        lacks_a_database = any(not own.has_data for own in node.upstreams)
+        if node.has_writable_peer or (peers.serving_replicas and lacks_a_database):
+            return Readiness.PEER_HAS_ACCESS
+        for own, peer in _shared_databases(node):
+            if peer.has_database and not own.has_access:
+                return Readiness.PEER_HAS_ACCESS
+            if peer.has_cache and own.is_cache_loading:
+                return Readiness.PEER_HAS_LOADED_CACHE
+            # A peer that has not reconnected yet may be about to find that data has been lost.
+            may_start_waiting = own.is_cache_in_use and not peer.is_cache_syncing
+            is_newer = peer.latest_change > own.latest_change
+            if is_newer and (peer.is_cache_waiting or may_start_waiting):
+                return Readiness.PEER_HAS_NEWER_CACHE
+
+    # If a node with a waiting cache left, searches would move to the incomplete database.
+    can_serve = any(
+        own.is_cache_waiting or _can_serve_or_forward_to_database(node, own, now)
+        for own in node.upstreams
+    )
+    is_router = not node.upstreams
+    can_route = is_router and (peers.has_primary or _can_route_some_search(node, now))
+    return Readiness.READY if can_serve or can_route else Readiness.CANNOT_SERVE
+
+
+def _shared_databases(node: NodeReport) -> list[tuple[UpstreamReport, BackendDatabase]]:
+    """Pair each of a node's databases with what each serving replica node reports about it."""
+    return [
+        (own, database)
+        for own in node.upstreams
+        for replica in (node.peers or NO_PEERS).serving_replicas
+        for database in replica.databases
+        if database.name == own.name
+    ]
+
+
+def _can_serve_or_forward_to_database(node: NodeReport, own: UpstreamReport, now: float) -> bool:
+    """Return whether a search of one database can use local data, or a peer that has access."""
+    peers = (node.peers or NO_PEERS).idle()
+    search = Requirements(limits=node.limits, databases=(own.name,))
+    candidates = [
+        candidate
+        for candidate in list_candidates(search, [own.debounced()], peers, now)
+        if candidate.is_local
+        or peers.backends[candidate.name].restricted_to(search.databases).has_database
+    ]
+    return best_usable(candidates, node.limits) is not None
+
+
+def _can_route_some_search(node: NodeReport, now: float) -> bool:
+    peers = (node.peers or NO_PEERS).idle()
+    limits = node.limits
+    names = {database.name for peer in peers.backends.values() for database in peer.databases}
+    searches = (Requirements(limits=limits, databases=(name,)) for name in names or {""})
+    return any(best_usable(list_candidates(search, (), peers, now), limits) for search in searches)
