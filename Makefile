@@ -82,7 +82,7 @@ test-kubernetes: $(INSTALLED) ## Test the chart on the cluster named by METASTOR
 
 test-faults: export METASTORE_PROXY_FAULT_SECONDS ?= 1200
 test-faults: $(INSTALLED) ## Run the cache's fault-injection test for 20 minutes
-	@$(PYTEST) -m faults $(TEST_ARGS)
+	@$(PYTEST) tests/cache/test_faults.py -n 2 $(TEST_ARGS)
 
 test-scale: export METASTORE_PROXY_TEST_SCALE := 1
 test-scale: WATCHDOG :=

@@ -3,6 +3,9 @@
 The test injects each fault once, and then random faults until `METASTORE_PROXY_FAULT_SECONDS` have
 passed. `METASTORE_PROXY_TEST_SEED` selects the faults and writes. To inject only some faults, list
 their names in `METASTORE_PROXY_FAULTS`, separated by commas.
+
+It has two modes. `disasters` has crashes and lost commits. `routine` has only maintenance and
+normal deletes, which must never be reported as data loss. Select one with `-k`.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import itertools
 import math
 import os
 import random
+import re
 import shutil
 import sqlite3
 import time
@@ -50,6 +54,7 @@ RECOVERY_TIMEOUT_SECONDS = 60
 # Makes an initial load long enough to interrupt.
 PADDING_SPLITS = 15_000
 RESUMED = "resuming the initial load"
+SAVED_OR_WAITED = r".*(?:may have lost data|the database lacks.*Sync resumes).*"
 
 Fault = Callable[[float], Awaitable[None]]
 
@@ -76,6 +81,9 @@ class FaultScenario:
     failover. Each fault method takes the number of seconds for which the fault lasts.
     """
 
+    # Whether writers delete rows at any moment, without the janitor's grace period.
+    deletes_rows = True
+
     def __init__(
         self, cluster: Cluster, primary: Network, standby: Network, balanced: Network
     ) -> None:
@@ -97,10 +105,27 @@ class FaultScenario:
         self.quiet_index: RecordedIndex
         # The two newest are written continuously. The oldest has been deleted.
         self.busy_indexes: list[RecordedIndex] = []
-        # The number of splits that a cache has dropped, and saved, because the database lost them.
+        # The number of splits that a cache has saved and dropped because the database lacked them.
         self.saved_split_count = 0
         self._write_lock = asyncio.Lock()
         self._numbers = itertools.count()
+
+    def faults(self) -> list[Fault]:
+        return [
+            self.delay_merge,
+            self.pause_replay,
+            self.delete_by_hand,
+            self.toggle_heartbeat,
+            self.freeze_wal_sender,
+            self.rewrite_table,
+            self.kill_node,
+            self.interrupt_first_load,
+            self.crash_server,
+            self.fail_over,
+            self.restore_dump,
+            self.recover_to_point_in_time,
+            self.recreate_empty,
+        ]
 
     def indexes(self) -> list[RecordedIndex]:
         return [self.quiet_index, *self.busy_indexes]
@@ -150,7 +175,7 @@ class FaultScenario:
         with suppress(MetastoreError, *DRIVER_ERRORS):
             while not stop.is_set():
                 async with self._write_lock:
-                    await index.write_randomly()
+                    await index.write_randomly(deletes_rows=self.deletes_rows)
                 await asyncio.sleep(0.04)
 
     async def _wait_until_fresh(self) -> None:
@@ -398,22 +423,90 @@ class FaultScenario:
             await self.writer.execute("DELETE FROM kv WHERE key = $1", HEARTBEAT_KEY)
 
 
+class RoutineScenario(FaultScenario):
+    """The same cluster under maintenance, during which a user deletes an index."""
+
+    deletes_rows = False
+    _doomed_index: RecordedIndex | None = None
+
+    def faults(self) -> list[Fault]:
+        return [
+            self.switch_over,
+            self.vacuum_full,
+            self.toggle_heartbeat,
+            self.restart_server,
+            self.restart_node,
+            self.rewrite_table,
+            self.delay_merge,
+            self.apply_retention,
+        ]
+
+    def indexes(self) -> list[RecordedIndex]:
+        return [index for index in (*super().indexes(), self._doomed_index) if index is not None]
+
+    async def run_round(self, fault: Fault, seconds: float, *, kill_node: bool) -> None:
+        if self._doomed_index is None or self._doomed_index.history.state.revision is None:
+            self._doomed_index = await self.create_index()
+        doomed_splits = self._published_splits([self._doomed_index])
+        # The janitor's grace period outlasts these events, so all caches have seen the marks.
+        await self._wait_until_fresh()
+        await self.writer.execute("DELETE FROM splits WHERE split_state = 'MarkedForDeletion'")
+        await super().run_round(fault, seconds, kill_node=kill_node and fault != self.restart_node)
+        await self._wait_until_fresh()
+        for reader in self.readers:
+            node = reader.node
+            # The critical alert uses this metric. The log also covers the time between rounds.
+            assert await read_metric(node, "metastore_proxy_cache_saved_files") == 0, (
+                node.log_tail()
+            )
+            assert not re.findall(SAVED_OR_WAITED, node.log_path.read_text())
+            copies = list(node.data_dir.glob("*/saved/*"))
+            assert len(copies) <= 1
+            for path in copies:
+                await until(partial(read_metric, node, "metastore_proxy_cache_routine_copies"))
+                self.saved_split_count += len(doomed_splits & saved_splits(path))
+
+    async def switch_over(self, seconds: float) -> None:
+        """Stop the primary cleanly, promote its standby, and clone new standbys from that."""
+        old_primary, new_primary, cascading = self.pair.servers
+        await old_primary.wait_until("SELECT bool_or(state = 'streaming') FROM pg_stat_replication")
+        async with self._write_lock:
+            await old_primary.stop()
+            await cascading.stop()
+            await asyncio.sleep(seconds)
+            await self.pair.promote()
+            self.networks[0].targets = [Network.target(new_primary.uri())]
+            await self._doomed_index.delete()
+        await self.quiet_index.merge()
+        await self._switch_to(new_primary)
+
+    async def vacuum_full(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+        await self.pair.primary.execute("VACUUM FULL indexes, splits", database=DATABASE)
+        await self._doomed_index.delete()
+
+    async def restart_server(self, seconds: float) -> None:
+        server = self.rng.choice(self.pair.servers)
+        await server.stop()
+        await asyncio.sleep(seconds)
+        await server.start()
+        await self._doomed_index.delete()
+
+    async def restart_node(self, seconds: float) -> None:
+        """Stop a replica node gracefully, and make it miss a merge and other maintenance."""
+        node = self.rng.choice(self.readers).node
+        await node.terminate()
+        await self.quiet_index.merge()
+        await self.rng.choice([self.vacuum_full, self.switch_over])(seconds)
+        node.start()
+
+    async def apply_retention(self, seconds: float) -> None:
+        await self.quiet_index.expire()
+        await self.vacuum_full(seconds)
+
+
 async def inject_faults(scenario: FaultScenario) -> None:
-    faults: list[Fault] = [
-        scenario.delay_merge,
-        scenario.pause_replay,
-        scenario.delete_by_hand,
-        scenario.toggle_heartbeat,
-        scenario.freeze_wal_sender,
-        scenario.rewrite_table,
-        scenario.kill_node,
-        scenario.interrupt_first_load,
-        scenario.crash_server,
-        scenario.fail_over,
-        scenario.restore_dump,
-        scenario.recover_to_point_in_time,
-        scenario.recreate_empty,
-    ]
+    faults = scenario.faults()
     if FAULT_NAMES:
         faults = [getattr(scenario, name) for name in FAULT_NAMES.split(",")]
     deadline = time.monotonic() + DURATION_SECONDS
@@ -425,7 +518,8 @@ async def inject_faults(scenario: FaultScenario) -> None:
         await scenario.run_round(rng.choice(faults), seconds, kill_node=rng.random() < 0.4)
 
 
-async def test_every_response_meets_the_guarantees() -> None:
+@pytest.mark.parametrize("mode", [FaultScenario, RoutineScenario], ids=["disasters", "routine"])
+async def test_every_response_meets_the_guarantees(mode: type[FaultScenario]) -> None:
     async with (
         dedicated_cluster() as cluster,
         Network(cluster.pair.primary_uri(DATABASE)).run() as primary,
@@ -435,7 +529,7 @@ async def test_every_response_meets_the_guarantees() -> None:
         cascading = await cluster.pair.add_cascading_standby()
         balancer = Network(cluster.pair.standby_uri(DATABASE), cascading.uri(DATABASE))
         balanced = await stack.enter_async_context(balancer.run())
-        scenario = FaultScenario(cluster, primary, standby, balanced)
+        scenario = mode(cluster, primary, standby, balanced)
         database = scenario.writer.primary.database
         await database.open()
         stack.push_async_callback(database.close)
@@ -451,7 +545,7 @@ async def test_every_response_meets_the_guarantees() -> None:
             for task in reads:
                 task.cancel()
 
-        print(f"{scenario.saved_split_count} lost splits were saved")  # noqa: T201
+        print(f"{scenario.saved_split_count} dropped splits were saved")  # noqa: T201
         assert scenario.saved_split_count > 0 or FAULT_NAMES
         for reader in scenario.readers:
             reader.check()

@@ -53,18 +53,18 @@ class RecordedIndex:
         self._counter = itertools.count(1000)
         self._garbage: list[str] = []
 
-    async def write_randomly(self) -> None:
+    async def write_randomly(self, *, deletes_rows: bool) -> None:
         """Perform one random write."""
         weights = {
             self.publish: 8,
             self.merge: 4,
             self.stage: 1,
             self.mark: 1,
-            self.delete_by_hand: 1,
-            self.collect_garbage: 3,
             self.update_opstamp: 1,
             self.update_metadata: 1,
         }
+        if deletes_rows:
+            weights |= {self.delete_by_hand: 1, self.collect_garbage: 3}
         (write,) = self._rng.choices(list(weights), list(weights.values()))
         await write()
 
@@ -93,6 +93,11 @@ class RecordedIndex:
         await self._remove(split_ids, self._call("MarkSplitsForDeletion", split_ids=split_ids))
         # A merge whose inputs and outputs are all deleted would count as a delete, not a merge.
         self._garbage += [split_id for split_id in split_ids if split_id.startswith("new")]
+
+    async def expire(self) -> None:
+        """Mark all published splits, as a retention policy does in an idle index."""
+        split_ids = sorted(self.history.state.published)
+        await self._remove(split_ids, self._call("MarkSplitsForDeletion", split_ids=split_ids))
 
     async def delete_by_hand(self) -> None:
         """Delete a published split with SQL, which leaves no trace for the poller."""
