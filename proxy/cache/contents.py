@@ -152,7 +152,11 @@ class CacheContents:
             if (decision := decide_by_lineage(header.lineage, lineage)) is not None:
                 return decision
             is_restored = lineage.is_restored_since(header.lineage)
-        self.is_waiting = True
+        if is_restored:
+            self.is_waiting = True
+        # A table rewrite can hold its lock for a long time, which is no sign of a loss.
+        async with source.snapshot():
+            self.is_waiting = True
         comparison = await self._open_inventory().compare(source, header)
         return decide_by_contents(comparison, is_restored=is_restored)
 

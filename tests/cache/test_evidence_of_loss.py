@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -78,6 +79,22 @@ async def test_index_deleted_during_a_rewrite_is_followed_without_a_rebuild(
     assert path.stat().st_mode & 0o777 == 0o600
     assert copied_split_ids(harness) == [{"kept", "deleted"}]
     assert "cache sync failed" not in caplog.text
+
+
+async def test_cache_does_not_wait_while_a_rewrite_holds_its_lock(harness: CacheHarness) -> None:
+    uid = await index_with_split(harness, "kept")
+    async with harness.synced_cache():
+        pass
+    await harness.execute("CLUSTER indexes USING indexes_pkey")
+    async with AsyncExitStack() as stack:
+        async with harness.uncommitted("CLUSTER splits USING splits_pkey"):
+            # A commit sends the lock to the standby.
+            await harness.execute("CREATE TABLE committed ()")
+            await harness.pair.wait_caught_up()
+            cache = await stack.enter_async_context(harness.running_cache())
+            await harness.pair.standby.wait_until("SELECT bool_or(NOT granted) FROM pg_locks")
+            assert not cache.is_waiting
+        await assert_follows(harness, cache, uid, {"kept"})
 
 
 async def test_index_deleted_during_an_upgrade_is_followed(harness: CacheHarness) -> None:
