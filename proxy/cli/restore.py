@@ -64,7 +64,7 @@ async def restore_backup(
             display.print("\nThe file is intact. Set QW_METASTORE_URI to plan a restore.")
             return _exit_status(plan.indexes)
 
-        restorer = Restorer(file, database, force=force, on_progress=display.update)
+        restorer = Restorer(file, database, display.update)
         plan = await restorer.plan(index_ids)
         display.print("\n".join(_plan_lines(file, plan, str(database.uri))))
         if plan.needs_force:
@@ -88,7 +88,7 @@ async def restore_backup(
 
     added = sum(index.added.splits for index in restored)
     removed = sum(index.removed.splits for index in restored)
-    click.echo("\nQuickwit's control plane and indexers need a restart: see docs/recovery.md.")
+    click.echo("\nRestart Quickwit's control plane, indexers and janitor: see docs/recovery.md.")
     click.echo(
         f"Restored {len(restored):,} of {len(plan.indexes):,} indexes: {added:,} splits added, "
         f"{removed:,} removed."
@@ -180,4 +180,7 @@ def _messages(file: BackupFile, plan: RestorePlan) -> Iterator[str]:
         if omission := describe_omission(index):
             yield f"error: {omission}"
     if plan.is_other_cluster:
-        yield "conflict: the target is the metastore of another Quickwit cluster"
+        yield (
+            "conflict: the target has none of the file's indexes, so it may belong to another "
+            "Quickwit cluster, whose merges would delete their files"
+        )

@@ -129,11 +129,11 @@ def list_matching(pattern: str, description: str) -> ValueSyntax:
     return list_of(matching(pattern, description).parse, description)
 
 
-def parse_duration(text: str) -> float:
+def parse_duration(text: str, *, is_limited: bool = True) -> float:
     """Parse a duration such as `10s` or `1min 30s` into seconds.
 
     Raises:
-        ValueError: The duration is malformed or out of range.
+        ValueError: The duration is malformed, or `is_limited` and out of range.
     """
     if text == "0":
         return 0.0
@@ -142,7 +142,7 @@ def parse_duration(text: str) -> float:
     if not terms or remainder or any(unit not in _SECONDS_PER_UNIT for _, unit in terms):
         raise ValueError("must be a duration with a unit, such as `10s`, `1min 30s` or `200ms`")
     seconds = sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in terms)
-    if 0 < seconds < 0.001 or seconds > _MAX_DURATION_SECONDS:
+    if is_limited and (0 < seconds < 0.001 or seconds > _MAX_DURATION_SECONDS):
         raise ValueError("must be between 1ms and 100 years")
     return seconds
 

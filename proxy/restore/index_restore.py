@@ -21,6 +21,7 @@ from proxy.restore import BackupError
 from proxy.restore.backup_file import BackupFile, SavedIndex, SavedSplit
 from proxy.restore.metadata_merge import (
     creation_time,
+    has_positions,
     has_same_storage,
     merge_metadata,
     retention_seconds,
@@ -37,7 +38,9 @@ _INDEX_ERRORS: Final = (
     asyncpg.TransactionRollbackError,
     asyncpg.DataError,
 )
-_WRITING_ACTIONS: Final = (SplitAction.ADD, SplitAction.UNMARK, SplitAction.REFRESH)
+_CHANGING_ACTIONS: Final = frozenset(
+    (SplitAction.ADD, SplitAction.UNMARK, SplitAction.REFRESH, SplitAction.REMOVE)
+)
 
 
 class IndexRestore:
@@ -76,8 +79,7 @@ class IndexRestore:
         self._merged_documents = 0
         # The current batch.
         self._to_write: list[SavedSplit] = []
-        self._to_replace: list[TargetSplit] = []
-        self._to_remove: list[TargetSplit] = []
+        self._to_delete: list[TargetSplit] = []
         self._read_splits = 0
 
     async def run(self) -> IndexPlan:
@@ -127,10 +129,9 @@ class IndexRestore:
         self._expired_until = time.time() - retention
         await self._merge_splits(splits_uid)
         self._report_split_conflicts()
-        await self._merge_delete_tasks(replaced_uid, is_new_index=existing is None)
+        await self._merge_delete_tasks(replaced_uid)
         await self._merge_metadata_and_shards(metadata, stored_metadata)
-        changes = {*_WRITING_ACTIONS, SplitAction.REMOVE}
-        if self._writer is not None and not changes.isdisjoint(self._actions):
+        if self._writer is not None and not _CHANGING_ACTIONS.isdisjoint(self._actions):
             await self._writer.announce_restore()
 
     async def _check_replacement(self, target: Target, other: TargetIndex, metadata: str) -> None:
@@ -164,19 +165,22 @@ class IndexRestore:
         async for saved, stored in self._pair_splits(target_uid):
             action = decide(saved, stored, self._synced_at)
             self._actions[action] += 1
+            if stored is not None and action in _CHANGING_ACTIONS:
+                self._to_delete.append(stored)
             if stored is not None and action is SplitAction.REMOVE:
-                self._to_remove.append(stored)
+                self._count_removed(stored)
             if saved is not None:
                 self._read_splits += 1
                 plan.max_opstamp = max(plan.max_opstamp, saved.delete_opstamp)
-                if action in _WRITING_ACTIONS:
-                    batch_bytes += self._queue_write(saved, stored, action)
-                self._count_documents(saved, action, removed_until)
+                if action in _CHANGING_ACTIONS:
+                    self._to_write.append(saved)
+                    batch_bytes += len(saved.metadata_json or "")
+                self._count_saved(saved, action, removed_until)
                 if stored is None:
                     oldest_missing = min(oldest_missing, saved.published_at)
                 elif action is SplitAction.KEEP:
                     newest_shared = max(newest_shared, saved.published_at)
-            if self._read_splits + len(self._to_remove) >= BATCH_ROWS or batch_bytes >= BATCH_BYTES:
+            if self._read_splits + len(self._to_delete) >= BATCH_ROWS or batch_bytes >= BATCH_BYTES:
                 await self._flush()
                 batch_bytes = 0
         await self._flush()
@@ -202,9 +206,14 @@ class IndexRestore:
                 removed_until = max(removed_until, _end_time(stored))
         return removed_until
 
-    def _count_documents(
-        self, saved: SavedSplit, action: SplitAction, removed_until: float
-    ) -> None:
+    def _count_removed(self, stored: TargetSplit) -> None:
+        self._plan.removed.add(stored.num_docs)
+        if _end_time(stored) > self._expired_until:
+            self._removed_documents += stored.num_docs
+
+    def _count_saved(self, saved: SavedSplit, action: SplitAction, removed_until: float) -> None:
+        if action in (SplitAction.ADD, SplitAction.UNMARK):
+            self._plan.added.add(saved.num_docs)
         if _end_time(saved) <= self._expired_until:
             return
         if action in (SplitAction.KEEP, SplitAction.REFRESH, SplitAction.NEWER):
@@ -233,32 +242,14 @@ class IndexRestore:
             yield saved, None
             saved = next(saved_splits, None)
 
-    def _queue_write(
-        self, saved: SavedSplit, stored: TargetSplit | None, action: SplitAction
-    ) -> int:
-        """Add a split to the batch, and return its size."""
-        if action is not SplitAction.REFRESH:
-            self._plan.added.splits += 1
-            self._plan.added.documents += saved.num_docs
-        self._to_write.append(saved)
-        if stored is not None:
-            self._to_replace.append(stored)
-        return len(saved.metadata_json or "")
-
     async def _flush(self) -> None:
-        if self._target is not None and self._to_remove:
-            unexpired = [item for item in self._to_remove if _end_time(item) > self._expired_until]
-            self._removed_documents += await self._target.count_documents(unexpired)
-            self._plan.removed.splits += len(self._to_remove)
-            self._plan.removed.documents += await self._target.count_documents(self._to_remove)
-        if self._writer is not None and (self._to_remove or self._to_replace):
-            await self._writer.delete_splits(self._to_remove + self._to_replace)
+        if self._writer is not None and self._to_delete:
+            await self._writer.delete_splits(self._to_delete)
         if self._writer is not None and self._to_write:
             await self._writer.add_splits(self._index.index_uid, self._to_write)
         self._on_splits(self._read_splits)
         self._to_write = []
-        self._to_replace = []
-        self._to_remove = []
+        self._to_delete = []
         self._read_splits = 0
 
     def _report_split_conflicts(self) -> None:
@@ -285,6 +276,11 @@ class IndexRestore:
         merged = merge_metadata(saved, stored, is_redacted=is_redacted)
         plan.notes += merged.notes
         shards = self._file.rows(BackupTable.SHARDS, index_uid).values()
+        if self._index.split_count == 0 and has_positions(saved):
+            plan.notes.append(
+                "the file has no splits for it, but its sources resume from the file's positions: "
+                "if it had metrics or deleted rows, reset their checkpoints to index them again"
+            )
         rewound = merged.rewound_sources
         if self._target is not None and stored is not None:
             rewound |= await self._target.sources_ahead(index_uid, shards)
@@ -295,14 +291,16 @@ class IndexRestore:
         if self._writer is not None and shards:
             await self._writer.put_shards(shards)
 
-    async def _merge_delete_tasks(self, replaced_uid: str | None, *, is_new_index: bool) -> None:
+    async def _merge_delete_tasks(self, replaced_uid: str | None) -> None:
         plan = self._plan
         index_uid = self._index.index_uid
         tasks = self._file.rows(BackupTable.DELETE_TASKS, index_uid)
         plan.max_opstamp = max([plan.max_opstamp, *map(int, tasks)])
         if tasks:
             plan.notes.append(f"Quickwit will apply its delete tasks {sorted(map(int, tasks))}")
-        if self._target is None or (is_new_index and not tasks):
+        if tasks and self._actions[SplitAction.NEWER]:
+            plan.notes.append("they may also erase matching documents in the target's newer splits")
+        if self._target is None:
             return
         clashes = await self._target.compare_delete_tasks(index_uid, tasks.values(), replaced_uid)
         if clashes.reused:

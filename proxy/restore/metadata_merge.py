@@ -44,6 +44,7 @@ class _IndexConfig(msgspec.Struct):
 
 class _Metadata(msgspec.Struct):
     index_config: _IndexConfig
+    checkpoint: dict[str, object] = {}
 
 
 def creation_time(text: str) -> int:
@@ -51,6 +52,11 @@ def creation_time(text: str) -> int:
     return documents.decode(
         documents.decode(text, Fields, STRUCT_NAME)["create_timestamp"], int, STRUCT_NAME
     )
+
+
+def has_positions(text: str) -> bool:
+    """Return whether any of an index's sources has a checkpoint."""
+    return any(documents.decode(text, _Metadata, STRUCT_NAME).checkpoint.values())
 
 
 def has_same_storage(first: str, second: str) -> bool:
@@ -62,7 +68,7 @@ def retention_seconds(text: str) -> float:
     """Return an index's retention period, which is infinite if it is absent or not understood."""
     retention = _config(text).retention
     try:
-        return math.inf if retention is None else parse_duration(retention.period)
+        return math.inf if retention is None else parse_duration(retention.period, is_limited=False)
     except ValueError:
         return math.inf
 
@@ -95,7 +101,7 @@ def merge_metadata(
         saved = LockedIndex("", saved_text, creation_time(saved_text))
         target = None if target_text is None else LockedIndex("", target_text, 0)
     except errors.JsonDeserializeError:
-        if is_redacted or keeps_retention:
+        if is_redacted or target_text not in (None, saved_text):
             raise
         return MergedMetadata(saved_text, notes, set())
 

@@ -14,6 +14,11 @@ class SplitCount:
     splits: int = 0
     documents: int = 0
 
+    def add(self, documents: int) -> None:
+        """Count one split."""
+        self.splits += 1
+        self.documents += documents
+
 
 @dataclass(slots=True)
 class IndexPlan:
@@ -46,7 +51,7 @@ class RestorePlan:
     Attributes:
         creates_schema: Whether the target has no tables yet.
         indexes: A plan for each selected index.
-        is_other_cluster: Whether the target is the metastore of another Quickwit cluster.
+        is_other_cluster: Whether the target may be the metastore of another Quickwit cluster.
         identity: The cluster identity to store, if any.
         template_ids: The templates to add or replace.
         notes: Other effects that the operator should know about.

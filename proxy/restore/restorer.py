@@ -58,6 +58,11 @@ async def plan_contents(
             f"{file.name} has no index `{min(unknown)}`: omit --index to list its indexes"
         )
     plan = RestorePlan()
+    if len(indexes) < len(file.indexes()):
+        plan.notes.append(
+            "Quickwit discards the queued documents of indexes and shards that the target lacks: "
+            "restore every damaged index before it connects"
+        )
     on_splits = _counter(on_progress, "checking splits", indexes)
     for index in indexes:
         dry_run = IndexRestore(file, index, target, writes=False, force=False, on_splits=on_splits)
@@ -75,18 +80,10 @@ class Restorer:
     unreachable, and `errors.Internal` if it rejects a statement.
     """
 
-    def __init__(
-        self, file: BackupFile, database: Database, *, force: bool, on_progress: ProgressCallback
-    ) -> None:
-        """Initialize the restorer.
-
-        Args:
-            database: The primary database. Its pool need not be open.
-            force: Continue if an index looks healthier in the target.
-        """
+    def __init__(self, file: BackupFile, database: Database, on_progress: ProgressCallback) -> None:
+        """Initialize the restorer with the primary database, whose pool need not be open."""
         self._file = file
         self._database = database
-        self._force = force
         self._on_progress = on_progress
 
     async def plan(self, index_ids: Collection[str]) -> RestorePlan:
@@ -110,16 +107,21 @@ class Restorer:
         return plan
 
     async def apply(self, plan: RestorePlan) -> AsyncIterator[IndexPlan]:
-        """Restore the indexes that have no error, and yield the result of each."""
+        """Restore the indexes that have no error, and yield the result of each.
+
+        This accepts the plan's conflicts, but stops at an index that had none and now has some.
+        """
         if plan.creates_schema:
             await migrations.apply(self._database, on_progress=self._show_migration)
         indexes = [item.index for item in plan.indexes if item.error is None]
+        forced = {item.index for item in plan.indexes if item.conflicts}
         on_splits = _counter(self._on_progress, "restoring splits", indexes)
         async with self._connect() as target:
             await self._restore_shared_state(plan, target)
             for index in indexes:
+                force = index in forced
                 restore = IndexRestore(
-                    self._file, index, target, writes=True, force=self._force, on_splits=on_splits
+                    self._file, index, target, writes=True, force=force, on_splits=on_splits
                 )
                 yield await restore.run()
             self._on_progress("updating statistics", 0, None)
@@ -144,21 +146,10 @@ class Restorer:
         saved_uids = {index.index_uid for index in saved}
         is_older = any(name.created_at <= synced_at for name in stored)
         is_related = any(name.index_uid in saved_uids for name in stored)
-        is_unrelated = is_older and not is_related
-        saved_identity = _saved_identity(self._file)
-        stored_identity = await target.identity()
-        if saved_identity is None or stored_identity is None:
-            # An identity is generated on the first request for it, which Quickwit 0.9 never sends.
-            if is_unrelated:
-                plan.notes.append(
-                    "the target has indexes, but none of the file's, so it may belong to another "
-                    "cluster: check the URI"
-                )
-        elif saved_identity != stored_identity:
-            # A database that came back empty also has a new identity.
-            plan.is_other_cluster = is_unrelated
-            if plan.identity is not None and not is_unrelated:
-                plan.notes.append("the target's cluster identity is replaced by the file's")
+        # Different identities prove nothing, because a database that came back empty has a new one.
+        identity = _saved_identity(self._file)
+        has_same_identity = identity is not None and identity == await target.identity()
+        plan.is_other_cluster = is_older and not is_related and not has_same_identity
 
     async def _restore_shared_state(self, plan: RestorePlan, target: Target) -> None:
         """Run before the indexes, so that no split is ever ahead of the delete task sequence."""
@@ -209,7 +200,7 @@ def _compare_templates(file: BackupFile, plan: RestorePlan, stored: dict[str, st
         if stored.get(template_id) != msgspec.json.decode(row, type=_Template).index_template_json:
             change = "replaced by the file's" if template_id in stored else "added"
             plan.template_ids.append(template_id)
-            plan.notes.append(f"template `{template_id}` is {change}")
+            plan.notes.append(f"template `{template_id}` is {change}: check its retention")
     for template_id in sorted(stored.keys() - saved.keys()):
         plan.notes.append(f"template `{template_id}` is only in the target, and is left alone")
 

@@ -34,6 +34,7 @@ class TargetSplit(msgspec.Struct, gc=False):
     split_id: str
     split_state: str
     ctid: tuple[int, int]
+    num_docs: int
     time_range_end: int | None
     created_at: int
     updated_at: int

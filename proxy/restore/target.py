@@ -244,13 +244,11 @@ class Target:
             for row in rows:
                 yield TargetSplit(*row)
 
-    async def count_documents(self, splits: Collection[TargetSplit]) -> int:
-        """Return the number of documents in some splits."""
-        return int(await self._connection.fetchval(_sql("count_documents"), *_locations(splits)))
-
     async def delete_splits(self, splits: Collection[TargetSplit]) -> None:
-        """Delete the rows of locked splits."""
-        await self._connection.execute(_sql("delete_splits"), *_locations(splits))
+        """Delete the rows of locked splits by location, which needs no planner statistics."""
+        ctids = [split.ctid for split in splits]
+        split_ids = [split.split_id for split in splits]
+        await self._connection.execute(_sql("delete_splits"), ctids, split_ids)
 
     async def add_splits(self, index_uid: str, splits: Sequence[SavedSplit]) -> None:
         """Add published splits."""
@@ -283,8 +281,3 @@ def _sql(name: str, *, lock: bool = False) -> str:
 
 def _json_array(rows: Iterable[msgspec.Raw]) -> str:
     return documents.encode(list(rows))
-
-
-def _locations(splits: Collection[TargetSplit]) -> tuple[list[tuple[int, int]], list[str]]:
-    """Return the parameters that select rows by location, which needs no planner statistics."""
-    return [split.ctid for split in splits], [split.split_id for split in splits]

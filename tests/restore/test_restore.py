@@ -214,6 +214,19 @@ async def test_work_between_the_plan_and_the_restore_is_noticed(
     )
 
 
+async def test_force_does_not_cover_an_index_that_had_no_conflict(
+    scenario: Scenario, uid: IndexUid
+) -> None:
+    await scenario.target.write("DeleteIndex", index_uid=uid)
+    other = uid_text(await scenario.target.create_index())
+    async with QueryRunner(scenario.target.primary.database).transaction() as connection:
+        await connection.execute(INSERT_SHARDS, other, 1)
+        restore = asyncio.create_task(scenario.restore("--yes", "--force", status=1))
+        await until_blocked(scenario)
+    assert "it replaces the empty index" in (await restore).out
+    assert await select(scenario.target, "SELECT index_uid FROM shards") == [(other,)]
+
+
 async def until_blocked(scenario: Scenario) -> None:
     sql = """
         SELECT count(*) FROM pg_stat_activity
@@ -337,12 +350,14 @@ async def test_file_of_another_cluster_needs_force(scenario: Scenario) -> None:
     assert await scenario.target.write("GetClusterIdentity") == ours
 
 
-async def test_unrelated_target_is_pointed_out_without_identities(scenario: Scenario) -> None:
+async def test_unrelated_target_needs_force_without_identities(scenario: Scenario) -> None:
+    """Its Quickwit would merge the restored splits, and delete files that the original lists."""
     await scenario.target.create_index("theirs")
     await scenario.original.create_index()
     await scenario.save()
-    assert "may belong to another cluster" in (await scenario.restore("--yes")).out
-    assert "may belong to another cluster" not in (await scenario.restore()).out
+    assert "another Quickwit cluster" in await scenario.refused()
+    await scenario.restore("--yes", "--force")
+    await scenario.restore()
 
 
 async def test_templates_are_not_rolled_back_in_a_newer_target(

@@ -67,6 +67,7 @@ async def test_old_file_and_healthy_database(scenario: Scenario) -> None:
         "removed": ("5 days", None, None),
         "shortened": ("3 months", "90 days", "3 months"),
         "added": (None, "5 days", None),
+        "forever": ("100 years", "5 days", "100 years"),
         "unknown-unit": ("5ns", "1y", "1y"),
     }
     uids = {index_id: await scenario.original.create_index(index_id) for index_id in periods}
@@ -172,3 +173,49 @@ async def test_only_selected_indexes_are_judged_and_restored(scenario: Scenario)
     assert "only in the target" not in out
     assert await scenario.states() == dict.fromkeys(["newer", "one", "two"], PUBLISHED)
     assert await select(scenario.target, "TABLE index_templates") == []
+
+
+async def test_unselected_indexes_are_pointed_out(scenario: Scenario) -> None:
+    for index_id in ("one", "two"):
+        await create_index(scenario.original, index_id)
+    await scenario.save()
+    warning = "discards the queued documents"
+    assert warning in (await scenario.restore("--index=one")).out
+    assert warning not in (await scenario.restore("--index=one", "--index=two")).out
+
+
+async def test_positions_without_splits_are_pointed_out(scenario: Scenario) -> None:
+    """This is how a cache sees a metrics index, or any index after `DELETE FROM splits`."""
+    await scenario.original.create_index("unused")
+    uid = await create_index(scenario.original, "otel-metrics")
+    await scenario.load_old_dump()
+    await advance(scenario.original, uid, "kafka", first=520)
+    await scenario.save()
+    out = (await scenario.restore()).out
+    assert "`otel-metrics`: the file has no splits" in out
+    assert "`unused`: the file has no splits" not in out
+
+
+async def test_metadata_that_cannot_be_compared_is_kept(scenario: Scenario) -> None:
+    uid = await create_index(scenario.original)
+    await scenario.load_old_dump()
+    await scenario.save()
+    await advance(scenario.target, uid, "kafka", first=680)
+    await scenario.target.execute(
+        "UPDATE indexes SET index_metadata_json = index_metadata_json::jsonb || $1::text::jsonb",
+        compact({"version": "9.9"}),
+    )
+    before = await scenario.contents()
+    assert "cannot be merged" in (await scenario.restore("--yes", status=1)).out
+    assert await scenario.contents() == before
+
+
+async def test_delete_tasks_that_reach_newer_documents_are_pointed_out(scenario: Scenario) -> None:
+    uid = await scenario.original.create_index()
+    await scenario.load_old_dump()
+    await scenario.original.write("CreateDeleteTask", index_uid=uid)
+    await scenario.save()
+    warning = "may also erase matching documents in the target's newer splits"
+    assert warning not in (await scenario.restore()).out
+    await scenario.target.publish(uid, "newer")
+    assert warning in await scenario.refused()

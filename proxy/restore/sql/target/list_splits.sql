@@ -3,6 +3,8 @@ SELECT
     split_id,
     split_state,
     ctid,
+    -- Unlike a cast to JSON, this cannot fail on a malformed row.
+    coalesce(substring(left(split_part(split_metadata_json, '"num_docs"', 2), 18) FROM '[0-9]+')::bigint, 0),
     time_range_end,
     create_timestamp,
     update_timestamp,
