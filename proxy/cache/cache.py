@@ -15,7 +15,6 @@ import asyncpg
 from proxy import errors
 from proxy.cache.clock import Clock
 from proxy.cache.contents import CacheContents
-from proxy.cache.events import VerifyEvent
 from proxy.cache.failures import (
     CacheFullError,
     FileLockedError,
@@ -30,6 +29,7 @@ from proxy.cache.reader import CacheReader
 from proxy.cache.saved_files import SavedFiles
 from proxy.cache.session import INDEX_POLL_CPU_SHARE, RECONCILE_CPU_SHARE, SyncSession
 from proxy.cache.source import ReconciliationNeededError, SyncSource
+from proxy.cache.verifier import VerifyEvent
 from proxy.postgres import Database
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.errors import DRIVER_ERRORS

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Sequence
+from typing import TypeAlias
 
 from proxy import errors
-from proxy.cache.events import DifferenceKind, RowDifference, VerifyEvent, VerifyProgress
 from proxy.cache.reader import CacheReader
 from proxy.cache.reconciler import Reconciler
 from proxy.cache.records import CachedIndex, CachedSplit, SplitRange, batch_by_size
 from proxy.cache.source import SyncSource
 from proxy.cache.store import Store
+from proxy.proto.metastore_proxy.v1.proxy_pb2 import CacheDifference, CacheProgress
+
+VerifyEvent: TypeAlias = CacheProgress | CacheDifference
 
 
 class Verifier:
@@ -73,7 +76,9 @@ class Verifier:
             await self._compare_indexes(split_range.index_uids)
         await self._compare_splits(split_range)
         total_rows = max(self._store.row_count, self._checked_rows)
-        self._queue.put_nowait(VerifyProgress(self._checked_rows, total_rows))
+        self._queue.put_nowait(
+            CacheProgress(checked_rows=self._checked_rows, total_rows=total_rows)
+        )
         return True
 
     async def _plan_ranges(self) -> AsyncGenerator[SplitRange, None]:
@@ -87,16 +92,18 @@ class Verifier:
             cached = await self._store.read_indexes([index.index_uid for index in batch])
             for index in await self._source.fetch_indexes(batch):
                 if kind := _classify(cached.get(index.index_uid), index):
-                    self._queue.put_nowait(RowDifference(kind, index.index_uid))
+                    self._queue.put_nowait(CacheDifference(kind=kind, index_uid=index.index_uid))
                     await self._store.put_indexes([index])
         absent = set(index_uids).difference(index.index_uid for index in versions)
         for index_uid in await self._store.read_indexes(absent):
-            self._queue.put_nowait(RowDifference(DifferenceKind.EXTRA, index_uid))
+            self._queue.put_nowait(
+                CacheDifference(kind=CacheDifference.KIND_EXTRA, index_uid=index_uid)
+            )
             await self._store.delete_index(index_uid)
         self._checked_rows += len(versions)
 
     async def _compare_splits(self, split_range: SplitRange) -> None:
-        differences: list[RowDifference] = []
+        differences: list[CacheDifference] = []
         async for versions in self._reconciler.list_versions(split_range):
             for batch in batch_by_size(versions):
                 keys = [split.key for split in batch]
@@ -104,13 +111,17 @@ class Verifier:
                 expected = {split.key: split for split in await self._source.fetch_splits(batch)}
                 for key in keys:
                     if kind := _classify(cached.get(key), expected.get(key)):
-                        differences.append(RowDifference(kind, key.index_uid, key.split_id))
+                        differences.append(
+                            CacheDifference(
+                                kind=kind, index_uid=key.index_uid, split_id=key.split_id
+                            )
+                        )
                         self.damaged_index_uids.add(key.index_uid)
                         await self._store.invalidate_split(key)
             self._checked_rows += len(versions)
         await self._report_split_differences(differences)
 
-    async def _report_split_differences(self, differences: Sequence[RowDifference]) -> None:
+    async def _report_split_differences(self, differences: Sequence[CacheDifference]) -> None:
         """Report the differences, except for those that concurrent deletes account for.
 
         The poller cannot see a split that is marked and deleted between two polls. Unlike a row
@@ -122,7 +133,7 @@ class Verifier:
         extra_counts = Counter(
             difference.index_uid
             for difference in differences
-            if difference.kind is DifferenceKind.EXTRA
+            if difference.kind == CacheDifference.KIND_EXTRA
         )
         explained_uids = {
             index_uid
@@ -130,18 +141,18 @@ class Verifier:
             if count + extra_counts[index_uid] <= self._store.digest(index_uid).row_count
         }
         for difference in differences:
-            is_extra = difference.kind is DifferenceKind.EXTRA
+            is_extra = difference.kind == CacheDifference.KIND_EXTRA
             if not (is_extra and difference.index_uid in explained_uids):
                 self._queue.put_nowait(difference)
 
 
 def _classify(
     cached: CachedIndex | CachedSplit | None, expected: CachedIndex | CachedSplit | None
-) -> DifferenceKind | None:
+) -> CacheDifference.Kind.ValueType | None:
     if cached == expected:
         return None
     if cached is None:
-        return DifferenceKind.MISSING
+        return CacheDifference.KIND_MISSING
     if expected is None:
-        return DifferenceKind.EXTRA
-    return DifferenceKind.ALTERED
+        return CacheDifference.KIND_EXTRA
+    return CacheDifference.KIND_ALTERED

@@ -11,7 +11,6 @@ import grpc
 
 from proxy import errors
 from proxy.cache import Cache
-from proxy.cache.events import DifferenceKind, VerifyEvent, VerifyProgress
 from proxy.config import NodeConfig
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.routing.backends import BackendStatus
@@ -26,11 +25,6 @@ from proxy.state.upstream_report import UpstreamReport
 from proxy.state.upstream_state import served_data
 
 _VERIFY_CACHE: Final = Rpc("VerifyCache", is_streaming=True)
-_DIFFERENCE_KINDS: Final = {
-    DifferenceKind.MISSING: pb.CacheDifference.KIND_MISSING,
-    DifferenceKind.EXTRA: pb.CacheDifference.KIND_EXTRA,
-    DifferenceKind.ALTERED: pb.CacheDifference.KIND_ALTERED,
-}
 
 
 class ProxyService:
@@ -191,8 +185,10 @@ class ProxyService:
         try:
             async with aclosing(self._caches[name].verify()) as events:
                 async for event in events:
-                    response = _to_response(event)
-                    response.database = name
+                    if isinstance(event, pb.CacheProgress):
+                        response = pb.VerifyCacheResponse(database=name, progress=event)
+                    else:
+                        response = pb.VerifyCacheResponse(database=name, difference=event)
                     await writer.write(response.SerializeToString())
         except errors.Unavailable as error:
             if not name:
@@ -208,13 +204,3 @@ def _set_lag(
     if freshness is not None:
         state.lag = freshness.lag(now)
         state.lag_source = freshness.source.value
-
-
-def _to_response(event: VerifyEvent) -> pb.VerifyCacheResponse:
-    if isinstance(event, VerifyProgress):
-        progress = pb.CacheProgress(checked_rows=event.checked_rows, total_rows=event.total_rows)
-        return pb.VerifyCacheResponse(progress=progress)
-    difference = pb.CacheDifference(
-        kind=_DIFFERENCE_KINDS[event.kind], index_uid=event.index_uid, split_id=event.split_id
-    )
-    return pb.VerifyCacheResponse(difference=difference)

@@ -11,7 +11,10 @@ import pytest
 
 from proxy import errors
 from proxy.cache import Cache
-from proxy.cache.events import DifferenceKind, RowDifference, VerifyProgress
+from proxy.proto.metastore_proxy.v1.proxy_pb2 import (
+    CacheDifference,
+    CacheProgress,
+)
 from tests.cache.support import CacheHarness, numbered, root_page_offset
 from tests.support.documents import uid_text
 from tests.support.waiting import until
@@ -35,8 +38,13 @@ TAMPER = """
 """
 
 
-async def differences(cache: Cache) -> set[RowDifference]:
-    return {event async for event in cache.verify() if isinstance(event, RowDifference)}
+async def differences(cache: Cache) -> set[tuple[object, ...]]:
+    """Return the kind, index UID and, if it is set, the split ID of each difference."""
+    return {
+        tuple(value for _, value in event.ListFields())
+        async for event in cache.verify()
+        if isinstance(event, CacheDifference)
+    }
 
 
 @pytest.mark.parametrize("range_size", [6, 1000])
@@ -50,22 +58,22 @@ async def test_finds_and_repairs_deleted_added_and_altered_rows(
         with closing(sqlite3.connect(harness.file)) as connection:
             connection.executescript(TAMPER)
         assert await differences(cache) == {
-            RowDifference(DifferenceKind.MISSING, uid_text(uid), "000001"),
-            RowDifference(DifferenceKind.EXTRA, uid_text(uid), "forged"),
-            RowDifference(DifferenceKind.EXTRA, "orphan:0", "forged"),
-            RowDifference(DifferenceKind.ALTERED, uid_text(uid), "000008"),
-            RowDifference(DifferenceKind.ALTERED, uid_text(uid), "000015"),
-            RowDifference(DifferenceKind.ALTERED, uid_text(uid), "000016"),
-            RowDifference(DifferenceKind.MISSING, uid_text(other_uid)),
-            RowDifference(DifferenceKind.ALTERED, uid_text(uid)),
-            RowDifference(DifferenceKind.EXTRA, "forged:0"),
+            (CacheDifference.KIND_MISSING, uid_text(uid), "000001"),
+            (CacheDifference.KIND_EXTRA, uid_text(uid), "forged"),
+            (CacheDifference.KIND_EXTRA, "orphan:0", "forged"),
+            (CacheDifference.KIND_ALTERED, uid_text(uid), "000008"),
+            (CacheDifference.KIND_ALTERED, uid_text(uid), "000015"),
+            (CacheDifference.KIND_ALTERED, uid_text(uid), "000016"),
+            (CacheDifference.KIND_MISSING, uid_text(other_uid)),
+            (CacheDifference.KIND_ALTERED, uid_text(uid)),
+            (CacheDifference.KIND_EXTRA, "forged:0"),
         }
         await harness.sync(cache)
         await harness.assert_matches_database(cache, uid)
         await harness.assert_matches_database(cache, other_uid)
         events = [event async for event in cache.verify()]
-        assert all(isinstance(event, VerifyProgress) for event in events)
-        assert events[-1] == VerifyProgress(checked_rows=22, total_rows=22)
+        assert all(isinstance(event, CacheProgress) for event in events)
+        assert events[-1] == CacheProgress(checked_rows=22, total_rows=22)
 
 
 @pytest.mark.parametrize("sqlite_index", ["splits_by_time", "indexes_by_id"])
