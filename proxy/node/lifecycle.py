@@ -12,9 +12,9 @@ from typing import Final
 
 from proxy import errors
 from proxy.config import NodeConfig
-from proxy.node.components import create_components
+from proxy.node.components import Components
 from proxy.node.drain import wait_for_callers_to_leave
-from proxy.node.servers import create_servers
+from proxy.node.servers import Servers
 from proxy.node.state_tracker import StateTracker
 from proxy.state.node_state import NodeState
 
@@ -64,9 +64,9 @@ class Node:
 
     def __init__(self, config: NodeConfig) -> None:
         self.config = config
-        self.components = create_components(config, self._on_change)
+        self.components = Components(config, self._on_change)
         self._tracker = StateTracker(config, self.components)
-        servers = create_servers(config, self.components, self._tracker)
+        servers = Servers(config, self.components, self._tracker)
         self.grpc = servers.grpc
         self.http = servers.http
         self.status = servers.status

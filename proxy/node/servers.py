@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import msgspec
 
 from proxy.config import NodeConfig
@@ -25,49 +23,40 @@ from proxy.status.reporter import StatusReporter
 from proxy.upstream import ReplicaHandler
 
 
-@dataclass(frozen=True, slots=True)
 class Servers:
     """A node's servers, with the services that take part in its lifecycle."""
 
-    grpc: GrpcServer
-    http: HttpServer
-    metastore_service: MetastoreService
-    status: StatusReporter
-
-
-def create_servers(config: NodeConfig, components: Components, tracker: StateTracker) -> Servers:
-    """Create a node's servers without binding their ports."""
-    status = StatusReporter(
-        config,
-        provider=tracker,
-        membership=components.membership,
-        metrics=components.metrics,
-        traffic=components.traffic,
-    )
-    cluster_info = ClusterInfo(config, components.membership, components.client)
-    handler = _create_handler(config, components, tracker)
-    metastore_service = MetastoreService(config, handler, components.metrics, cluster_info)
-    proxy_service = ProxyService(
-        config,
-        cluster_info,
-        tracker.get_upstream_reports,
-        {upstream.name: upstream.cache for upstream in components.upstreams if upstream.cache},
-        get_backends=lambda: tracker.get_state().backends,
-        write_guard=WriteGuard(config.proxy.allowed_writers, components.metrics),
-        get_status_json=lambda: msgspec.json.encode(status.read()).decode(),
-    )
-    services = {
-        SERVICE: metastore_service.generic_handler(),
-        PROXY_SERVICE: proxy_service.generic_handler(),
-    }
-    if config.proxy.gossip:
-        services[CLUSTER_SERVICE] = ClusterService(config, components.membership).generic_handler()
-    return Servers(
-        grpc=GrpcServer(config, services, components.grpc_tls),
-        http=_create_http_server(config, components, tracker, status),
-        metastore_service=metastore_service,
-        status=status,
-    )
+    def __init__(self, config: NodeConfig, components: Components, tracker: StateTracker) -> None:
+        """Create a node's servers without binding their ports."""
+        self.status = StatusReporter(
+            config,
+            provider=tracker,
+            membership=components.membership,
+            metrics=components.metrics,
+            traffic=components.traffic,
+        )
+        cluster_info = ClusterInfo(config, components.membership, components.client)
+        handler = _create_handler(config, components, tracker)
+        self.metastore_service = MetastoreService(config, handler, components.metrics, cluster_info)
+        proxy_service = ProxyService(
+            config,
+            cluster_info,
+            tracker.get_upstream_reports,
+            {upstream.name: upstream.cache for upstream in components.upstreams if upstream.cache},
+            get_backends=lambda: tracker.get_state().backends,
+            write_guard=WriteGuard(config.proxy.allowed_writers, components.metrics),
+            get_status_json=lambda: msgspec.json.encode(self.status.read()).decode(),
+        )
+        services = {
+            SERVICE: self.metastore_service.generic_handler(),
+            PROXY_SERVICE: proxy_service.generic_handler(),
+        }
+        if config.proxy.gossip:
+            services[CLUSTER_SERVICE] = ClusterService(
+                config, components.membership
+            ).generic_handler()
+        self.grpc = GrpcServer(config, services, components.grpc_tls)
+        self.http = _create_http_server(config, components, tracker, self.status)
 
 
 def _create_handler(
