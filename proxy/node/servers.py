@@ -67,7 +67,7 @@ def _create_handler(
     if forwarding is not None and config.role is Role.ROUTER:
         return forwarding
     if config.role is Role.METASTORE:
-        return components.upstreams[0]
+        return components.upstreams[0].database_handler
     return ReplicaHandler(config, components.upstreams, forwarding, tracker.get_state)
 
 

@@ -54,7 +54,7 @@ def request_operation(config: NodeConfig, rpc: Rpc, request: Message) -> Operati
 
 
 class UpstreamRead:
-    """The part of a `LocalRead` that does not depend on the number of databases.
+    """The `LocalRead` of a node with one database. `UnionRead` extends it to several.
 
     Attributes:
         requirements: The call's requirements, including what its request has shown.
@@ -69,8 +69,9 @@ class UpstreamRead:
         needed: Sequence[Upstream],
         call: ServerCall,
         requirements: Requirements,
-        operation: Operation[bytes],
     ) -> None:
+        """Prepare a read. The errors are those of `request_operation`."""
+        operation = request_operation(config, call.method, call.decode_request())
         if config.proxy.cache.enabled and operation.cache_read is None:
             requirements = replace(requirements, allows_cache=False)
         self.requirements = requirements
@@ -103,6 +104,10 @@ class UpstreamRead:
             if upstream.cache_handler is not None and upstream.name not in self._tried_caches:
                 upstream.cache_handler.count_miss(self.requirements)
 
+    async def start(self, candidate: Candidate, fail_fast: FailFast) -> StartedResponse[bytes]:
+        """Wait for the first message of the cache or the database."""
+        return await self.start_part(self._needed[0], candidate, self._operation, fail_fast)
+
     async def start_part(
         self, upstream: Upstream, part: Candidate, operation: Operation[T], fail_fast: FailFast
     ) -> StartedResponse[T]:
@@ -120,25 +125,6 @@ class UpstreamRead:
         requirements = replace(requirements, limits=requirements.ranking_limits.for_attempt(part))
         handler = upstream.database_handler
         return await handler.start(self._call, operation.query, requirements, fail_fast)
-
-
-class SingleRead(UpstreamRead):
-    """The `LocalRead` of a node without `proxy.databases`."""
-
-    def __init__(
-        self,
-        config: NodeConfig,
-        upstreams: Sequence[Upstream],
-        call: ServerCall,
-        requirements: Requirements,
-    ) -> None:
-        """Prepare a read. The errors are those of `request_operation`."""
-        operation = request_operation(config, call.method, call.decode_request())
-        super().__init__(config, upstreams, call, requirements, operation)
-
-    async def start(self, candidate: Candidate, fail_fast: FailFast) -> StartedResponse[bytes]:
-        """Wait for the first message of the cache or the database."""
-        return await self.start_part(self._needed[0], candidate, self._operation, fail_fast)
 
 
 def can_serve(upstream: Upstream, requirements: Requirements) -> bool:

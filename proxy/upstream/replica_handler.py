@@ -18,7 +18,7 @@ from proxy.routing.requirements import Requirements, resolve_requirements
 from proxy.server.forwarding_handler import ForwardingHandler
 from proxy.server.server_call import ResponseMessages, ServerCall, StartedResponse
 from proxy.state.node_state import NodeState
-from proxy.upstream.read import SingleRead
+from proxy.upstream.read import UpstreamRead
 from proxy.upstream.union import UnionRead
 from proxy.upstream.upstream import Upstream
 
@@ -41,7 +41,7 @@ class ReplicaHandler:
         self._forwarding = forwarding
         self._get_state = get_state
         settings = config.proxy
-        self._read_type = UnionRead if settings.databases else SingleRead
+        self._read_type = UnionRead if settings.databases else UpstreamRead
         self._limits = LagLimits.from_settings(settings.max_lag, serve_stale=settings.serve_stale)
 
     def handle(self, call: ServerCall) -> ResponseMessages:
@@ -66,7 +66,7 @@ class ReplicaHandler:
         requirements = resolve_requirements(rpc, replace(headers, allow_replica=True), self._limits)
         if not requirements.allows_replica:
             # This is a write, or the caller insists on a primary node.
-            return self._upstreams[0].handle(call)
+            return self._upstreams[0].database_handler.handle(call)
         return self._serve(call, replace(requirements, is_forwarded=call.is_forwarded), None)
 
     async def _serve(

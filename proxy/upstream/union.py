@@ -85,8 +85,7 @@ class UnionRead(UpstreamRead):
                     needed = needed[:position]
                     break
         requirements = replace(requirements, databases=tuple(upstream.name for upstream in needed))
-        operation = request_operation(config, call.method, request)
-        super().__init__(config, needed, call, requirements, operation)
+        super().__init__(config, needed, call, requirements)
 
     async def start(self, candidate: Candidate, fail_fast: FailFast) -> StartedResponse[bytes]:
         """Wait for the first message, which has the origin of the oldest data that was read."""

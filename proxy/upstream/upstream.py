@@ -14,7 +14,6 @@ from proxy.postgres.lag import LagMeter
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.roles import Role
 from proxy.routing.primary_database import PrimaryDatabase
-from proxy.server.server_call import ResponseMessages, ServerCall
 from proxy.state.upstream_report import UpstreamReport
 from proxy.telemetry.logs import current_database
 from proxy.telemetry.metrics import Metrics
@@ -99,10 +98,6 @@ class Upstream:
         """Return the current state of the database and the cache, without any I/O."""
         cache = None if self.cache is None else self.cache.status
         return UpstreamReport(self.monitor.report, cache, self.name)
-
-    def handle(self, call: ServerCall) -> ResponseMessages:
-        """Serve a call as the primary, without ranking it. A replica node rejects the call."""
-        return self.database_handler.handle(call)
 
     async def _run(self, task: Callable[[], Awaitable[None]]) -> None:
         current_database.set(self.name)
