@@ -243,7 +243,7 @@ class MetastoreService:
             metrics.record_database_time(call.method, call.database_time)
         # Responses from other nodes are counted by the client that forwarded the call.
         if code is Code.OK and not call.served_by:
-            metrics.local_response()
+            metrics.local_responses += 1
             if call.route == Route.STALE:
                 metrics.stale_response(call.method)
 

@@ -211,18 +211,6 @@ class Metrics:
         """Count a request that was denied by access control."""
         self._denied.labels(rpc.metric_name).inc()
 
-    def cache_hit(self) -> None:
-        """Count a request that was served from the cache."""
-        self.cache_hits += 1
-
-    def cache_miss(self, reason: CacheMiss) -> None:
-        """Count a cacheable request that went to another source."""
-        self.cache_misses[reason] += 1
-
-    def local_response(self) -> None:
-        """Count a successful request that was not forwarded."""
-        self.local_responses += 1
-
     def stale_response(self, rpc: Rpc) -> None:
         """Count a response that exceeded `proxy.max_lag`."""
         self.stale_responses += 1

@@ -48,12 +48,12 @@ class CacheHandler:
             results = read(reader)
             first = await anext(results, None)
         except errors.Unavailable as error:
-            self._metrics.cache_miss(CacheMiss.ERROR)
+            self._metrics.cache_misses[CacheMiss.ERROR] += 1
             raise AttemptError(Failure.BACKEND, error) from None
         except errors.MetastoreError as error:
             # The database would return the same errors, and must not receive the cache's overload.
             request_error = error
-        self._metrics.cache_hit()
+        self._metrics.cache_hits += 1
         # Sync may have committed just before the snapshot was taken. That usually makes the data
         # newer, but after a failover it can make it older.
         if self._cache.freshness is not freshness:
@@ -71,4 +71,4 @@ class CacheHandler:
             reason = CacheMiss.UNSUPPORTED
         else:
             reason = CacheMiss.STALE
-        self._metrics.cache_miss(reason)
+        self._metrics.cache_misses[reason] += 1

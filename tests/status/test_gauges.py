@@ -96,8 +96,8 @@ async def test_gauges_reflect_the_current_state() -> None:
     node = create_node(Role.READ_REPLICA)
     # Two problems with the same code must not produce duplicate samples.
     node.update(warnings=2 * [Problem(ProblemCode.CONFIG_WARNING)])
-    node.metrics.cache_hit()
-    node.metrics.cache_miss(CacheMiss.STALE)
+    node.metrics.cache_hits += 1
+    node.metrics.cache_misses[CacheMiss.STALE] += 1
     expected = {
         "metastore_proxy_ready": 1,
         "metastore_proxy_problem": 1,

@@ -144,12 +144,12 @@ def test_hit_ratio_and_busiest_keys_cover_the_last_minute() -> None:
     node = ScriptedNode(Role.READ_REPLICA)
     node.update(cache=available_cache(ALWAYS_FRESH))
     for number in range(30):
-        node.metrics.cache_hit()
+        node.metrics.cache_hits += 1
         node.metrics.indexes.add("web-*")
         node.metrics.indexes.add(f"rare-{number}")
         node.metrics.callers.add(f"ipv4:10.0.0.7:{40_000 + number}")
     for _ in range(10):
-        node.metrics.cache_miss(CacheMiss.UNSUPPORTED)
+        node.metrics.cache_misses[CacheMiss.UNSUPPORTED] += 1
 
     status = node.status_after(10)
     assert "hit ratio      75.0%\n  misses         10 unsupported" in render_from_json(status)
