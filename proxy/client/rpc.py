@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
 from typing import Generic, Protocol, TypeVar, Unpack, cast
@@ -18,7 +18,6 @@ from proxy.client.responses import Response, ResponseInfo, ResponseStream
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS, Rpc
 
-T = TypeVar("T")
 Request_contra = TypeVar("Request_contra", bound=Message, contravariant=True)
 Response_co = TypeVar("Response_co", bound=Message, covariant=True)
 
@@ -169,7 +168,9 @@ class RpcClient:
         rpc = _find_rpc(rpc_name, request, is_streaming=False)
         call = self.new_call(rpc, request.SerializeToString(), **options)
         try:
-            return await self._execute_unary(call, rpc.response_type.FromString)
+            attempt = await self._executor.execute(call)
+            message = _parse_message(await attempt.read() or b"", rpc, attempt.info)
+            return Response(**vars(attempt.info), message=message)
         finally:
             # A write that failed may still have been committed.
             if not rpc.is_read:
@@ -180,9 +181,7 @@ class RpcClient:
     ) -> ResponseStream[Message]:
         """Call a streaming RPC by name. Arguments are validated as in `call`."""
         rpc = _find_rpc(rpc_name, request, is_streaming=True)
-        serialized = request.SerializeToString()
-        new_call = partial(self.new_call, rpc, serialized, **options)
-        return ResponseStream(self._execute_stream(new_call, rpc.response_type.FromString))
+        return ResponseStream(self._execute_stream(rpc, request.SerializeToString(), options))
 
     def new_call(self, rpc: Rpc, request: bytes, **options: Unpack[CallOptions]) -> ClientCall:
         """Prepare a serialized request for the executor.
@@ -197,19 +196,14 @@ class RpcClient:
             )
         return self._defaults.new_call(rpc, request, **options)
 
-    async def _execute_unary(self, call: ClientCall, parse: Callable[[bytes], T]) -> Response[T]:
-        attempt = await self._executor.execute(call)
-        message = _parse_message(await attempt.read() or b"", parse, attempt.info)
-        return Response(**vars(attempt.info), message=message)
-
     async def _execute_stream(
-        self, new_call: Callable[[], ClientCall], parse: Callable[[bytes], T]
-    ) -> AsyncGenerator[tuple[T | None, ResponseInfo], None]:
+        self, rpc: Rpc, request: bytes, options: CallOptions
+    ) -> AsyncGenerator[tuple[Message | None, ResponseInfo], None]:
         # The call is created here so that its timeout starts with the first read.
-        attempt = await self._executor.execute(new_call())
+        attempt = await self._executor.execute(self.new_call(rpc, request, **options))
         async with aclosing(self._executor.read(attempt)) as messages:
             async for message in messages:
-                yield _parse_message(message, parse, attempt.info), attempt.info
+                yield _parse_message(message, rpc, attempt.info), attempt.info
         yield None, attempt.info
 
 
@@ -223,8 +217,8 @@ def _find_rpc(name: str, request: Message, *, is_streaming: bool) -> Rpc:
     return rpc
 
 
-def _parse_message(data: bytes, parse: Callable[[bytes], T], info: ResponseInfo) -> T:
+def _parse_message(data: bytes, rpc: Rpc, info: ResponseInfo) -> Message:
     try:
-        return parse(data)
+        return rpc.response_type.FromString(data)
     except DecodeError as error:
         raise errors.Internal(f"malformed response from {info.served_by}") from error
