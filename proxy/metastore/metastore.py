@@ -67,23 +67,22 @@ class Metastore:
             max_message_size=max_message_size, redact_secrets=redact_secrets
         )
 
-    async def unary(
+    def stream(
         self,
         rpc: Rpc,
         request: Message,
         *,
         fail_fast: FailFast = never,
         lag_check: LagCheck | None = None,
-    ) -> Message:
-        """Serve a unary RPC, retrying once if that is safe.
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield the serialized responses of any RPC, retrying once if that is safe.
+
+        Close the generator to release its database connection early.
 
         Args:
             request: A message of `rpc.request_type`.
             fail_fast: Returns whether to fail instead of waiting for an unavailable database.
             lag_check: Examines the lag of each connection that a read uses.
-
-        Returns:
-            A message of `rpc.response_type`.
 
         Raises:
             Forbidden: The RPC is a write, and the database is read-only.
@@ -99,35 +98,11 @@ class Metastore:
         database = QueryRunner(
             self.database, writes=not rpc.is_read, fail_fast=fail_fast, lag_check=lag_check
         )
-        can_retry = True
-        while True:
-            try:
-                response = await self._handlers[rpc.name](database, request)
-                return rpc.response_type() if response is None else response
-            except DRIVER_ERRORS as error:
-                if not can_retry or not _is_safe_to_retry(rpc, error):
-                    raise _translate(rpc, request, error) from error
-                can_retry = False
-
-    def stream(
-        self,
-        rpc: Rpc,
-        request: Message,
-        *,
-        fail_fast: FailFast = never,
-        lag_check: LagCheck | None = None,
-    ) -> AsyncGenerator[bytes, None]:
-        """Yield the serialized responses of any RPC. The arguments and errors are as for `unary`.
-
-        Close the generator to release its database connection early.
-        """
         if not rpc.is_streaming:
-            return self._serialize_unary(rpc, request, fail_fast, lag_check)
-        reject_unknown_fields(request)
-        database = QueryRunner(self.database, fail_fast=fail_fast, lag_check=lag_check)
+            return _run(rpc, partial(self._unary, rpc, database, request), request)
         list_request = cast("pb.ListSplitsRequest", request)
         size = self._max_message_size
-        return _read(rpc, partial(list_splits, database, list_request, max_message_size=size))
+        return _run(rpc, partial(list_splits, database, list_request, max_message_size=size))
 
     def read_indexes(
         self, operation: IndexOperation, *, fail_fast: FailFast, lag_check: LagCheck | None
@@ -135,17 +110,19 @@ class Metastore:
         """Yield the result of an operation on the index metadata, with the errors of an RPC."""
         database = QueryRunner(self.database, fail_fast=fail_fast, lag_check=lag_check)
         reader = DatabaseIndexReader(database, redact_secrets=self._redact_secrets)
-        return _read(RPCS["ListIndexesMetadata"], partial(operation, reader))
+        return _run(RPCS["ListIndexesMetadata"], partial(operation, reader))
 
-    async def _serialize_unary(
-        self, rpc: Rpc, request: Message, fail_fast: FailFast, lag_check: LagCheck | None
+    async def _unary(
+        self, rpc: Rpc, database: QueryRunner, request: Message
     ) -> AsyncGenerator[bytes, None]:
-        response = await self.unary(rpc, request, fail_fast=fail_fast, lag_check=lag_check)
-        yield response.SerializeToString()
+        response = await self._handlers[rpc.name](database, request)
+        yield b"" if response is None else response.SerializeToString()
 
 
-async def _read(rpc: Rpc, start: Callable[[], AsyncGenerator[T, None]]) -> AsyncGenerator[T, None]:
-    """Yield the results of a read, restarting it once if it fails before the first one."""
+async def _run(
+    rpc: Rpc, start: Callable[[], AsyncGenerator[T, None]], request: Message | None = None
+) -> AsyncGenerator[T, None]:
+    """Yield the results of a call, restarting it once if it fails before the first one."""
     can_retry = True
     while True:
         try:
@@ -156,7 +133,7 @@ async def _read(rpc: Rpc, start: Callable[[], AsyncGenerator[T, None]]) -> Async
             return
         except DRIVER_ERRORS as error:
             if not can_retry or not _is_safe_to_retry(rpc, error):
-                raise _translate(rpc, None, error) from error
+                raise _translate(rpc, request, error) from error
             can_retry = False
 
 

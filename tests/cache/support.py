@@ -32,6 +32,7 @@ from proxy.rpcs import RPCS, Rpc
 from tests.postgres.support import database_at
 from tests.support.documents import compact, index_config, split_metadata, split_query, uid_text
 from tests.support.processes import PostgresPair
+from tests.support.unary import call_unary
 from tests.support.waiting import until
 
 MIB = 1024 * 1024
@@ -92,7 +93,7 @@ class MetastoreWriter:
 
     async def write(self, rpc: str, **fields: Any) -> Any:
         """Call an RPC."""
-        return await self.primary.unary(RPCS[rpc], RPCS[rpc].request_type(**fields))
+        return await call_unary(self.primary, RPCS[rpc], RPCS[rpc].request_type(**fields))
 
     async def execute(self, sql: str, *arguments: object) -> None:
         """Run SQL on the primary database."""
@@ -269,7 +270,7 @@ async def read(source: Metastore | Cache, rpc: Rpc, request: Any) -> AsyncGenera
         async for message in source.stream(rpc, request):
             yield rpc.response_type.FromString(message)
     else:
-        yield await source.unary(rpc, request)
+        yield await call_unary(source, rpc, request)
 
 
 async def response(source: Metastore | Cache, rpc_name: str, **fields: Any) -> Any:

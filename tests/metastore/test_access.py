@@ -21,6 +21,7 @@ from proxy.rpcs import RPCS
 from tests.support.metastore import METHODS
 from tests.support.postgres import ScratchDatabase
 from tests.support.requests import populate_metastore
+from tests.support.unary import call_unary
 
 
 async def call(database: Database, name: str, **fields: Any) -> Any:
@@ -30,7 +31,7 @@ async def call(database: Database, name: str, **fields: Any) -> Any:
     request = rpc.request_type(**fields)
     if rpc.is_streaming:
         return [message async for message in metastore.stream(rpc, request)]
-    return await metastore.unary(rpc, request)
+    return await call_unary(metastore, rpc, request)
 
 
 @pytest.fixture(scope="module")

@@ -15,6 +15,7 @@ from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
 from tests.support.documents import ULID_TEXT, compact
+from tests.support.unary import call_unary
 from tests.support.waiting import until
 
 METADATA = {
@@ -43,8 +44,10 @@ async def insert_indexes(runner: QueryRunner, count: int) -> None:
 
 async def list_all(runner: QueryRunner) -> dict[str, int]:
     """Return the creation time of each index by its ID."""
-    response = await Metastore(runner.database).unary(
-        RPCS["ListIndexesMetadata"], pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
+    response = await call_unary(
+        Metastore(runner.database),
+        RPCS["ListIndexesMetadata"],
+        pb.ListIndexesMetadataRequest(index_id_patterns=["*"]),
     )
     assert isinstance(response, pb.ListIndexesMetadataResponse)
     frame = zstandard.ZstdDecompressor().decompressobj()

@@ -15,6 +15,7 @@ from proxy.postgres import Database, QueryRunner
 from proxy.rpcs import RPCS
 from tests.support.documents import VOID, compact, index_config, parquet_split, uid_text
 from tests.support.postgres import ScratchDatabase
+from tests.support.unary import call_unary
 
 TERMINATE_CONNECTION = "SELECT pg_terminate_backend(pg_backend_pid())"
 
@@ -44,7 +45,7 @@ def faults(monkeypatch: pytest.MonkeyPatch) -> Faults:
 
 async def call(database: Database, name: str, **fields: Any) -> Any:
     rpc = RPCS[name]
-    return await Metastore(database).unary(rpc, rpc.request_type(**fields))
+    return await call_unary(Metastore(database), rpc, rpc.request_type(**fields))
 
 
 async def test_read_is_retried_once_after_connection_loss(

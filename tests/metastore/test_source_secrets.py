@@ -15,6 +15,7 @@ from proxy.redaction import REDACTED
 from proxy.rpcs import RPCS
 from tests.support.documents import compact, index_config, source_config
 from tests.support.metastore import decompress_index_metadata
+from tests.support.unary import call_unary
 
 SECRET = "hunter2"
 SQS_NOTIFICATION = {
@@ -90,7 +91,7 @@ async def test_every_metadata_read_is_redacted(database: Database, redact_secret
     metastore = Metastore(database, redact_secrets=redact_secrets)
 
     async def call(name: str, **fields: object) -> Any:
-        return await metastore.unary(RPCS[name], RPCS[name].request_type(**fields))
+        return await call_unary(metastore, RPCS[name], RPCS[name].request_type(**fields))
 
     source = source_config(params={"topic": "logs", "client_params": {"sasl.password": SECRET}})
     await call(

@@ -18,6 +18,7 @@ from proxy.rpcs import RPCS
 from tests.metastore.support import UID, insert_splits, numbered_ids
 from tests.support.cluster import create_index_request
 from tests.support.documents import Document, compact, parquet_split, split_metadata, uid_message
+from tests.support.unary import call_unary
 
 INDEX = uid_message(UID)
 
@@ -74,7 +75,7 @@ async def test_timed_out_bulk_update_keeps_its_progress(
             # Modifying all the rows takes 0.5 s.
             with suppress(TimeoutError):
                 async with asyncio.timeout(0.3):
-                    await Metastore(runner.database).unary(RPCS[rpc], request)
+                    await call_unary(Metastore(runner.database), RPCS[rpc], request)
                 break
     finally:
         await runner.execute("DROP FUNCTION pause CASCADE")
@@ -182,16 +183,17 @@ async def test_plan_does_not_rescan_the_index_per_split(
 
 async def test_merge_does_not_rewrite_the_index_row(runner: QueryRunner) -> None:
     metastore = Metastore(runner.database)
-    created = await metastore.unary(RPCS["CreateIndex"], create_index_request("web-logs"))
+    created = await call_unary(metastore, RPCS["CreateIndex"], create_index_request("web-logs"))
     assert isinstance(created, pb.CreateIndexResponse)
     version = await runner.fetchval("SELECT xmin FROM indexes")
     splits_json = compact([split_metadata("a")])
-    await metastore.unary(
+    await call_unary(
+        metastore,
         RPCS["StageSplits"],
         pb.StageSplitsRequest(
             index_uid=created.index_uid, split_metadata_list_serialized_json=splits_json
         ),
     )
     request = pb.PublishSplitsRequest(index_uid=created.index_uid, staged_split_ids=["a"])
-    await metastore.unary(RPCS["PublishSplits"], request)
+    await call_unary(metastore, RPCS["PublishSplits"], request)
     assert await runner.fetchval("SELECT xmin FROM indexes") == version
