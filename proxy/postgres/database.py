@@ -11,7 +11,7 @@ from proxy.postgres.connector import Connector
 from proxy.postgres.errors import explain
 from proxy.postgres.lag import LagMeter
 from proxy.postgres.parameters import APPLICATION_NAME
-from proxy.postgres.pool import ConnectionPool, PoolStats
+from proxy.postgres.pool import ConnectionPool
 from proxy.redaction import redact
 
 # Streams and writes each leave this many connections free for short reads.
@@ -56,27 +56,6 @@ class Database:
         quota = max(1, settings.max_connections - RESERVED_CONNECTIONS)
         self.stream_quota = asyncio.Semaphore(quota)
         self.write_quota = asyncio.Semaphore(quota)
-
-    async def open(self) -> None:
-        """Open the pool, unless it is already open.
-
-        Raises:
-            Connection: The database is unreachable or rejected the login.
-        """
-        await self.pool.open()
-
-    async def close(self, timeout: float = 5.0) -> None:
-        """Close the pool, waiting up to `timeout` seconds for running statements. Idempotent."""
-        await self.pool.close(timeout)
-
-    @property
-    def is_recovering(self) -> bool:
-        """Whether requests are piling up because of an outage that is ongoing or just ended."""
-        return self.pool.is_recovering
-
-    def stats(self) -> PoolStats:
-        """Return the current pool usage."""
-        return self.pool.stats()
 
     def explain(self, error: BaseException) -> str:
         """Return a driver error's message, followed by the fix if one is known."""

@@ -152,7 +152,7 @@ class ConnectionPool:
                 await pool
         self._pool = pool
 
-    async def close(self, timeout: float) -> None:
+    async def close(self, timeout: float = 5.0) -> None:
         """Wait up to `timeout` seconds for connections in use, then close all of them."""
         pool = self._pool
         self._pool = None

@@ -122,7 +122,7 @@ class DatabaseMonitor:
             Internal: A required migration failed.
         """
         config = self._config
-        await self._retry_until_connected(self._database.open)
+        await self._retry_until_connected(self._database.pool.open)
         migrator = None
         if config.role is Role.METASTORE and not config.postgres.skip_migrations:
             migrator = Migrator(self._database, config.postgres, self._schema, self._metrics)

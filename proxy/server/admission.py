@@ -34,7 +34,7 @@ class DatabaseAdmission:
             TooManyRequests: Too many calls of this RPC are in flight.
             Unavailable: Too many calls are waiting for the database to recover.
         """
-        if self._database.is_recovering:
+        if self._database.pool.is_recovering:
             tickets = self._calls_during_recovery
             if len(tickets) >= MAX_CALLS_DURING_RECOVERY:
                 self._metrics.request_shed(rpc)

@@ -77,7 +77,7 @@ class NodeGauges(Collector):
         yield from self.metrics.routing.collect(backends)
 
     def _pool(self, database: Database) -> Iterator[Metric]:
-        pool = database.stats()
+        pool = database.pool.stats()
         labels = (self.config.role.metastore_kind,)
         yield labeled_metric("quickwit_metastore_acquire_connections", [(labels, pool.waiting)])
         yield labeled_metric("quickwit_metastore_active_connections", [(labels, pool.open)])

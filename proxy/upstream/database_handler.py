@@ -156,4 +156,4 @@ class DatabaseHandler:
             call.contention_checks.remove(self._has_pool_waiters)
 
     def _has_pool_waiters(self) -> bool:
-        return self._metastore.database.stats().waiting > 0
+        return self._metastore.database.pool.stats().waiting > 0

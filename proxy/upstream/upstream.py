@@ -92,7 +92,7 @@ class Upstream:
 
     async def close(self) -> None:
         """Close the pool. Idempotent."""
-        await self.database.close()
+        await self.database.pool.close()
 
     def report(self) -> UpstreamReport:
         """Return the current state of the database and the cache, without any I/O."""

@@ -162,8 +162,8 @@ class CacheHarness(MetastoreWriter):
 
     async def __aenter__(self) -> Self:
         for metastore in (self.primary, self.standby):
-            await metastore.database.open()
-            self._stack.push_async_callback(metastore.database.close)
+            await metastore.database.pool.open()
+            self._stack.push_async_callback(metastore.database.pool.close)
         await migrations.apply_deferred(self.primary.database)
         return self
 

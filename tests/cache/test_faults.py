@@ -531,8 +531,8 @@ async def test_every_response_meets_the_guarantees(mode: type[FaultScenario]) ->
         balanced = await stack.enter_async_context(balancer.run())
         scenario = mode(cluster, primary, standby, balanced)
         database = scenario.writer.primary.database
-        await database.open()
-        stack.push_async_callback(database.close)
+        await database.pool.open()
+        stack.push_async_callback(database.pool.close)
         await migrations.apply_deferred(database)
         scenario.quiet_index = await scenario.create_index()
         scenario.busy_indexes = [await scenario.create_index() for _ in range(2)]

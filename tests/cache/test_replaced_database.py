@@ -88,11 +88,11 @@ async def writing_to(
     server: PostgresServer, database: str = DATABASE
 ) -> AsyncIterator[MetastoreWriter]:
     writer = MetastoreWriter(server.uri(database))
-    await writer.primary.database.open()
+    await writer.primary.database.pool.open()
     try:
         yield writer
     finally:
-        await writer.primary.database.close()
+        await writer.primary.database.pool.close()
 
 
 @asynccontextmanager

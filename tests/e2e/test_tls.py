@@ -126,16 +126,16 @@ async def test_database_connections_use_tls(
             ("sslmode=verify-full", "set `sslrootcert` in the URI"),
         ):
             with pytest.raises(errors.Connection, match=message):
-                await database_at(f"{server.uri()}?{options}").open()
+                await database_at(f"{server.uri()}?{options}").pool.open()
         monkeypatch.setenv("SSL_CERT_FILE", str(authority.ca))
         database = database_at(f"{server.uri()}?sslmode=verify-full")
-        await database.open()
-        await database.close()
+        await database.pool.open()
+        await database.pool.close()
 
 
 async def test_database_without_tls_gives_clear_error(fresh_database: ScratchDatabase) -> None:
     with pytest.raises(errors.Connection, match="the server does not support TLS, but `sslmode`"):
-        await database_at(f"{fresh_database.primary_uri}?sslmode=require").open()
+        await database_at(f"{fresh_database.primary_uri}?sslmode=require").pool.open()
 
 
 async def test_status_warns_about_unverified_certificates(pg: PostgresPair, tmp_path: Path) -> None:

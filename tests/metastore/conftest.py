@@ -17,9 +17,9 @@ async def shared_database(session_database: ScratchDatabase) -> AsyncIterator[Da
     database = Database(
         parse_postgres_uri(session_database.primary_uri), PoolSettings(), read_only=False
     )
-    await database.open()
+    await database.pool.open()
     yield database
-    await database.close()
+    await database.pool.close()
 
 
 @pytest.fixture

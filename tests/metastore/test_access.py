@@ -40,9 +40,9 @@ async def read_only_session(session_database: ScratchDatabase) -> AsyncIterator[
     option = "options=-c%20default_transaction_read_only%3Don"
     uri = parse_postgres_uri(f"{session_database.primary_uri}?{option}")
     database = Database(uri, PoolSettings(), read_only=False)
-    await database.open()
+    await database.pool.open()
     yield database
-    await database.close()
+    await database.pool.close()
 
 
 def test_rpc_table_matches_the_service_definition() -> None:

@@ -74,11 +74,13 @@ async def test_canceled_list_releases_its_connection(runner: QueryRunner) -> Non
     async with runner.transaction() as other:
         await other.execute("LOCK TABLE indexes")
         listing = asyncio.create_task(list_all(runner))
-        await until(lambda: runner.database.stats().open - runner.database.stats().idle == 2)
+        await until(
+            lambda: runner.database.pool.stats().open - runner.database.pool.stats().idle == 2
+        )
         listing.cancel()
         with pytest.raises(asyncio.CancelledError):
             await listing
-    await until(lambda: runner.database.stats().idle == runner.database.stats().open)
+    await until(lambda: runner.database.pool.stats().idle == runner.database.pool.stats().open)
 
 
 async def test_patterns_use_an_index_scan(runner: QueryRunner) -> None:

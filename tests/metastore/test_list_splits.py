@@ -41,7 +41,7 @@ LISTED = {
 
 
 def connections_in_use(runner: QueryRunner) -> int:
-    stats = runner.database.stats()
+    stats = runner.database.pool.stats()
     return stats.open - stats.idle
 
 

@@ -90,7 +90,7 @@ async def test_write_is_retried_after_schema_change(
 ) -> None:
     uri = parse_postgres_uri(migrated_database.primary_uri)
     database = Database(uri, PoolSettings(max_connections=1), read_only=False)
-    await database.open()
+    await database.pool.open()
     created = await call(database, "CreateIndex", index_config_json=compact(index_config()))
     for source_id in ("before", "after"):
         config = compact(VOID | {"source_id": source_id})
@@ -98,7 +98,7 @@ async def test_write_is_retried_after_schema_change(
         await migrated_database.execute(
             "ALTER TABLE indexes ALTER COLUMN index_metadata_json TYPE varchar"
         )
-    await database.close()
+    await database.pool.close()
 
 
 async def test_read_only_node_rejects_writes_without_connecting() -> None:

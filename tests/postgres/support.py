@@ -51,11 +51,11 @@ async def opened(
 ) -> AsyncIterator[Database]:
     """Open a database for the duration of the context."""
     database = database_at(uri, settings, read_only=read_only, needs_primary=needs_primary)
-    await database.open()
+    await database.pool.open()
     try:
         yield database
     finally:
-        await database.close()
+        await database.pool.close()
 
 
 async def count_sessions(scratch: ScratchDatabase, condition: str = "true") -> int:

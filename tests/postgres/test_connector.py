@@ -56,7 +56,7 @@ async def test_password_file_is_unescaped_and_reread_for_each_connection(
 )
 async def test_options_quoted_by_the_server_are_redacted(pg: PostgresPair, query: str) -> None:
     with pytest.raises(errors.Connection, match="invalid") as caught:
-        await database_at(f"{pg.primary_uri()}?{query}").open()
+        await database_at(f"{pg.primary_uri()}?{query}").pool.open()
     assert "s3cret" not in str(caught.value)
 
 

@@ -111,7 +111,7 @@ class TestTransactions:
                 await task
             assert await QueryRunner(database).fetchval("SELECT count(*) FROM t") == 0
             assert await QueryRunner(database).fetchval("SELECT pg_backend_pid()") == backend_pid
-            assert database.stats() == PoolStats(open=1, idle=1, max=1, waiting=0)
+            assert database.pool.stats() == PoolStats(open=1, idle=1, max=1, waiting=0)
 
     async def test_cancellation_at_any_point_leaks_no_connection(
         self, fresh_database: ScratchDatabase, caplog: pytest.LogCaptureFixture
@@ -135,7 +135,7 @@ class TestTransactions:
                 QueryRunner(database).acquire() as second,
             ):
                 assert await first.fetchval("SELECT 1") == await second.fetchval("SELECT 1") == 1
-            assert database.stats() == PoolStats(open=2, idle=2, max=2, waiting=0)
+            assert database.pool.stats() == PoolStats(open=2, idle=2, max=2, waiting=0)
         # asyncpg reports transactions that were left open through the asyncio logger.
         assert not [record for record in caplog.records if record.name == "asyncio"]
 
@@ -195,9 +195,9 @@ class TestPoolLimits:
             async with QueryRunner(database).acquire():
                 canceled = asyncio.create_task(QueryRunner(database).fetchval("SELECT 5"))
                 served = asyncio.create_task(QueryRunner(database).fetchval("SELECT 5"))
-                await until(lambda: database.stats().waiting == 2)
+                await until(lambda: database.pool.stats().waiting == 2)
                 canceled.cancel()
-                await until(lambda: database.stats().waiting == 1)
+                await until(lambda: database.pool.stats().waiting == 1)
             assert await served == 5
 
     async def test_idle_connections_above_the_minimum_are_closed(
@@ -210,8 +210,8 @@ class TestPoolLimits:
                 QueryRunner(database).acquire(),
                 QueryRunner(database).acquire(),
             ):
-                assert database.stats().open == 3
-            await until(lambda: database.stats().open == 1)
+                assert database.pool.stats().open == 3
+            await until(lambda: database.pool.stats().open == 1)
 
     async def test_connection_is_replaced_after_its_lifetime(
         self, fresh_database: ScratchDatabase
@@ -236,7 +236,7 @@ class TestPoolLimits:
                 token = current_call.set(call)
                 waiting = asyncio.create_task(QueryRunner(database).execute("SELECT pg_sleep(0.1)"))
                 current_call.reset(token)
-                await until(lambda: database.stats().waiting == 1)
+                await until(lambda: database.pool.stats().waiting == 1)
                 await asyncio.sleep(0.05)
             await waiting
         assert call.pool_wait > 0.04
@@ -263,7 +263,7 @@ class TestStreams:
                 "SELECT generate_series(1, 2)", batch_rows=3
             ):
                 assert len(batch) == 2
-                assert database.stats().idle == 1
+                assert database.pool.stats().idle == 1
                 assert await QueryRunner(database).fetchval("SELECT 1") == 1
 
     async def test_streams_leave_two_connections_for_short_reads(
@@ -286,7 +286,7 @@ class TestStreams:
                     QueryRunner(database).acquire() as second,
                 ):
                     assert await first.fetchval("SELECT 1") == await second.fetchval("SELECT 1")
-            assert database.stats().idle == database.stats().open
+            assert database.pool.stats().idle == database.pool.stats().open
             async with aclosing(
                 QueryRunner(database).stream(long_query, batch_rows=1)
             ) as later_stream:
@@ -334,7 +334,7 @@ class TestLifecycle:
         uri = fresh_database.pair.primary_uri(**login)
         database = database_at(uri)
         with pytest.raises(errors.Connection, match=reason) as caught:
-            await database.open()
+            await database.pool.open()
         assert database.uri.redacted in str(caught.value)
         assert login.get("password", fresh_database.pair.password) not in str(caught.value)
 
@@ -343,7 +343,7 @@ class TestLifecycle:
         async with unresponsive_server() as (host, port):
             started = time.monotonic()
             with pytest.raises(errors.Connection, match="did not respond in time"):
-                await database_at(f"postgresql://user@{host}:{port}/db", settings).open()
+                await database_at(f"postgresql://user@{host}:{port}/db", settings).pool.open()
             assert time.monotonic() - started < 3
 
     async def test_open_and_close_are_repeatable(self, fresh_database: ScratchDatabase) -> None:
@@ -351,11 +351,11 @@ class TestLifecycle:
         for _ in range(2):
             with pytest.raises(errors.Unavailable, match="not connected yet"):
                 await QueryRunner(database).fetchval("SELECT 1")
-            await database.open()
-            await database.open()
-            assert database.stats().open == 1
-            await database.close()
-            await database.close()
+            await database.pool.open()
+            await database.pool.open()
+            assert database.pool.stats().open == 1
+            await database.pool.close()
+            await database.pool.close()
         await until(lambda: has_no_sessions(fresh_database))
 
     async def test_close_waits_for_queries_until_its_timeout(
@@ -371,7 +371,7 @@ class TestLifecycle:
             await until(lambda: count_sessions(fresh_database, "wait_event = 'advisory'"))
             await until(lambda: count_sessions(fresh_database, IS_SLEEPING))
             started = time.monotonic()
-            closing = asyncio.create_task(database.close(timeout=2.0))
+            closing = asyncio.create_task(database.pool.close(timeout=2.0))
             await asyncio.sleep(0)
             await other.close()
             await short
@@ -392,6 +392,6 @@ class TestLifecycle:
             with caplog.at_level(logging.WARNING):
                 async with QueryRunner(database).acquire():
                     waiting = asyncio.create_task(QueryRunner(database).fetchval("SELECT 1"))
-                    await until(lambda: database.stats().waiting == 1)
+                    await until(lambda: database.pool.stats().waiting == 1)
                 await waiting
         assert "slow to acquire a database connection" in caplog.text

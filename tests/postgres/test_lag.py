@@ -136,7 +136,7 @@ async def test_pool_reports_the_lag_of_the_connection_that_reads(
     ):
         await write_heartbeat(migrated_database)
         database = replica_database(network.uri)
-        await database.open()
+        await database.pool.open()
         seen: list[Freshness | None] = []
         checked = QueryRunner(database, lag_check=LagCheck(10.0, seen.append))
 
@@ -152,7 +152,7 @@ async def test_pool_reports_the_lag_of_the_connection_that_reads(
             for _ in range(10):
                 assert await reads_from_current_server()
         finally:
-            await database.close()
+            await database.pool.close()
 
 
 async def test_lagging_connection_is_kept_unless_another_sees_a_later_heartbeat(
@@ -176,7 +176,7 @@ async def test_lag_is_read_in_each_transaction_behind_a_pooler(
 ) -> None:
     async with pgbouncer(migrated_database.primary_uri, pool_size=2) as (uri,):
         database = replica_database(uri)
-        await database.open()
+        await database.pool.open()
         seen: list[Freshness | None] = []
         checked = QueryRunner(database, lag_check=LagCheck(None, seen.append))
         try:
@@ -189,7 +189,7 @@ async def test_lag_is_read_in_each_transaction_behind_a_pooler(
             await migrated_database.execute("DROP TABLE kv")
             assert await checked.fetchval("SHOW transaction_read_only") == "on"
         finally:
-            await database.close()
+            await database.pool.close()
     assert seen[0].as_of > seen[1].as_of + 30
     assert seen[2].is_estimate
 

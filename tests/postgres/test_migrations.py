@@ -65,7 +65,7 @@ class TestApply:
         rest = await migrations.apply(database, from_0_8=True)
         assert (first, rest) == (REQUIRED[:version], REQUIRED[version:])
         assert await migrations.apply_deferred(database) is DeferredOutcome.APPLIED
-        assert database.stats().open == 0
+        assert database.pool.stats().open == 0
         async with _session(fresh_database) as connection:
             catalog = await read_catalog(connection)
             assert await connection.fetchval("SELECT min(execution_time) FROM _sqlx_migrations") > 0

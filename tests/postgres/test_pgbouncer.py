@@ -111,7 +111,7 @@ async def test_settings_are_never_dropped_silently(
             database_at(f"{uri}&options[work_mem]=7MB"),
         ):
             with pytest.raises(errors.Connection, match=r"`pgbouncer=true`.*ALTER ROLE"):
-                await database.open()
+                await database.pool.open()
 
 
 async def test_lost_prepared_statement_suggests_the_pgbouncer_flag(

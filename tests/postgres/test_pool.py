@@ -109,7 +109,7 @@ async def test_failing_check_query_backs_off_and_reports_the_cause(
         settings = PoolSettings(max_connections=2, acquire_timeout=2.0)
         uri = parse_postgres_uri(network.uri)
         database = Database(uri, settings, read_only=True, meter=LagMeter(10.0))
-        await database.open()
+        await database.pool.open()
         try:
             reads = [QueryRunner(database).fetchval("SELECT 1") for _ in range(callers)]
             for error in await asyncio.gather(*reads, return_exceptions=True):
@@ -119,7 +119,7 @@ async def test_failing_check_query_backs_off_and_reports_the_cause(
             await migrated_database.execute("ALTER TABLE kv RENAME renamed TO value")
             assert await QueryRunner(database).fetchval("SELECT 1") == 1
         finally:
-            await database.close()
+            await database.pool.close()
 
 
 async def test_stream_times_out_when_the_database_stops_responding(
@@ -148,7 +148,7 @@ async def test_queries_wait_for_a_restarting_database(
         assert await QueryRunner(database).fetchval("SELECT 1") == 1
         await server.stop(mode)
         reads = [asyncio.create_task(QueryRunner(database).fetchval("SELECT 1")) for _ in range(10)]
-        await until(lambda: database.stats().waiting)
+        await until(lambda: database.pool.stats().waiting)
         await asyncio.sleep(0.3)
         await server.start()
         assert await asyncio.gather(*reads) == [1] * 10
@@ -190,18 +190,18 @@ async def test_queries_wait_for_a_server_at_its_connection_limit(
     try:
         async with opened(uri) as database, QueryRunner(database).acquire():
             second = asyncio.create_task(QueryRunner(database).fetchval("SELECT 2"))
-            await until(lambda: database.stats().waiting)
+            await until(lambda: database.pool.stats().waiting)
             await fresh_database.execute("ALTER ROLE limited CONNECTION LIMIT 2")
             assert await second == 2
-            await until(lambda: not database.is_recovering)
+            await until(lambda: not database.pool.is_recovering)
             await fresh_database.execute("ALTER ROLE limited CONNECTION LIMIT 1")
         async with opened(uri) as database:
             async with QueryRunner(database).acquire():
                 second = asyncio.create_task(QueryRunner(database).fetchval("SELECT 2"))
-                await until(lambda: database.is_recovering)
+                await until(lambda: database.pool.is_recovering)
             # The waiter uses the connection that was just released.
             assert await second == 2
-            await until(lambda: not database.is_recovering)
+            await until(lambda: not database.pool.is_recovering)
         await until(lambda: has_no_sessions(fresh_database))
     finally:
         await fresh_database.execute("DROP OWNED BY limited; DROP ROLE limited")
@@ -240,7 +240,7 @@ async def test_frozen_server_does_not_delay_cancellation(module_pair: PostgresPa
         server.pause()
         try:
             task = asyncio.create_task(run_transaction())
-            await until(lambda: database.stats().idle == 0)
+            await until(lambda: database.pool.stats().idle == 0)
             task.cancel()
             started = time.monotonic()
             with pytest.raises(asyncio.CancelledError):

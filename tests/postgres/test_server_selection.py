@@ -150,7 +150,7 @@ async def test_pool_follows_a_promotion_and_never_reverts(dedicated_pair: Postgr
         assert await QueryRunner(database).fetchval(IN_RECOVERY) is False
         assert await QueryRunner(replica).fetchval(IN_RECOVERY) is True
         in_flight = asyncio.create_task(QueryRunner(database).execute("SELECT pg_sleep(60)"))
-        await until(lambda: database.stats().idle == 0)
+        await until(lambda: database.pool.stats().idle == 0)
         await dedicated_pair.promote()
         # The old primary is still running and writable.
         await database.connector.check_login(reselect=True)

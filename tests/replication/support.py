@@ -56,7 +56,7 @@ async def monitoring(
             with suppress(asyncio.CancelledError):
                 await task
         finally:
-            await database.close()
+            await database.pool.close()
 
 
 def warnings_of(monitor: DatabaseMonitor) -> dict[ProblemCode, str]:

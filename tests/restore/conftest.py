@@ -138,6 +138,6 @@ async def scenario(
         monkeypatch.setenv("QW_METASTORE_READ_REPLICA_URI", original_uri)
         monkeypatch.setenv("QW_METASTORE_URI", target.primary_uri)
         scenario = Scenario(harness, target, run, tmp_path)
-        await scenario.target.primary.database.open()
+        await scenario.target.primary.database.pool.open()
         yield scenario
-        await scenario.target.primary.database.close()
+        await scenario.target.primary.database.pool.close()

@@ -62,7 +62,7 @@ def create_node(role: Role) -> ScriptedNode:
         )
         node.update(database=report, cache=CACHE)
     pool_stats = SimpleNamespace(open=5, idle=2, max=10, waiting=1)
-    database: Any = SimpleNamespace(stats=lambda: pool_stats)
+    database: Any = SimpleNamespace(pool=SimpleNamespace(stats=lambda: pool_stats))
     tls: Any = SimpleNamespace(reloads=2, failed_reloads=1, validity=Validity("CN=n", 1.7e9, 1.8e9))
     collector = gauges.NodeGauges(
         config=node.config,

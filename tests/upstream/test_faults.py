@@ -78,7 +78,7 @@ def eligibilities(router: Node) -> set[Eligibility]:
 
 
 def connections_in_use(node: Node) -> list[int]:
-    pools = [upstream.database.stats() for upstream in node.components.upstreams]
+    pools = [upstream.database.pool.stats() for upstream in node.components.upstreams]
     return [pool.open - pool.idle for pool in pools]
 
 
