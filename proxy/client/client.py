@@ -21,7 +21,6 @@ from proxy.client.arguments import (
     string_list,
     unsigned,
 )
-from proxy.client.client_call import CallDefaults
 from proxy.client.discovery import Discovery
 from proxy.client.durations import Duration, to_seconds
 from proxy.client.executor import CallExecutor
@@ -130,8 +129,7 @@ class MetastoreClient:
         self.executor = CallExecutor(self._monitor, options, observer)
         self._monitor.subscribe(self._on_topology_update)
         self.options = options
-        defaults = CallDefaults(consistency, options.max_lag, options.serve_stale)
-        self.rpc = RpcClient(self.executor, defaults, allow_writes=allow_writes)
+        self.rpc = RpcClient(self.executor, consistency, allow_writes=allow_writes)
 
     # Lifecycle
 

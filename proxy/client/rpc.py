@@ -5,18 +5,23 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from dataclasses import replace
 from functools import partial
 from typing import Generic, Protocol, TypeVar, Unpack, cast
 
 from google.protobuf.message import DecodeError, Message
 
 from proxy import errors
-from proxy.client.client_call import CallDefaults, ClientCall
+from proxy.client.client_call import ClientCall
+from proxy.client.durations import Duration, to_seconds
 from proxy.client.executor import CallExecutor
 from proxy.client.options import CallOptions
 from proxy.client.responses import Response, ResponseInfo, ResponseStream
 from proxy.proto.quickwit import metastore_pb2 as pb
-from proxy.rpcs import RPCS, Rpc
+from proxy.routing.consistency import ALLOW_REPLICA, Consistency, RequestHeaders, read_headers
+from proxy.routing.ranking import LagLimits, lowest_limit
+from proxy.routing.requirements import lag_limit_after_write, resolve_requirements
+from proxy.rpcs import RPCS, Metadata, Rpc
 
 Request_contra = TypeVar("Request_contra", bound=Message, contravariant=True)
 Response_co = TypeVar("Response_co", bound=Message, covariant=True)
@@ -143,10 +148,14 @@ class RpcClient:
     )
 
     def __init__(
-        self, executor: CallExecutor, defaults: CallDefaults, *, allow_writes: bool
+        self, executor: CallExecutor, consistency: Consistency, *, allow_writes: bool
     ) -> None:
         self._executor = executor
-        self._defaults = defaults
+        self._consistency = consistency
+        options = executor.options
+        self._limits = LagLimits.from_settings(options.max_lag, serve_stale=options.serve_stale)
+        # The monotonic time at which the latest write ended, if there was one.
+        self._written_at: float | None = None
         self._allow_writes = allow_writes
 
     def list_splits(
@@ -174,7 +183,7 @@ class RpcClient:
         finally:
             # A write that failed may still have been committed.
             if not rpc.is_read:
-                self._defaults.written_at = time.monotonic()
+                self._written_at = time.monotonic()
 
     def stream(
         self, rpc_name: str, request: Message, **options: Unpack[CallOptions]
@@ -183,7 +192,17 @@ class RpcClient:
         rpc = _find_rpc(rpc_name, request, is_streaming=True)
         return ResponseStream(self._execute_stream(rpc, request.SerializeToString(), options))
 
-    def new_call(self, rpc: Rpc, request: bytes, **options: Unpack[CallOptions]) -> ClientCall:
+    def new_call(
+        self,
+        rpc: Rpc,
+        request: bytes,
+        *,
+        timeout: Duration | None = None,
+        metadata: Metadata = (),
+        consistency: Consistency | None = None,
+        max_lag: Duration | None = None,
+        allow_replica: bool = False,
+    ) -> ClientCall:
         """Prepare a serialized request for the executor.
 
         Raises:
@@ -194,7 +213,31 @@ class RpcClient:
             raise errors.Forbidden(
                 f"{rpc.name} is a write; create the client with `allow_writes=True`"
             )
-        return self._defaults.new_call(rpc, request, **options)
+        if any(isinstance(item, str) for item in metadata):
+            raise errors.InvalidArgument("option `metadata` must be a list of (key, value) pairs")
+        if timeout is not None:
+            timeout = to_seconds("timeout", timeout)
+        if max_lag is not None:
+            max_lag = to_seconds("max_lag", max_lag)
+        if allow_replica:
+            metadata = (*metadata, (ALLOW_REPLICA, "true"))
+        headers = read_headers(rpc, metadata)
+        if max_lag is not None:
+            headers = replace(headers, max_lag=lowest_limit(headers.max_lag, max_lag))
+        if headers.consistency is None:
+            headers = self._with_level(
+                headers, _parse_consistency(consistency or self._consistency)
+            )
+        requirements = resolve_requirements(rpc, headers, self._limits)
+        return ClientCall(rpc, request, requirements, metadata=metadata, timeout=timeout)
+
+    def _with_level(self, headers: RequestHeaders, level: Consistency) -> RequestHeaders:
+        if level is not Consistency.READ_YOUR_WRITES:
+            return replace(headers, consistency=level)
+        if self._written_at is None:
+            return headers
+        limit = lag_limit_after_write(time.monotonic() - self._written_at)
+        return replace(headers, consistency=level, max_lag=lowest_limit(headers.max_lag, limit))
 
     async def _execute_stream(
         self, rpc: Rpc, request: bytes, options: CallOptions
@@ -222,3 +265,13 @@ def _parse_message(data: bytes, rpc: Rpc, info: ResponseInfo) -> Message:
         return rpc.response_type.FromString(data)
     except DecodeError as error:
         raise errors.Internal(f"malformed response from {info.served_by}") from error
+
+
+def _parse_consistency(level: str) -> Consistency:
+    try:
+        return Consistency(level)
+    except ValueError:
+        raise errors.InvalidArgument(
+            "option `consistency` must be `eventual`, `read_your_writes` or `primary`, "
+            f"got {level!r}"
+        ) from None
