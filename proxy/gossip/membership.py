@@ -186,7 +186,7 @@ class Membership:
             listener(self.view)
 
     async def open(self, *, grpc_port: int | None = None, rest_port: int | None = None) -> None:
-        """Determine the address to advertise and join the cluster. Idempotent.
+        """Determine the address to advertise and join the cluster.
 
         Args:
             grpc_port: The bound gRPC port, if it differs from the configured one.
@@ -195,8 +195,6 @@ class Membership:
         Raises:
             Io: There is no address to advertise, or the gossip port cannot be bound.
         """
-        if self.view is not None:
-            return
         config = self._config
         listen = await resolve_setting("listen_address", config.listen_address)
         advertise = await find_advertise_address(

@@ -96,13 +96,11 @@ class GrpcServer:
         self._server: grpc.aio.Server | None = None
 
     async def open(self) -> None:
-        """Start listening. Idempotent.
+        """Start listening.
 
         Raises:
             Io: The address cannot be bound.
         """
-        if self._server is not None:
-            return
         server = grpc.aio.server(options=server_options(self._settings))
         services = {
             **self._services,

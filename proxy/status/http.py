@@ -97,13 +97,11 @@ class HttpServer:
         self._scrape_lock = asyncio.Lock()
 
     async def open(self) -> None:
-        """Start listening. Idempotent.
+        """Start listening.
 
         Raises:
             Io: A port cannot be bound.
         """
-        if self.port:
-            return
         health_routes = [
             web.get("/health/livez", handle_livez),
             web.get("/health/readyz", self._handle_readyz),
