@@ -34,6 +34,7 @@ from proxy.cache.records import (
     SplitVersion,
 )
 from proxy.cache.size_limit import SizeLimit
+from proxy.metastore.documents import encode
 from proxy.postgres import read_query
 
 # SQLite detects a page that is zeroed entirely, but can skip rows in one that is zeroed in part.
@@ -244,7 +245,7 @@ class Store:
     def first_split_keys(self, index_uids: Sequence[str]) -> list[SplitKey]:
         """Return the key with the lowest split ID in each of these indexes that has splits."""
         sql = read_query(__package__, "store/first_splits")
-        (first_ids,) = self._sqlite.execute(sql, (_to_json(index_uids),)).fetchone()
+        (first_ids,) = self._sqlite.execute(sql, (encode(index_uids),)).fetchone()
         split_ids = msgspec.json.decode(first_ids)
         return [SplitKey(uid, split_id) for uid, split_id in split_ids.items() if split_id]
 
@@ -265,7 +266,7 @@ class Store:
         """Return the elements of `versions` that the cache does not reflect."""
         # JSON in and out, because `sqlite3` releases the GIL for every row.
         sql = read_query(__package__, "store/outdated_splits")
-        (positions,) = self._sqlite.execute(sql, (_to_json(versions),)).fetchone()
+        (positions,) = self._sqlite.execute(sql, (encode(versions),)).fetchone()
         return [versions[position] for position in msgspec.json.decode(positions)]
 
     @_in_writer_thread
@@ -293,7 +294,7 @@ class Store:
         """Return the cached indexes among `index_uids`."""
         rows = self._sqlite.execute(
             "SELECT * FROM indexes WHERE index_uid IN (SELECT value FROM json_each(?))",
-            (_to_json(index_uids),),
+            (encode(index_uids),),
         )
         return {row["index_uid"]: CachedIndex(**row) for row in rows}
 
@@ -316,7 +317,7 @@ class Store:
         for key in keys:
             split_ids[key.index_uid].append(key.split_id)
         sql = read_query(__package__, "store/split_versions")
-        removed = self._sqlite.execute(sql, (_to_json(split_ids),)).fetchall()
+        removed = self._sqlite.execute(sql, (encode(split_ids),)).fetchall()
         for row in removed:
             count_changes[row["index_uid"]] -= 1
             sum_changes[row["index_uid"]] -= row["version"]
@@ -374,7 +375,7 @@ class Store:
         self._sqlite.execute(
             "DELETE FROM backup_rows"
             " WHERE table_name = ? AND key NOT IN (SELECT value FROM json_each(?))",
-            (table.value, _to_json(keys)),
+            (table.value, encode(keys)),
         )
 
     @_in_writer_thread
@@ -519,7 +520,3 @@ class Store:
         """Run a query that returns one integer, treating NULL as 0."""
         (value,) = self._sqlite.execute(sql, parameters).fetchone()
         return int(value or 0)
-
-
-def _to_json(value: object) -> str:
-    return msgspec.json.encode(value).decode()
