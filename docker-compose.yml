@@ -4,6 +4,8 @@
 #   docker compose --profile quickwit up    # also starts Quickwit
 #   docker compose --profile quickwit down  # add --volumes to delete the data
 #
+# See docs/compose.md for a walkthrough.
+#
 # Requires Docker 25 or newer. Ports are bound to localhost; override them with ROUTER_PORT and the other
 # *_PORT variables. METASTORE_PASSWORD sets the password for all database users and Grafana's `admin`. It
 # does not change the passwords in an existing volume.
@@ -23,6 +25,8 @@ x-node: &node
   build: {context: ., dockerfile: config/docker/Dockerfile}
   pull_policy: build
   read_only: true
+  # Only replica nodes keep data. For the others, the image would create an anonymous volume.
+  volumes: [{type: tmpfs, target: /quickwit/qwdata}]
   healthcheck: &healthcheck
     test: [CMD, metastore-proxy-health]
     interval: 10s
@@ -159,7 +163,8 @@ services:
       dockerfile_inline: |
         FROM grafana/grafana:12.2.0
         COPY --chmod=755 grafana/provisioning /etc/grafana/provisioning
-        COPY --chmod=755 helm/metastore-proxy/dashboards /var/lib/grafana/dashboards/metastore-proxy
+        # In /var/lib/grafana, the volume would hide later versions.
+        COPY --chmod=755 helm/metastore-proxy/dashboards /etc/grafana/dashboards/metastore-proxy
         # The dashboards link to the runbook.
         COPY --chmod=755 prometheus/RUNBOOK.md /usr/share/grafana/public/metastore-proxy/
     pull_policy: build
@@ -186,15 +191,21 @@ services:
           http://localhost:${ROUTER_PORT:-7480}    status page
           http://localhost:${GRAFANA_PORT:-3000}    dashboards
         gRPC clients: localhost:${ROUTER_GRPC_PORT:-7481}
-        Quickwit (with --profile quickwit): http://localhost:${QUICKWIT_PORT:-7280}
+        Quickwit (with --profile quickwit):
+          http://localhost:${QUICKWIT_INDEXER_PORT:-7290}    create indexes and ingest
+          http://localhost:${QUICKWIT_PORT:-7280}    search
     init: true
-    healthcheck: {disable: true}
+    # With a disabled health check, `up --wait` fails on Compose 2.26.
+    healthcheck:
+      <<: *healthcheck
+      test: [CMD, "true"]
     depends_on:
       router: {condition: service_healthy}
       replica-1: {condition: service_healthy}
       replica-2: {condition: service_healthy}
       grafana: {condition: service_healthy}
 
+  # Ingest here. A searcher does not track shard positions, so `?commit=force` never returns there.
   quickwit-indexer: &quickwit
     profiles: [quickwit]
     build:
@@ -203,7 +214,7 @@ services:
         FROM quickwit/quickwit:0.9.0
         COPY --chmod=755 quickwit.yaml /quickwit/node.yaml
     pull_policy: build
-    command: [run, --service, control-plane, --service, indexer, --service, janitor]
+    command: [run, --service, indexer]
     environment: &quickwit-environment
       QW_CLUSTER_ID: *cluster
       QW_NODE_ID: quickwit-indexer
@@ -212,9 +223,33 @@ services:
     volumes:
       - quickwit-indexer:/quickwit/qwdata
       - quickwit-indexes:/quickwit/indexes
+    ports: ["127.0.0.1:${QUICKWIT_INDEXER_PORT:-7290}:7280"]
     restart: unless-stopped
+    # An indexer that is killed before it has drained can lose its latest documents.
+    stop_grace_period: 120s
+    healthcheck:
+      <<: *healthcheck
+      # Needs no HTTP client in the image.
+      test:
+        - CMD
+        - bash
+        - -c
+        - exec <>/dev/tcp/127.0.0.1/7280 && printf 'GET /health/readyz HTTP/1.0\r\n\r\n' >&0 && grep -q '200 OK'
     depends_on: &quickwit-dependencies
       metastore: {condition: service_healthy}
+
+  # Separate from the indexer, because a recovery restarts them at different times.
+  quickwit-control-plane:
+    <<: *quickwit
+    command: [run, --service, control-plane, --service, janitor]
+    environment:
+      <<: *quickwit-environment
+      QW_NODE_ID: quickwit-control-plane
+    volumes:
+      - quickwit-control-plane:/quickwit/qwdata
+      - quickwit-indexes:/quickwit/indexes
+    ports: []
+    stop_grace_period: 10s
 
   quickwit-searcher:
     <<: *quickwit
@@ -238,5 +273,6 @@ volumes:
   prometheus:
   grafana:
   quickwit-indexer:
+  quickwit-control-plane:
   quickwit-searcher:
   quickwit-indexes:

@@ -3,7 +3,7 @@
 version: 0.8
 cluster_id: metastore-compose
 listen_address: 0.0.0.0
-# A volume shared by both nodes. A multi-host cluster needs object storage, such as s3://.
+# A volume shared by all nodes. A multi-host cluster needs object storage, such as s3://.
 default_index_root_uri: file:///quickwit/indexes
 
 searcher:

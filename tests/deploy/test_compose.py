@@ -50,7 +50,7 @@ def test_node_config_is_valid(name: str) -> None:
 def test_host_file_permissions_do_not_matter() -> None:
     """Files are copied into the images as world-readable, never bind-mounted."""
     for service in services().values():
-        assert {mount["type"] for mount in service.get("volumes", [])} <= {"volume"}
+        assert {mount["type"] for mount in service.get("volumes", [])} <= {"volume", "tmpfs"}
         assert service["pull_policy"] == "build"
         build = service["build"]
         for line in build.get("dockerfile_inline", "").splitlines():

@@ -10,4 +10,4 @@ providers:
     disableDeletion: true
     allowUiUpdates: false
     options:
-      path: /var/lib/grafana/dashboards/metastore-proxy
+      path: /etc/grafana/dashboards/metastore-proxy
