@@ -33,6 +33,7 @@ export GRPC_VERBOSITY := NONE
 
 .PHONY: help demo bench coverage lint format proto check-proto lock clean
 .PHONY: test test-unit test-quickwit test-prometheus test-kubernetes test-faults test-scale
+.PHONY: test-compose test-upgrade
 .PHONY: test-parallel test-serverless test-timing test-background
 
 help: ## Show this help
@@ -79,6 +80,12 @@ test-prometheus: $(INSTALLED) ## Test alerts and dashboards with a real Promethe
 
 test-kubernetes: $(INSTALLED) ## Test the chart on the cluster named by METASTORE_PROXY_KUBE_CONTEXT
 	@$(PYTEST) tests/kubernetes --verbosity=1 --exitfirst --fail-on-skip $(TEST_ARGS)
+
+test-compose: $(INSTALLED) ## Follow the Docker Compose walkthrough and recovery (needs Docker)
+	@$(PYTEST) tests/compose --verbosity=1 --exitfirst --fail-on-skip $(TEST_ARGS)
+
+test-upgrade: $(INSTALLED) ## Upgrade from the previous release under load, and roll back (needs Git)
+	@$(PYTEST) tests/upgrade --fail-on-skip $(TEST_ARGS)
 
 test-faults: export METASTORE_PROXY_FAULT_SECONDS ?= 1200
 test-faults: $(INSTALLED) ## Run the cache's fault-injection test for 20 minutes

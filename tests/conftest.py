@@ -37,6 +37,9 @@ from tests.support.processes import NodeProcess, PostgresPair
 
 pytest.register_assert_rewrite("tests.support.model")
 
+# These run only when they are named, as in `make test-compose` and `make test-upgrade`.
+collect_ignore = ["compose", "upgrade"]
+
 # Fixtures that start nodes or servers shared by several tests.
 SHARED_NODES = {"shared_cluster", "channels", "machine", "module_pair", "indexing_clusters"}
 SERVER_FIXTURES = {"pg", *SHARED_NODES}

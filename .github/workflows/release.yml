@@ -18,8 +18,14 @@ jobs:
   kubernetes:
     uses: ./.github/workflows/kubernetes.yml
 
+  compose:
+    uses: ./.github/workflows/compose.yml
+
+  upgrade:
+    uses: ./.github/workflows/upgrade.yml
+
   release:
-    needs: [test, quickwit, kubernetes]
+    needs: [test, quickwit, kubernetes, compose, upgrade]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

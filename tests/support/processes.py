@@ -218,6 +218,11 @@ class NodeProcess(processes.NodeProcess):
     host = HOST
     fork_server: ForkServer | None = None
 
+    @property
+    def variables(self) -> dict[str, str]:
+        """The node's environment variables."""
+        return self._variables
+
     def start(self) -> None:
         """Start the process without waiting for it to become ready."""
         if self.fork_server is None:

@@ -1,0 +1,78 @@
+"""Installs earlier releases from the repository's history, and runs nodes from them."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from proxy.cli.demo.processes import child_environment
+from tests.docs.pages import ROOT
+from tests.support.processes import NodeProcess
+
+# The commit or tag of every earlier release since 0.5, oldest first.
+REVISIONS: Final = {"0.5.0": "c876b62"}
+PREVIOUS_VERSION: Final = list(REVISIONS)[-1]
+
+
+def run(*command: str | Path, **variables: str) -> str:
+    """Run a command that must succeed, and return its output."""
+    result = subprocess.run(
+        command, env=child_environment(variables), capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
+    return result.stdout
+
+
+@dataclass(frozen=True)
+class Release:
+    """A source tree, and the interpreter in which it is installed."""
+
+    source: Path
+    python: Path
+
+    @property
+    def command(self) -> list[str | Path]:
+        """The command line. Without `-I`, it would import the working directory's code."""
+        return [self.python, "-I", "-m", "proxy"]
+
+    async def start(self, *nodes: NodeProcess) -> None:
+        """Start stopped nodes from this release, with their usual config, ports and data."""
+        for node in nodes:
+            assert node.pid is None
+            node.launch([*self.command, "run", "--service", node.role.value], node.variables)
+        for node in nodes:
+            await node.wait_ready(60)
+
+
+CURRENT: Final = Release(ROOT, Path(sys.executable))
+
+
+def install(version: str) -> Release:
+    """Install a release with the dependencies of its image, or reuse an earlier installation."""
+    revision = REVISIONS[version]
+    directory = Path(sys.prefix) / "releases" / revision
+    release = Release(directory / "source", directory / "bin" / "python")
+    if (directory / "installed").exists():
+        return release
+
+    shutil.rmtree(directory, ignore_errors=True)
+    release.source.mkdir(parents=True)
+    archive = directory / "source.tar"
+    try:
+        run("git", "-C", ROOT, "archive", "--output", archive, revision)
+    except AssertionError as error:
+        error.add_note("These tests need the repository's history: run `git fetch --unshallow`.")
+        raise
+    run("tar", "-xf", archive, "-C", release.source)
+    run(sys.executable, "-m", "venv", "--without-pip", directory)
+    pip_install = (sys.executable, "-m", "pip", "--python", release.python, "install", "--no-deps")
+    locks = release.source / "config" / "requirements"
+    run(*pip_install, "--no-compile", "-r", locks / "build.txt", "-r", locks / "image.txt")
+    run(*pip_install, "--no-build-isolation", release.source)
+    assert version in run(*release.command, "--version")
+    (directory / "installed").touch()
+    return release
