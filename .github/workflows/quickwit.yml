@@ -20,7 +20,7 @@ jobs:
       matrix:
         tag: ${{ fromJSON(github.event_name == 'schedule' && '["0.9.0", "edge"]' || '["0.9.0"]') }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
@@ -34,4 +34,9 @@ jobs:
           docker cp "$container:/usr/local/bin/quickwit" "$RUNNER_TEMP/quickwit"
           "$RUNNER_TEMP/quickwit" --version
           echo "QUICKWIT_BIN=$RUNNER_TEMP/quickwit" >> "$GITHUB_ENV"
+      - name: Extract Kafka
+        run: |
+          container=$(docker create apache/kafka:4.1.0)
+          docker cp "$container:/opt/kafka" "$RUNNER_TEMP/kafka"
+          echo "KAFKA_HOME=$RUNNER_TEMP/kafka" >> "$GITHUB_ENV"
       - run: make test-quickwit

@@ -26,7 +26,7 @@ class QuickwitLauncher:
 
     async def start(self, cluster: Cluster, *services: str, **config: Any) -> QuickwitProcess:
         """Start a node with the given services and wait until it is ready."""
-        node_id = f"quickwit-{services[0]}-{len(self.nodes)}"
+        node_id = f"quickwit-{services[0]}-{len(self.nodes)}".replace("_", "-")
         node = QuickwitProcess(self._binary, cluster, node_id, services, **config)
         self.nodes.append(node)
         node.start()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+import signal
 import sys
 import time
 from collections.abc import Collection, Sequence
@@ -15,7 +16,9 @@ from typing import Final
 import pytest
 
 from proxy.cli.demo.processes import ChildProcess, free_port
+from proxy.restore.split_merge import COMMIT_MARGIN_MICROSECONDS
 from proxy.roles import Role
+from tests.docs.pages import ROOT, blocks
 from tests.quickwit.conftest import QuickwitLauncher, Reporter
 from tests.quickwit.test_availability import wait_for_cache_hits
 from tests.quickwit.workload import INDEX_CONFIG, INDEX_ID, Phase, Workload, search_numbers
@@ -31,6 +34,8 @@ pytestmark = pytest.mark.quickwit
 # Longer than `proxy.max_lag`, and than Quickwit's retries of a publish.
 OUTAGE_SECONDS: Final = 20
 TIMEOUT_SECONDS: Final = 240
+# As in the runbook.
+KILL_AFTER_SECONDS: Final = 120
 # Merges leave this index alone, so that its splits are mature and the janitor may rewrite them.
 ARCHIVE_ID: Final = "archive"
 ARCHIVE_CONFIG: Final = INDEX_CONFIG | {
@@ -48,6 +53,7 @@ class Operator:
         self._cluster = cluster
         self._pair = cluster.pair
         self._quickwit_binary = quickwit_binary
+        self._old_port = cluster.pair.primary.port
         self.dump = cluster.directory / "old.dump"
 
     async def run(self, command: Sequence[str | Path], **variables: str) -> str:
@@ -73,18 +79,34 @@ class Operator:
             WHERE split_id = ANY($1) AND split_state = 'MarkedForDeletion'
                 AND update_timestamp < localtimestamp - interval '1 second'
         """
-        await until(lambda: self.value(replaced, list(split_ids)), timeout=TIMEOUT_SECONDS)
+        # Only the workload's index is collected.
         files = self.split_files().intersection(split_ids)
+        await until(lambda: self.value(replaced, list(files)), timeout=TIMEOUT_SECONDS)
+        # Unlike the janitor, the command has no grace period for the searches in flight.
+        async with workload.paused():
+            await self.delete_marked_files()
+            await self._cluster.wait_caught_up()
+        assert files - self.split_files()
+
+    async def delete_marked_files(self) -> None:
+        """Run Quickwit's garbage collection on the workload's index."""
         config = self._cluster.directory / "gc.json"
         uri = self._pair.primary_uri(DATABASE)
         settings = {"metastore_uri": uri, "data_dir": str(self._cluster.directory)}
         config.write_text(json.dumps({"version": "0.8", **settings}))
         command = [self._quickwit_binary, "tool", "gc", "--index", INDEX_ID, "--config", config]
-        # Unlike the janitor, the command has no grace period for the searches in flight.
-        async with workload.paused():
-            await self.run(command, QW_DISABLE_TELEMETRY="1")
-            await self._cluster.wait_caught_up()
-        assert files - self.split_files()
+        await self.run(command, QW_DISABLE_TELEMETRY="1")
+
+    async def list_orphans(self) -> set[str]:
+        """Run the runbook's commands on the workload's index, and return the split IDs."""
+        directory = self._cluster.directory
+        page = ROOT / "docs" / "recovery.md"
+        (script,) = (block.text for block in blocks(page) if "comm -23" in block.text)
+        script = script.replace("aws s3 ls s3://bucket/", "ls -l ").replace("hdfs-logs", INDEX_ID)
+        script = f"cd {directory}; PATH={self._pair.binaries}:$PATH\n{script}"
+        uri = self._pair.primary_uri(DATABASE)
+        output = await self.run(["/bin/sh", "-ec", script], QW_METASTORE_URI=uri)
+        return {name.removesuffix(".split") for name in output.split()}
 
     def split_files(self) -> set[str]:
         """Return the IDs of the splits in the storage of the workload's index."""
@@ -111,12 +133,16 @@ class Operator:
 
         for node in self._cluster.nodes_with_role(Role.READ_REPLICA):
             await until(partial(is_cached, node))
-        await standby.stop("immediate")
+        await self.delete_servers()
+
+    async def delete_servers(self) -> None:
+        """Stop the standby of a stopped primary, and delete the data of both."""
+        await self._pair.standby.stop("immediate")
         for server in self._pair.servers:
             await asyncio.to_thread(shutil.rmtree, server.data)
 
-    async def recover(self, *, loads_dump: bool) -> str:
-        """Follow steps 1 to 5, and return the last line of the restore's output."""
+    async def restore(self, *options: str, loads_dump: bool = False) -> str:
+        """Follow steps 1 to 4, and return the last line of the restore's output."""
         pair = self._pair
         program = [sys.executable, "-m", "proxy"]
         saved_at = {}
@@ -128,7 +154,6 @@ class Operator:
             saved_at[path] = output.rpartition("(")[2]
         newest = max(saved_at, key=saved_at.get)
 
-        old_port = pair.primary.port
         pair.primary.port = free_port()
         # This runs initdb, so the new server has another system identifier.
         await PostgresPair.initialize(pair)
@@ -137,15 +162,47 @@ class Operator:
         if loads_dump:
             await self.run_postgres("pg_restore", self.dump)
         uri = pair.primary_uri(DATABASE)
-        await self.run([*program, "restore", newest], QW_METASTORE_URI=uri)
-        output = await self.run([*program, "restore", newest, "--yes"], QW_METASTORE_URI=uri)
+        await self.run([*program, "restore", newest, *options], QW_METASTORE_URI=uri)
+        output = await self.run(
+            [*program, "restore", newest, *options, "--yes"], QW_METASTORE_URI=uri
+        )
+        return output.splitlines()[-1]
 
+    async def move_address(self, *stopped: QuickwitProcess) -> None:
+        """Follow items 1 to 4 of step 5, stopping these nodes in order."""
+        pair = self._pair
+        for node in stopped:
+            await stop(node)
         await pair.primary.stop()
-        pair.primary.port = old_port
+        pair.primary.port = self._old_port
         await pair.primary.start()
         await pair.clone(pair.standby)
         await pair.standby.start()
-        return output.splitlines()[-1]
+        for node in stopped:
+            await start(node)
+
+    async def restart_indexer(self, indexer: QuickwitProcess) -> None:
+        """Follow item 5 of step 5."""
+        now = await self.value("SELECT timezone('UTC', now())")
+        sql = "SELECT count(*) FROM splits WHERE publish_timestamp > $1"
+        await until(lambda: self.value(sql, now), indexer.log_tail, timeout=TIMEOUT_SECONDS)
+        await stop(indexer)
+        await start(indexer)
+
+    async def age_dump(self) -> None:
+        """Wait until a restore can tell that the dump is older than a current cache."""
+        old_at = self.dump.stat().st_mtime + COMMIT_MARGIN_MICROSECONDS / 1e6 + 5
+        await asyncio.sleep(old_at - time.time())
+
+
+async def stop(node: QuickwitProcess) -> None:
+    node.send_signal(signal.SIGTERM)
+    await node.wait(KILL_AFTER_SECONDS)
+
+
+async def start(node: QuickwitProcess) -> None:
+    node.start()
+    await node.wait_ready()
 
 
 async def is_stale(node: NodeProcess) -> bool:
@@ -201,7 +258,8 @@ async def test_database_is_destroyed_and_restored(
     else:
         await quickwit.start(cluster, "metastore", metastore_uri=cluster.pair.primary_uri(DATABASE))
     await cluster.start()
-    indexer = await quickwit.start(cluster, "indexer", "control_plane")
+    control_plane = await quickwit.start(cluster, "control_plane")
+    indexer = await quickwit.start(cluster, "indexer")
     searcher = await quickwit.start_searcher(cluster)
     await fill_archive(indexer, searcher)
 
@@ -216,6 +274,10 @@ async def test_database_is_destroyed_and_restored(
             janitor = await quickwit.start(cluster, "janitor")
             await until_archived(searcher, {0, 2, 3})
             await operator.collect_garbage(workload, dumped)
+            if target == "old dump":
+                # This leaves the dump with an open shard that no longer exists.
+                await operator.restart_indexer(indexer)
+                await operator.age_dump()
             await workload.wait_for_new_documents()
 
         async with workload.phase("database destroyed"):
@@ -223,8 +285,10 @@ async def test_database_is_destroyed_and_restored(
             await until(lambda: is_stale(replicas[0]), timeout=TIMEOUT_SECONDS)
 
         async with workload.phase("recovery"):
-            report(await operator.recover(loads_dump=target == "old dump"))
+            report(await operator.restore(loads_dump=target == "old dump"))
             restored = await operator.value(PUBLISHED_SPLITS)
+            await operator.move_address(control_plane)
+            await operator.restart_indexer(indexer)
             await workload.wait_for_new_documents()
 
         async with workload.phase("merges, garbage collection, retention and deletes"):

@@ -41,11 +41,11 @@ REQUEST_INTERVAL_SECONDS: Final = 0.25
 INDEXING_TIMEOUT_SECONDS: Final = 240
 
 
-async def search_numbers(searcher: QuickwitProcess) -> Counter[int]:
+async def search_numbers(searcher: QuickwitProcess, index_id: str = INDEX_ID) -> Counter[int]:
     """Search the whole index and return how often each document number occurs."""
     histogram = {"histogram": {"field": "number", "interval": 1, "min_doc_count": 1}}
     query = {"query": "*", "max_hits": 0, "aggs": {"numbers": histogram}}
-    response = await searcher.request("POST", f"/api/v1/{INDEX_ID}/search", json=query)
+    response = await searcher.request("POST", f"/api/v1/{index_id}/search", json=query)
     if not response["num_hits"]:
         return Counter()
     buckets = response["aggregations"]["numbers"]["buckets"]

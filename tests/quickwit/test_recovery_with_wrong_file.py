@@ -1,0 +1,225 @@
+"""Follows `docs/recovery.md` with a file that is behind, or that has followed a mistake."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.quickwit.conftest import QuickwitLauncher, Reporter
+from tests.quickwit.test_recovery_runbook import TIMEOUT_SECONDS, Operator
+from tests.quickwit.workload import INDEX_CONFIG, INDEX_ID, search_numbers
+from tests.support.cluster import DATABASE, Cluster
+from tests.support.kafka import kafka_broker, kafka_producer
+from tests.support.quickwit import QuickwitError, QuickwitProcess
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.quickwit
+
+LAG_SECONDS: Final = 10
+# A document's timestamp is this plus its number, so a split's time range identifies its documents.
+FIRST_TIMESTAMP: Final = 1_700_000_000
+LAST_PUBLISHED_NUMBER: Final = f"""
+    SELECT coalesce(max(time_range_end) - {FIRST_TIMESTAMP}, -1)
+    FROM splits JOIN indexes USING (index_uid)
+    WHERE index_id = $1 AND split_state = 'Published'
+"""
+
+
+class Feed:
+    """Sends consecutively numbered documents to one index."""
+
+    def __init__(self, index_id: str, send: Callable[[str], Awaitable[object]]) -> None:
+        self.index_id = index_id
+        self.acknowledged: set[int] = set()
+        self._send = send
+        self._numbers = itertools.count()
+
+    async def send_batch(self) -> bool:
+        """Send five documents, and return whether they were accepted."""
+        numbers = list(itertools.islice(self._numbers, 5))
+        documents = [{"number": item, "timestamp": FIRST_TIMESTAMP + item} for item in numbers]
+        try:
+            await self._send("\n".join(map(json.dumps, documents)))
+        except QuickwitError:
+            return False
+        self.acknowledged.update(numbers)
+        return True
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Send ten documents per second during a block."""
+
+        async def send_forever() -> None:
+            while True:
+                await self.send_batch()
+                await asyncio.sleep(0.5)
+
+        async with asyncio.TaskGroup() as tasks:
+            task = tasks.create_task(send_forever())
+            yield
+            task.cancel()
+
+
+@dataclass
+class Incident:
+    """A Quickwit cluster on our nodes, and its operator."""
+
+    cluster: Cluster
+    operator: Operator
+    control_plane: QuickwitProcess
+    indexer: QuickwitProcess
+    searcher: QuickwitProcess
+    report: Reporter
+
+    async def ingest_feed(self, index_id: str) -> Feed:
+        """Create an index for the ingest API."""
+        request = self.indexer.request
+        await request("POST", "/api/v1/indexes", json=INDEX_CONFIG | {"index_id": index_id})
+        return Feed(index_id, lambda body: request("POST", f"/api/v1/{index_id}/ingest", data=body))
+
+    @asynccontextmanager
+    async def kafka_feed(self, broker: str, index_id: str) -> AsyncIterator[Feed]:
+        """Create an index that reads the topic of the same name."""
+        await self.ingest_feed(index_id)
+        params = {"topic": index_id, "client_params": {"bootstrap.servers": broker}}
+        source = {"version": "0.9", "source_id": "kafka", "source_type": "kafka", "params": params}
+        async with kafka_producer(broker, index_id) as send:
+            await self.indexer.request("POST", f"/api/v1/indexes/{index_id}/sources", json=source)
+            yield Feed(index_id, send)
+
+    async def last_published(self, feed: Feed) -> int:
+        """Return the highest document number in the primary database's splits."""
+        return await self.operator.value(LAST_PUBLISHED_NUMBER, feed.index_id)
+
+    async def publish_batch(self, feed: Feed) -> None:
+        """Send a batch, and wait until it is published."""
+        await until(feed.send_batch, self.indexer.log_tail, timeout=TIMEOUT_SECONDS)
+        number = max(feed.acknowledged)
+
+        async def is_published() -> bool:
+            return await self.last_published(feed) >= number
+
+        await until(is_published, self.indexer.log_tail, timeout=TIMEOUT_SECONDS)
+
+    async def lose_last_seconds(self, busy: Feed, other: Feed) -> set[int]:
+        """Publish to both indexes behind the cache's back, lose the databases, and restore them.
+
+        Returns:
+            The documents of the busy index's splits that the file lacks.
+        """
+        pair = self.cluster.pair
+        await self.cluster.wait_caught_up()
+        await pair.pause_replay()
+        async with busy.running():
+            await asyncio.gather(self.publish_batch(other), asyncio.sleep(LAG_SECONDS))
+            async with pair.primary.connection(DATABASE) as connection:
+                await connection.execute("BEGIN; LOCK splits")
+                published = await connection.fetchval(LAST_PUBLISHED_NUMBER, busy.index_id)
+                await pair.primary.stop("immediate")
+            await self.operator.delete_servers()
+            self.report(await self.operator.restore())
+        restored = await self.last_published(busy)
+        assert restored < published
+        assert await self.last_published(other) < max(other.acknowledged)
+        return set(range(restored + 1, published + 1))
+
+    async def check(self, feed: Feed, may_be_lost: set[int]) -> None:
+        """Check that new documents and all earlier ones are searchable, with some exceptions."""
+        await self.publish_batch(feed)
+        required = feed.acknowledged - may_be_lost
+        found: Counter[int] = Counter()
+
+        async def has_all() -> bool:
+            nonlocal found
+            await asyncio.sleep(0.5)
+            found = await search_numbers(self.searcher, feed.index_id)
+            return found.keys() >= required
+
+        await until(has_all, lambda: f"lost: {sorted(required - found.keys())}", timeout=60)
+        self.report(
+            f"{feed.index_id}: {len(feed.acknowledged)} documents acknowledged, "
+            f"{len(feed.acknowledged - found.keys())} lost ({len(may_be_lost)} allowed), "
+            f"{found.total() - len(found)} duplicated"
+        )
+
+
+@pytest.fixture
+async def incident(
+    cluster: Cluster, quickwit: QuickwitLauncher, quickwit_binary: Path, report: Reporter
+) -> Incident:
+    cluster.add_replica()
+    cluster.add_metastore()
+    await cluster.start()
+    return Incident(
+        cluster=cluster,
+        operator=Operator(cluster, quickwit_binary),
+        control_plane=await quickwit.start(cluster, "control_plane"),
+        indexer=await quickwit.start(cluster, "indexer"),
+        searcher=await quickwit.start_searcher(cluster),
+        report=report,
+    )
+
+
+async def test_kafka_replays_what_the_file_lacks(incident: Incident) -> None:
+    async with (
+        kafka_broker(incident.cluster.directory) as broker,
+        incident.kafka_feed(broker, "busy") as busy,
+        incident.kafka_feed(broker, "quiet") as quiet,
+    ):
+        await incident.publish_batch(busy)
+        await incident.publish_batch(quiet)
+        # The quiet topic's pipeline makes no call during the outage, so it does not notice it.
+        await incident.lose_last_seconds(busy, quiet)
+        async with busy.running():
+            await incident.operator.move_address(incident.control_plane, incident.indexer)
+        await incident.check(busy, may_be_lost=set())
+        await incident.check(quiet, may_be_lost=set())
+
+
+async def test_ingest_api_loses_only_what_the_file_lacks(incident: Incident) -> None:
+    busy = await incident.ingest_feed("busy")
+    # Its first shard is opened by its first document, after the last sync.
+    new_shard = await incident.ingest_feed("new-shard")
+    await incident.publish_batch(busy)
+    in_missing_splits = await incident.lose_last_seconds(busy, new_shard)
+    async with busy.running(), new_shard.running():
+        await incident.operator.move_address(incident.control_plane)
+        await incident.operator.restart_indexer(incident.indexer)
+    in_missing_shard = set(new_shard.acknowledged)
+    await incident.check(new_shard, may_be_lost=in_missing_shard)
+    await incident.check(busy, may_be_lost=in_missing_splits)
+
+
+async def test_forcing_a_cache_that_followed_a_delete_keeps_the_files(incident: Incident) -> None:
+    operator = incident.operator
+    await incident.publish_batch(await incident.ingest_feed(INDEX_ID))
+    await incident.indexer.kill()
+    files = operator.split_files()
+    assert files
+    assert not await operator.list_orphans()
+    await operator.value("UPDATE splits SET publish_timestamp = now() - interval '1 day'")
+    await operator.run_postgres("pg_dump", "--format=custom", f"--file={operator.dump}")
+    await operator.value("DELETE FROM splits")
+
+    async def is_empty() -> bool:
+        return not await search_numbers(incident.searcher)
+
+    await incident.cluster.wait_caught_up()
+    await until(is_empty, timeout=TIMEOUT_SECONDS)
+    await incident.cluster.pair.primary.stop()
+    await operator.delete_servers()
+    assert f"{len(files)} removed" in await operator.restore("--force", loads_dump=True)
+    # Garbage collection ignores splits that were marked within the last second.
+    await operator.value("UPDATE splits SET update_timestamp = now() - interval '1 day'")
+    await operator.delete_marked_files()
+    assert operator.split_files() == files
+    assert await operator.list_orphans() == files
