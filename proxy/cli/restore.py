@@ -173,6 +173,11 @@ def _messages(file: BackupFile, plan: RestorePlan) -> Iterator[str]:
     yield from (f"note: {note}" for note in plan.notes)
     if file.header.backup.is_redacted:
         yield "note: the file is from a search-only node, so it has no credentials"
+    if plan.is_unusual_owner:
+        yield (
+            "warning: this user is a superuser or does not own the database, so other users may be "
+            "unable to read the new tables: connect as their usual owner"
+        )
     for table in file.header.backup.unreadable_tables:
         yield f"warning: the file's `{table}` table is missing or outdated"
     for index in plan.indexes:

@@ -34,7 +34,7 @@ class _Source(msgspec.Struct):
 
 
 class _Retention(msgspec.Struct):
-    period: str
+    period: str = "an unknown period"
 
 
 class _IndexConfig(msgspec.Struct):
@@ -43,7 +43,7 @@ class _IndexConfig(msgspec.Struct):
 
 
 class _Metadata(msgspec.Struct):
-    index_config: _IndexConfig
+    index_config: _IndexConfig = msgspec.field(default_factory=_IndexConfig)
     checkpoint: dict[str, object] = {}
 
 
@@ -129,8 +129,9 @@ def merge_metadata(
 
 
 def _may_expire_sooner(saved_text: str, target_text: str) -> bool:
-    if _config(saved_text).retention in (None, _config(target_text).retention):
+    if _config(saved_text).retention is None or saved_text == target_text:
         return False
+    # A period that is not understood may be shorter.
     return not retention_seconds(target_text) <= retention_seconds(saved_text) < math.inf
 
 

@@ -50,6 +50,7 @@ class RestorePlan:
 
     Attributes:
         creates_schema: Whether the target has no tables yet.
+        is_unusual_owner: Whether they would belong to a superuser, or not to the database's owner.
         indexes: A plan for each selected index.
         is_other_cluster: Whether the target may be the metastore of another Quickwit cluster.
         identity: The cluster identity to store, if any.
@@ -58,6 +59,7 @@ class RestorePlan:
     """
 
     creates_schema: bool = False
+    is_unusual_owner: bool = False
     indexes: list[IndexPlan] = field(default_factory=list)
     is_other_cluster: bool = False
     identity: str | None = None

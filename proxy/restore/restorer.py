@@ -97,13 +97,10 @@ class Restorer:
                 self._file, self._on_progress, index_ids, None if schema.is_empty else target
             )
             plan.creates_schema = schema.is_empty
-            if not schema.is_empty:
+            if schema.is_empty:
+                plan.is_unusual_owner = not await target.is_usual_owner()
+            else:
                 await self._compare_clusters(plan, target)
-            elif not await target.is_usual_owner():
-                plan.notes.append(
-                    "this user is a superuser or does not own the database, so other users may be "
-                    "unable to read the new tables: connect as their usual owner"
-                )
         return plan
 
     async def apply(self, plan: RestorePlan) -> AsyncIterator[IndexPlan]:

@@ -501,3 +501,15 @@ async def test_incomplete_backup_needs_an_explicit_option(scenario: Scenario) ->
     await scenario.restore("--yes", "--allow-incomplete")
     assert await scenario.states() == RESTORED
     assert await select(scenario.target, SHARDS) == [("1", "")]
+
+
+async def test_metadata_in_a_newer_format_is_restored_unchanged(scenario: Scenario) -> None:
+    await scenario.original.create_index()
+    for members in ({}, {"index_config": {"retention": {"max_bytes": 1}}}):
+        document = compact({"version": "0.10", **members})
+        await scenario.original.execute("UPDATE indexes SET index_metadata_json = $1", document)
+        await scenario.target.execute("DELETE FROM indexes")
+        await scenario.save()
+        for _ in range(2):
+            await scenario.restore("--yes")
+        assert await metadata(scenario.target) == await metadata(scenario.original)
