@@ -304,7 +304,7 @@ def test_database_outage_with_primary_nodes(main: Installation) -> None:
 
 def test_recovery_runbook(main: Installation, tmp_path: Path) -> None:
     def restart_counts() -> dict[str, int]:
-        others = "app.kubernetes.io/component notin (control-plane,indexer)"
+        others = "app.kubernetes.io/component notin (control-plane,indexer,janitor)"
         pods = main.namespace.get("pods", f"--selector=app.kubernetes.io/instance,{others}")[
             "items"
         ]

@@ -287,7 +287,7 @@ async def test_database_is_destroyed_and_restored(
         async with workload.phase("recovery"):
             report(await operator.restore(loads_dump=target == "old dump"))
             restored = await operator.value(PUBLISHED_SPLITS)
-            await operator.move_address(control_plane)
+            await operator.move_address(control_plane, janitor)
             await operator.restart_indexer(indexer)
             await workload.wait_for_new_documents()
 
