@@ -38,6 +38,8 @@ from proxy.state.upstream_report import UpstreamReport
 
 # A read without a response moves to the node's cache after this long. Quickwit gives up after 10 s.
 SLOW_READ_SECONDS: Final = 3.0
+# A searcher makes only six calls at a time, so even reads this slow can queue until they time out.
+MEASURE_SPEED_AFTER_SECONDS: Final = 0.5
 # A request that causes errors must not run on every node of a large cluster.
 MAX_ERRORS_PER_KIND: Final = 3
 _CHECK_INTERVAL_SECONDS: Final = 0.1
@@ -284,14 +286,18 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
     async def _start_and_watch(self, candidate: Candidate) -> LocalT_co | PeerT_co:
         """Start a read, and check periodically whether to abandon the attempt."""
         loop = asyncio.get_running_loop()
-        slow_at = loop.time() + SLOW_READ_SECONDS
+        started_at = loop.time()
         timeout = asyncio.timeout(None)
         reason: AttemptError | None = None
         timer: asyncio.TimerHandle
 
         def check() -> None:
             nonlocal reason, timer
-            is_slow = loop.time() >= slow_at
+            elapsed = loop.time() - started_at
+            may_be_slow = candidate.is_local and elapsed >= MEASURE_SPEED_AFTER_SECONDS
+            if self._local is not None and may_be_slow and self._own_cache() is not None:
+                self._local.measure_speed()
+            is_slow = elapsed >= SLOW_READ_SECONDS
             reason = self._reason_to_abandon(self._part_of(candidate), is_slow=is_slow)
             if reason is None:
                 timer = loop.call_later(_CHECK_INTERVAL_SECONDS, check)
@@ -365,5 +371,3 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             self._failures[part.key] = failure
         else:
             self._was_slow = True
-            if self._local is not None and part.is_local:
-                self._local.measure_speed()

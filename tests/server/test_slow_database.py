@@ -98,6 +98,7 @@ async def cluster(
     database = migrated_database
     settings: dict[str, Any] = getattr(request, "param", {})
     monkeypatch.setattr(dispatch, "SLOW_READ_SECONDS", SLOW_READ_SECONDS)
+    monkeypatch.setattr(dispatch, "MEASURE_SPEED_AFTER_SECONDS", SLOW_READ_SECONDS / 2)
     stream = Metastore.stream
 
     async def stream_slowly(metastore: Metastore, **arguments: Any) -> AsyncIterator[bytes]:
@@ -150,13 +151,14 @@ async def test_reads_skip_a_database_for_as_long_as_the_monitor_finds_it_slow(
         return f"{query}; {_WAIT}" if name == "health/sample_splits" else query
 
     monkeypatch.setattr(health, "read_query", read_slow_query)
+    # Reads build a queue in the searchers even if none is slow enough to be moved.
+    monkeypatch.setattr(dispatch, "SLOW_READ_SECONDS", 600)
     async with cluster.slow_standby():
-        await cluster.search(cluster.replica, **EXPENSIVE)
+        first_read = asyncio.create_task(cluster.search(cluster.replica, **EXPENSIVE))
         await until(cluster.reports_slowness)
-        # Waiting for each of them to time out would build a queue in the searchers.
-        monkeypatch.setattr(dispatch, "SLOW_READ_SECONDS", 600)
         assert (await cluster.search(cluster.replica, **EXPENSIVE)).is_cached
         assert cluster.replica.state.is_ready
+    assert is_from_standby(await first_read)
     await cluster.wait_for_standby(cluster.replica)
     assert not cluster.reports_slowness()
 
