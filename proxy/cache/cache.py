@@ -101,6 +101,7 @@ class Cache:
         self._backoff_seconds = 0.0
         # A rebuild starts immediately, unless the previous one has failed.
         self._is_rebuilding = False
+        self._has_synced = False
         self._repaired_rows = 0
 
     @property
@@ -180,6 +181,7 @@ class Cache:
             last_reconciliation=store.header.last_reconciliation if store.header else None,
             repaired_rows=self._repaired_rows,
             is_syncing=self.is_syncing,
+            has_synced=self._has_synced,
             is_waiting=self.is_waiting,
             latest_change=contents.latest_change,
             saved=saved,
@@ -445,6 +447,7 @@ class Cache:
 
     async def _run_session(self, source: SyncSource, contents: CacheContents) -> None:
         """Sync until an error occurs or a connection to another server takes over."""
+        self._has_synced = True
         try:
             cursor = await source.current_cursor(self._options.overlap)
             self._session = SyncSession(

@@ -16,6 +16,7 @@ from proxy.gossip.reports import MemberReport
 from proxy.node.components import Components
 from proxy.problems import WRITE_ACCESS_PROBLEMS, Problem, ProblemCode
 from proxy.roles import Role
+from proxy.routing.backends import NO_PEERS, Backend, Peers
 from proxy.routing.freshness import lag_seconds
 from proxy.rpcs import SERVICE
 from proxy.server import health
@@ -29,6 +30,8 @@ log = logging.getLogger(__name__)
 
 # The longest that a new node waits for its peers and its database before it compares itself.
 DISCOVERY_TIMEOUT_SECONDS: Final = 5.0
+# A new node can be held back for hours, and one missed poll must not let it through for good.
+FROZEN_PEER_TIMEOUT_SECONDS: Final = 30.0
 # Lag grows and timeouts expire without any component reporting a change.
 REFRESH_INTERVAL_SECONDS: Final = 0.5
 
@@ -58,6 +61,7 @@ class StateTracker:
         self._components = components
         self._discovery_deadline = math.inf
         self._is_new = config.role is not Role.ROUTER
+        self._frozen_peers: dict[str, tuple[Backend, float]] = {}
         self._is_draining = False
         self._logged_ready = False
         self._changed = asyncio.Event()
@@ -124,9 +128,11 @@ class StateTracker:
             self._is_new = self._is_new and not _has_write_access(upstreams[0].database)
         elif self._state.is_ready:
             self._is_new = False
+        peers = None if client is None else client.executor.peers()
         return NodeReport(
             upstreams=upstreams,
-            peers=None if client is None else client.executor.peers(),
+            peers=peers,
+            frozen_peers=self._track_frozen_peers(peers or NO_PEERS, now),
             warnings=warnings,
             is_new=self._is_new,
             is_starting=now < self._discovery_deadline and self._is_connecting(upstreams),
@@ -136,6 +142,17 @@ class StateTracker:
             max_lag=None if role is Role.METASTORE else settings.max_lag,
             serve_stale=settings.serve_stale,
         )
+
+    def _track_frozen_peers(self, peers: Peers, now: float) -> list[Backend]:
+        """Update and return `NodeReport.frozen_peers`."""
+        current = {peer.address: (peer, now) for peer in peers.serving_replicas}
+        self._frozen_peers = {
+            address: (peer, seen_at)
+            for address, (peer, seen_at) in (self._frozen_peers | current).items()
+            if now - seen_at < FROZEN_PEER_TIMEOUT_SECONDS
+            and any(item.has_cache and not item.is_cache_syncing for item in peer.databases)
+        }
+        return [peer for peer, _ in self._frozen_peers.values()]
 
     def _is_connecting(self, upstreams: Sequence[UpstreamReport]) -> bool:
         """Return whether the first contact with a database or a peer is still outstanding."""

@@ -80,6 +80,7 @@ class CacheStatus(msgspec.Struct, frozen=True):
         repaired_rows: Rows corrected by reconciliation or verification since the node started,
             excluding the initial load.
         is_syncing: Whether sync is connected to the database, and its latest step succeeded.
+        has_synced: Whether it can serve, and has followed the database since the node started.
         is_waiting: Whether the cache can serve, and its database lacks some of its data or is being
             checked for that. The database must not serve searches meanwhile.
         latest_change: Unix time of the latest staging, publish or mark that the cache has seen, by
@@ -99,6 +100,7 @@ class CacheStatus(msgspec.Struct, frozen=True):
     last_reconciliation: float | None = None
     repaired_rows: int = 0
     is_syncing: bool = False
+    has_synced: bool = False
     is_waiting: bool = False
     latest_change: float = 0.0
     saved: tuple[SavedCache, ...] = ()

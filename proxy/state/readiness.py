@@ -34,6 +34,7 @@ def decide_readiness(node: NodeReport, now: float) -> Readiness:
 
     # The gate: a new node is not ready while a ready peer of its role is better, so that a rollout
     # cannot replace a good node with a worse one. Once through, it is never compared again.
+    # A cache is "waiting" while its database lacks some of its data.
     peers = node.peers or NO_PEERS
     if node.is_new:
         if node.is_starting:
@@ -63,11 +64,11 @@ def decide_readiness(node: NodeReport, now: float) -> Readiness:
 
 
 def _shared_databases(node: NodeReport) -> list[tuple[UpstreamReport, BackendDatabase]]:
-    """Pair each of a node's databases with what each serving replica node reports about it."""
+    """Pair each of a node's databases with what each replica node reports about it."""
     return [
         (own, database)
         for own in node.upstreams
-        for replica in (node.peers or NO_PEERS).serving_replicas
+        for replica in (*(node.peers or NO_PEERS).serving_replicas, *node.frozen_peers)
         for database in replica.databases
         if database.name == own.name
     ]

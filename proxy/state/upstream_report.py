@@ -47,9 +47,10 @@ class UpstreamReport:
 
     @property
     def is_cache_in_use(self) -> bool:
-        """Whether the cache is enabled, and has both a usable file and a database to sync from."""
-        has_file = self.cache is not None and self.cache.state is not CacheState.UNAVAILABLE
-        return has_file and self.database.problem is None
+        """Whether the cache has a usable file, and has synced or has a database to sync from."""
+        if self.cache is None or self.cache.state is CacheState.UNAVAILABLE:
+            return False
+        return self.cache.has_synced or self.database.problem is None
 
     @property
     def is_cache_loading(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +14,12 @@ from proxy.cache.contents import CacheContents
 from proxy.cache.file import cache_path
 from proxy.cache.session import SyncSession
 from proxy.config import NodeConfig, parse_postgres_uri
+from proxy.node import state_tracker
 from proxy.node.lifecycle import Node
 from proxy.problems import ProblemCode
 from proxy.roles import Role
 from tests.cache.test_file import DOWNGRADE, run_sql
-from tests.server.support import create_splits, search
+from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.local import address, local_config, running
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until
@@ -139,3 +141,28 @@ async def test_node_with_the_uri_of_an_empty_database_never_serves_it_once_ready
             await until(lambda: new.state.is_ready)
             assert len((await search(address(new), index_uid)).split_ids) == 3
             await wait_for_problem(new, ProblemCode.DATABASE_DIVERGED)
+
+
+async def test_briefly_losing_a_waiting_peer_does_not_make_a_new_node_ready(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database = migrated_database
+    async with (
+        running(local_config("primary", Role.METASTORE, database)) as primary,
+        AsyncExitStack() as old_node,
+    ):
+        index_uid = await create_splits(address(primary), database, "logs", 3)
+        config = local_config("old", Role.READ_REPLICA, database, primary)
+        old = await old_node.enter_async_context(running(config))
+        await wait_until_cached(address(old), index_uid, 3)
+        await database.execute("TRUNCATE splits")
+        await wait_for_problem(old, ProblemCode.CACHE_WAITING)
+        config = local_config("new", Role.READ_REPLICA, database, primary)
+        async with running(config, is_ready=False) as new:
+            await wait_for_problem(new, ProblemCode.PEER_CACHE_WAITING)
+            assert new.state.upstreams[0].report.cache.has_synced
+            await old_node.aclose()
+            await until(lambda: not new.state.report.peers.serving_replicas)
+            assert not new.state.is_ready
+            monkeypatch.setattr(state_tracker, "FROZEN_PEER_TIMEOUT_SECONDS", 0.0)
+            await until(lambda: new.state.is_ready)

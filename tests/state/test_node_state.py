@@ -252,6 +252,17 @@ CASES = {
         "database",
         "database_diverged",
     ),
+    "cache was loaded before the monitor or a newer peer reconnected": (
+        changed(
+            NEVER_CONNECTED,
+            cache=available_cache(aged(1), has_synced=True, latest_change=100),
+            backends=[
+                backend("replica", has_database=False, has_cache=True, cache={"latest_change": 101})
+            ],
+        ),
+        "cache",
+        "peer_cache_waiting database_unreachable",
+    ),
     "peer's cache is newer and waiting": (
         changed(LOADED, backends=warm(101, is_cache_waiting=True)),
         "database",
