@@ -8,6 +8,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import UTC
 from typing import Final
 
+import asyncpg
+
 from proxy.cache.clock import Clock
 from proxy.cache.failures import DamagedFileError, UnusableFileError
 from proxy.cache.file import CacheFile, FileHeader
@@ -155,8 +157,13 @@ class CacheContents:
         if is_restored:
             self.is_waiting = True
         # A table rewrite can hold its lock for a long time, which is no sign of a loss.
-        async with source.snapshot():
+        try:
+            async with source.snapshot():
+                self.is_waiting = True
+        except asyncpg.InsufficientPrivilegeError:
+            # A restore grants privileges last.
             self.is_waiting = True
+            raise
         comparison = await self._open_inventory().compare(source, header)
         return decide_by_contents(comparison, is_restored=is_restored)
 
