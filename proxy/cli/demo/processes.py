@@ -24,7 +24,7 @@ import aiohttp
 from proxy.roles import Role
 
 HOST: Final = "127.0.0.1"
-_PORTS: Final = range(15_000, 32_000)
+PORTS = range(15_000, 32_000)
 # Start at a per-process offset, so that concurrent processes do not pick the same port.
 _port_offsets: Final = itertools.count(os.getpid() * 997)
 # Reads directory names until its pipe closes, which happens even if this process is killed. It then
@@ -46,12 +46,17 @@ def free_port() -> int:
 
     It is below the ephemeral range, so no outgoing connection can take it while a server restarts.
     """
-    for _ in _PORTS:
-        port = _PORTS[next(_port_offsets) % len(_PORTS)]
-        with socket.socket() as probe, suppress(OSError):
-            probe.bind((HOST, port))
+    for _ in PORTS:
+        port = PORTS[next(_port_offsets) % len(PORTS)]
+        with (
+            socket.socket() as tcp,
+            socket.socket(type=socket.SOCK_DGRAM) as udp,
+            suppress(OSError),
+        ):
+            tcp.bind((HOST, port))
+            udp.bind((HOST, port))
             return port
-    raise ProcessError(f"no free port on {HOST} between {_PORTS.start} and {_PORTS.stop}")
+    raise ProcessError(f"no free port on {HOST} between {PORTS.start} and {PORTS.stop}")
 
 
 class _CleanupShell(NamedTuple):
