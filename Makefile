@@ -5,7 +5,7 @@ VENV ?= .venv
 # Number of parallel test processes. Each starts its own PostgreSQL primary and standby. Many tests
 # mostly wait, so it takes four to keep two cores busy.
 WORKERS ?= 4
-# Installs the programs that a few tests need. Without it, those tests search PATH or are skipped.
+# Installs the programs that `make test-all` needs. Without it, tests search PATH or are skipped.
 CONDA ?= $(shell command -v micromamba || command -v conda)
 CONDA_PACKAGES := actionlint=1.7 docker-compose=5 kubernetes-helm=4 postgresql=18
 
@@ -14,15 +14,16 @@ INSTALLED := $(VENV)/.installed
 LOCKS := config/requirements
 PYTEST := $(BIN)/pytest
 PIP_INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --no-deps
-INSTALL_PROJECT := $(PIP_INSTALL) --quiet --no-build-isolation --editable .
+# The second --quiet hides setuptools' general advice about editable installations.
+INSTALL_PROJECT := $(PIP_INSTALL) --quiet --quiet --no-build-isolation --editable .
 COMPILE := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes \
   --no-annotate --custom-compile-command 'make lock' $(LOCK_ARGS)
 PROTOC := $(BIN)/python -m grpc_tools.protoc -I . --plugin=protoc-gen-mypy=$(BIN)/protoc-gen-mypy
 PROTOS := $(wildcard proxy/proto/quickwit/*.proto proxy/proto/metastore_proxy/v1/*.proto)
-# Pytest markers are defined in pyproject.toml. The tests excluded here have their own targets.
-DEFAULT_TESTS := not quickwit and not prometheus and not kubernetes
 # A test that hangs prints its threads' stacks and fails, instead of blocking the run forever.
 WATCHDOG := -o faulthandler_timeout=600 -o faulthandler_exit_on_timeout=true --max-worker-restart=0
+PARALLEL := --dist loadgroup -n $(WORKERS)
+COVERAGE_OF ?= test-all
 CHECK_PYTHON = $(if $(shell $(PYTHON) -c 'import sys; print(sys.version_info >= (3, 11) or "")'),,\
   $(error metastore-proxy needs Python 3.11 or newer; select one with PYTHON=python3.11))
 
@@ -32,9 +33,8 @@ unexport PYTHONDONTWRITEBYTECODE
 export GRPC_VERBOSITY := NONE
 
 .PHONY: help demo bench coverage lint format proto check-proto lock clean
-.PHONY: test test-unit test-quickwit test-prometheus test-kubernetes test-faults test-scale
-.PHONY: test-compose test-upgrade
-.PHONY: test-parallel test-serverless test-timing test-background
+.PHONY: test test-all test-compose test-faults test-kubernetes test-prometheus test-quickwit
+.PHONY: test-scale test-upgrade
 
 help: ## Show this help
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -44,39 +44,18 @@ demo: $(or $(wildcard $(INSTALLED)),$(VENV)/.demo) ## Run a guided demo on embed
 
 # Tests
 
-test: | $(BIN)/pip ## Run the test suite (TEST_ARGS="-k name" for a subset)
-	@$(MAKE) --silent --jobs=2 $(INSTALLED) $(if $(CONDA),$(VENV)/.programs)
-ifdef TEST_ARGS
-	@$(PYTEST) -m '$(DEFAULT_TESTS)' $(TEST_ARGS)
-else
-	@$(MAKE) --no-print-directory --jobs=2 test-parallel test-serverless WATCHDOG='$(WATCHDOG)'
-	@$(MAKE) --no-print-directory --jobs=2 test-timing test-background WATCHDOG='$(WATCHDOG)'
-endif
+test: $(INSTALLED) ## Run the main tests, in about four minutes (TEST_ARGS="-k name" for a subset)
+	@$(PYTEST) $(WATCHDOG) $(PARALLEL) -m 'not slow and not timing' --fail-on-skip $(TEST_ARGS)
 
-test-parallel:
-	@$(PYTEST) $(WATCHDOG) -m '$(DEFAULT_TESTS) and not (timing or background or unit)' \
-	  --dist loadgroup -n $(WORKERS)
-
-# These only compute, so they can use whatever CPU time the others leave.
-test-serverless:
-	@nice $(PYTEST) $(WATCHDOG) -m '$(DEFAULT_TESTS) and (unit or background and slow)'
-
-# Timing tests run one at a time, and share the machine only with low-priority tests.
-test-timing:
-	@$(PYTEST) $(WATCHDOG) -m '$(DEFAULT_TESTS) and timing'
-
-test-background:
-	@nice $(PYTEST) $(WATCHDOG) -m '$(DEFAULT_TESTS) and background and not (timing or slow or unit)' \
-	  --dist loadgroup -n 3
-
-test-unit: $(INSTALLED) ## Run the fast tests that need no server
-	@$(PYTEST) -m unit $(TEST_ARGS)
+test-all: test $(if $(CONDA),$(VENV)/.programs) ## Also run the slow tests, and then the timing tests
+	@$(PYTEST) $(WATCHDOG) $(PARALLEL) -m 'slow and not timing'
+	@$(PYTEST) $(WATCHDOG) -m timing
 
 test-quickwit: $(INSTALLED) ## Test against a real Quickwit (from QUICKWIT_BIN or PATH)
-	@$(PYTEST) -m quickwit --fail-on-skip $(TEST_ARGS)
+	@$(PYTEST) tests/quickwit --fail-on-skip $(TEST_ARGS)
 
 test-prometheus: $(INSTALLED) ## Test alerts and dashboards with a real Prometheus (from PATH)
-	@$(PYTEST) -m prometheus --fail-on-skip $(TEST_ARGS)
+	@$(PYTEST) tests/monitoring/test_*.py --fail-on-skip $(TEST_ARGS)
 
 test-kubernetes: $(INSTALLED) ## Test the chart on the cluster named by METASTORE_PROXY_KUBE_CONTEXT
 	@$(PYTEST) tests/kubernetes --verbosity=1 --exitfirst --fail-on-skip $(TEST_ARGS)
@@ -93,12 +72,12 @@ test-faults: $(INSTALLED) ## Run the cache's fault-injection test for 20 minutes
 
 test-scale: export METASTORE_PROXY_TEST_SCALE := 1
 test-scale: WATCHDOG :=
-test-scale: test ## Run the test suite with full-size data sets and load
+test-scale: test-all ## Run the test suite with full-size data sets and load
 
 # Tracing slows the nodes enough to fail timing tests, so test failures do not prevent the report.
-coverage: $(INSTALLED) ## Measure branch coverage, including subprocesses (HTML report in build/coverage)
+coverage: $(INSTALLED) ## Measure branch coverage into build/coverage (COVERAGE_OF=test for the main tests)
 	@$(BIN)/coverage erase
-	@$(MAKE) --no-print-directory --ignore-errors test PYTEST='$(BIN)/coverage run -m pytest'
+	@$(MAKE) --no-print-directory --ignore-errors $(COVERAGE_OF) PYTEST='$(BIN)/coverage run -m pytest'
 	@$(BIN)/coverage combine --quiet
 	@$(BIN)/coverage html --quiet --fail-under=0
 	@$(BIN)/coverage report

@@ -15,7 +15,6 @@ standby, and `wait_for_cache_sync()` before querying a replica node. A test that
 from __future__ import annotations
 
 import gc
-import inspect
 import os
 from collections.abc import AsyncIterator, Generator, Iterator
 
@@ -23,6 +22,7 @@ import asyncpg
 import hypothesis
 import pytest
 
+from proxy.cli.demo import processes
 from tests.support.fork_server import ForkServer
 from tests.support.metastore import empty_tables
 from tests.support.pairs import ConfiguredPair, TemplatePair
@@ -37,13 +37,11 @@ from tests.support.processes import NodeProcess, PostgresPair
 
 pytest.register_assert_rewrite("tests.support.model")
 
-# These run only when they are named, as in `make test-compose` and `make test-upgrade`.
-collect_ignore = ["compose", "upgrade"]
+# These need other software, and run only when they are named. Each has its own make target.
+collect_ignore = ["compose", "kubernetes", "monitoring/test_incidents.py", "quickwit", "upgrade"]
 
 # Fixtures that start nodes or servers shared by several tests.
 SHARED_NODES = {"shared_cluster", "channels", "machine", "module_pair", "indexing_clusters"}
-SERVER_FIXTURES = {"pg", *SHARED_NODES}
-NON_UNIT_MARKERS = {"slow", "timing", "faults", "kubernetes", "prometheus", "quickwit"}
 
 # By default, Hypothesis fails any example that takes over 200 ms, which is flaky on a busy machine.
 hypothesis.settings.register_profile(
@@ -54,24 +52,18 @@ hypothesis.settings.load_profile("no-deadline")
 os.environ["SSL_CERT_FILE"] = os.devnull
 
 
-def is_unit_test(item: pytest.Function) -> bool:
-    """Return whether a test is fast and needs no server.
-
-    Servers are started asynchronously, so a synchronous test can get one only from a fixture.
-    """
-    return (
-        not inspect.iscoroutinefunction(item.function)
-        and SERVER_FIXTURES.isdisjoint(item.fixturenames)
-        and NON_UNIT_MARKERS.isdisjoint(marker.name for marker in item.iter_markers())
-    )
+def pytest_configure(config: pytest.Config) -> None:
+    """Give each worker its own ports, so that none takes the port of another's stopped server."""
+    if worker := getattr(config, "workerinput", None):
+        number = int(worker["workerid"].removeprefix("gw"))
+        size = len(processes.PORTS) // worker["workercount"]
+        processes.PORTS = processes.PORTS[number * size : (number + 1) * size]
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Mark unit tests, and assign tests that share nodes to one worker so the nodes start once."""
+    """Assign tests that share nodes to one worker so the nodes start once."""
     for item in items:
-        if is_unit_test(item):
-            item.add_marker(pytest.mark.unit)
         for name in SHARED_NODES.intersection(item.fixturenames):
             item.add_marker(pytest.mark.xdist_group(name))
 

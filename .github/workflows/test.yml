@@ -51,5 +51,4 @@ jobs:
         run: |
           apt-get update
           apt-get install --yes --no-install-recommends chromium prometheus
-      - run: make test TEST_ARGS="--fail-on-skip tests/monitoring tests/status"
-      - run: make test-prometheus
+      - run: make test-prometheus TEST_ARGS=tests/status

@@ -43,7 +43,7 @@ from tests.support.postgres import create_schema
 from tests.support.processes import PostgresServer
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.faults
+pytestmark = pytest.mark.slow
 
 SEED = int(os.environ.get("METASTORE_PROXY_TEST_SEED", "1"))
 DURATION_SECONDS = float(os.environ.get("METASTORE_PROXY_FAULT_SECONDS", "0"))

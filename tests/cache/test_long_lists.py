@@ -30,6 +30,8 @@ from tests.cache.test_model import TAGS, TIMES, random_split
 from tests.support.documents import Document, compact, split_query, tag, uid_text, unknown_uid
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 # ?1: the index UID. ?2, ?3: the range of document IDs.
 FILL_INDEX = """
     WITH RECURSIVE ids (id) AS (SELECT ?2 UNION ALL SELECT id + 1 FROM ids WHERE id < ?3)

@@ -129,6 +129,7 @@ async def test_waiting_for_a_slow_database_does_not_count_as_cpu_time(
         await until_listed(cache, uid, {"b"})
 
 
+@pytest.mark.slow
 async def test_reconciliation_does_not_starve_polls_when_the_database_slows_down(
     harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

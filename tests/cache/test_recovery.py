@@ -50,7 +50,7 @@ from tests.support.waiting import until
 
 BLOCK_BYTES = 4096
 
-pytestmark = pytest.mark.usefixtures("cache_logs")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cache_logs")]
 
 
 def zero_block(path: Path, offset: int) -> None:

@@ -48,7 +48,7 @@ from tests.support.waiting import until
 DATABASE = "quickwit"
 DAY_SECONDS = 24 * 3600
 
-pytestmark = pytest.mark.usefixtures("cache_logs")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cache_logs")]
 
 
 async def until_waiting(cache: Cache, reason: str) -> None:

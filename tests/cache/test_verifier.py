@@ -97,6 +97,7 @@ async def test_flipped_bit_in_an_index_that_only_searches_use(
         assert await differences(cache) == set()
 
 
+@pytest.mark.slow
 async def test_reports_nothing_under_concurrent_writes(harness: CacheHarness) -> None:
     uid = await harness.create_index()
     await harness.publish(uid, *numbered(10), "merged-0")

@@ -29,8 +29,6 @@ from tests.support.local import address, create_sample_index, local_config, runn
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.background
-
 
 @asynccontextmanager
 async def running_with_cache(config: NodeConfig) -> AsyncIterator[Node]:

@@ -18,6 +18,8 @@ from proxy.cli.demo.postgres import PostgresPair
 from proxy.cli.demo.processes import ProcessError, scratch_directory
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_SECONDS = 90
 # Two databases and four nodes.
 SERVER_COUNT = 6

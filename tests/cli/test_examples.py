@@ -28,6 +28,8 @@ from tests.support.postgres import ScratchDatabase
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 Examples = Callable[..., list[str]]
 Execute = Callable[[str], Awaitable[CommandResult]]
 

@@ -281,7 +281,6 @@ async def test_error_explains_wrong_port(cluster: LocalCluster) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.background
 def test_examples_pass_type_checking(tmp_path: Path) -> None:
     texts = [block.text for page in PAGES for block in blocks(page) if block.language == "python"]
     assert texts

@@ -26,7 +26,8 @@ from tests.support.metastore import METHODS, UNCERTAIN, CallError, MetastoreDriv
 from tests.support.model import FAMILIES
 from tests.support.requests import populate_metastore
 
-pytestmark = pytest.mark.background
+pytestmark = pytest.mark.slow
+
 
 MAX_ERROR_BYTES = 4096
 

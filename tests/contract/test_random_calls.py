@@ -32,8 +32,6 @@ from tests.support.documents import (
 from tests.support.metastore import METHODS, MetastoreDriver, empty_tables
 from tests.support.model import FAMILIES, Model, snake_case
 
-pytestmark = pytest.mark.background
-
 SEQUENCES_VARIABLE = "METASTORE_PROXY_TEST_SEQUENCES"
 STEPS = 40
 # The number of steps between comparisons of the entire state.

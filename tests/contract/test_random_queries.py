@@ -25,8 +25,6 @@ from tests.support.documents import (
 from tests.support.metastore import MetastoreDriver
 from tests.support.model import FAMILIES, STATES, ModelSplit
 
-pytestmark = pytest.mark.background
-
 QUERY_COUNT = 250
 NODES = ["node-1", "node-2"]
 TAGS = ["a", "b", "c", "d$", "e'"]

@@ -29,7 +29,7 @@ from tests.deploy.helm import (
 from tests.deploy.values_schema import CHART
 from tests.docs.pages import PAGES, ROOT, blocks
 
-pytestmark = [pytest.mark.slow, pytest.mark.background]
+pytestmark = pytest.mark.slow
 
 SERVICE_BY_COMPONENT = {
     "metastore": "metastore",

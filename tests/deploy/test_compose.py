@@ -16,6 +16,8 @@ from proxy.config import load_config
 from tests.deploy.containers import DOCKER_DIRECTORY, ROOT, instructions
 from tests.support.programs import find_program
 
+pytestmark = pytest.mark.slow
+
 NODES = ["migrate", "metastore", "replica-1", "replica-2", "router"]
 
 

@@ -6,6 +6,8 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+
 from proxy.client import MetastoreClient, NotFound
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.consistency import CACHE
@@ -16,6 +18,8 @@ from tests.support.cluster import create_index_request
 from tests.support.plain import PlainClient
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
 
 VALUES = {
     "metastore": {"enabled": True, "migration": {"enabled": True}},

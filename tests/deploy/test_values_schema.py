@@ -52,7 +52,6 @@ def nest(flat: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.background
 def test_node_accepts_every_setting_that_the_schema_accepts(tmp_path: Path) -> None:
     file = tmp_path / "node.json"
     for path, schema in settings(build_schema()["properties"]["config"]):

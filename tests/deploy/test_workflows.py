@@ -9,12 +9,15 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
+import pytest
 from ruamel.yaml import YAML
 
 from proxy import __version__
 from tests.deploy.containers import ROOT
 from tests.deploy.helm import find_manifest, main_container, render
 from tests.support.programs import find_program
+
+pytestmark = pytest.mark.slow
 
 WORKFLOWS: Final = ROOT / ".github" / "workflows"
 # A fake command that only records its arguments.

@@ -13,6 +13,8 @@ from tests.docs.machine import Machine, documentation_sandbox
 from tests.docs.pages import PAGES, Block, blocks
 from tests.support.programs import find_program
 
+pytestmark = pytest.mark.slow
+
 BLOCKS = [block for page in PAGES for block in blocks(page)]
 RUNNABLE_BLOCKS = [
     block for block in BLOCKS if block.language in ("sh", "python") and not block.needs

@@ -7,6 +7,7 @@ import time
 from typing import Any, Final
 
 import grpc
+import pytest
 
 from proxy.roles import Role
 from proxy.routing.consistency import CACHE, LAG, ROUTE, SERVED_BY
@@ -106,6 +107,7 @@ async def test_searches_survive_a_database_outage_and_node_restarts() -> None:
         assert max(search.seconds for search in searches) < MAX_LATENCY_SECONDS, summary
 
 
+@pytest.mark.slow
 async def test_slow_primary_is_preferred_to_a_stale_cache() -> None:
     async with dedicated_cluster() as cluster:
         primary = cluster.add_metastore()

@@ -31,6 +31,8 @@ from tests.support.postgres import ScratchDatabase, create_schema
 from tests.support.processes import NodeProcess, PostgresPair, PostgresServer
 from tests.support.waiting import eventually, until
 
+pytestmark = pytest.mark.slow
+
 NODE_SESSIONS = (
     "SELECT count(*) FROM pg_stat_activity"
     " WHERE datname = $1 AND application_name LIKE 'metastore-proxy%'"

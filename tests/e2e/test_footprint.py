@@ -15,7 +15,8 @@ import pytest
 from tests.support.cluster import dedicated_cluster
 from tests.support.processes import NodeProcess
 
-pytestmark = pytest.mark.background
+pytestmark = pytest.mark.slow
+
 
 log = logging.getLogger(__name__)
 

@@ -28,6 +28,8 @@ from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 LIMIT = {"max_lag": "2s"}
 STANDALONE = {**LIMIT, "gossip": False}
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from proxy.client import MetastoreClient
 from tests.support.cluster import DATABASE, create_index_request, dedicated_cluster
 from tests.support.endpoints import has_lag
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
 
 SETTINGS = {"max_lag": "2s"}
 

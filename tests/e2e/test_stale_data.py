@@ -22,6 +22,8 @@ from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 LAG_LIMIT = {"max_lag": "2s"}
 INDEX_REQUEST = pb.IndexMetadataRequest(index_id="web-logs")
 

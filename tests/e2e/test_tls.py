@@ -25,6 +25,8 @@ from tests.support.processes import PostgresPair, PostgresServer
 from tests.support.programs import find_postgresql
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 INDEX_REQUEST = pb.IndexMetadataRequest(index_id="web-logs")
 RELOADS_METRIC = "quickwit_tls_cert_reloads_total"
 

@@ -28,6 +28,8 @@ from tests.support.postgres import ScratchDatabase
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 MMAP_SYSTEM_CALL = {("Linux", "x86_64"): 9, ("Linux", "aarch64"): 222}.get(
     (platform.system(), platform.machine())
 )

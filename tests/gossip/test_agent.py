@@ -90,6 +90,7 @@ async def test_stalled_members_do_not_declare_each_other_dead(
         assert [live(view) for view in seen] == []
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this host has no IPv6")
 async def test_dual_stack_socket_bridges_ipv4_and_ipv6() -> None:
     async with (

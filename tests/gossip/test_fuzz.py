@@ -23,7 +23,7 @@ from tests.gossip.support import (
     syn,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.background]
+pytestmark = pytest.mark.slow
 
 PEERS = [member_id(f"peer-{n}", host=n) for n in range(2, 6)]
 MAX_U64 = 2**64 - 1

@@ -118,7 +118,6 @@ def test_longer_gossip_interval_slows_heartbeats(gossip_interval: float, expecte
 
 
 @pytest.mark.slow
-@pytest.mark.background
 def test_searchers_detect_a_crash_before_their_retries_end_and_keep_the_last_node() -> None:
     """A searcher's third attempt starts after 2.25 s on average."""
     with chitchat_failure_detector():

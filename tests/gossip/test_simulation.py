@@ -13,7 +13,7 @@ from proxy.gossip.view import MemberStatus
 from tests.gossip.simulation import Simulation
 from tests.gossip.support import get
 
-pytestmark = [pytest.mark.slow, pytest.mark.background]
+pytestmark = pytest.mark.slow
 
 # Short enough for members and tombstones to expire while faults are being injected.
 SHORT_GRACE = GossipSettings(member_grace=20.0, key_grace=6.0)

@@ -21,8 +21,6 @@ from tests.kubernetes.installation import INDEX_ID, Installation, index_config, 
 from tests.kubernetes.postgres import Server
 from tests.kubernetes.runbook import Runbook
 
-pytestmark = pytest.mark.kubernetes
-
 # Receives documents during the recovery, so that the load's expected result does not change.
 GROWING_INDEX_ID = "growing"
 MAIN_DOCUMENTS = 100

@@ -23,8 +23,6 @@ from tests.metastore.support import (
 from tests.support.documents import Document, compact, split_metadata
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.background
-
 LONG_LIST_SIZE = 20_000
 MIB = 2**20
 # A tag that looks like the keys that rendering replaces.

@@ -16,8 +16,6 @@ from tests.metastore.support import collect_splits, insert_splits, numbered_ids
 from tests.support.documents import Document, tag, terms_filter
 from tests.support.model import has_tags
 
-pytestmark = pytest.mark.background
-
 TAGS = ["", "NULL", '"', "\\", "{a,b}", "é\n", *"abcdefghijklmn"]
 MAX_TERMS = 65_536
 

@@ -169,13 +169,13 @@ def run_promtool(*arguments: str) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.slow
 def test_promtool_accepts_config_and_rules() -> None:
     run_promtool("check", "config", "prometheus.yml")
     run_promtool("check", "rules", "--lint-fatal", *map(str, RULE_FILES))
 
 
 @pytest.mark.slow
-@pytest.mark.background
 @pytest.mark.parametrize(
     "path", sorted((PROMETHEUS_DIRECTORY / "tests").glob("*.yml")), ids=lambda path: path.stem
 )
@@ -183,6 +183,7 @@ def test_alert_scenarios(path: Path) -> None:
     run_promtool("test", "rules", str(path))
 
 
+@pytest.mark.slow
 def test_promtool_parses_every_panel(tmp_path: Path) -> None:
     rules: list[dict[str, str]] = []
     for target in PANEL_TARGETS:

@@ -31,8 +31,6 @@ from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually, until
 
-pytestmark = pytest.mark.prometheus
-
 REQUEST_INTERVAL_SECONDS = 0.1
 # True once MetastoreProxyCacheStale would have fired, if nothing held it back.
 STALE_FOR_LONG = "metastore_proxy:cache_stale offset 4s"

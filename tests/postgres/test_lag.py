@@ -171,6 +171,7 @@ async def test_lagging_connection_is_kept_unless_another_sees_a_later_heartbeat(
         assert 1 < network.connection_count <= 4 + 24 * (time.monotonic() - started)
 
 
+@pytest.mark.slow
 async def test_lag_is_read_in_each_transaction_behind_a_pooler(
     migrated_database: ScratchDatabase,
 ) -> None:

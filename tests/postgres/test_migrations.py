@@ -24,8 +24,6 @@ from tests.postgres.support import Network, count_sessions, database_at, has_no_
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.background
-
 REQUIRED = known_migrations(deferred=False)
 VERSIONS = "SELECT array_agg(version::int ORDER BY version) FROM _sqlx_migrations"
 MIGRATE_HINT = "run `metastore-proxy migrate` or start a metastore node on the primary"

@@ -20,6 +20,8 @@ from tests.replication.support import monitoring, wait_for_lag
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 URI = parse_postgres_uri("postgresql://localhost")
 STARTUP_SETTINGS = ",".join([*session_settings(URI, read_only=True), "options", "work_mem"])
 LARGE_POOL = PoolSettings(max_connections=20)

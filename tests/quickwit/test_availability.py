@@ -10,8 +10,6 @@ from functools import partial
 from itertools import cycle, islice
 from typing import Final
 
-import pytest
-
 from proxy.roles import Role
 from tests.quickwit.conftest import QuickwitLauncher, Reporter
 from tests.quickwit.workload import Workload, search_numbers, searches_at_fixed_rate
@@ -20,8 +18,6 @@ from tests.support.endpoints import read_metric
 from tests.support.processes import NodeProcess
 from tests.support.quickwit import QuickwitProcess
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.quickwit
 
 # Long enough to exceed `proxy.max_lag` and for Quickwit's own readiness checks to fail.
 OUTAGE_SECONDS: Final = 60

@@ -29,8 +29,6 @@ from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.quickwit import QuickwitProcess
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.quickwit
-
 # Longer than `proxy.max_lag`, and than Quickwit's retries of a publish.
 OUTAGE_SECONDS: Final = 20
 TIMEOUT_SECONDS: Final = 240

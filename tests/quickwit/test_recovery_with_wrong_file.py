@@ -22,8 +22,6 @@ from tests.support.kafka import kafka_broker, kafka_producer
 from tests.support.quickwit import QuickwitError, QuickwitProcess
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.quickwit
-
 LAG_SECONDS: Final = 10
 # A document's timestamp is this plus its number, so a split's time range identifies its documents.
 FIRST_TIMESTAMP: Final = 1_700_000_000

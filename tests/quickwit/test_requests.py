@@ -7,16 +7,12 @@ import time
 from functools import partial
 from typing import Final
 
-import pytest
-
 from proxy.rpcs import RPCS
 from tests.quickwit.conftest import QuickwitLauncher, Reporter
 from tests.support.cluster import DATABASE, Cluster
 from tests.support.endpoints import read_metric
 from tests.support.quickwit import QuickwitProcess
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.quickwit
 
 DOC_MAPPING: Final = {
     "field_mappings": [

@@ -4,14 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-import pytest
-
 from tests.docs.pages import ROOT, blocks
 from tests.quickwit.conftest import QuickwitLauncher
 from tests.quickwit.workload import INDEX_CONFIG, search_numbers
 from tests.support.cluster import DATABASE, Cluster
-
-pytestmark = pytest.mark.quickwit
 
 SEARCHES: Final = 20
 # A search lists the matching indexes, and then their splits.

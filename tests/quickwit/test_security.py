@@ -19,8 +19,6 @@ from tests.support.plain import PlainClient
 from tests.support.quickwit import QuickwitError
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.quickwit
-
 SECRET: Final = "correct-horse-battery-staple"
 SOURCE_PARAMS: Final = {
     "kafka": {

@@ -7,8 +7,6 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final
 
-import pytest
-
 from proxy.cli.demo.processes import scratch_directory
 from proxy.roles import Role
 from tests.quickwit.conftest import QuickwitLauncher, Reporter, empty_cluster
@@ -19,8 +17,6 @@ from tests.support.endpoints import read_metric
 from tests.support.processes import NodeProcess
 from tests.support.quickwit import QuickwitProcess
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.quickwit
 
 FIRST_NUMBERS: Final = {"payments": 0, "platform": 10_000}
 # Well beyond the default `proxy.max_lag`.

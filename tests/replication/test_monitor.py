@@ -78,6 +78,7 @@ async def test_single_failed_probe_is_tolerated(migrated_database: ScratchDataba
         await assert_stays_usable(monitor)
 
 
+@pytest.mark.slow
 async def test_high_latency_database_is_usable(migrated_database: ScratchDatabase) -> None:
     """Each round trip takes 150 ms, and opening a connection takes many of them."""
     async with (
@@ -94,6 +95,7 @@ async def test_high_latency_database_is_usable(migrated_database: ScratchDatabas
 
 
 @pytest.mark.parametrize("change", ["PASSWORD 'another'", "CONNECTION LIMIT 1", "NOLOGIN"])
+@pytest.mark.slow
 async def test_open_connections_keep_serving_while_logins_are_rejected(
     migrated_database: ScratchDatabase,
     readonly_user: Credentials,

@@ -17,8 +17,6 @@ from proxy.cache.records import RESTORE_KEY
 from tests.cli.conftest import Run
 from tests.support.postgres import ScratchDatabase, select_only_user
 
-pytestmark = pytest.mark.background
-
 DATA = Path(__file__).with_name("data")
 BACKUP = str(DATA / "0.5.0.sqlite.gz")
 CONTENTS = re.compile(r"^logs +2 +30 ", re.MULTILINE)

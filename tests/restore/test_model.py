@@ -51,7 +51,8 @@ from tests.support.metastore import MetastoreDriver, empty_tables
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.background
+pytestmark = pytest.mark.slow
+
 
 STEPS = 60
 # Every column but the document, whose `create_timestamp` the column overrides.

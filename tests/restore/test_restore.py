@@ -30,7 +30,8 @@ from tests.support.postgres import ScratchDatabase, select_only_user
 from tests.support.requests import template
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.background
+pytestmark = pytest.mark.slow
+
 
 PUBLISHED = "Published"
 MARKED = "MarkedForDeletion"

@@ -13,8 +13,6 @@ from tests.restore.test_restore import MARKED, PUBLISHED, SHARDS, advance, creat
 from tests.support.documents import compact, delta, index_config, offset, source_config
 from tests.support.requests import template
 
-pytestmark = pytest.mark.background
-
 
 def days_ago(days: int) -> dict[str, int]:
     timestamp = int(time.time()) - days * 86_400

@@ -28,8 +28,6 @@ from tests.restore.conftest import Scenario
 from tests.restore.test_restore import edit, zero_a_page
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.background
-
 
 def split_count(path: Path) -> int:
     with BackupFile.open(path) as file:

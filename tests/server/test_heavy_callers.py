@@ -37,7 +37,7 @@ from tests.support.postgres import ScratchDatabase, scratch_database
 from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("heavy_callers")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("heavy_callers")]
 
 SMALL_SPLITS = 600
 # Enough to need a cursor on the SQL path.

@@ -38,7 +38,7 @@ from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.requests import populate_metastore, template
 
 pytestmark = [
-    pytest.mark.background,
+    pytest.mark.slow,
     pytest.mark.xdist_group("large_requests"),
     pytest.mark.skipif(sys.platform != "linux", reason="reads peak memory from /proc"),
 ]

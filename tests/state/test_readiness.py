@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -23,8 +22,6 @@ from proxy.state.upstream_report import UpstreamReport
 from proxy.status.impact import search_impact
 from tests.status.support import NOW, Peer, ScriptedNode, aged, available_cache, backend, changed
 from tests.support.scripted_read import ScriptedRead
-
-pytestmark = [pytest.mark.slow, pytest.mark.background]
 
 MAX_LAG_SECONDS = 10.0
 LAGS = st.sampled_from([None, 0.0, 9.0, 11.0, 30.0])

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from proxy.gossip import reports
 from proxy.problems import Problem, ProblemCode
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -15,6 +17,8 @@ from tests.support.local import address, create_sample_index, local_config, runn
 from tests.support.plain import PlainClient
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
 
 
 async def test_healthy_replica_node(fresh_database: ScratchDatabase) -> None:

@@ -165,6 +165,7 @@ async def test_stale_responses_and_busy_peers_are_visible(outage: InProcessClust
     assert rates["stale"] == rates["local"] == rates["received"] > 0
 
 
+@pytest.mark.slow
 async def test_page_in_a_browser(outage: InProcessCluster) -> None:
     replica = outage.nodes["replica-1"]
 

@@ -12,7 +12,7 @@ import pytest
 
 from proxy.cli.demo.postgres import IS_ROOT, is_world_accessible
 
-# `make test` installs the tools here from conda-forge.
+# `make test-all` installs the tools here from conda-forge.
 TOOLS_DIRECTORY: Final = Path(sys.prefix) / "programs" / "bin"
 
 

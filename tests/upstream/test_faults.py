@@ -32,6 +32,8 @@ from tests.support.metastore import CallError
 from tests.support.waiting import until
 from tests.upstream.conftest import Clusters, Reader, running_union, union_config
 
+pytestmark = pytest.mark.slow
+
 NO_CACHE = CacheSettings(enabled=False)
 BOTH = {"payments": ["*"], "platform": ["*"]}
 SEPARATE = {"payments": ["orders"], "platform": ["traces"]}

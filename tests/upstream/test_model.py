@@ -25,6 +25,8 @@ from tests.support.documents import (
 from tests.support.metastore import CallError
 from tests.upstream.conftest import INDEX_IDS, Clusters, Reader, running_union, union_config
 
+pytestmark = pytest.mark.slow
+
 ALL_IDS: Final = sorted({"missing", *(name for names in INDEX_IDS.values() for name in names)})
 PATTERNS: Final = [*ALL_IDS, "*", "logs*", "logs-*", "*s", "*o*"]
 NOT_FOUND: Final = "not found"
