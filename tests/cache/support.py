@@ -6,7 +6,7 @@ import asyncio
 import json
 import sqlite3
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from pathlib import Path
@@ -38,6 +38,16 @@ from tests.support.waiting import until
 MIB = 1024 * 1024
 NEVER = 1e9
 DISCARDED = "discarding the cache file"
+# Turns a file into one that version 0.4 could have written.
+DOWNGRADE = """
+    DROP TRIGGER retire_split;
+    DROP TABLE retired_splits;
+    DROP TABLE backup_rows;
+    ALTER TABLE documents DROP backup_columns;
+    UPDATE header
+    SET json = json_remove(CAST(json AS TEXT), '$.backup', '$.lineage', '$.latest_change');
+    PRAGMA user_version = 2;
+"""
 
 _COPY_SPLIT = """
     INSERT INTO splits (
@@ -291,3 +301,13 @@ async def response(source: Metastore | Cache, rpc_name: str, **fields: Any) -> A
     indexes = decompress_indexes(message)
     failures = sorted(map(str, getattr(message, "failures", ())))
     return sorted(indexes, key=lambda index: str(index["index_uid"])), failures
+
+
+def run_sql(sql: str) -> Callable[[Path], None]:
+    """Return a function that runs a script on a cache file."""
+
+    def edit(path: Path) -> None:
+        with closing(sqlite3.connect(path)) as connection:
+            connection.executescript(sql)
+
+    return edit

@@ -14,8 +14,7 @@ from proxy.problems import ProblemCode
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.state.cache_status import DataLoss
 from tests.cache.replacement import dump, restore, saved_splits
-from tests.cache.support import DISCARDED, MIB, CacheHarness, until_listed
-from tests.cache.test_file import DOWNGRADE, run_sql
+from tests.cache.support import DISCARDED, DOWNGRADE, MIB, CacheHarness, run_sql, until_listed
 from tests.cache.test_replaced_database import (
     assert_follows,
     behind_address,

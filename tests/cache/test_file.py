@@ -6,11 +6,10 @@ import asyncio
 import json
 import os
 import resource
-import sqlite3
 import time
 import tracemalloc
 from collections.abc import Callable
-from contextlib import aclosing, closing
+from contextlib import aclosing
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -36,6 +35,7 @@ from proxy.rpcs import RPCS
 from proxy.state.cache_status import CacheState
 from tests.cache.support import (
     DISCARDED,
+    DOWNGRADE,
     MIB,
     CacheHarness,
     ShiftedClock,
@@ -44,6 +44,7 @@ from tests.cache.support import (
     numbered,
     read,
     response,
+    run_sql,
     until_listed,
 )
 from tests.support.documents import compact, source_config
@@ -53,24 +54,6 @@ pytestmark = pytest.mark.usefixtures("cache_logs")
 
 HOUR_SECONDS = 3600
 CHANGE_CLUSTER = "UPDATE header SET json = json_set(CAST(json AS TEXT), '$.lineage.system_id', '1')"
-# Turns a file into one that version 0.4 could have written.
-DOWNGRADE = """
-    DROP TRIGGER retire_split;
-    DROP TABLE retired_splits;
-    DROP TABLE backup_rows;
-    ALTER TABLE documents DROP backup_columns;
-    UPDATE header
-    SET json = json_remove(CAST(json AS TEXT), '$.backup', '$.lineage', '$.latest_change');
-    PRAGMA user_version = 2;
-"""
-
-
-def run_sql(sql: str) -> Callable[[Path], None]:
-    def edit(path: Path) -> None:
-        with closing(sqlite3.connect(path)) as connection:
-            connection.executescript(sql)
-
-    return edit
 
 
 def cache_files(harness: CacheHarness) -> list[Path]:

@@ -26,6 +26,7 @@ from proxy.state.cache_status import DataLoss
 from tests.cache.replacement import copy_directory, dump, restore, saved_splits
 from tests.cache.support import (
     DISCARDED,
+    DOWNGRADE,
     MIB,
     CacheHarness,
     MetastoreWriter,
@@ -33,9 +34,9 @@ from tests.cache.support import (
     list_request,
     listed,
     numbered,
+    run_sql,
     until_listed,
 )
-from tests.cache.test_file import DOWNGRADE, run_sql
 from tests.cache.test_recovery import outage, until_problem, zero_root_page
 from tests.postgres.support import Network
 from tests.support.local import address, local_config, running

@@ -18,7 +18,7 @@ from proxy.node import state_tracker
 from proxy.node.lifecycle import Node
 from proxy.problems import ProblemCode
 from proxy.roles import Role
-from tests.cache.test_file import DOWNGRADE, run_sql
+from tests.cache.support import DOWNGRADE, run_sql
 from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.local import address, local_config, running
 from tests.support.postgres import Credentials, ScratchDatabase
