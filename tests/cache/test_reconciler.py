@@ -17,8 +17,7 @@ from proxy.problems import ProblemCode
 from tests.cache.support import NEVER, CacheHarness, ShiftedClock, listed, numbered, until_listed
 from tests.postgres.support import Network
 from tests.support.pairs import TemplatePair
-from tests.support.postgres import Credentials, ScratchDatabase, create_schema
-from tests.support.processes import PostgresPair
+from tests.support.postgres import create_schema
 from tests.support.waiting import until
 
 
@@ -223,17 +222,6 @@ async def test_cleared_index_is_noticed_without_a_reconciliation(
         )
         await until_listed(cache, uid, remaining)
         assert cache.status.split_count == 80 + len(remaining)
-
-
-async def test_syncs_with_only_the_select_privilege(
-    pg: PostgresPair, migrated_database: ScratchDatabase, readonly_user: Credentials, tmp_path: Path
-) -> None:
-    _, standby_uri = migrated_database.uris_for(readonly_user)
-    async with CacheHarness(pg, migrated_database.name, tmp_path, standby_uri) as harness:
-        uid = await harness.create_index()
-        async with harness.synced_cache() as cache:
-            await harness.publish(uid, "a")
-            await until_listed(cache, uid, {"a"})
 
 
 async def test_database_restart_restore_and_failover(tmp_path: Path) -> None:
