@@ -172,7 +172,7 @@ async def test_frozen_database_becomes_unusable_and_recovers(dedicated_pair: Pos
 
 
 @pytest.mark.parametrize("table", ["indexes", "splits", "kv"])
-async def test_table_lock_fails_the_probe_but_keeps_a_primary_node_in_service(
+async def test_table_lock_fails_the_probe_but_is_only_a_warning_on_a_primary_node(
     migrated_database: ScratchDatabase, table: str
 ) -> None:
     uri = migrated_database.primary_uri

@@ -208,7 +208,7 @@ async def test_cache_that_ages_while_the_call_waits_is_ranked_again(
         assert float(reader.trailers[LAG]) <= 30
 
 
-async def test_node_without_one_database_is_unready_but_forwards_only_the_calls_that_need_it(
+async def test_new_node_without_one_database_is_unready_but_forwards_only_calls_that_need_it(
     indexing_clusters: Clusters,
 ) -> None:
     config = union_config(indexing_clusters, SEPARATE)
