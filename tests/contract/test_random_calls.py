@@ -365,7 +365,9 @@ async def run_sequence(
     return checker
 
 
-@pytest.mark.parametrize(("concurrency", "count"), [(1, 36), (3, 6)])
+@pytest.mark.parametrize(
+    ("concurrency", "count"), [(1, 36), pytest.param(3, 6, marks=pytest.mark.slow)]
+)
 async def test_metastore_matches_model(
     metastores: list[MetastoreDriver], concurrency: int, count: int
 ) -> None:

@@ -97,6 +97,7 @@ async def wait_for_error(node: NodeProcess, cause: str) -> None:
     ],
     ids=["password", "grants"],
 )
+@pytest.mark.slow
 async def test_forwarding_does_not_hide_database_access_error(password: str, cause: str) -> None:
     async with dedicated_cluster() as cluster:
         await cluster.pair.primary.execute("CREATE ROLE reader LOGIN PASSWORD 'right-secret'")

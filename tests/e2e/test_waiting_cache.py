@@ -108,7 +108,9 @@ async def test_searches_fail_if_the_waiting_cache_may_not_serve(cluster: Cluster
     assert (await read_status(replica))["is_ready"]
 
 
-@pytest.mark.parametrize("stalls", [False, True], ids=["keeps running", "stalls"])
+@pytest.mark.parametrize(
+    "stalls", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["keeps running", "stalls"]
+)
 async def test_one_nodes_old_database_affects_no_search(cluster: Cluster, stalls: bool) -> None:
     """The standby of one of two replica nodes comes back as an old, writable copy."""
     wrong_server = await cluster.pair.add_standby()

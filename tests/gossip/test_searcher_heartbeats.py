@@ -97,6 +97,7 @@ def test_heartbeat_says_nothing_about_others_and_gets_an_empty_reply(version: in
 
 
 @pytest.mark.parametrize(("searchers", "others"), [(90, 0), (30, 250)])
+@pytest.mark.slow
 def test_traffic_is_limited(searchers: int, others: int) -> None:
     node = protocol(keys=REPLICA)
     members = {

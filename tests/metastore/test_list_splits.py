@@ -110,6 +110,7 @@ class TestRendering:
 
 
 class TestStream:
+    @pytest.mark.slow
     async def test_long_list_uses_little_memory(self, runner: QueryRunner) -> None:
         await insert_splits(runner, numbered_ids(LONG_LIST_SIZE), tags=["x" * 1000])
         sizes = []
@@ -157,6 +158,7 @@ class TestStream:
         assert sorted(split_ids) == numbered_ids(300)
 
     @pytest.mark.parametrize("limit", [None, 2000])
+    @pytest.mark.slow
     async def test_memory_stays_low_when_split_sizes_jump(
         self, runner: QueryRunner, limit: int | None
     ) -> None:

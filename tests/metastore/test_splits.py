@@ -140,6 +140,7 @@ async def analyze_small_indexes(runner: QueryRunner) -> None:
         ("publish", "$1, '{}', $2"),
     ],
 )
+@pytest.mark.slow
 async def test_plan_does_not_rescan_the_index_per_split(
     runner: QueryRunner,
     plan: str,

@@ -32,7 +32,7 @@ from tests.support.postgres import ScratchDatabase, scratch_database
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("newer_quickwit")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("newer_quickwit")]
 every_node = pytest.mark.parametrize("node_id", ["primary", "cached", "uncached", "router"])
 
 SPLIT_IDS = ["web-logs-0", "web-logs-1"]

@@ -92,6 +92,7 @@ async def test_pause_after_the_ranking_does_not_mark_a_response_stale(
     assert float(listing.metadata[consistency.LAG]) >= MAX_LAG_SECONDS
 
 
+@pytest.mark.slow
 async def test_newest_stale_cache_serves_all_searches() -> None:
     async with dedicated_cluster(standbys=2) as cluster:
         primary = cluster.add_metastore()

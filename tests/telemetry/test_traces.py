@@ -127,6 +127,7 @@ async def test_spans_reach_a_collector(monkeypatch: pytest.MonkeyPatch) -> None:
         assert text in received
 
 
+@pytest.mark.timing
 async def test_unresponsive_collector_delays_neither_requests_nor_shutdown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -60,6 +60,7 @@ async def cloned_uid(indexing_clusters: Clusters) -> AsyncIterator[str]:
     await platform.database.pair.wait_caught_up()
 
 
+@pytest.mark.slow
 async def test_uid_in_two_databases_fails_only_the_calls_that_involve_it(
     indexing_clusters: Clusters, cloned_uid: str, cache: CacheSettings
 ) -> None:
