@@ -16,7 +16,7 @@ from typing import Final
 
 from proxy import errors
 from proxy.cache.backup_poller import BackupPoller
-from proxy.cache.clock import Clock
+from proxy.cache.clock import Clock, Instant
 from proxy.cache.contents import CacheContents
 from proxy.cache.cpu_budget import CpuBudget
 from proxy.cache.cursor import PollCursor
@@ -188,13 +188,15 @@ class SyncSession:
     # Steps
 
     async def _routine_step(self) -> None:
+        # A reconciliation covers only what was committed before its first snapshot.
+        now = self._clock.now()
         async with self._poll_snapshot() as snapshot:
             if not snapshot.has_commits_since(self._applied_snapshot):
                 self._mark_applied(snapshot)
             elif not await self._poll_within_budget(snapshot):
                 return
             await self._poll_backup(snapshot)
-            differing = await self._find_cleared() or await self._continue_reconciliation()
+            differing = await self._find_cleared() or await self._continue_reconciliation(now)
         if differing:
             log.info("reconciliation found differences", extra={"indexes": len(differing)})
             # A repair is never paused, because it delays polls. Later comparisons pay for it.
@@ -328,10 +330,9 @@ class SyncSession:
         with self._charging(self._poll_budget):
             return await self._reconciler.find_cleared(index_uids)
 
-    async def _continue_reconciliation(self) -> set[str]:
+    async def _continue_reconciliation(self, now: Instant) -> set[str]:
         """Compare as many ranges as the budget allows, and return the indexes that differ."""
         if not self._is_reconciling:
-            now = self._clock.now()
             elapsed = now.monotonic - self._reconciliation_start.monotonic
             if elapsed < self._options.reconcile_interval:
                 return set()

@@ -10,8 +10,10 @@ from pathlib import Path
 import pytest
 
 from proxy.cache import Cache, poller, session, source, store
+from proxy.cache.backup_poller import BackupPoller
 from proxy.cache.cpu_budget import CpuBudget
 from proxy.cache.session import RECONCILE_CPU_SHARE
+from proxy.cache.source import DatabaseSnapshot
 from proxy.postgres import read_query
 from proxy.problems import ProblemCode
 from tests.cache.support import NEVER, CacheHarness, ShiftedClock, listed, numbered, until_listed
@@ -265,3 +267,27 @@ async def test_database_restart_restore_and_failover(tmp_path: Path) -> None:
             await harness.publish(uid, "d")
             await pair.standby.kill()
             await until_listed(cache, uid, {"a", "b", "d"})
+
+
+async def test_reconciliation_covers_every_write_before_its_reported_time(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A split is deleted during the poll whose snapshot the reconciliation then uses."""
+    uid = await harness.create_index()
+    await harness.publish(uid, "a")
+    poll = BackupPoller.poll
+    deleted_at: list[float] = []
+    reported_next: asyncio.Future[float] = asyncio.Future()
+
+    async def delete_and_poll(poller: BackupPoller, snapshot: DatabaseSnapshot) -> None:
+        if not deleted_at:
+            await harness.execute("DELETE FROM splits")
+            deleted_at.append(time.time())
+        elif not reported_next.done():
+            reported_next.set_result(cache.status.last_reconciliation)
+        await poll(poller, snapshot)
+
+    monkeypatch.setattr(CpuBudget, "is_exhausted", lambda _: False)
+    async with harness.synced_cache(reconcile_interval=0) as cache:
+        monkeypatch.setattr(BackupPoller, "poll", delete_and_poll)
+        assert await reported_next < deleted_at[0]
