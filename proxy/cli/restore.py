@@ -88,7 +88,7 @@ async def restore_backup(
 
     added = sum(index.added.splits for index in restored)
     removed = sum(index.removed.splits for index in restored)
-    click.echo("\nRestart Quickwit's control plane, indexers and janitor: see docs/recovery.md.")
+    click.echo("\nNext, restart Quickwit in the order of docs/recovery.md, step 5.")
     click.echo(
         f"Restored {len(restored):,} of {len(plan.indexes):,} indexes: {added:,} splits added, "
         f"{removed:,} removed."
