@@ -105,13 +105,14 @@ def test_edited_dashboard_reaches_grafana(stack: Stack) -> None:
     assert '"Edited ' in stack.run(f"docker compose exec -T grafana cat {path}")
 
 
-def test_down_keeps_the_data_and_cleanup_leaves_no_volume(stack: Stack) -> None:
+async def test_down_keeps_the_data_and_cleanup_leaves_no_volume(stack: Stack) -> None:
     messages = stack.search()
     volumes = stack.inspect('{{range .Mounts}}{{if eq .Type "volume"}}{{.Name}} {{end}}{{end}}')
     assert volumes
     stack.run("docker compose --profile quickwit down")
     stack.follow("compose.md", "up --wait")
-    assert stack.search() == messages
+    # A searcher reports that it is ready up to a second before it joins its own pool.
+    await wait_for_messages(stack, *messages)
 
     stack.follow("compose.md", "down --volumes")
     assert set(volumes).isdisjoint(stack.run("docker volume ls --quiet").split())
