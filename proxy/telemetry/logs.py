@@ -24,6 +24,8 @@ _LEVELS: Final = logging.getLevelNamesMapping() | {"TRACE": logging.DEBUG, "OFF"
 _NOISY_LOGGERS: Final = ("asyncio", "aiohttp")
 # asyncio logs this spurious error when an asyncpg connection attempt is canceled.
 _CANCELED_CONNECT_ERROR: Final = "exception=ConnectionError('unexpected connection_lost() call')"
+# It logs this if a canceled request's connection cannot be reused, although the pool replaces it.
+_ABANDONED_RELEASE_ERROR: Final = "coro=<PoolConnectionHolder.release() done"
 _REPEAT_INTERVAL_SECONDS: Final = 10.0
 _MAX_TRACKED_WARNINGS: Final = 1000
 
@@ -48,6 +50,7 @@ def configure_logs(
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(_Formatter(is_json=log_format == "json", secrets=tuple(secrets)))
     handler.addFilter(lambda record: _CANCELED_CONNECT_ERROR not in str(record.msg))
+    handler.addFilter(lambda record: _ABANDONED_RELEASE_ERROR not in str(record.msg))
     handler.addFilter(lambda record: not _is_failed_send(record))
     handler.addFilter(_RepeatFilter())
     logging.basicConfig(handlers=[handler], force=True)

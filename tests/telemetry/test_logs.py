@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import io
 import json
 import logging
@@ -11,9 +13,13 @@ from typing import Any
 
 import pytest
 
+from proxy.postgres import QueryRunner
 from proxy.redaction import REDACTED
 from proxy.telemetry.calls import CallRecord, current_call
 from proxy.telemetry.logs import configure_logs
+from tests.postgres.support import Network, count_sessions, opened
+from tests.support.postgres import ScratchDatabase
+from tests.support.waiting import until
 
 log = logging.getLogger("proxy.test")
 
@@ -128,3 +134,22 @@ def test_repeated_warning_is_logged_every_ten_seconds(
         ("refused", False, 2),
         ("refused", False, None),
     ]
+
+
+async def test_abandoned_release_of_a_connection_logs_no_traceback(
+    fresh_database: ScratchDatabase, stream: io.StringIO
+) -> None:
+    """A request is canceled twice, and the server never acknowledges the query's cancellation."""
+    async with (
+        Network(fresh_database.primary_uri).run() as network,
+        opened(network.uri) as database,
+    ):
+        configure_logs(stream=stream)
+        query = asyncio.create_task(QueryRunner(database).execute("SELECT pg_sleep(60)"))
+        await until(lambda: count_sessions(fresh_database, "wait_event = 'PgSleep'"))
+        network.drop_connections()
+        while query.cancel():
+            await asyncio.wait({query}, timeout=0.01)
+        del query
+    gc.collect()
+    assert "Traceback" not in stream.getvalue(), stream.getvalue()
