@@ -48,13 +48,12 @@ class Servers:
             get_status_json=lambda: msgspec.json.encode(self.status.read()).decode(),
         )
         services = {
-            SERVICE: self.metastore_service.generic_handler(),
-            PROXY_SERVICE: proxy_service.generic_handler(),
+            SERVICE: self.metastore_service.method_handlers(),
+            PROXY_SERVICE: proxy_service.method_handlers(),
         }
         if config.proxy.gossip:
-            services[CLUSTER_SERVICE] = ClusterService(
-                config, components.membership
-            ).generic_handler()
+            cluster_service = ClusterService(config, components.membership)
+            services[CLUSTER_SERVICE] = cluster_service.method_handlers()
         self.grpc = GrpcServer(config, services, components.grpc_tls)
         self.http = _create_http_server(config, components, tracker, self.status)
 

@@ -7,7 +7,7 @@ JSON-encoded `ClusterError` in `qw-error-bin`.
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final, cast
+from typing import Final
 
 import grpc
 
@@ -16,7 +16,8 @@ from proxy.config import NodeConfig
 from proxy.gossip import Membership
 from proxy.gossip.members import MemberSnapshot
 from proxy.proto.quickwit import cluster_pb2 as pb
-from proxy.server.responses import Context
+from proxy.server.large_requests import small_request_handlers
+from proxy.server.responses import Context, MethodHandlers
 
 CLUSTER_SERVICE: Final = "quickwit.cluster.ClusterService"
 # An upper bound on the encoding overhead of one element of a repeated field.
@@ -31,14 +32,10 @@ class ClusterService:
         self._max_message_size = config.grpc.max_message_size
         self._membership = membership
 
-    def generic_handler(self) -> grpc.GenericRpcHandler:
-        """Return the service's method handlers."""
-        handler = grpc.unary_unary_rpc_method_handler(
-            cast("Any", self.fetch_cluster_state),
-            request_deserializer=pb.FetchClusterStateRequest.FromString,
-            response_serializer=pb.FetchClusterStateResponse.SerializeToString,
-        )
-        return grpc.method_handlers_generic_handler(CLUSTER_SERVICE, {"FetchClusterState": handler})
+    def method_handlers(self) -> MethodHandlers:
+        """Return the handler of each method."""
+        methods = {"FetchClusterState": self.fetch_cluster_state}
+        return small_request_handlers(CLUSTER_SERVICE, methods)
 
     async def fetch_cluster_state(
         self, request: pb.FetchClusterStateRequest, context: Context

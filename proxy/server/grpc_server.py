@@ -10,14 +10,15 @@ import grpc
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import FileDescriptor
 from grpc_health.v1 import health
-from grpc_reflection.v1alpha import reflection, reflection_pb2
+from grpc_reflection.v1alpha import reflection
 
 from proxy import errors
 from proxy.addresses import join_address
 from proxy.config import GrpcSettings, NodeConfig
-from proxy.rpcs import MAX_GRPC_OPTION, SERVICE
+from proxy.rpcs import MAX_GRPC_OPTION
 from proxy.server.health import HealthService
-from proxy.server.large_requests import SmallRequestsOnly
+from proxy.server.large_requests import small_request_handlers
+from proxy.server.responses import MethodHandlers
 from proxy.tls import TlsFiles
 
 REFLECTION_V1: Final = "grpc.reflection.v1.ServerReflection"
@@ -78,13 +79,13 @@ class GrpcServer:
     def __init__(
         self,
         config: NodeConfig,
-        services: Mapping[str, grpc.GenericRpcHandler],
+        services: Mapping[str, MethodHandlers],
         tls: TlsFiles | None,
     ) -> None:
         """Create the server without binding its port.
 
         Args:
-            services: The handler of each service, by its fully qualified name.
+            services: The handlers of each service, by its fully qualified name.
             tls: The server's certificates, or None to serve plaintext.
         """
         self.port = 0
@@ -104,15 +105,11 @@ class GrpcServer:
         server = grpc.aio.server(options=server_options(self._settings))
         services = {
             **self._services,
-            health.SERVICE_NAME: self.health.generic_handler(),
+            health.SERVICE_NAME: self.health.method_handlers(),
             **_reflection_services(tuple(self._services)),
         }
-        # The metastore service accepts large requests, and enforces its own limits on them.
-        handlers = [
-            service if name == SERVICE else SmallRequestsOnly(service)
-            for name, service in services.items()
-        ]
-        server.add_generic_rpc_handlers(handlers)
+        for name, methods in services.items():
+            server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(name, methods)])
         try:
             if self._tls is None:
                 self.port = server.add_insecure_port(self._address)
@@ -166,16 +163,10 @@ class _SymbolPool:
             return self._pool.FindFileContainingSymbol(service)
 
 
-def _reflection_services(services: tuple[str, ...]) -> dict[str, grpc.GenericRpcHandler]:
+def _reflection_services(services: tuple[str, ...]) -> dict[str, MethodHandlers]:
     names = [*services, health.SERVICE_NAME, REFLECTION_V1, reflection.SERVICE_NAME]
     servicer = reflection.aio.ReflectionServicer(names, pool=_SymbolPool())
-    handler = grpc.stream_stream_rpc_method_handler(
-        servicer.ServerReflectionInfo,
-        request_deserializer=reflection_pb2.ServerReflectionRequest.FromString,
-        response_serializer=reflection_pb2.ServerReflectionResponse.SerializeToString,
-    )
+    methods = {"ServerReflectionInfo": servicer.ServerReflectionInfo}
+    handlers = small_request_handlers(reflection.SERVICE_NAME, methods)
     # grpcio registers only v1alpha. v1 is the same protocol under another name.
-    return {
-        name: grpc.method_handlers_generic_handler(name, {"ServerReflectionInfo": handler})
-        for name in (REFLECTION_V1, reflection.SERVICE_NAME)
-    }
+    return {REFLECTION_V1: handlers, reflection.SERVICE_NAME: handlers}

@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 import grpc
 from grpc_health.v1 import health, health_pb2
 
-from proxy.server.responses import Context, send_message
+from proxy.server.large_requests import small_request_handlers
+from proxy.server.responses import Context, MethodHandlers, send_message
 
 READ_FRESH: Final = "read.fresh"
 READ_STALE: Final = "read.stale"
@@ -41,15 +42,11 @@ class HealthService:
         self._is_closed = False
         self._changed = asyncio.Event()
 
-    def generic_handler(self) -> grpc.GenericRpcHandler:
-        """Return the service's method handlers."""
-        decode = health_pb2.HealthCheckRequest.FromString
-        encode = health_pb2.HealthCheckResponse.SerializeToString
-        methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
-            "Check": grpc.unary_unary_rpc_method_handler(self._check, decode, encode),
-            "Watch": grpc.unary_stream_rpc_method_handler(self._watch, decode, encode),
-        }
-        return grpc.method_handlers_generic_handler(health.SERVICE_NAME, methods)
+    def method_handlers(self) -> MethodHandlers:
+        """Return the handler of each method."""
+        return small_request_handlers(
+            health.SERVICE_NAME, {"Check": self._check, "Watch": self._watch}
+        )
 
     def publish(self, services: Mapping[str, bool]) -> None:
         """Set whether each service is serving, and notify watchers of changes."""

@@ -8,14 +8,16 @@ any number of them concurrently before the first handler runs.
 from __future__ import annotations
 
 import asyncio
-import inspect
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, asynccontextmanager
 from typing import Any, Final
 
 import grpc
-from google.protobuf.message import DecodeError
+from google.protobuf import descriptor_pool
+from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.message import DecodeError, Message
+from google.protobuf.message_factory import GetMessageClass
 
 from proxy import errors
 from proxy.rpcs import Rpc
@@ -26,7 +28,7 @@ from proxy.server.request_limits import (
     decompress,
     is_compressed,
 )
-from proxy.server.responses import Context, ReleaseOnAbort, abort, send_message
+from proxy.server.responses import Context, MethodHandlers, ReleaseOnAbort, abort, send_message
 
 # A request's weight is its size plus a surcharge for each element, up to a maximum. Serving it
 # takes roughly ten times that much memory. The budget leaves room next to the heaviest request,
@@ -101,56 +103,56 @@ class LargeRequestAdmission:
             self._budget.release(reservation)
 
 
-class SmallRequestsOnly(grpc.GenericRpcHandler):
-    """Wraps a service so that it rejects any request larger than `SMALL_REQUEST_BYTES`."""
+def small_request_handlers(
+    service: str, methods: Mapping[str, Callable[..., Any]]
+) -> MethodHandlers:
+    """Return handlers for a service that rejects requests larger than `SMALL_REQUEST_BYTES`.
 
-    def __init__(self, service: grpc.GenericRpcHandler) -> None:
-        self._service = service
-
-    def service(
-        self, handler_call_details: grpc.HandlerCallDetails
-    ) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """Return the handler for a call, or None if the method belongs to another service."""
-        method = self._service.service(handler_call_details)
-        return None if method is None else _with_size_check(method)
+    Args:
+        service: The fully qualified name, whose descriptor supplies the message types.
+        methods: The implementation of each method, which may raise `MetastoreError`.
+    """
+    descriptors = descriptor_pool.Default().FindServiceByName(service).methods_by_name
+    return {name: _handler(descriptors[name], method) for name, method in methods.items()}
 
 
-def _with_size_check(method: Any) -> grpc.RpcMethodHandler[Any, Any]:
-    """Move deserialization into a method's handler, where it can fail with a proper status."""
+def _handler(
+    descriptor: MethodDescriptor, method: Callable[..., Any]
+) -> grpc.RpcMethodHandler[Any, Any]:
+    """Deserialize inside the handler, where a request can fail with a proper status."""
+    request_type = GetMessageClass(descriptor.input_type)
 
     async def serve(received: Any, context: Context) -> object:
         with ReleaseOnAbort():
-            if method.request_streaming:
-                requests = (
-                    await _decode_small(method, payload, context) async for payload in received
-                )
-                result = method.stream_stream(requests, context)
-            else:
-                behavior = method.unary_unary or method.unary_stream
-                result = behavior(await _decode_small(method, received, context), context)
-            if not inspect.isasyncgen(result):
-                return await result
-            async with aclosing(result) as responses:
-                async for response in responses:
-                    await send_message(context, response)
+            try:
+                if not descriptor.client_streaming:
+                    return await method(_decode_small(request_type, received), context)
+                requests = (_decode_small(request_type, payload) async for payload in received)
+                async with aclosing(method(requests, context)) as responses:
+                    async for response in responses:
+                        await send_message(context, response)
+            except errors.MetastoreError as error:
+                await abort(context, error)
         return None
 
-    if method.request_streaming:
-        return grpc.stream_stream_rpc_method_handler(serve, None, method.response_serializer)
-    if method.response_streaming:
-        return grpc.unary_stream_rpc_method_handler(serve, None, method.response_serializer)
-    return grpc.unary_unary_rpc_method_handler(serve, None, method.response_serializer)
+    if descriptor.client_streaming:
+        return grpc.stream_stream_rpc_method_handler(serve, None, _serialize)
+    if descriptor.server_streaming:
+        return grpc.unary_stream_rpc_method_handler(serve, None, _serialize)
+    return grpc.unary_unary_rpc_method_handler(serve, None, _serialize)
 
 
-async def _decode_small(method: Any, payload: bytes, context: Context) -> object:
+def _decode_small(request_type: type[Message], payload: bytes) -> Message:
+    request = decompress(payload, SMALL_REQUEST_BYTES)
+    if request is None:
+        raise errors.InvalidArgument(
+            f"the request exceeds this service's limit of {SMALL_REQUEST_BYTES} bytes"
+        )
     try:
-        request = decompress(payload, SMALL_REQUEST_BYTES)
-        if request is None:
-            raise errors.InvalidArgument(
-                f"the request exceeds this service's limit of {SMALL_REQUEST_BYTES} bytes"
-            )
-        return method.request_deserializer(request) if method.request_deserializer else request
+        return request_type.FromString(request)
     except DecodeError as error:
-        await abort(context, errors.InvalidArgument(f"malformed request: {error}"))
-    except errors.InvalidArgument as error:
-        await abort(context, error)
+        raise errors.InvalidArgument(f"malformed request: {error}") from error
+
+
+def _serialize(response: Message | bytes) -> bytes:
+    return response if isinstance(response, bytes) else response.SerializeToString()

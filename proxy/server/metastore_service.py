@@ -16,7 +16,7 @@ from proxy.config import NodeConfig
 from proxy.errors import Code
 from proxy.routing import consistency
 from proxy.routing.consistency import Route
-from proxy.rpcs import RPCS, SERVICE, Rpc
+from proxy.rpcs import RPCS, Rpc
 from proxy.server.access import WriteGuard
 from proxy.server.byte_budget import ByteBudget, Reservation
 from proxy.server.caller import CallerInfo
@@ -26,6 +26,7 @@ from proxy.server.request_limits import is_small
 from proxy.server.request_summary import summarize_request, target_index
 from proxy.server.responses import (
     Context,
+    MethodHandlers,
     ReleaseOnAbort,
     ResponseWriter,
     StallTimer,
@@ -83,15 +84,15 @@ class MetastoreService:
         self._stall_timer = StallTimer(config.proxy.stalled_stream_timeout)
         self._response_budget = ByteBudget(RESPONSE_BUDGET_BYTES)
 
-    def generic_handler(self) -> grpc.GenericRpcHandler:
+    def method_handlers(self) -> MethodHandlers:
         """Return the service's method handlers, which receive and send raw bytes."""
-        methods: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {}
+        methods: MethodHandlers = {}
         for name, rpc in RPCS.items():
             if rpc.is_streaming:
                 methods[name] = grpc.unary_stream_rpc_method_handler(partial(self._serve, rpc))
             else:
                 methods[name] = grpc.unary_unary_rpc_method_handler(partial(self._serve, rpc))
-        return grpc.method_handlers_generic_handler(SERVICE, methods)
+        return methods
 
     async def _serve(self, rpc: Rpc, payload: bytes, context: Context) -> bytes | None:
         timeout: float | None = context.time_remaining()

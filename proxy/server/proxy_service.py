@@ -5,9 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing
-from typing import Any, Final, cast
-
-import grpc
+from typing import Final
 
 from proxy import errors
 from proxy.cache import Cache
@@ -19,7 +17,8 @@ from proxy.rpcs import PROXY_SERVICE, Rpc
 from proxy.server.access import WriteGuard
 from proxy.server.caller import CallerInfo
 from proxy.server.cluster_info import ClusterInfo
-from proxy.server.responses import Context, ResponseWriter, StallTimer, abort
+from proxy.server.large_requests import small_request_handlers
+from proxy.server.responses import Context, MethodHandlers, ResponseWriter, StallTimer
 from proxy.server.server_call import ServerCall
 from proxy.state.upstream_report import UpstreamReport
 from proxy.state.upstream_state import served_data
@@ -58,32 +57,15 @@ class ProxyService:
         self._write_guard = write_guard
         self._get_status_json = get_status_json
 
-    def generic_handler(self) -> grpc.GenericRpcHandler:
-        """Return the service's method handlers."""
-        # The casts are needed because grpcio's type stubs do not cover coroutine handlers.
-        return grpc.method_handlers_generic_handler(
-            PROXY_SERVICE,
-            {
-                "GetReplication": grpc.unary_unary_rpc_method_handler(
-                    cast("Any", self.get_replication),
-                    request_deserializer=pb.GetReplicationRequest.FromString,
-                    response_serializer=pb.GetReplicationResponse.SerializeToString,
-                ),
-                "GetClusterInfo": grpc.unary_unary_rpc_method_handler(
-                    cast("Any", self.get_cluster_info),
-                    request_deserializer=pb.GetClusterInfoRequest.FromString,
-                    response_serializer=pb.GetClusterInfoResponse.SerializeToString,
-                ),
-                "GetStatus": grpc.unary_unary_rpc_method_handler(
-                    cast("Any", self.get_status),
-                    response_serializer=pb.GetStatusResponse.SerializeToString,
-                ),
-                "VerifyCache": grpc.unary_stream_rpc_method_handler(
-                    cast("Any", self.verify_cache),
-                    request_deserializer=pb.VerifyCacheRequest.FromString,
-                ),
-            },
-        )
+    def method_handlers(self) -> MethodHandlers:
+        """Return the handler of each method."""
+        methods: dict[str, Callable[..., object]] = {
+            "GetReplication": self.get_replication,
+            "GetClusterInfo": self.get_cluster_info,
+            "GetStatus": self.get_status,
+            "VerifyCache": self.verify_cache,
+        }
+        return small_request_handlers(PROXY_SERVICE, methods)
 
     async def get_replication(
         self, _request: pb.GetReplicationRequest, _context: Context
@@ -135,15 +117,14 @@ class ProxyService:
         return response
 
     async def get_cluster_info(
-        self, request: pb.GetClusterInfoRequest, context: Context
+        self, request: pb.GetClusterInfoRequest, _context: Context
     ) -> pb.GetClusterInfoResponse:
         """Report the cluster's members, or fail with the reason why no primary node is known."""
-        try:
-            return self._cluster_info.describe(allow_missing_primary=request.allow_missing_primary)
-        except errors.MetastoreError as error:
-            await abort(context, error)
+        return self._cluster_info.describe(allow_missing_primary=request.allow_missing_primary)
 
-    async def get_status(self, _request: bytes, _context: Context) -> pb.GetStatusResponse:
+    async def get_status(
+        self, _request: pb.GetStatusRequest, _context: Context
+    ) -> pb.GetStatusResponse:
         """Return the same document as `/status.json`."""
         return pb.GetStatusResponse(status_json=self._get_status_json())
 
@@ -164,9 +145,9 @@ class ProxyService:
             with self._write_guard.authorize(call, CallerInfo.from_context(context)):
                 for name in self._select_caches(request.database):
                     await self._verify(name, writer)
-        except errors.MetastoreError as error:
+        except errors.MetastoreError:
             await writer.flush()
-            await abort(context, error)
+            raise
 
     def _select_caches(self, name: str) -> list[str]:
         if not self._caches:

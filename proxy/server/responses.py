@@ -23,6 +23,7 @@ _STATUS_CODES: Final = {Code(status.value[0]): status for status in grpc.StatusC
 _CONNECTION_HEADERS: Final = frozenset({"content-type", "te", "user-agent", "connection", "host"})
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
+MethodHandlers: TypeAlias = dict[str, "grpc.RpcMethodHandler[Any, Any]"]
 
 
 class StallTimer:
