@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
-from typing import TypeAlias
 
 from proxy.metastore.index_patterns import IndexPatterns
-from proxy.metastore.index_reads import IndexBatches, IndexOperation, IndexReader, RenderedIndex
+from proxy.metastore.index_reads import IndexBatches, IndexReader, RenderedIndex
 from proxy.upstream.union_parts import UnionParts, duplicate_uid
 from proxy.upstream.union_scope import visible_uids
 from proxy.upstream.upstream import Upstream
-
-_Operations: TypeAlias = Sequence[tuple[Upstream, IndexOperation]]
 
 
 class UnionIndexReader:
@@ -37,24 +34,25 @@ class UnionIndexReader:
 
     def get_many(self, index_ids: Sequence[str], index_uids: Sequence[str]) -> IndexBatches:
         """Yield the indexes that have any of these IDs or UIDs, in all databases."""
-        operations = []
-        for upstream in self._parts.parts:
+
+        def read(upstream: Upstream, reader: IndexReader) -> IndexBatches:
             visible_ids = [name for name in index_ids if upstream.admits(name)]
-            operation = partial(_get_many, visible_ids, visible_uids(upstream, index_uids))
-            operations.append((upstream, operation))
-        return self._concatenate(operations)
+            return reader.get_many(visible_ids, visible_uids(upstream, index_uids))
+
+        return self._concatenate(read)
 
     def list_matching(self, patterns: IndexPatterns) -> IndexBatches:
         """Yield the indexes whose IDs match the patterns."""
-        operations = [
-            (upstream, partial(_list_matching, replace(patterns, admits=upstream.admits)))
-            for upstream in self._parts.parts
-        ]
-        return self._concatenate(operations)
+        return self._concatenate(
+            lambda upstream, reader: reader.list_matching(replace(patterns, admits=upstream.admits))
+        )
 
-    async def _concatenate(self, operations: _Operations) -> IndexBatches:
+    async def _concatenate(
+        self, read: Callable[[Upstream, IndexReader], IndexBatches]
+    ) -> IndexBatches:
         owners: dict[str, Upstream] = {}
-        for upstream, operation in operations:
+        for upstream in self._parts.parts:
+            operation = partial(read, upstream)
             async with aclosing(self._parts.read_indexes(upstream, operation)) as batches:
                 async for batch in batches:
                     for index in batch:
@@ -68,13 +66,3 @@ async def _first(batches: IndexBatches) -> RenderedIndex | None:
     # All of them are read, so that a duplicate UID is noticed.
     indexes = [index async for batch in batches for index in batch]
     return indexes[0] if indexes else None
-
-
-def _get_many(
-    index_ids: Sequence[str], index_uids: Sequence[str], reader: IndexReader
-) -> IndexBatches:
-    return reader.get_many(index_ids, index_uids)
-
-
-def _list_matching(patterns: IndexPatterns, reader: IndexReader) -> IndexBatches:
-    return reader.list_matching(patterns)
