@@ -98,9 +98,26 @@ class ServerCall(CallRecord):
         Raises:
             InvalidArgument: The request is malformed.
         """
-        if self.request is None:
-            self.request = decode_request(self.method, self.payload)
-        return self.request
+        if self.request is not None:
+            return self.request
+        descriptor = self.method.request_type.DESCRIPTOR
+        try:
+            request = self.method.request_type.FromString(self.payload)
+        except DecodeError as error:
+            raise errors.InvalidArgument(
+                f"the request is not a {descriptor.full_name}: {error}"
+            ) from error
+        # protobuf silently treats a field with the wrong wire type as an unknown field.
+        unknown_fields = UnknownFieldSet(request)
+        for position in range(len(unknown_fields)):
+            known_field = descriptor.fields_by_number.get(unknown_fields[position].field_number)
+            if known_field is not None:
+                raise errors.InvalidArgument(
+                    f"the request is not a {descriptor.full_name}: "
+                    f"field `{known_field.name}` has the wrong type"
+                )
+        self.request = request
+        return request
 
     def release_request(self) -> None:
         """Drop all forms of the request, which can be large, once the call has finished."""
@@ -187,28 +204,3 @@ def classify_error(error: errors.MetastoreError) -> Failure:
     if error.route == Route.STALE:
         return Failure.STALE
     return Failure.BACKEND if error.is_retryable else Failure.REQUEST
-
-
-def decode_request(rpc: Rpc, payload: bytes) -> Message:
-    """Decode a serialized request.
-
-    Raises:
-        InvalidArgument: The request is malformed.
-    """
-    descriptor = rpc.request_type.DESCRIPTOR
-    try:
-        request = rpc.request_type.FromString(payload)
-    except DecodeError as error:
-        raise errors.InvalidArgument(
-            f"the request is not a {descriptor.full_name}: {error}"
-        ) from error
-    # protobuf silently treats a field with the wrong wire type as an unknown field.
-    unknown_fields = UnknownFieldSet(request)
-    for position in range(len(unknown_fields)):
-        known_field = descriptor.fields_by_number.get(unknown_fields[position].field_number)
-        if known_field is not None:
-            raise errors.InvalidArgument(
-                f"the request is not a {descriptor.full_name}: "
-                f"field `{known_field.name}` has the wrong type"
-            )
-    return request
