@@ -125,17 +125,11 @@ class Node:
         )
 
     async def run(self) -> None:
-        """Open the node and wait until `stop` is called, which may interrupt the startup."""
-        startup = self._spawn(self.open())
-        try:
-            await self.wait_stopped()
-        finally:
-            # The startup may be stuck in a DNS lookup.
-            startup.cancel()
-            await asyncio.wait({startup})
+        """Open the node and wait until `stop` is called, which may interrupt the startup.
 
-    async def wait_stopped(self) -> None:
-        """Wait until `stop` is called. If a background task fails first, raise its exception."""
+        If a background task fails first, this raises its exception.
+        """
+        startup = self._spawn(self.open())
         stop_requested = asyncio.create_task(self._stop_requested.wait())
         try:
             while not stop_requested.done():
@@ -148,6 +142,9 @@ class Node:
                     task.result()
         finally:
             stop_requested.cancel()
+            # The startup may be stuck in a DNS lookup.
+            startup.cancel()
+            await asyncio.wait({startup})
 
     def stop(self) -> None:
         """Request a graceful shutdown. A second call cuts the drain short."""

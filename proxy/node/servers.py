@@ -55,7 +55,22 @@ class Servers:
             cluster_service = ClusterService(config, components.membership)
             services[CLUSTER_SERVICE] = cluster_service.method_handlers()
         self.grpc = GrpcServer(config, services, components.grpc_tls)
-        self.http = _create_http_server(config, components, tracker, self.status)
+        gauges = NodeGauges(
+            config=config,
+            get_state=tracker.refresh,
+            metrics=components.metrics,
+            membership=components.membership,
+            upstreams=components.upstreams,
+            tls_files=components.tls_files,
+        )
+        components.metrics.register(gauges)
+        self.http = HttpServer(
+            config,
+            get_state=tracker.refresh,
+            get_status=self.status.read,
+            metrics=components.metrics,
+            tls=components.rest_tls,
+        )
 
 
 def _create_handler(
@@ -68,24 +83,3 @@ def _create_handler(
     if config.role is Role.METASTORE:
         return components.upstreams[0].database_handler
     return ReplicaHandler(config, components.upstreams, forwarding, tracker.get_state)
-
-
-def _create_http_server(
-    config: NodeConfig, components: Components, tracker: StateTracker, status: StatusReporter
-) -> HttpServer:
-    gauges = NodeGauges(
-        config=config,
-        get_state=tracker.refresh,
-        metrics=components.metrics,
-        membership=components.membership,
-        upstreams=components.upstreams,
-        tls_files=components.tls_files,
-    )
-    components.metrics.register(gauges)
-    return HttpServer(
-        config,
-        get_state=tracker.refresh,
-        get_status=status.read,
-        metrics=components.metrics,
-        tls=components.rest_tls,
-    )

@@ -40,9 +40,9 @@ async def test_certificate_reload_during_startup_does_not_stop_the_node(tmp_path
         assert tls is not None
         await until(lambda: tls.reloads == 1)
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(node.wait_stopped(), 0.2)
+            await asyncio.wait_for(node.run(), 0.2)
         node.stop()
-        await node.wait_stopped()
+        await node.run()
     finally:
         await node.close()
 
