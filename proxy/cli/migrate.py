@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import click
 
 from proxy.cli.progress import ProgressDisplay
 from proxy.config import config_path, load_config
 from proxy.errors import UPGRADE_HINT
 from proxy.postgres import Database, migrations
-from proxy.postgres.migrations import DeferredOutcome, MigrationProgress
+from proxy.postgres.migrations import DeferredOutcome
 from proxy.postgres.schema import IndexState, MigrationState, inspect_schema
 from proxy.telemetry.logs import configure_logs
 
@@ -22,22 +20,16 @@ async def apply_migrations(config_file: str | None, *, from_0_8: bool) -> int:
     with ProgressDisplay() as display:
         # The display wraps standard error, so that log lines appear above the progress bar.
         configure_logs(config.proxy.log_format, config.proxy.log_level, config.secrets)
-        on_progress = partial(_show_progress, display)
         applied = await migrations.apply(
             database,
             lock=not config.postgres.skip_migration_locking,
             from_0_8=from_0_8,
-            on_progress=on_progress,
+            on_progress=display.update,
         )
         display.print(f"required migrations: {len(applied)} applied")
-        outcome = await migrations.apply_deferred(database, on_progress=on_progress)
+        outcome = await migrations.apply_deferred(database, on_progress=display.update)
         display.print(f"deferred migrations: {outcome.value}")
     return 1 if outcome is DeferredOutcome.FAILED else 0
-
-
-def _show_progress(display: ProgressDisplay, progress: MigrationProgress) -> None:
-    step = f"{progress.step}: {progress.phase}" if progress.phase else progress.step
-    display.update(step, progress.completed, progress.total)
 
 
 async def check_schema(config_file: str | None) -> int:

@@ -18,7 +18,6 @@ import time
 import zlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, TypeAlias
 
@@ -59,25 +58,8 @@ _OWNER_HINT: Final = (
 
 log = logging.getLogger(__name__)
 
-
-@dataclass(frozen=True, slots=True)
-class MigrationProgress:
-    """A progress update.
-
-    Attributes:
-        step: The migration or index build that is running.
-        completed: Migrations applied so far, or blocks or tuples processed in this build phase.
-        total: The value that `completed` will reach, or None if unknown.
-        phase: The phase of an index build, as in `pg_stat_progress_create_index`.
-    """
-
-    step: str
-    completed: int = 0
-    total: int | None = None
-    phase: str | None = None
-
-
-ProgressCallback: TypeAlias = Callable[[MigrationProgress], None]
+# Called with the current step, the work that is done, and the total or None if it is unknown.
+ProgressCallback: TypeAlias = Callable[[str, int, int | None], None]
 
 
 class DeferredOutcome(StrEnum):
@@ -129,7 +111,7 @@ async def apply(
             await connection.execute(schema_query("create_table"))
         for completed, migration in enumerate(pending):
             if on_progress is not None:
-                on_progress(MigrationProgress(f"migration {migration}", completed, len(pending)))
+                on_progress(f"migration {migration}", completed, len(pending))
             await _run_migration(connection, migration)
         return pending
 
@@ -144,7 +126,8 @@ async def apply_deferred(
 
     Args:
         database: The primary database. Its pool need not be open.
-        on_progress: Called when an index build starts, and periodically while it runs.
+        on_progress: Called when an index build starts, and periodically with the blocks or tuples
+            that its current phase has processed.
     """
     try:
         # A concurrent build cannot run in a transaction, so a second connection holds the lock.
@@ -208,9 +191,9 @@ async def _report_build_progress(
                 async with observer.acquire() as connection:
                     row = await connection.fetchrow(schema_query("index_progress"), index)
                 if row is not None:
-                    on_progress(MigrationProgress(step, **row))
+                    on_progress(f"{step}: {row['phase']}", row["completed"], row["total"])
 
-    on_progress(MigrationProgress(step))
+    on_progress(step, 0, None)
     task = asyncio.create_task(poll())
     try:
         yield

@@ -7,20 +7,18 @@ import os
 import sqlite3
 import struct
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO, Final, TypeAlias
+from typing import Any, BinaryIO, Final
 
 import msgspec
 
 from proxy.cache.file import FORMAT_VERSION, FileHeader
 from proxy.cache.records import BACKUP_TIMESTAMPS, BackupTable
 from proxy.postgres import read_query
+from proxy.postgres.migrations import ProgressCallback
 from proxy.restore import BackupError
-
-# Called with the current step, the work that is done, and the total or None if it is unknown.
-ProgressCallback: TypeAlias = Callable[[str, int, int | None], None]
 
 # SQLite has no checksums, so an export stores one in the header's unused `application_id` field.
 CHECKSUM_OFFSET: Final = 68

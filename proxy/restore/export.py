@@ -15,14 +15,9 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from proxy.postgres.migrations import ProgressCallback
 from proxy.restore import BackupError
-from proxy.restore.backup_file import (
-    CHECKSUM_OFFSET,
-    CHUNK_BYTES,
-    BackupFile,
-    ProgressCallback,
-    compute_checksum,
-)
+from proxy.restore.backup_file import CHECKSUM_OFFSET, CHUNK_BYTES, BackupFile, compute_checksum
 
 PAGES_PER_STEP: Final = 4096
 # A node that shares the volume needs room for its write-ahead log, or it discards its cache.

@@ -13,10 +13,10 @@ from proxy.cache.records import IDENTITY_KEY, BackupTable
 from proxy.postgres import Database, migrations
 from proxy.postgres.connector import close_quietly
 from proxy.postgres.errors import describe
-from proxy.postgres.migrations import DeferredOutcome, MigrationProgress
+from proxy.postgres.migrations import DeferredOutcome, ProgressCallback
 from proxy.postgres.schema import inspect_schema, translate_schema_errors
 from proxy.restore import BackupError
-from proxy.restore.backup_file import BackupFile, ProgressCallback, SavedIndex
+from proxy.restore.backup_file import BackupFile, SavedIndex
 from proxy.restore.index_restore import IndexRestore
 from proxy.restore.plan import IndexPlan, RestorePlan
 from proxy.restore.target import Target, to_postgres_time
@@ -109,7 +109,8 @@ class Restorer:
         This accepts the plan's conflicts, but stops at an index that had none and now has some.
         """
         if plan.creates_schema:
-            await migrations.apply(self._database, on_progress=self._show_migration)
+            self._on_progress("creating the schema", 0, None)
+            await migrations.apply(self._database)
         indexes = [item.index for item in plan.indexes if item.error is None]
         forced = {item.index for item in plan.indexes if item.conflicts}
         on_splits = _counter(self._on_progress, "restoring splits", indexes)
@@ -127,7 +128,7 @@ class Restorer:
 
     async def build_indexes(self) -> bool:
         """Build any missing optional indexes, which is fastest last. Return False on failure."""
-        outcome = await migrations.apply_deferred(self._database, on_progress=self._show_migration)
+        outcome = await migrations.apply_deferred(self._database, on_progress=self._on_progress)
         return outcome is not DeferredOutcome.FAILED
 
     async def _compare_clusters(self, plan: RestorePlan, target: Target) -> None:
@@ -168,10 +169,6 @@ class Restorer:
                 yield target
         finally:
             await close_quietly(connection)
-
-    def _show_migration(self, progress: MigrationProgress) -> None:
-        step = "building indexes" if progress.step.startswith("index") else "creating the schema"
-        self._on_progress(step, progress.completed, progress.total)
 
 
 async def _rehearse(target: Target, *, creates_schema: bool) -> None:

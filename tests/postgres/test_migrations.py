@@ -11,7 +11,7 @@ import pytest
 
 from proxy import errors
 from proxy.postgres import migrations
-from proxy.postgres.migrations import DeferredOutcome, MigrationProgress
+from proxy.postgres.migrations import DeferredOutcome
 from proxy.postgres.schema import (
     SYNC_INDEXES,
     Migration,
@@ -254,16 +254,18 @@ class TestDeferred:
 
     async def test_progress_is_reported(self, fresh_database: ScratchDatabase) -> None:
         database = database_at(fresh_database.primary_uri)
-        updates: list[MigrationProgress] = []
-        await migrations.apply(database, on_progress=updates.append)
-        assert updates[0] == MigrationProgress("migration 1 (create-indexes)", 0, 28)
-        assert [update.completed for update in updates] == list(range(28))
+        updates: list[tuple[str, int, int | None]] = []
+        await migrations.apply(database, on_progress=lambda *update: updates.append(update))
+        assert updates[0] == ("migration 1 (create-indexes)", 0, 28)
+        assert [completed for _, completed, _ in updates] == list(range(28))
         async with _writer(fresh_database):
             build = asyncio.create_task(
-                migrations.apply_deferred(database, on_progress=updates.append)
+                migrations.apply_deferred(
+                    database, on_progress=lambda *update: updates.append(update)
+                )
             )
-            await until(lambda: updates[-1].phase == "waiting for writers before build")
-            assert updates[-1].step == f"index {INDEX}"
+            step = f"index {INDEX}: waiting for writers before build"
+            await until(lambda: updates[-1][0] == step)
         assert await build is DeferredOutcome.APPLIED
 
     async def test_failure_is_logged(
