@@ -18,7 +18,7 @@ class ProgressDisplay:
     """A context manager that shows progress on standard error.
 
     A terminal gets a progress bar. Redirected output gets a plain line for each step, repeated
-    every few seconds during a long step.
+    every few seconds during a long step, and when the step reaches its total.
     """
 
     def __init__(self) -> None:
@@ -34,6 +34,7 @@ class ProgressDisplay:
             redirect_stdout=sys.stdout.isatty(),
         )
         self._step: str | None = None
+        self._completed = 0
         self._task = self._bar.add_task("starting", total=None)
         self._next_line_at = 0.0
 
@@ -48,6 +49,8 @@ class ProgressDisplay:
 
     def update(self, step: str, completed: int, total: int | None) -> None:
         """Report the progress of the current step. `total` is None if it is unknown."""
+        has_just_finished = completed == total and completed != self._completed
+        self._completed = completed
         if step != self._step:
             self._step = step
             self._next_line_at = 0.0
@@ -55,7 +58,7 @@ class ProgressDisplay:
             self._task = self._bar.add_task(step, completed=completed, total=total)
         if self._is_terminal:
             self._bar.update(self._task, completed=completed, total=total)
-        elif time.monotonic() >= self._next_line_at:
+        elif has_just_finished or time.monotonic() >= self._next_line_at:
             self._next_line_at = time.monotonic() + _PLAIN_INTERVAL_SECONDS
             click.echo(f"{step} ({completed:,} of {total:,})" if total else step, err=True)
 
