@@ -76,7 +76,10 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     # Database
     ProblemCode.DATABASE_UNREACHABLE: Cause(
         title="PostgreSQL has been unreachable{scope} since {since}.",
-        advice="Check that the server is running and reachable. Nodes reconnect automatically.",
+        advice=(
+            "Check that the server is running and reachable. Nodes reconnect automatically. If the "
+            "database is lost, keep the replica nodes and their volumes, and see docs/recovery.md."
+        ),
         severity=Severity.ERROR,
         is_disruptive=True,
         symptoms=_DATABASE_SYMPTOMS,

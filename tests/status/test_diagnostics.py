@@ -137,6 +137,7 @@ def test_database_outage_hides_all_of_its_symptoms() -> None:
     )
     assert diagnostic.nodes == ["local", "primary-2", "replica-1", "replica-2"]
     assert diagnostic.details == ["local: connection refused"]
+    assert "docs/recovery.md" in diagnostic.advice
 
 
 def test_outage_does_not_hide_unrelated_problems() -> None:
