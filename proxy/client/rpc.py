@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
-from typing import Generic, Protocol, TypeVar, Unpack, cast
+from typing import Final, Generic, Protocol, TypeVar, Unpack, cast
 
 from google.protobuf.message import DecodeError, Message
 
@@ -26,6 +26,9 @@ from proxy.rpcs import RPCS, Metadata, Rpc
 Request_contra = TypeVar("Request_contra", bound=Message, contravariant=True)
 Response_co = TypeVar("Response_co", bound=Message, covariant=True)
 
+# No two RPCs share a request type.
+_RPC_NAMES: Final = {(rpc.request_type, rpc.response_type): name for name, rpc in RPCS.items()}
+
 
 class UnaryMethod(Protocol[Request_contra, Response_co]):
     """The signature of a unary RPC method."""
@@ -39,8 +42,8 @@ class UnaryMethod(Protocol[Request_contra, Response_co]):
 class _Unary(Generic[Request_contra, Response_co]):
     """A descriptor that exposes `RpcClient.call` as a typed method for one RPC."""
 
-    def __init__(self, rpc_name: str) -> None:
-        self._rpc_name = rpc_name
+    def __init__(self, request: type[Request_contra], response: type[Response_co]) -> None:
+        self._rpc_name = _RPC_NAMES[request, response]
 
     def __get__(self, client: RpcClient, owner: type) -> UnaryMethod[Request_contra, Response_co]:
         method = partial(RpcClient.call, client, self._rpc_name)
@@ -58,94 +61,58 @@ class RpcClient:
     """
 
     # Reads
-    index_metadata = _Unary[pb.IndexMetadataRequest, pb.IndexMetadataResponse]("IndexMetadata")
-    indexes_metadata = _Unary[pb.IndexesMetadataRequest, pb.IndexesMetadataResponse](
-        "IndexesMetadata"
-    )
-    list_indexes_metadata = _Unary[pb.ListIndexesMetadataRequest, pb.ListIndexesMetadataResponse](
-        "ListIndexesMetadata"
-    )
-    list_index_stats = _Unary[pb.ListIndexStatsRequest, pb.ListIndexStatsResponse]("ListIndexStats")
-    list_stale_splits = _Unary[pb.ListStaleSplitsRequest, pb.ListSplitsResponse]("ListStaleSplits")
-    last_delete_opstamp = _Unary[pb.LastDeleteOpstampRequest, pb.LastDeleteOpstampResponse](
-        "LastDeleteOpstamp"
-    )
-    list_delete_tasks = _Unary[pb.ListDeleteTasksRequest, pb.ListDeleteTasksResponse](
-        "ListDeleteTasks"
-    )
-    list_shards = _Unary[pb.ListShardsRequest, pb.ListShardsResponse]("ListShards")
-    get_index_template = _Unary[pb.GetIndexTemplateRequest, pb.GetIndexTemplateResponse](
-        "GetIndexTemplate"
-    )
-    find_index_template_matches = _Unary[
+    index_metadata = _Unary(pb.IndexMetadataRequest, pb.IndexMetadataResponse)
+    indexes_metadata = _Unary(pb.IndexesMetadataRequest, pb.IndexesMetadataResponse)
+    list_indexes_metadata = _Unary(pb.ListIndexesMetadataRequest, pb.ListIndexesMetadataResponse)
+    list_index_stats = _Unary(pb.ListIndexStatsRequest, pb.ListIndexStatsResponse)
+    list_stale_splits = _Unary(pb.ListStaleSplitsRequest, pb.ListSplitsResponse)
+    last_delete_opstamp = _Unary(pb.LastDeleteOpstampRequest, pb.LastDeleteOpstampResponse)
+    list_delete_tasks = _Unary(pb.ListDeleteTasksRequest, pb.ListDeleteTasksResponse)
+    list_shards = _Unary(pb.ListShardsRequest, pb.ListShardsResponse)
+    get_index_template = _Unary(pb.GetIndexTemplateRequest, pb.GetIndexTemplateResponse)
+    find_index_template_matches = _Unary(
         pb.FindIndexTemplateMatchesRequest, pb.FindIndexTemplateMatchesResponse
-    ]("FindIndexTemplateMatches")
-    list_index_templates = _Unary[pb.ListIndexTemplatesRequest, pb.ListIndexTemplatesResponse](
-        "ListIndexTemplates"
     )
-    list_metrics_splits = _Unary[pb.ListMetricsSplitsRequest, pb.ListMetricsSplitsResponse](
-        "ListMetricsSplits"
-    )
-    list_sketch_splits = _Unary[pb.ListSketchSplitsRequest, pb.ListSketchSplitsResponse](
-        "ListSketchSplits"
-    )
+    list_index_templates = _Unary(pb.ListIndexTemplatesRequest, pb.ListIndexTemplatesResponse)
+    list_metrics_splits = _Unary(pb.ListMetricsSplitsRequest, pb.ListMetricsSplitsResponse)
+    list_sketch_splits = _Unary(pb.ListSketchSplitsRequest, pb.ListSketchSplitsResponse)
 
     # Writes
-    create_index = _Unary[pb.CreateIndexRequest, pb.CreateIndexResponse]("CreateIndex")
-    update_index = _Unary[pb.UpdateIndexRequest, pb.IndexMetadataResponse]("UpdateIndex")
-    delete_index = _Unary[pb.DeleteIndexRequest, pb.EmptyResponse]("DeleteIndex")
-    stage_splits = _Unary[pb.StageSplitsRequest, pb.EmptyResponse]("StageSplits")
-    publish_splits = _Unary[pb.PublishSplitsRequest, pb.EmptyResponse]("PublishSplits")
-    mark_splits_for_deletion = _Unary[pb.MarkSplitsForDeletionRequest, pb.EmptyResponse](
-        "MarkSplitsForDeletion"
-    )
-    delete_splits = _Unary[pb.DeleteSplitsRequest, pb.EmptyResponse]("DeleteSplits")
-    update_splits_delete_opstamp = _Unary[
+    create_index = _Unary(pb.CreateIndexRequest, pb.CreateIndexResponse)
+    update_index = _Unary(pb.UpdateIndexRequest, pb.IndexMetadataResponse)
+    delete_index = _Unary(pb.DeleteIndexRequest, pb.EmptyResponse)
+    stage_splits = _Unary(pb.StageSplitsRequest, pb.EmptyResponse)
+    publish_splits = _Unary(pb.PublishSplitsRequest, pb.EmptyResponse)
+    mark_splits_for_deletion = _Unary(pb.MarkSplitsForDeletionRequest, pb.EmptyResponse)
+    delete_splits = _Unary(pb.DeleteSplitsRequest, pb.EmptyResponse)
+    update_splits_delete_opstamp = _Unary(
         pb.UpdateSplitsDeleteOpstampRequest, pb.UpdateSplitsDeleteOpstampResponse
-    ]("UpdateSplitsDeleteOpstamp")
-    add_source = _Unary[pb.AddSourceRequest, pb.EmptyResponse]("AddSource")
-    update_source = _Unary[pb.UpdateSourceRequest, pb.EmptyResponse]("UpdateSource")
-    toggle_source = _Unary[pb.ToggleSourceRequest, pb.EmptyResponse]("ToggleSource")
-    delete_source = _Unary[pb.DeleteSourceRequest, pb.EmptyResponse]("DeleteSource")
-    reset_source_checkpoint = _Unary[pb.ResetSourceCheckpointRequest, pb.EmptyResponse](
-        "ResetSourceCheckpoint"
     )
-    create_delete_task = _Unary[pb.DeleteQuery, pb.DeleteTask]("CreateDeleteTask")
-    open_shards = _Unary[pb.OpenShardsRequest, pb.OpenShardsResponse]("OpenShards")
-    acquire_shards = _Unary[pb.AcquireShardsRequest, pb.AcquireShardsResponse]("AcquireShards")
-    delete_shards = _Unary[pb.DeleteShardsRequest, pb.DeleteShardsResponse]("DeleteShards")
-    prune_shards = _Unary[pb.PruneShardsRequest, pb.EmptyResponse]("PruneShards")
-    create_index_template = _Unary[pb.CreateIndexTemplateRequest, pb.EmptyResponse](
-        "CreateIndexTemplate"
-    )
-    delete_index_templates = _Unary[pb.DeleteIndexTemplatesRequest, pb.EmptyResponse](
-        "DeleteIndexTemplates"
-    )
-    get_cluster_identity = _Unary[pb.GetClusterIdentityRequest, pb.GetClusterIdentityResponse](
-        "GetClusterIdentity"
-    )
-    stage_metrics_splits = _Unary[pb.StageMetricsSplitsRequest, pb.EmptyResponse](
-        "StageMetricsSplits"
-    )
-    publish_metrics_splits = _Unary[pb.PublishMetricsSplitsRequest, pb.EmptyResponse](
-        "PublishMetricsSplits"
-    )
-    mark_metrics_splits_for_deletion = _Unary[
+    add_source = _Unary(pb.AddSourceRequest, pb.EmptyResponse)
+    update_source = _Unary(pb.UpdateSourceRequest, pb.EmptyResponse)
+    toggle_source = _Unary(pb.ToggleSourceRequest, pb.EmptyResponse)
+    delete_source = _Unary(pb.DeleteSourceRequest, pb.EmptyResponse)
+    reset_source_checkpoint = _Unary(pb.ResetSourceCheckpointRequest, pb.EmptyResponse)
+    create_delete_task = _Unary(pb.DeleteQuery, pb.DeleteTask)
+    open_shards = _Unary(pb.OpenShardsRequest, pb.OpenShardsResponse)
+    acquire_shards = _Unary(pb.AcquireShardsRequest, pb.AcquireShardsResponse)
+    delete_shards = _Unary(pb.DeleteShardsRequest, pb.DeleteShardsResponse)
+    prune_shards = _Unary(pb.PruneShardsRequest, pb.EmptyResponse)
+    create_index_template = _Unary(pb.CreateIndexTemplateRequest, pb.EmptyResponse)
+    delete_index_templates = _Unary(pb.DeleteIndexTemplatesRequest, pb.EmptyResponse)
+    get_cluster_identity = _Unary(pb.GetClusterIdentityRequest, pb.GetClusterIdentityResponse)
+    stage_metrics_splits = _Unary(pb.StageMetricsSplitsRequest, pb.EmptyResponse)
+    publish_metrics_splits = _Unary(pb.PublishMetricsSplitsRequest, pb.EmptyResponse)
+    mark_metrics_splits_for_deletion = _Unary(
         pb.MarkMetricsSplitsForDeletionRequest, pb.EmptyResponse
-    ]("MarkMetricsSplitsForDeletion")
-    delete_metrics_splits = _Unary[pb.DeleteMetricsSplitsRequest, pb.EmptyResponse](
-        "DeleteMetricsSplits"
     )
-    stage_sketch_splits = _Unary[pb.StageSketchSplitsRequest, pb.EmptyResponse]("StageSketchSplits")
-    publish_sketch_splits = _Unary[pb.PublishSketchSplitsRequest, pb.EmptyResponse](
-        "PublishSketchSplits"
-    )
-    mark_sketch_splits_for_deletion = _Unary[
+    delete_metrics_splits = _Unary(pb.DeleteMetricsSplitsRequest, pb.EmptyResponse)
+    stage_sketch_splits = _Unary(pb.StageSketchSplitsRequest, pb.EmptyResponse)
+    publish_sketch_splits = _Unary(pb.PublishSketchSplitsRequest, pb.EmptyResponse)
+    mark_sketch_splits_for_deletion = _Unary(
         pb.MarkSketchSplitsForDeletionRequest, pb.EmptyResponse
-    ]("MarkSketchSplitsForDeletion")
-    delete_sketch_splits = _Unary[pb.DeleteSketchSplitsRequest, pb.EmptyResponse](
-        "DeleteSketchSplits"
     )
+    delete_sketch_splits = _Unary(pb.DeleteSketchSplitsRequest, pb.EmptyResponse)
 
     def __init__(
         self, executor: CallExecutor, consistency: Consistency, *, allow_writes: bool
