@@ -24,14 +24,6 @@ log = logging.getLogger(__name__)
 _DNS_TIMEOUT_SECONDS: Final = 5.0
 
 
-async def resolve(host: str, port: int) -> Sequence[str]:
-    """Return the IP addresses of a host name.
-
-    gRPC's own resolver runs only after a disconnect, so it would never find newly added pods.
-    """
-    return await resolve_host(host, port, socket.SOCK_STREAM)
-
-
 class Discovery:
     """Merges the configured targets with the members of the cluster.
 
@@ -133,6 +125,7 @@ class Discovery:
 
     async def resolve_names(self) -> None:
         """Resolve all `dns:///` targets concurrently."""
+        # gRPC's own resolver runs only after a disconnect, so it would never find newly added pods.
         await asyncio.gather(
             *(self._resolve(target) for target in self._targets if target.has_dns_scheme)
         )
@@ -141,7 +134,7 @@ class Discovery:
     async def _resolve(self, target: Target) -> None:
         try:
             async with asyncio.timeout(_DNS_TIMEOUT_SECONDS):
-                hosts = await resolve(target.host, target.port)
+                hosts = await resolve_host(target.host, target.port, socket.SOCK_STREAM)
         except (OSError, UnicodeError) as error:  # UnicodeError: a label is too long
             reason = str(error) or "DNS lookup timed out"
             if target not in self.dns_errors:

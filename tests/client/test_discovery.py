@@ -29,7 +29,7 @@ class FakeResolver:
         self.hosts = hosts
         self.count = 0
 
-    async def resolve(self, _host: str, _port: int) -> Sequence[str]:
+    async def resolve(self, _host: str, _port: int, _kind: int) -> Sequence[str]:
         self.count += 1
         if not self.hosts:
             raise OSError("no such name")
@@ -65,7 +65,7 @@ def addresses(client: MetastoreClient) -> set[str]:
 async def test_each_resolved_address_becomes_a_backend(monkeypatch: pytest.MonkeyPatch) -> None:
     resolver = FakeResolver("127.0.0.1")
     observer = create_autospec(ClientObserver, instance=True)
-    monkeypatch.setattr(discovery, "resolve", resolver.resolve)
+    monkeypatch.setattr(discovery, "resolve_host", resolver.resolve)
     async with FakeNode("r") as node:
         options = ClientOptions(resolve_interval=0.1)
         target = f"dns:///replicas:{node.port}"
@@ -114,7 +114,7 @@ async def test_backend_failure_triggers_dns_lookup(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     resolver = FakeResolver("127.0.0.1")
-    monkeypatch.setattr(discovery, "resolve", resolver.resolve)
+    monkeypatch.setattr(discovery, "resolve_host", resolver.resolve)
     async with FakeNode("r") as node:
         options = ClientOptions(resolve_interval=3600.0)
         async with MetastoreClient(replicas=[f"dns:///replicas:{node.port}"], options=options):

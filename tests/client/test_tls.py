@@ -70,7 +70,7 @@ async def test_mutual_tls(files: TlsFixture, node: FakeNode) -> None:
 async def test_certificate_is_verified_against_the_configured_dns_name(
     files: TlsFixture, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(discovery, "resolve", FakeResolver("127.0.0.1").resolve)
+    monkeypatch.setattr(discovery, "resolve_host", FakeResolver("127.0.0.1").resolve)
     tls = TlsFiles(replace(files.settings, expected_name=None), "tls")
     source = FakeSource({node.address: DiscoveredBackend(BackendRole.PRIMARY)})
     async with MetastoreClient(
