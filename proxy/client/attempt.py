@@ -151,12 +151,9 @@ class Attempt:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise
-            if self._channel.is_closed:
-                message = f"the connection to {self.backend.address} was closed during the call"
-            elif self._is_abandoned:
-                message = f"{self.backend.address} is unresponsive"
-            else:
+            if not self._channel.is_closed and not self._is_abandoned:
                 raise
+            message = f"the connection to {self.backend.address} was closed during the call"
             raise AttemptError(Failure.CONNECTION, errors.Unavailable(message)) from None
 
     def _record_error(self, grpc_error: grpc.aio.AioRpcError) -> AttemptError:
