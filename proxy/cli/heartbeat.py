@@ -13,7 +13,7 @@ from aiohttp import web
 from proxy import errors
 from proxy.config import ConfigError, NodeConfig, config_path, load_config
 from proxy.postgres import Database
-from proxy.postgres.heartbeat import Heartbeat, HeartbeatWriter
+from proxy.postgres.heartbeat import HeartbeatWriter
 from proxy.problems import Problem, ProblemCode
 from proxy.replication.publisher import HeartbeatPublisher
 from proxy.status.http import handle_livez, listen, readiness_response
@@ -77,7 +77,9 @@ class _HeartbeatProcess:
         logged_writer = None
         while True:
             try:
-                other = await self._beat()
+                other = await self._publisher.beat()
+                if other is not None:
+                    await self._publisher.check_write_access()
             except errors.MetastoreError as error:
                 log.warning("heartbeat write failed", extra={"reason": str(error)})
                 self._problems = [Problem(ProblemCode.HEARTBEAT_FAILED, str(error))]
@@ -88,12 +90,6 @@ class _HeartbeatProcess:
                 logged_writer = writer
                 self._problems = []
             await asyncio.sleep(self._interval)
-
-    async def _beat(self) -> Heartbeat | None:
-        other = await self._publisher.beat()
-        if other is not None:
-            await self._publisher.check_write_access()
-        return other
 
 
 def _log_writer(other_node_id: str | None) -> None:

@@ -324,12 +324,10 @@ class MetastoreClient:
                     node_id=node.node_id,
                     zone=node.zone,
                 )
-        primaries = [
-            backend
-            for backend in self.backends()
-            if backend.role is BackendRole.PRIMARY and backend.eligibility is Eligibility.ELIGIBLE
-        ]
-        return next(iter(primaries), None)
+        for backend in self.backends():
+            if backend.role is BackendRole.PRIMARY and backend.eligibility is Eligibility.ELIGIBLE:
+                return backend
+        return None
 
     def backends(self) -> tuple[BackendStatus, ...]:
         """Return a snapshot of all backends, primaries first. A closed client has none."""

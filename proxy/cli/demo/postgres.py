@@ -167,8 +167,6 @@ class PostgresPair:
 
     async def start(self) -> None:
         """Start both servers and wait until they accept connections, which takes about a second."""
-        if self.servers:
-            return
         self.directory = scratch_directory()
         if IS_ROOT:
             if not is_world_accessible(self.directory.parent):
