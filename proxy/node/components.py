@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable
 
 from proxy.cache import CacheOptions
-from proxy.cache.unused_files import UnusedFileFinder
 from proxy.client import ClientOptions, MetastoreClient
 from proxy.config import NodeConfig
 from proxy.gossip import Membership
@@ -78,12 +77,9 @@ class Components:
             )
             for name, settings in config.databases.items()
         ]
-        self.unused_files = None
         self.union_check = None
         if config.proxy.databases:
-            uris = [upstream.database.uri for upstream in self.upstreams]
-            self.unused_files = UnusedFileFinder(cache_options.data_dir, uris)
-            self.union_check = UnionCheck(self.upstreams)
+            self.union_check = UnionCheck(self.upstreams, cache_options.data_dir)
         self.traffic = TrafficHistory(self.metrics, time.monotonic(), config)
 
     @property

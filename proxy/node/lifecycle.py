@@ -107,8 +107,6 @@ class Node:
         for upstream in components.upstreams:
             for coroutine in upstream.background_tasks(components.membership.writer):
                 self._spawn(coroutine)
-        if components.unused_files is not None:
-            self._spawn(components.unused_files.run())
         if components.union_check is not None:
             self._spawn(components.union_check.run())
         self._spawn(self._tracker.run(self.grpc.health))

@@ -118,8 +118,6 @@ class StateTracker:
         warnings += _certificate_problems(components.tls_files.values())
         if components.traffic.problem is not None:
             warnings.append(components.traffic.problem)
-        if components.unused_files is not None and components.unused_files.problem is not None:
-            warnings.append(components.unused_files.problem)
         if components.union_check is not None:
             warnings += components.union_check.problems
         upstreams = self.get_upstream_reports()
