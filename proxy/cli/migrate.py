@@ -9,7 +9,7 @@ from proxy.config import config_path, load_config
 from proxy.errors import UPGRADE_HINT
 from proxy.postgres import Database, migrations
 from proxy.postgres.migrations import DeferredOutcome
-from proxy.postgres.schema import IndexState, MigrationState, inspect_schema
+from proxy.postgres.schema import SYNC_INDEXES, IndexState, MigrationState, inspect_schema
 from proxy.telemetry.logs import configure_logs
 
 
@@ -45,9 +45,9 @@ async def check_schema(config_file: str | None) -> int:
             kind = "-"
         state = migration.state.value
         click.echo(f"{migration.version:>4}  {state:<8}  {kind:<8}  {migration.description}")
-    for index in schema.indexes:
-        detail = index.create_statement if index.state is IndexState.MISSING else index.name
-        click.echo(f"{'-':>4}  {index.state.value:<8}  {'index':<8}  {detail}")
+    for name, index_state in schema.indexes.items():
+        detail = SYNC_INDEXES[name] if index_state is IndexState.MISSING else name
+        click.echo(f"{'-':>4}  {index_state.value:<8}  {'index':<8}  {detail}")
 
     if schema.version_problem is not None:
         click.echo(f"{schema.version_problem.detail}: {UPGRADE_HINT}", err=True)

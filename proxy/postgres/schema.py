@@ -10,7 +10,7 @@ We add two optional indexes for cache sync. Quickwit's nodes and migrations are 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -107,25 +107,16 @@ class IndexState(StrEnum):
 
 
 @dataclass(frozen=True)
-class SyncIndexStatus:
-    """The state of one of the `SYNC_INDEXES` in a database."""
-
-    name: str
-    state: IndexState
-    create_statement: str
-
-
-@dataclass(frozen=True)
 class SchemaStatus:
     """How a database compares with the expected schema.
 
     Attributes:
         migrations: Every known or recorded migration, in version order.
-        indexes: The indexes that cache sync relies on.
+        indexes: The state of each of the `SYNC_INDEXES`, by name.
     """
 
     migrations: tuple[MigrationStatus, ...]
-    indexes: tuple[SyncIndexStatus, ...]
+    indexes: Mapping[str, IndexState]
 
     @property
     def is_empty(self) -> bool:
@@ -172,11 +163,11 @@ class SchemaStatus:
     @property
     def index_problem(self) -> Problem | None:
         """Which sync indexes are unusable, or None if all are valid."""
-        unusable = [index for index in self.indexes if index.state is not IndexState.VALID]
+        unusable = [name for name, state in self.indexes.items() if state is not IndexState.VALID]
         if not unusable:
             return None
-        detail = ", ".join(f"index {index.name} is {index.state}" for index in unusable)
-        if not any(index.state is IndexState.BUILDING for index in unusable):
+        detail = ", ".join(f"index {name} is {self.indexes[name]}" for name in unusable)
+        if IndexState.BUILDING not in self.indexes.values():
             detail += ": run `metastore-proxy migrate` against the primary database"
         return Problem(ProblemCode.SYNC_INDEX_MISSING, detail)
 
@@ -220,11 +211,8 @@ async def read_schema_status(connection: Connection, database: Database) -> Sche
     expected = known_migrations(deferred=False) + known_migrations(deferred=True)
     with translate_schema_errors(CHECK_FAILED_MESSAGE, database):
         migrations = await read_migration_states(connection, expected)
-        indexes = [
-            SyncIndexStatus(name, await read_index_state(connection, name), statement)
-            for name, statement in SYNC_INDEXES.items()
-        ]
-    return SchemaStatus(tuple(migrations), tuple(indexes))
+        indexes = {name: await read_index_state(connection, name) for name in SYNC_INDEXES}
+    return SchemaStatus(tuple(migrations), indexes)
 
 
 async def read_index_state(connection: Connection, name: str) -> IndexState:
