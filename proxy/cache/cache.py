@@ -123,22 +123,12 @@ class Cache:
         return contents.index_uids
 
     @property
-    def is_syncing(self) -> bool:
-        """Whether sync is connected to the database, and its latest step succeeded."""
-        return self._session is not None and self._session.is_syncing
-
-    @property
-    def is_waiting(self) -> bool:
-        """See `CacheStatus.is_waiting`."""
-        contents = self._contents
-        return contents is not None and contents.reader is not None and contents.is_waiting
-
-    @property
     def status(self) -> CacheStatus:
         """The current state of the cache. Reading it performs no I/O."""
         problem = self._problem
         contents = self._contents
         session = self._session
+        is_syncing = session is not None and session.is_syncing
         saved = self._saved_files.status
         size_bytes = sum(file.size_bytes for file in saved)
         if contents is not None:
@@ -156,7 +146,7 @@ class Cache:
                 max_size_bytes=self._options.size_limit.max_bytes,
                 load_progress=session.load_progress if session else 0.0,
                 repaired_rows=self._repaired_rows,
-                is_syncing=self.is_syncing,
+                is_syncing=is_syncing,
                 saved=saved,
             )
         store = contents.store
@@ -180,9 +170,9 @@ class Cache:
             load_progress=1.0,
             last_reconciliation=store.header.last_reconciliation if store.header else None,
             repaired_rows=self._repaired_rows,
-            is_syncing=self.is_syncing,
+            is_syncing=is_syncing,
             has_synced=self._has_synced,
-            is_waiting=self.is_waiting,
+            is_waiting=contents.is_waiting,
             latest_change=contents.latest_change,
             saved=saved,
         )
@@ -466,7 +456,8 @@ class Cache:
                 self._problem = None
                 while True:
                     next_poll_at = self._clock.monotonic() + self._options.poll_interval
-                    contents.check_integrity()
+                    if contents.defect is not None:
+                        raise contents.defect
                     await session.step()
                     self._backoff_seconds = 0.0
                     self._is_rebuilding = False

@@ -92,11 +92,6 @@ class CacheContents:
             log.warning("the cache must be rebuilt", extra={"reason": str(error)})
             self.defect = error
 
-    def check_integrity(self) -> None:
-        """Raise `UnusableFileError` if the file has a known defect."""
-        if self.defect is not None:
-            raise self.defect
-
     async def decide(self, source: SyncSource) -> Decision:
         """Decide what to do about a newly connected database, before any write to the file.
 

@@ -28,11 +28,6 @@ class DedicatedConnection:
         self._connection: TrackedConnection | None = None
         self._replacer = ConnectionReplacer(database.meter, self._connect)
 
-    @property
-    def is_open(self) -> bool:
-        """Whether the connection is open, as far as the client knows."""
-        return self._connection is not None and not self._connection.is_closed()
-
     @asynccontextmanager
     async def acquire(self) -> AsyncIterator[TrackedConnection]:
         """Acquire exclusive use of the connection.
@@ -48,7 +43,7 @@ class DedicatedConnection:
             try:
                 if self._connection is not None:
                     self._switch_to(await self._replacer.renew(self._connection))
-                if not self.is_open:
+                if self._connection is None or self._connection.is_closed():
                     await self._reconnect(timeout)
                 if self._connection is not None:
                     yield self._connection

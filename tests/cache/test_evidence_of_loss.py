@@ -92,7 +92,7 @@ async def test_cache_does_not_wait_while_a_rewrite_holds_its_lock(harness: Cache
             await harness.pair.wait_caught_up()
             cache = await stack.enter_async_context(harness.running_cache())
             await harness.pair.standby.wait_until("SELECT bool_or(NOT granted) FROM pg_locks")
-            assert not cache.is_waiting
+            assert not cache.status.is_waiting
         await assert_follows(harness, cache, uid, {"kept"})
 
 

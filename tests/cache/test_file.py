@@ -172,7 +172,7 @@ async def test_file_of_the_previous_version_is_served_until_it_can_be_rebuilt(
     await harness.execute("ALTER TABLE splits RENAME TO unreadable")
     await harness.pair.wait_caught_up()
     async with harness.running_cache() as cache:
-        await until(lambda: cache.is_waiting)
+        await until(lambda: cache.status.is_waiting)
         assert await listed(cache, uid) == set(numbered(3000))
         assert cache.status.problem.code is ProblemCode.CACHE_WAITING
         await harness.execute("ALTER TABLE unreadable RENAME TO splits")

@@ -256,7 +256,7 @@ async def test_database_restart_restore_and_failover(tmp_path: Path) -> None:
             await until(lambda: cache.status.index_count == 1)
             await pair.drop_database("quickwit")
             await pair.primary.execute("ALTER DATABASE backup RENAME TO quickwit")
-            await until(lambda: cache.is_waiting)
+            await until(lambda: cache.status.is_waiting)
             await harness.publish(restored_uid, "new")
             await until_listed(cache, uid, {"a", "b"})
             await harness.assert_matches_database(cache, restored_uid)

@@ -72,9 +72,11 @@ async def assert_follows(
 ) -> None:
     """Check that a cache resumes without having saved anything."""
     now = time.monotonic()
-    await until(lambda: cache.is_syncing and cache.status.lag(now) == 0, lambda: cache.status)
+    await until(
+        lambda: cache.status.is_syncing and cache.status.lag(now) == 0, lambda: cache.status
+    )
     await until_listed(cache, uid, splits)
-    assert not cache.is_waiting
+    assert not cache.status.is_waiting
     assert cache.status.problem is None
     assert not list_saved_files(harness.file)
 
@@ -161,13 +163,13 @@ async def test_old_dump_is_followed_only_after_the_cache_has_been_saved(
 
     async with harness.running_cache() as cache:
         await until(lambda: cache.reader)
-        assert cache.is_waiting
+        assert cache.status.is_waiting
         assert await listed(cache, uid) == {"merged", "kept"}
         async with writing_to(primary, name) as writer:
             await writer.publish(uid, "d", num_docs=5)
         await until_listed(cache, uid, {"a", "b", "kept", "d"})
         await until_saved(cache, DataLoss(indexes=1, splits=2, documents=23))
-        assert not cache.is_waiting
+        assert not cache.status.is_waiting
 
         # A second loss gets its own file.
         await restore(primary, name, old_dump, "--clean")
@@ -232,7 +234,7 @@ async def test_deleting_the_file_discards_a_waiting_cache(harness: CacheHarness)
         await harness.execute("TRUNCATE splits")
         await until_waiting(cache, "lacks the newest splits")
         harness.file.unlink()
-        await until(lambda: cache.is_syncing)
+        await until(lambda: cache.status.is_syncing)
         await assert_follows(harness, cache, uid, set())
 
 
@@ -269,7 +271,7 @@ async def test_file_that_cannot_be_used_is_still_saved(
         redact_secrets=defect == "search_only",
     ) as cache:
         await until_problem(cache, ProblemCode.CACHE_WAITING)
-        assert cache.is_waiting == (defect not in ("age", "search_only"))
+        assert cache.status.is_waiting == (defect not in ("age", "search_only"))
         assert DISCARDED not in caplog.text
         await harness.publish(uid, "new")
         await until(lambda: cache.status.saved)
@@ -394,8 +396,8 @@ async def test_lagging_standby_does_not_rewind_the_cache(tmp_path: Path) -> None
             network.targets = [Network.target(lagging.uri())]
             await pair.standby.stop()
             await until_problem(cache, ProblemCode.CACHE_AHEAD_OF_STANDBY)
-            assert not cache.is_waiting
-            assert not cache.is_syncing
+            assert not cache.status.is_waiting
+            assert not cache.status.is_syncing
             assert await listed(cache, uid) == {"b"}
 
             await harness.publish(uid, "c")

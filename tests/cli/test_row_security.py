@@ -54,7 +54,7 @@ async def test_cache_keeps_its_rows_and_queries_fail(
 
         await harness.execute("ALTER TABLE shards ENABLE ROW LEVEL SECURITY")
         await harness.execute("ALTER TABLE splits DISABLE ROW LEVEL SECURITY")
-        await until(lambda: cache.is_syncing)
+        await until(lambda: cache.status.is_syncing)
         assert cache.status.problem.code is ProblemCode.CACHE_BACKUP_INCOMPLETE
         assert CAUSE in cache.status.problem.detail
 

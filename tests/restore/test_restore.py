@@ -428,7 +428,7 @@ async def test_waiting_cache_resumes_after_a_restore(
             await original.publish(uid, "b")
         await original.sync(cache)
         await original.execute("TRUNCATE indexes CASCADE")
-        await until(lambda: cache.is_waiting)
+        await until(lambda: cache.status.is_waiting)
         monkeypatch.setenv(
             "QW_METASTORE_URI", original.pair.primary_uri(original.primary.database.uri.database)
         )
@@ -441,7 +441,7 @@ async def test_waiting_cache_resumes_after_a_restore(
             await until_listed(cache, uid, {"a", "b", "c"})
             await until(lambda: not cache.status.saved)
         await original.sync(cache)
-        assert not cache.is_waiting
+        assert not cache.status.is_waiting
         assert not list_saved_files(original.file)
 
 

@@ -178,7 +178,7 @@ async def test_frozen_cache_yields_to_an_equally_old_database(
 
         monkeypatch.setattr(SyncSession, "recover", fail)
         monkeypatch.setattr(SyncSession, "step", fail)
-        await until(lambda: not node.components.upstreams[0].cache.is_syncing)
+        await until(lambda: not node.components.upstreams[0].cache.status.is_syncing)
         await database.execute("DELETE FROM splits WHERE split_id = 'logs-0'")
         await database.pair.wait_caught_up()
         listing = await search(address(node), index_uid)
