@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from typing import Final
 
 import asyncpg
 
 from proxy.cache.clock import Clock
 from proxy.cache.cpu_budget import CpuBudget
-from proxy.cache.records import RESTORE_KEY, BackupState, BackupTable, RowDigest
+from proxy.cache.records import RESTORE_KEY, BackupTable, RowDigest
 from proxy.cache.source import DatabaseSnapshot, ReconciliationNeededError, SyncSource
 from proxy.cache.store import Store
 from proxy.postgres.errors import describe
@@ -33,29 +32,21 @@ class BackupPoller:
     """Keeps the cached rows of each `BackupTable` equal to the database's.
 
     Like `IndexPoller`, it scans for changed revisions, which last only for one session.
+
+    Attributes:
+        errors: Why each unreadable table could not be synced.
     """
 
-    def __init__(
-        self, source: SyncSource, store: Store, clock: Clock, *, is_redacted: bool
-    ) -> None:
+    def __init__(self, source: SyncSource, store: Store, clock: Clock) -> None:
+        self.errors: dict[BackupTable, str] = {}
         self._source = source
         self._store = store
         self._clock = clock
-        self._is_redacted = is_redacted
         self._budget = CpuBudget(clock, share=CPU_SHARE, burst_seconds=0.3)
         # The revision of each cached row by key, for the tables that this session has read.
         self._revisions: dict[BackupTable, dict[str, int]] = {}
-        self._errors: dict[BackupTable, str] = {}
         self._retry_at = -math.inf
         self._polled_snapshot: DatabaseSnapshot | None = None
-
-    def describe(self, complete_until: datetime) -> BackupState:
-        """Return the state to commit with splits that are complete until this time in UTC."""
-        return BackupState(
-            complete_until=complete_until.replace(tzinfo=UTC),
-            is_redacted=self._is_redacted,
-            unreadable_tables=dict(self._errors),
-        )
 
     async def poll(self, snapshot: DatabaseSnapshot) -> None:
         """Write the changes up to the source's open snapshot, without committing them.
@@ -66,8 +57,8 @@ class BackupPoller:
         if self._budget.is_exhausted():
             return
         cpu_before = self._source.cpu_seconds
-        readable = [table for table in BackupTable if table not in self._errors]
-        to_retry = list(self._errors) if self._clock.monotonic() >= self._retry_at else []
+        readable = [table for table in BackupTable if table not in self.errors]
+        to_retry = list(self.errors) if self._clock.monotonic() >= self._retry_at else []
         if readable and snapshot.has_commits_since(self._polled_snapshot):
             if await self._try_sync(readable, snapshot) is not None:
                 to_retry += readable
@@ -79,9 +70,9 @@ class BackupPoller:
     async def _retry(self, table: BackupTable, snapshot: DatabaseSnapshot) -> None:
         error = await self._try_sync([table], snapshot)
         if error is None:
-            self._errors.pop(table, None)
+            self.errors.pop(table, None)
             return
-        self._errors[table] = error
+        self.errors[table] = error
         self._retry_at = self._clock.monotonic() + RETRY_INTERVAL_SECONDS
         if table not in self._revisions:
             # This server may have lost commits, so the old rows could be ahead of its splits.

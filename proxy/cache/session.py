@@ -26,6 +26,7 @@ from proxy.cache.options import CacheOptions
 from proxy.cache.poller import IndexPoller, SplitPoller
 from proxy.cache.range_scan import RangeScan
 from proxy.cache.reconciler import Reconciler
+from proxy.cache.records import BackupState
 from proxy.cache.source import DatabaseSnapshot, SyncSource
 from proxy.cache.verifier import Verifier
 from proxy.postgres.lag import LagReading
@@ -85,9 +86,7 @@ class SyncSession:
             clock=clock,
             overlap_seconds=options.overlap,
         )
-        self._backup_poller = BackupPoller(
-            source, self._store, clock, is_redacted=options.redact_secrets
-        )
+        self._backup_poller = BackupPoller(source, self._store, clock)
         self._verifier: Verifier | None = None
         self._poll_budget = CpuBudget(clock, share=INDEXED_POLL_CPU_SHARE, burst_seconds=0.3)
         self._index_budget = CpuBudget(clock, share=INDEX_POLL_CPU_SHARE, burst_seconds=0.3)
@@ -246,7 +245,11 @@ class SyncSession:
             synced_at=self._clock.now(),
             freshness=freshness,
             last_reconciliation=self._last_reconciliation,
-            backup=self._backup_poller.describe(self._complete_until),
+            backup=BackupState(
+                complete_until=self._complete_until.replace(tzinfo=UTC),
+                is_redacted=self._options.redact_secrets,
+                unreadable_tables=dict(self._backup_poller.errors),
+            ),
             lineage=lineage,
             latest_change=self._latest_change,
         )
