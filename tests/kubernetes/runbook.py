@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.docs.pages import ROOT, blocks
-from tests.kubernetes.cluster import CONTEXT_VARIABLE, Namespace
+from tests.kubernetes.cluster import CONTEXT_VARIABLE, Namespace, wait_until
 from tests.support.programs import find_program
 
 PAGE = ROOT / "docs" / "recovery.md"
@@ -43,16 +43,23 @@ class Runbook:
     @contextmanager
     def quickwit_stopped(self, *, has_kafka: bool) -> Iterator[None]:
         """Follow items 1 to 4 of step 5. The block moves the address."""
-        kafka = "yes" if has_kafka else "no"
-        output = self._run(f"kafka={kafka}\n{_block('--replicas=0')}\necho $indexers")
+        self._run(_block("--replicas=0"))
+        if has_kafka:
+            restarts = self._indexer_restarts()
+            assert "exit code 137" in self._run(_block("kill -INT"))
+            wait_until(lambda: self._indexer_restarts() > restarts, "the indexer has restarted")
         yield
-        self._run(f"indexers={output.split()[-1]}\n{_block('--replicas=1')}")
+        self._run(_block("--replicas=1"))
 
     def restart_indexers(self) -> None:
         """Follow item 5 of step 5, and wait for the new pods."""
         (command,) = re.findall(r"`(kubectl [^`]* rollout restart [^`]*)`", PAGE.read_text())
         self._run(command)
         self._run("kubectl -n quickwit rollout status statefulset/quickwit-indexer --timeout=10m")
+
+    def _indexer_restarts(self) -> int:
+        (container,) = self.namespace.get("pod/quickwit-indexer-0")["status"]["containerStatuses"]
+        return container["restartCount"]
 
     def _run(self, script: str) -> str:
         context = f"--context={os.environ[CONTEXT_VARIABLE]}"

@@ -300,7 +300,13 @@ def test_database_outage_with_primary_nodes(main: Installation) -> None:
     check_outage(main, "our primary nodes")
 
 
-def test_recovery_runbook(main: Installation, tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_kafka", [False, True])
+def test_recovery_runbook(main: Installation, tmp_path: Path, *, has_kafka: bool) -> None:
+    """The steps for Kafka must keep the ingest API's queue. tests/quickwit has a real broker."""
+
+    def added_documents() -> int:
+        return main.count(GROWING_INDEX_ID) - documents_before
+
     def restart_counts() -> dict[str, int]:
         others = "app.kubernetes.io/component notin (control-plane,indexer,janitor)"
         pods = main.namespace.get("pods", f"--selector=app.kubernetes.io/instance,{others}")[
@@ -313,15 +319,18 @@ def test_recovery_runbook(main: Installation, tmp_path: Path) -> None:
 
     runbook = Runbook(main.namespace, tmp_path)
     restarts_before = restart_counts()
+    documents_before = main.count(GROWING_INDEX_ID)
     main.ingest(3, GROWING_INDEX_ID)
-    with main.phase("both databases destroyed, and restored from a cache"):
+    with main.phase(f"both databases destroyed, and restored from a cache ({has_kafka=})"):
         # The caches copy shard positions a few seconds after the splits.
         main.keep_searching(15)
         main.primary.destroy()
         main.standby.destroy()
+        # After an earlier recovery, the address would lead to the next `new-server` too soon.
+        Server(main.namespace, "nowhere").take_address("primary")
         main.ingest(4, GROWING_INDEX_ID, commit="auto")
         main.keep_searching(20)
-        assert main.count(GROWING_INDEX_ID) == 3
+        assert added_documents() == 3
 
         assert len(runbook.save_caches()) == len(main.proxy.pods("read-replica"))
         main.primary = Server(main.namespace, "new-server")
@@ -329,16 +338,17 @@ def test_recovery_runbook(main: Installation, tmp_path: Path) -> None:
         output = runbook.restore()
         assert "Nothing was changed" in output
         assert re.search(r"Restored (\d+) of \1 indexes", output), output
-        with runbook.quickwit_stopped(has_kafka=False):
+        with runbook.quickwit_stopped(has_kafka=has_kafka):
             main.primary.take_address("primary")
             main.standby.create()
         wait_until_healthy(main)
 
         description = "the documents from the outage are searchable"
-        wait_until(lambda: main.count(GROWING_INDEX_ID) == 7, description, TIMEOUT_SECONDS)
-        runbook.restart_indexers()
+        wait_until(lambda: added_documents() == 7, description, TIMEOUT_SECONDS)
+        if not has_kafka:
+            runbook.restart_indexers()
         main.ingest(5, GROWING_INDEX_ID)
-        wait_until(lambda: main.count(GROWING_INDEX_ID) == 12, "new documents are searchable")
+        wait_until(lambda: added_documents() == 12, "new documents are searchable")
     assert restart_counts() == restarts_before
 
 

@@ -15,7 +15,7 @@ from typing import Final
 import pytest
 
 from tests.quickwit.conftest import QuickwitLauncher, Reporter
-from tests.quickwit.test_recovery_runbook import TIMEOUT_SECONDS, Operator
+from tests.quickwit.test_recovery_runbook import TIMEOUT_SECONDS, Operator, start, stop
 from tests.quickwit.workload import INDEX_CONFIG, INDEX_ID, search_numbers
 from tests.support.cluster import DATABASE, Cluster
 from tests.support.kafka import kafka_broker, kafka_producer
@@ -23,6 +23,8 @@ from tests.support.quickwit import QuickwitError, QuickwitProcess
 from tests.support.waiting import until
 
 LAG_SECONDS: Final = 10
+# As in the runbook.
+FLUSH_AFTER_SECONDS: Final = 10
 # A document's timestamp is this plus its number, so a split's time range identifies its documents.
 FIRST_TIMESTAMP: Final = 1_700_000_000
 LAST_PUBLISHED_NUMBER: Final = f"""
@@ -181,6 +183,31 @@ async def test_kafka_replays_what_the_file_lacks(incident: Incident) -> None:
             await incident.operator.move_address(incident.control_plane, incident.indexer)
         await incident.check(busy, may_be_lost=set())
         await incident.check(quiet, may_be_lost=set())
+
+
+async def test_flushed_indexer_with_both_sources_loses_nothing(incident: Incident) -> None:
+    """The indexer is killed and comes back before the address moves, as it does on Kubernetes."""
+    async with (
+        kafka_broker(incident.cluster.directory) as broker,
+        incident.kafka_feed(broker, "busy") as busy,
+        incident.kafka_feed(broker, "quiet") as quiet,
+    ):
+        queued = await incident.ingest_feed("queued")
+        for feed in (queued, busy, quiet):
+            await incident.publish_batch(feed)
+        await incident.lose_last_seconds(busy, quiet)
+        for _ in range(4):
+            assert await queued.send_batch()
+
+        await asyncio.sleep(FLUSH_AFTER_SECONDS)
+        assert await queued.send_batch()
+        await stop(incident.control_plane)
+        await incident.indexer.kill()
+        incident.indexer.start()
+        await incident.operator.move_address()
+        await start(incident.control_plane)
+        for feed in (queued, busy, quiet):
+            await incident.check(feed, may_be_lost=set())
 
 
 async def test_ingest_api_loses_only_what_the_file_lacks(incident: Incident) -> None:
