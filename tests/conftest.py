@@ -41,7 +41,14 @@ pytest.register_assert_rewrite("tests.support.model")
 collect_ignore = ["compose", "kubernetes", "monitoring/test_incidents.py", "quickwit", "upgrade"]
 
 # Fixtures that start nodes or servers shared by several tests.
-SHARED_NODES = {"shared_cluster", "channels", "machine", "module_pair", "indexing_clusters"}
+SHARED_NODES = {
+    "shared_cluster",
+    "channels",
+    "machine",
+    "module_pair",
+    "indexing_clusters",
+    "outage",
+}
 
 # By default, Hypothesis fails any example that takes over 200 ms, which is flaky on a busy machine.
 hypothesis.settings.register_profile(
