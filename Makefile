@@ -8,9 +8,12 @@ WORKERS ?= 4
 # Installs the programs that `make test-all` needs. Without it, tests search PATH or are skipped.
 CONDA ?= $(shell command -v micromamba || command -v conda)
 CONDA_PACKAGES := actionlint=1.7 docker-compose=5 kubernetes-helm=4 postgresql=18
+NEWEST_PYTHON := 3.15
 
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
+NEWEST := $(VENV)/python-$(NEWEST_PYTHON)
+CONDA_CREATE := "$(CONDA)" create --quiet --yes --override-channels --channel conda-forge
 LOCKS := config/requirements
 PYTEST := $(BIN)/pytest
 PIP_INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --no-deps
@@ -24,8 +27,17 @@ PROTOS := $(wildcard proxy/proto/quickwit/*.proto proxy/proto/metastore_proxy/v1
 WATCHDOG := -o faulthandler_timeout=600 -o faulthandler_exit_on_timeout=true --max-worker-restart=0
 PARALLEL := --dist loadgroup -n $(WORKERS)
 COVERAGE_OF ?= test-all
-CHECK_PYTHON = $(if $(shell $(PYTHON) -c 'import sys; print(sys.version_info >= (3, 11) or "")'),,\
+CHECK_PYTHON = $(if $(shell "$(PYTHON)" -c 'import sys; print(sys.version_info >= (3, 11) or "")'),,\
   $(error metastore-proxy needs Python 3.11 or newer; select one with PYTHON=python3.11))
+
+# An existing environment would ignore PYTHON. It is not replaced, because a node may run from it.
+VENV_VERSION := $(shell $(BIN)/python --version 2>/dev/null)
+ifneq ($(and $(VENV_VERSION),$(filter-out help clean,$(MAKECMDGOALS))),)
+  ifneq ($(VENV_VERSION),$(shell "$(PYTHON)" --version))
+    $(error $(VENV) uses $(VENV_VERSION), unlike PYTHON=$(PYTHON); run `make clean`, \
+      or set VENV=.venv-other, or keep it with PYTHON=$(BIN)/python)
+  endif
+endif
 
 # Without cached bytecode, every node that a test starts would recompile all modules.
 unexport PYTHONDONTWRITEBYTECODE
@@ -34,10 +46,10 @@ export GRPC_VERBOSITY := NONE
 
 .PHONY: help demo bench coverage lint format proto check-proto lock clean
 .PHONY: test test-all test-compose test-faults test-kubernetes test-prometheus test-quickwit
-.PHONY: test-scale test-upgrade
+.PHONY: test-newest-python test-scale test-upgrade
 
 help: ## Show this help
-	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
+	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
 
 demo: $(or $(wildcard $(INSTALLED)),$(VENV)/.demo) ## Run a guided demo on embedded PostgreSQL (DEMO_ARGS=--exit to exit afterward)
 	@$(BIN)/metastore-proxy demo $(DEMO_ARGS)
@@ -50,6 +62,9 @@ test: $(INSTALLED) ## Run the main tests, in about four minutes (TEST_ARGS="-k n
 test-all: test $(if $(CONDA),$(VENV)/.programs) ## Also run the slow tests, and then the timing tests
 	@$(PYTEST) $(WATCHDOG) $(PARALLEL) -m 'slow and not timing'
 	@$(PYTEST) $(WATCHDOG) -m timing
+
+test-newest-python: $(NEWEST)/bin/python ## Run the demo and the main tests on the newest Python (needs conda)
+	@$(MAKE) --no-print-directory -j1 demo test DEMO_ARGS=--exit PYTHON=$< VENV=$(NEWEST)-venv
 
 test-quickwit: $(INSTALLED) ## Test against a real Quickwit (from QUICKWIT_BIN or PATH)
 	@$(PYTEST) tests/quickwit --fail-on-skip $(TEST_ARGS)
@@ -123,7 +138,7 @@ clean: ## Remove the virtual environment, build output and tool caches
 # The pip that comes with Python 3.11 takes more than twice as long to install the dependencies.
 $(BIN)/pip:
 	$(CHECK_PYTHON)
-	@$(PYTHON) -m venv $(VENV)
+	@"$(PYTHON)" -m venv $(VENV)
 	@$(PIP_INSTALL) --quiet --no-compile 'pip>=26'
 
 $(BIN)/uv: | $(BIN)/pip
@@ -155,6 +170,11 @@ $(VENV)/.bench: $(LOCKS)/bench.txt $(INSTALLED)
 $(VENV)/.programs: Makefile | $(BIN)/pip
 	@echo "Installing $(CONDA_PACKAGES) into $(VENV) (first run only)"
 	@rm -rf $(VENV)/programs
-	@$(CONDA) create --quiet --yes --prefix $(abspath $(VENV))/programs --override-channels \
-	  --channel conda-forge $(CONDA_PACKAGES) && touch $@ \
+	@$(CONDA_CREATE) --prefix "$(abspath $(VENV))/programs" $(CONDA_PACKAGES) && touch $@ \
 	  || echo "Installation failed. Tests that need these programs search PATH or are skipped." >&2
+
+$(NEWEST)/bin/python:
+	$(if $(CONDA),,$(error installing Python $(NEWEST_PYTHON) needs micromamba or conda))
+	@echo "Installing Python $(NEWEST_PYTHON) into $(VENV) (first run only)"
+	@rm -rf $(NEWEST)
+	@$(CONDA_CREATE) --prefix "$(abspath $(NEWEST))" python=$(NEWEST_PYTHON)

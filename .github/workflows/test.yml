@@ -1,4 +1,5 @@
-# Runs the tests on the oldest and newest supported versions of Python and PostgreSQL.
+# Runs all tests on the oldest and newest supported versions of Python and PostgreSQL, and the main
+# tests on the Python versions in between.
 name: Tests
 on:
   push:
@@ -36,6 +37,24 @@ jobs:
       - name: Install Helm and the other optional test tools
         run: make .venv/.programs && test -e .venv/.programs
       - run: .ci/run
+
+  other-pythons:
+    strategy:
+      fail-fast: false
+      matrix:
+        # Ubuntu 24.04 ships 3.12.3, whose sqlite3 module differs from that of later releases.
+        python: ["3.12.3", "3.13", "3.14"]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          path: path with spaces
+      - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make demo test DEMO_ARGS=--exit
+        working-directory: path with spaces
 
   monitoring:
     name: Alerts, dashboards and status page

@@ -116,7 +116,8 @@ def _read_newest_splits(connection: sqlite3.Connection) -> dict[str, list[SplitK
     sql = read_query(__package__, "inventory/newest_splits")
     newest_splits = {}
     for (index_uid,) in connection.execute("SELECT index_uid FROM indexes").fetchall():
-        published_at = dict(connection.execute(sql, (index_uid, MAX_NEWEST_SPLITS)))
+        parameters = {"index_uid": index_uid, "limit": MAX_NEWEST_SPLITS}
+        published_at = dict(connection.execute(sql, parameters))
         latest = max(published_at.values(), default=0)
         newest_splits[index_uid] = [
             SplitKey(index_uid, split_id)
@@ -128,7 +129,8 @@ def _read_newest_splits(connection: sqlite3.Connection) -> dict[str, list[SplitK
 
 def _read_keys(after: SplitKey, connection: sqlite3.Connection) -> list[SplitKey]:
     sql = read_query(__package__, "inventory/keys")
-    (keys,) = connection.execute(sql, (after.index_uid, after.split_id, PAGE_ROWS)).fetchone()
+    parameters = {"index_uid": after.index_uid, "split_id": after.split_id, "limit": PAGE_ROWS}
+    (keys,) = connection.execute(sql, parameters).fetchone()
     return msgspec.json.decode(keys, type=list[SplitKey])
 
 
@@ -136,7 +138,7 @@ def _read_document_counts(
     keys: Collection[SplitKey], connection: sqlite3.Connection
 ) -> dict[SplitKey, int]:
     sql = read_query(__package__, "inventory/document_counts")
-    (rows,) = connection.execute(sql, (msgspec.json.encode(keys).decode(),)).fetchone()
+    (rows,) = connection.execute(sql, {"keys": msgspec.json.encode(keys).decode()}).fetchone()
     return {
         SplitKey(index_uid, split_id): count
         for index_uid, split_id, count in msgspec.json.decode(rows)

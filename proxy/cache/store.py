@@ -134,7 +134,10 @@ class Store:
         # The value of `written_rows` at the last commit.
         self._committed_rows = 0
         self._sqlite = sqlite3.connect(
-            file.path, BUSY_TIMEOUT_SECONDS, isolation_level="IMMEDIATE", check_same_thread=False
+            file.path,
+            timeout=BUSY_TIMEOUT_SECONDS,
+            isolation_level="IMMEDIATE",
+            check_same_thread=False,
         )
         self._sqlite.row_factory = sqlite3.Row
 
@@ -245,7 +248,7 @@ class Store:
     def first_split_keys(self, index_uids: Sequence[str]) -> list[SplitKey]:
         """Return the key with the lowest split ID in each of these indexes that has splits."""
         sql = read_query(__package__, "store/first_splits")
-        (first_ids,) = self._sqlite.execute(sql, (encode(index_uids),)).fetchone()
+        (first_ids,) = self._sqlite.execute(sql, {"index_uids": encode(index_uids)}).fetchone()
         split_ids = msgspec.json.decode(first_ids)
         return [SplitKey(uid, split_id) for uid, split_id in split_ids.items() if split_id]
 
@@ -266,7 +269,7 @@ class Store:
         """Return the elements of `versions` that the cache does not reflect."""
         # JSON in and out, because `sqlite3` releases the GIL for every row.
         sql = read_query(__package__, "store/outdated_splits")
-        (positions,) = self._sqlite.execute(sql, (encode(versions),)).fetchone()
+        (positions,) = self._sqlite.execute(sql, {"versions": encode(versions)}).fetchone()
         return [versions[position] for position in msgspec.json.decode(positions)]
 
     @_in_writer_thread
@@ -317,7 +320,7 @@ class Store:
         for key in keys:
             split_ids[key.index_uid].append(key.split_id)
         sql = read_query(__package__, "store/split_versions")
-        removed = self._sqlite.execute(sql, (encode(split_ids),)).fetchall()
+        removed = self._sqlite.execute(sql, {"split_ids": encode(split_ids)}).fetchall()
         for row in removed:
             count_changes[row["index_uid"]] -= 1
             sum_changes[row["index_uid"]] -= row["version"]
@@ -353,7 +356,8 @@ class Store:
         indexes = self._sqlite.execute("DELETE FROM indexes WHERE index_uid = ?", (index_uid,))
         row_count = indexes.rowcount
         sql = read_query(__package__, "store/delete_splits")
-        while deleted_count := self._sqlite.execute(sql, (index_uid, DELETE_BATCH_ROWS)).rowcount:
+        parameters = {"index_uid": index_uid, "limit": DELETE_BATCH_ROWS}
+        while deleted_count := self._sqlite.execute(sql, parameters).rowcount:
             row_count += deleted_count
             self._check_size()
         self.index_versions.pop(index_uid, None)

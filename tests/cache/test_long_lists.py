@@ -32,14 +32,14 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
-# ?1: the index UID. ?2, ?3: the range of document IDs.
+# Adds splits with the document IDs from :first to :last.
 FILL_INDEX = """
-    WITH RECURSIVE ids (id) AS (SELECT ?2 UNION ALL SELECT id + 1 FROM ids WHERE id < ?3)
+    WITH RECURSIVE ids (id) AS (SELECT :first UNION ALL SELECT id + 1 FROM ids WHERE id < :last)
     INSERT INTO splits (
         index_uid, split_id, version, max_duration, range_start, range_end, document_id,
         document_size
     )
-    SELECT ?1, id, 1, 1, id / 3, id / 3, id, 2 FROM ids
+    SELECT :uid, id, 1, 1, id / 3, id / 3, id, 2 FROM ids
 """
 FILL_DOCUMENTS = """
     INSERT INTO documents (document_id, document) SELECT document_id, CAST('{}' AS BLOB) FROM splits
@@ -70,8 +70,10 @@ async def test_first_message_and_memory_do_not_grow_with_the_list(tmp_path: Path
     long_uid = unknown_uid("long")
     with closing(sqlite3.connect(path)) as connection, connection:
         connection.executescript(read_query("proxy.cache", "schema"))
-        connection.execute(FILL_INDEX, (uid_text(short_uid), 1, 40_000))
-        connection.execute(FILL_INDEX, (uid_text(long_uid), 40_001, 360_000))
+        connection.execute(FILL_INDEX, {"uid": uid_text(short_uid), "first": 1, "last": 40_000})
+        connection.execute(
+            FILL_INDEX, {"uid": uid_text(long_uid), "first": 40_001, "last": 360_000}
+        )
         connection.execute(FILL_DOCUMENTS)
     reader = CacheReader(path, lambda error: pytest.fail(str(error)))
 
@@ -134,7 +136,7 @@ def test_work_per_page_is_limited(
 
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
         connection.executescript(read_query("proxy.cache", "schema"))
-        connection.execute(FILL_INDEX, (uid_text(uid), 1, 3000))
+        connection.execute(FILL_INDEX, {"uid": uid_text(uid), "first": 1, "last": 3000})
         connection.execute(FILL_DOCUMENTS)
         connection.execute(f"UPDATE splits SET {columns}")
         connection.set_progress_handler(count_instructions, 10)
@@ -172,7 +174,7 @@ def test_memory_for_deleting_an_index_does_not_grow_with_it(tmp_path: Path) -> N
         connection.executescript(read_query("proxy.cache", "schema"))
         connection.execute(f"PRAGMA user_version = {FORMAT_VERSION}")
         connection.execute("INSERT INTO origin VALUES ('fingerprint')")
-        connection.execute(FILL_INDEX, (uid, 1, 50_000))
+        connection.execute(FILL_INDEX, {"uid": uid, "first": 1, "last": 50_000})
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
         process.submit(delete_index_with_little_memory, path, uid).result()
     assert count_rows(path, "splits") == 0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -14,8 +13,6 @@ from proxy.__main__ import main
 from proxy.cli.errors import describe_failure
 from proxy.config import ConfigError
 from proxy.tls import TlsError
-
-ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.parametrize(
@@ -111,28 +108,6 @@ def test_check_config_redacts_passwords_and_handles_a_closed_pipe() -> None:
     finally:
         os.close(writer)
     assert (closed_pipe.returncode, closed_pipe.stderr) == (1, b"")
-
-
-def test_unsupported_python_is_rejected_before_installing(tmp_path: Path) -> None:
-    old_python = tmp_path / "python3"
-    code = "import sys; sys.version_info = (3, 10, 0); "
-    old_python.write_text(f'#!/bin/sh\nexec {sys.executable} -c "{code}$2"\n')
-    old_python.chmod(0o755)
-    commands = [
-        ["make", "--no-print-directory", name, f"PYTHON={old_python}", f"VENV={tmp_path}/venv"]
-        for name in ("demo", "test")
-    ]
-    # The flags of an enclosing `make test` would add a jobserver warning.
-    environment = {**os.environ, "MAKEFLAGS": ""}
-    for command in commands:
-        run = subprocess.run(
-            command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False
-        )
-        assert "needs Python 3.11 or newer" in run.stderr
-        assert run.returncode > 0
-        assert run.stdout == ""
-        assert run.stderr.count("\n") == 1
-    assert not (tmp_path / "venv").exists()
 
 
 def test_missing_command_prints_help(capsys: pytest.CaptureFixture[str]) -> None:

@@ -33,9 +33,9 @@ from tests.support.waiting import until
 
 # Starts `run` in the background, as if the reader had opened another terminal.
 _WRAPPER_SCRIPT: Final = """#!/bin/sh
-[ "$1" = run ] || exec {python} -m proxy "$@"
-{python} -m proxy "$@" >>{directory}/nodes.log 2>&1 </dev/null &
-echo $! >>{directory}/nodes
+[ "$1" = run ] || exec "{python}" -m proxy "$@"
+"{python}" -m proxy "$@" >>"{directory}/nodes.log" 2>&1 </dev/null &
+echo $! >>"{directory}/nodes"
 """
 _METASTORE_URI: Final = "postgresql://quickwit:secret@primary:5432/quickwit"
 _TIMEOUT_SECONDS: Final = 60.0

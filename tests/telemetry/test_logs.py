@@ -117,6 +117,8 @@ def test_repeated_warning_is_logged_every_ten_seconds(
     configure_logs("json", stream=stream)
     now = 1000.0
     monkeypatch.setattr("time.time", lambda: now)
+    # Log records use this clock since Python 3.13.
+    monkeypatch.setattr("time.time_ns", lambda: int(now * 1e9))
     for number in range(3):
         log.warning("probe failed", extra={"reason": "refused", "seconds": number})
     log.warning("probe failed", extra={"reason": "no route"})

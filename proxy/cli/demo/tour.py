@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 import shutil
 import signal
 import sys
@@ -235,7 +236,7 @@ async def _run_command(directory: Path, arguments: str, **variables: str) -> Non
 
 
 def _print_next_steps(cluster: DemoCluster) -> None:
-    program = Path(sys.executable).with_name("metastore-proxy")
+    program = shlex.quote(str(Path(sys.executable).with_name("metastore-proxy")))
     click.echo(f"""
 Status page: {cluster.router.rest_url}
 

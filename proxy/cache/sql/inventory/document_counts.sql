@@ -1,4 +1,4 @@
--- The key and `num_docs` of each cached split among the JSON keys in ?1, as JSON.
+-- The key and `num_docs` of each cached split among the JSON keys in :keys, as JSON.
 SELECT json_group_array(json_array(
     index_uid,
     split_id,
@@ -8,7 +8,7 @@ SELECT json_group_array(json_array(
         ELSE 0
     END
 ))
-FROM json_each(?1) AS requested
+FROM json_each(:keys) AS requested
 CROSS JOIN splits
     ON index_uid = json_extract(requested.value, '$.index_uid')
     AND split_id = json_extract(requested.value, '$.split_id')

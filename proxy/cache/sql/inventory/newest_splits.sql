@@ -1,4 +1,4 @@
--- The ?2 most recently published splits of index ?1, with their publish times or 0.
+-- The :limit most recently published splits of index :index_uid, with their publish times or 0.
 -- `render_split` puts that key near the start, so the document need not be parsed, or even valid.
 SELECT
     split_id,
@@ -6,7 +6,7 @@ SELECT
 FROM (
     SELECT split_id, document_id, CAST(substr(document, 1, 100) AS TEXT) AS head
     FROM splits LEFT JOIN documents USING (document_id)
-    WHERE index_uid = ?1
+    WHERE index_uid = :index_uid
 )
 ORDER BY published_at DESC, document_id DESC
-LIMIT ?2
+LIMIT :limit

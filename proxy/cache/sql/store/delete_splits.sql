@@ -1,3 +1,4 @@
--- Remove up to ?2 splits of index ?1.
+-- Remove up to :limit splits of index :index_uid.
 DELETE FROM splits
-WHERE index_uid = ?1 AND split_id IN (SELECT split_id FROM splits WHERE index_uid = ?1 LIMIT ?2)
+WHERE index_uid = :index_uid
+    AND split_id IN (SELECT split_id FROM splits WHERE index_uid = :index_uid LIMIT :limit)

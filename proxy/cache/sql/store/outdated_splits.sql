@@ -1,6 +1,6 @@
--- The positions in ?1, a JSON array of SplitVersion records, at which the cache disagrees.
+-- The positions in :versions, a JSON array of SplitVersion records, at which the cache disagrees.
 SELECT json_group_array(listed.key)
-FROM json_each(?1) AS listed
+FROM json_each(:versions) AS listed
 LEFT JOIN splits
     ON splits.index_uid = json_extract(listed.value, '$.key.index_uid')
     AND splits.split_id = json_extract(listed.value, '$.key.split_id')

@@ -1,6 +1,6 @@
--- The cached splits among ?1, a JSON object that maps index UIDs to arrays of split IDs.
+-- The cached splits among :split_ids, a JSON object that maps index UIDs to arrays of split IDs.
 SELECT index_uid, split_id, version
-FROM json_each(?1) AS requested_index
+FROM json_each(:split_ids) AS requested_index
 CROSS JOIN json_each(requested_index.value) AS requested_split
 CROSS JOIN splits
     ON splits.index_uid = requested_index.key
