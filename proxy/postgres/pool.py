@@ -261,11 +261,6 @@ class ConnectionPool:
 
         A server counts as unreachable while new connections fail their check.
         """
-        if pool.get_idle_size():
-            # Fast path: setting up a timeout costs as much as the checkout itself.
-            with suppress(*DRIVER_ERRORS):
-                if (connection := await self._check_out(pool, writes=writes)) is not None:
-                    return connection
         started = asyncio.get_running_loop().time()
         deadline = started + self.settings.acquire_timeout
         connect_error = None

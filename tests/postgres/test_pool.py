@@ -48,6 +48,26 @@ async def test_blackholed_idle_connections_cost_a_single_timeout(
         assert 0.9 < time.monotonic() - started < 3
 
 
+@pytest.mark.parametrize("writes", [False, True], ids=["lag measurement", "ping"])
+async def test_acquire_timeout_covers_the_checks_of_an_idle_connection(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch, writes: bool
+) -> None:
+    monkeypatch.setattr("proxy.postgres.pool.PING_TIMEOUT_SECONDS", 600)
+    async with Network(migrated_database.primary_uri).run() as network:
+        uri = parse_postgres_uri(network.uri)
+        database = Database(uri, PoolSettings(), read_only=True, meter=LagMeter(10.0))
+        await database.pool.open()
+        try:
+            database.pool.settings = PoolSettings(acquire_timeout=0.3)
+            network.drop_connections()
+            with pytest.raises(errors.Db, match="did not respond in time"):
+                await asyncio.wait_for(QueryRunner(database, writes=writes).fetchval("SELECT 1"), 5)
+            database.pool.settings = PoolSettings()
+            assert await QueryRunner(database).fetchval("SELECT 1") == 1
+        finally:
+            await database.pool.close()
+
+
 async def test_unresponsive_server_is_not_reported_as_pool_exhaustion(
     fresh_database: ScratchDatabase,
 ) -> None:
