@@ -36,7 +36,8 @@ from proxy.rpcs import Rpc
 from proxy.state.candidates import is_stalled, list_candidates
 from proxy.state.upstream_report import UpstreamReport
 
-# A read without a response moves to the node's cache after this long. Quickwit gives up after 10 s.
+# After this long without a response, a read moves to this node's cache, and counts as a timeout of
+# the node that it was sent to. Quickwit gives up after 10 s.
 SLOW_READ_SECONDS: Final = 3.0
 # A searcher makes only six calls at a time, so even reads this slow can queue until they time out.
 MEASURE_SPEED_AFTER_SECONDS: Final = 0.5
@@ -217,9 +218,14 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         return NO_PEERS if self._remote is None else self._remote.peers()
 
     def _candidates(self, peers: Peers) -> list[Candidate]:
-        """List the candidates, and apply what the call's earlier attempts have shown."""
+        """List the candidates, and apply what earlier calls and attempts have shown."""
         upstreams = () if self._local is None else self._local.reports()
-        candidates = list_candidates(self._requirements, upstreams, peers, time.monotonic())
+        now = time.monotonic()
+        candidates = list_candidates(self._requirements, upstreams, peers, now)
+        for candidate in candidates:
+            if not candidate.is_local:
+                slow_reads = peers.traffic[candidate.name].slow_reads[self._rpc.name]
+                candidate.is_slow = slow_reads.is_slow(now)
         if not self._failures and not self._rejected_lags:
             return candidates
         for candidate in candidates:

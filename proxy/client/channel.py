@@ -49,6 +49,12 @@ class BackendChannel:
         """Whether a call can be sent immediately."""
         return self._channel.get_state() is grpc.ChannelConnectivity.READY
 
+    async def reconnect(self) -> None:
+        """Wait for one connection attempt, unless the channel is connected or keeps failing."""
+        for pending in (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING):
+            if not self.is_closed and self._channel.get_state(try_to_connect=True) is pending:
+                await self._channel.wait_for_state_change(pending)
+
     async def close(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for calls in flight, then cancel them."""
         self.is_closed = True

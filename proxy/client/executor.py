@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
+from typing import Final
 
 from proxy import errors
 from proxy.client.attempt import Attempt
@@ -13,7 +16,7 @@ from proxy.client.client_call import ClientCall
 from proxy.client.monitor import TopologyMonitor, log_fields
 from proxy.client.options import ClientOptions
 from proxy.client.topology import Topology
-from proxy.dispatch import Dispatch
+from proxy.dispatch import SLOW_READ_SECONDS, Dispatch
 from proxy.routing.backends import (
     NO_PEERS,
     BackendRole,
@@ -30,6 +33,11 @@ from proxy.routing.retries import AttemptError, Failure, RetryThrottle
 from proxy.telemetry.calls import ClientObserver, current_call
 
 log = logging.getLogger(__name__)
+
+# A read with less time than this says nothing about its backend.
+_MIN_TIMEOUT_SECONDS: Final = 0.05
+# A timeout is recorded slightly early, because a caller that gives up just cancels the read.
+_TIMEOUT_FRACTION: Final = 0.9
 
 
 class CallExecutor:
@@ -63,6 +71,24 @@ class CallExecutor:
         dispatch = Dispatch(call.rpc, call.request, call.requirements, prepare_remote=remote)
         return await dispatch.run()
 
+    async def require_connection(self, address: str, timeout: float) -> None:
+        """Check that a backend is connected, before a request is handed to gRPC.
+
+        Afterward, no error proves that the request has not been sent.
+
+        Raises:
+            AttemptError: It was not. It has now reconnected or been marked as down, so the
+                backends must be ranked again.
+        """
+        channel = self._monitor.channel(address)
+        if channel.is_connected:
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await channel.reconnect()
+            self._monitor.check_connection(address)
+        raise AttemptError(Failure.UNSENT, errors.Unavailable(f"{address} is not connected"))
+
     async def attempt(
         self, call: ClientCall, candidate: Candidate, requirements: Requirements
     ) -> Attempt:
@@ -89,10 +115,6 @@ class CallExecutor:
             traffic.fallbacks += 1
         try:
             await attempt.wait_for_response(self.options.stream_buffer_size)
-        except AttemptError as failed:
-            if failed.failure is Failure.UNSENT:
-                self._monitor.check_connection(address)
-            raise
         finally:
             # Free the slot now, so that a stream whose caller stalls cannot hold it.
             if is_fallback:
@@ -188,7 +210,7 @@ class CallExecutor:
 
 
 class BackendCall:
-    """The `PeerCall` of one call. It feeds the circuit breakers and the retry throttle."""
+    """The `PeerCall` of one call. Its results decide on ejection, demotion and throttling."""
 
     def __init__(self, executor: CallExecutor, call: ClientCall, *, connect_timeout: float) -> None:
         self.connect_deadline = min(call.started_at + connect_timeout, call.deadline)
@@ -212,17 +234,19 @@ class BackendCall:
         if now >= call.deadline:
             raise AttemptError(Failure.DEADLINE, call.timeout_error())
         self._executor.check_open()
+        await self._executor.require_connection(candidate.name, call.deadline - now)
         if self._failures:
             self._executor.observer.retried(call.rpc)
         breaker = self._executor.peers().traffic[candidate.name].breaker
         breaker.record_start(now)
         try:
-            attempt = await self._executor.attempt(call, candidate, requirements)
+            with self._time_read(candidate.name, now):
+                attempt = await self._executor.attempt(call, candidate, requirements)
         except AttemptError as failed:
             if failed.failure is Failure.REQUEST:
                 # An error such as NotFound is a valid response from a working backend.
                 self._record_response(breaker)
-            elif failed.failure is not Failure.UNSENT:
+            else:
                 self._failures[candidate.name] = failed
             raise
         self._record_response(breaker)
@@ -252,15 +276,49 @@ class BackendCall:
         if record := current_call.get():
             record.attempts += len(self._call.attempted)
 
-    def _addresses_with(self, failure: Failure) -> list[str]:
-        return [address for address, failed in self._failures.items() if failed.failure is failure]
+    @contextmanager
+    def _time_read(self, address: str, started_at: float) -> Iterator[None]:
+        """Report to a backend's `SlowReadDetector` whether the block gets a timely response."""
+        rpc = self._call.rpc
+        timeout = _TIMEOUT_FRACTION * min(SLOW_READ_SECONDS, self._call.deadline - started_at)
+        if not rpc.is_read or timeout < _MIN_TIMEOUT_SECONDS:
+            yield
+            return
+        peers = self._executor.peers()
+        detector = peers.traffic[address].slow_reads[rpc.name]
+
+        def record(*, is_timely: bool) -> None:
+            """Record the first outcome, and ignore any other."""
+            if timer.cancelled():
+                return
+            timer.cancel()
+            if is_timely:
+                detector.record_response(started_at)
+            elif detector.record_timeout(started_at, time.monotonic()):
+                fields = {**log_fields(peers.backends[address]), "rpc": rpc.name}
+                log.warning("backend demoted after repeated timeouts", extra=fields)
+
+        detector.record_start(started_at, timeout)
+        timer = asyncio.get_running_loop().call_later(timeout, partial(record, is_timely=False))
+        try:
+            yield
+            record(is_timely=True)
+        except AttemptError as failed:
+            if failed.failure in (Failure.REQUEST, Failure.DEADLINE):
+                record(is_timely=failed.failure is Failure.REQUEST)
+            raise
+        finally:
+            timer.cancel()
+
+    def _addresses_with(self, *failures: Failure) -> list[str]:
+        return [address for address, failed in self._failures.items() if failed.failure in failures]
 
     def _record_response(self, breaker: CircuitBreaker) -> None:
         """Credit the backend that responded, and charge those that failed the same call."""
         self._has_response = True
         self._executor.throttle.record_success()
         breaker.record_success()
-        for address in self._addresses_with(Failure.BACKEND):
+        for address in self._addresses_with(Failure.BACKEND, Failure.CONNECTION):
             traffic = self._executor.peers().traffic.get(address)
             if traffic is not None and traffic.breaker.record_failure(time.monotonic()):
                 backend = self._executor.peers().backends[address]

@@ -1,6 +1,7 @@
 """Classifies gRPC errors.
 
-grpcio exposes some distinctions only in its error text. Only this module matches on that text.
+grpcio exposes some distinctions only in its error text. Only this module matches on that text. A
+peer can send any text, so it never decides whether a call is retried.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from proxy.client.client_call import ClientCall
 from proxy.errors import Code
 from proxy.routing.retries import AttemptError, Failure
 
-# Only this text guarantees that the request was never sent.
-_NOT_CONNECTED: Final = "failed to connect to all addresses"
-_NOT_CONNECTED_PREFIX: Final = re.compile(rf"^{_NOT_CONNECTED}; last error: \w+: \S+ ")
+_NOT_CONNECTED_PREFIX: Final = re.compile(
+    r"^failed to connect to all addresses; last error: \w+: \S+ "
+)
 _MAX_CONNECTION_AGE: Final = "max connection age"
 
 # Fragments of grpcio's error text, and what to show instead.
@@ -35,7 +36,15 @@ _EXPLANATIONS: Final = {
 # Transport-level codes for which another backend might succeed. Others, such as the code for an
 # oversized message, would recur on every backend.
 _TRANSPORT_CODES: Final = frozenset(
-    {Code.ABORTED, Code.DATA_LOSS, Code.INTERNAL, Code.UNIMPLEMENTED, Code.UNKNOWN}
+    {
+        Code.ABORTED,
+        Code.DATA_LOSS,
+        Code.INTERNAL,
+        Code.PERMISSION_DENIED,
+        Code.UNAUTHENTICATED,
+        Code.UNIMPLEMENTED,
+        Code.UNKNOWN,
+    }
 )
 
 
@@ -76,7 +85,6 @@ def classify_failure(
     if code is Code.CANCELLED:
         return AttemptError(Failure.CONNECTION, errors.Timeout(message))
     if code is Code.UNAVAILABLE:
-        failure = Failure.UNSENT if message.startswith(_NOT_CONNECTED) else Failure.CONNECTION
-        return AttemptError(failure, errors.Unavailable(message))
+        return AttemptError(Failure.CONNECTION, errors.Unavailable(message))
     failure = Failure.CONNECTION if code in _TRANSPORT_CODES else Failure.REQUEST
     return AttemptError(failure, errors.Internal(message))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, StrEnum, auto
@@ -10,6 +11,7 @@ from typing import Final, Protocol, TypeAlias
 
 from proxy.routing.circuit_breaker import CircuitBreaker
 from proxy.routing.freshness import Freshness, is_stale, lag_seconds, oldest
+from proxy.routing.slow_reads import SlowReadDetector
 
 
 class BackendRole(Enum):
@@ -208,11 +210,16 @@ class BackendTraffic:
     Attributes:
         fallbacks: Reads sent to a primary in place of a replica that are awaiting a response.
         breaker: Ejects the backend after repeated failures.
+        slow_reads: Demotes it after repeated timeouts. There is one detector per RPC name, because
+            a searcher's cheap index lookups can succeed between its slow split lists.
     """
 
     in_flight: int = 0
     fallbacks: int = 0
     breaker: CircuitBreaker = field(default_factory=CircuitBreaker)
+    slow_reads: defaultdict[str, SlowReadDetector] = field(
+        default_factory=lambda: defaultdict(SlowReadDetector)
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,8 @@
    allowed. A cache that is not syncing yields to a working candidate that is no older.
 3. Otherwise, an unusable candidate is tried anyway. It may recover, or report the cause.
 
+In each step, a slow node yields to the others of its kind, but never to another kind.
+
 `proxy.state.candidates` lists the candidates, and `proxy.dispatch` tries them.
 """
 
@@ -68,7 +70,8 @@ class Candidate:
         lag: The age of its data in seconds, or None if unknown.
         condition: Whether it is usable.
         name: Another node's gRPC address, or the key of one of this node's `proxy.databases`.
-        is_slow: Whether it is this node's database, and background measurements find it slow.
+        is_slow: Whether it is this node's database and background measurements find it slow, or
+            another node that keeps timing out on the call's RPC.
         is_frozen: Whether it is a cache that is not syncing.
         has_rejected: Whether it has already rejected the call as stale, and reported `lag`.
         parts: If it combines several of this node's databases, the candidate chosen for each.
@@ -170,18 +173,18 @@ def best_candidates(
 
     usable = [candidate for candidate in candidates if candidate.condition is Condition.USABLE]
     if fresh := [candidate for candidate in usable if limits.is_fresh(candidate.lag)]:
-        return _of_kind(fresh, min(candidate.kind for candidate in fresh))
+        return _best_of_kind(fresh, min(candidate.kind for candidate in fresh))
 
     if stale := [candidate for candidate in usable if limits.admits(candidate.lag)]:
         stale = [candidate for candidate in stale if not _is_overtaken(candidate, stale)]
         # Without this tolerance, every node would forward to the cache that synced last.
         oldest_accepted = min(_age(candidate.lag) for candidate in stale) + (limits.max_lag or 0.0)
         newest = [candidate for candidate in stale if _age(candidate.lag) <= oldest_accepted]
-        return _of_kind(newest, min(candidate.kind for candidate in newest))
+        return _best_of_kind(newest, min(candidate.kind for candidate in newest))
 
     for condition in (Condition.EJECTED, Condition.FAILING, Condition.NOT_READY):
         if unusable := [candidate for candidate in candidates if candidate.condition is condition]:
-            return _of_kind(unusable, max(candidate.kind for candidate in unusable))
+            return _best_of_kind(unusable, max(candidate.kind for candidate in unusable))
     return []
 
 
@@ -240,5 +243,6 @@ def _age(lag: float | None) -> float:
     return math.inf if lag is None else lag
 
 
-def _of_kind(candidates: Iterable[Candidate], kind: CandidateKind) -> list[Candidate]:
-    return [candidate for candidate in candidates if candidate.kind is kind]
+def _best_of_kind(candidates: Iterable[Candidate], kind: CandidateKind) -> list[Candidate]:
+    equals = [candidate for candidate in candidates if candidate.kind is kind]
+    return [candidate for candidate in equals if not candidate.is_slow] or equals

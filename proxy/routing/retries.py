@@ -18,7 +18,8 @@ class Failure(Enum):
 
     Attributes:
         UNSENT: There was no connection, so the request never left this process.
-        CONNECTION: The connection broke or the node became unresponsive.
+        CONNECTION: The connection broke, the node became unresponsive, or the error came from the
+            transport rather than from the metastore.
         BUSY: The node was overloaded and rejected the request without processing it.
         STALE: The node exceeds the lag limit. It remains a candidate for a stale response.
         SLOW: There was no response in time, and this node's cache can serve the read instead.

@@ -16,6 +16,7 @@ import pytest
 from proxy import dispatch
 from proxy.cache.contents import CacheContents
 from proxy.cache.file import FileHeader
+from proxy.client import executor
 from proxy.metastore import Metastore
 from proxy.node.lifecycle import Node
 from proxy.postgres import health, read_query
@@ -23,6 +24,7 @@ from proxy.problems import ProblemCode
 from proxy.roles import Role
 from proxy.routing import consistency
 from proxy.routing.freshness import Freshness, LagSource
+from proxy.state.upstream_report import UpstreamReport
 from tests.server.support import SplitListing, create_splits, search, wait_until_cached
 from tests.support.local import address, local_config, running
 from tests.support.postgres import ScratchDatabase
@@ -161,6 +163,32 @@ async def test_reads_skip_a_database_for_as_long_as_the_monitor_finds_it_slow(
     assert is_from_standby(await first_read)
     await cluster.wait_for_standby(cluster.replica)
     assert not cluster.reports_slowness()
+
+
+async def test_reads_skip_a_primary_node_that_keeps_timing_out(
+    cluster: SlowCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def uses_primary() -> bool:
+        return (await cluster.search(cluster.replica)).metadata[consistency.SERVED_BY] == "primary"
+
+    monkeypatch.setattr(executor, "SLOW_READ_SECONDS", SLOW_READ_SECONDS)
+    (upstream,) = cluster.replica.components.upstreams
+    report = upstream.report
+
+    def report_unknown_lag() -> UpstreamReport:
+        current = report()
+        database = dataclasses.replace(current.database, freshness=None)
+        return dataclasses.replace(current, database=database)
+
+    monkeypatch.setattr(upstream, "report", report_unknown_lag)
+    await until(uses_primary)
+    async with cluster.slow_standby():
+        calls_before = cluster.primary.service.calls_started
+        for _ in range(12):
+            assert (await cluster.search(cluster.replica, **EXPENSIVE)).is_stale
+        # On a busy machine, a probe may be due.
+        assert cluster.primary.service.calls_started - calls_before in (3, 4)
+    await until(uses_primary)
 
 
 async def assert_read_waits(cluster: SlowCluster, node: Node, **filters: object) -> None:
