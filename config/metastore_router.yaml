@@ -53,8 +53,13 @@ proxy:
   # How often to poll each backend for its lag.
   freshness_interval: 250ms
 
-  # The service that the router advertises to Quickwit. With `metastore_read_replica`, it receives reads
-  # from searchers that have `use_metastore_read_replica: true`. With `metastore`, it receives requests
-  # from all nodes. Also accepts a list of both, or `none`.
+  # Serve searchers that have `use_metastore_read_replica: true` while no replica node is ready.
+  searcher_fallback: true
+
+  # Reject all writes. Set this if the router is only a fallback for searchers.
+  # allowed_writers: []
+
+  # The service that the router always advertises to Quickwit. With `metastore_read_replica`, it takes a
+  # share of all searches. With `metastore`, it receives requests from all nodes. Also accepts both.
   router:
-    advertise_as: metastore_read_replica
+    advertise_as: none

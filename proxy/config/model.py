@@ -224,11 +224,11 @@ class RouterSettings(Struct, frozen=True):
     """Settings that apply only to routers.
 
     Attributes:
-        advertise_as: Services that a router advertises to Quickwit: `metastore_read_replica`,
-            `metastore`, both, or `none`.
+        advertise_as: Services that a router always advertises to Quickwit:
+            `metastore_read_replica`, `metastore`, both, or `none`.
     """
 
-    advertise_as: AdvertisedServices = ("metastore_read_replica",)
+    advertise_as: AdvertisedServices = ()
 
 
 class CacheSettings(Struct, frozen=True):
@@ -262,7 +262,8 @@ class ProxySettings(Struct, frozen=True):
             `none` disables the timeout.
         slow_query_threshold: Log requests that take longer than this. `none` disables the log.
         forward: Let a replica node forward reads that it cannot serve to other nodes.
-        searcher_fallback: Let a primary node serve searchers while no replica node is ready.
+        searcher_fallback: Let a primary node or router serve searchers while no replica node is
+            ready.
         allowed_writers: Client certificate identities (DNS or URI SANs) that may call write RPCs.
             An empty list denies all writes.
         search_only: Run in a cluster that has no primary node and only serves searches. Source

@@ -3,6 +3,9 @@
 Peers declare a member dead after a few seconds without heartbeats, so gossip must continue while
 the event loop is busy. Only the gossip thread modifies the protocol state, so there is no lock
 through which a flood of datagrams could block the event loop.
+
+If the event loop hangs, the thread reports the node as not ready. Searchers would otherwise keep
+calling it, because they rely on gossip alone.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from proxy.gossip.members import MemberSnapshot
 from proxy.gossip.protocol import GossipProtocol
 from proxy.gossip.settings import GossipSettings
 from proxy.gossip.throttle import ReceiveThrottle
-from proxy.gossip.view import FIXED_KEYS, ClusterView
+from proxy.gossip.view import FIXED_KEYS, NOT_READY, READINESS, ClusterView
 from proxy.gossip.wire import (
     MAX_DATAGRAM_BYTES,
     Datagram,
@@ -42,6 +45,9 @@ from proxy.gossip.wire import (
 log = logging.getLogger(__name__)
 
 ViewListener: TypeAlias = Callable[[ClusterView], None]
+
+# An event loop that takes this long to run a callback serves no call within Quickwit's timeout.
+LOOP_TIMEOUT_SECONDS: Final = 10.0
 
 _RECEIVE_BUFFER_BYTES: Final = 1024 * 1024
 # Changed keys trigger an early round, but rounds stay this fraction of an interval apart, because
@@ -137,6 +143,9 @@ class GossipAgent:
         self._is_view_pending = False
         self._throttle = ReceiveThrottle()
         self._loop = asyncio.get_running_loop()
+        # When the gossip thread sent the ping that the event loop has yet to acknowledge, if any.
+        self._loop_pinged_at: float | None = None
+        self._is_loop_hung = False
         # Calls for the gossip thread, which is woken by writing a byte to the socket pair.
         self._pending_calls: deque[Callable[[], None]] = deque()
         self._wakeup_writer, self._wakeup_reader = socket.socketpair()
@@ -259,6 +268,9 @@ class GossipAgent:
         self._record_reached_seeds()
         self._on_view(self.view)
 
+    def _acknowledge_ping(self) -> None:
+        self._loop_pinged_at = None
+
     def _call_in_thread(self, function: Callable[[], None]) -> bool:
         """Schedule a call in the gossip thread. Return False if the agent is closed."""
         if self._wakeup_writer.fileno() < 0:
@@ -319,6 +331,7 @@ class GossipAgent:
         self._last_tick = now
         # Schedule the next round first, so that an exception cannot disrupt the schedule.
         self._next_tick = now + self._interval
+        self._check_event_loop(now)
         self._send(
             self._protocol.tick(now, self._seed_endpoints, was_stalled=was_stalled or is_flooded)
         )
@@ -330,6 +343,28 @@ class GossipAgent:
             others = [member for member in self._protocol.members if not member.is_own]
             if not others or not all(member.is_live for member in others):
                 self._tick_soon()
+
+    def _check_event_loop(self, now: float) -> None:
+        """Override the readiness of this process's members for as long as the event loop hangs."""
+        pinged_at = self._loop_pinged_at
+        if pinged_at is None:
+            self._loop_pinged_at = now
+            self._call_in_loop(self._acknowledge_ping)
+        is_hung = pinged_at is not None and now - pinged_at >= LOOP_TIMEOUT_SECONDS
+        if is_hung == self._is_loop_hung:
+            return
+        self._is_loop_hung = is_hung
+        for node_id, keys in self._keys.items():
+            self._protocol.set_keys({READINESS: NOT_READY if is_hung else keys[READINESS]}, node_id)
+        if is_hung:
+            log.error("node is not ready", extra={"reason": "the event loop is unresponsive"})
+        else:
+            log.info("the event loop is responding again")
+
+    def _call_in_loop(self, function: Callable[[], None]) -> None:
+        # The event loop may have been closed without closing the agent.
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(function)
 
     def _tick_soon(self) -> None:
         self._next_tick = self._last_tick + _MIN_TICK_INTERVALS * self._interval
@@ -389,9 +424,7 @@ class GossipAgent:
         # Coalesce updates, so that views cannot queue up faster than the event loop handles them.
         if not self._is_view_pending:
             self._is_view_pending = True
-            # The event loop may have been closed without closing the agent.
-            with suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self._deliver_view)
+            self._call_in_loop(self._deliver_view)
         return True
 
 

@@ -121,7 +121,11 @@ class Membership:
 
     @property
     def is_fallback_active(self) -> bool:
-        """Whether searchers read from this primary node, which is normal without replica nodes."""
+        """Whether searchers read from this node because no replica node is ready."""
+        view = self.view
+        if view is not None and view.me.is_advertised_router:
+            has_replica = any(member.is_replica and member.is_ready for member in view.members)
+            return view.me.is_ready and not has_replica
         return self._fallback is not None and self._fallback.is_active
 
     @property
@@ -207,7 +211,7 @@ class Membership:
         )
         if config.proxy.gossip:
             members = {config.node_id: node_keys | self._status_keys()}
-            if config.role is Role.METASTORE and config.proxy.searcher_fallback:
+            if _needs_fallback_member(config):
                 self._fallback = SearcherFallback(time.monotonic())
                 members[self._fallback_id] = node_keys | {
                     keys.ENABLED_SERVICES: Role.READ_REPLICA.value,
@@ -363,6 +367,18 @@ def initial_keys(config: NodeConfig, *, grpc: str, rest: str) -> dict[str, str]:
         keys.VERSION: __version__,
         keys.REST_ADVERTISE_ADDR: rest,
     }
+
+
+def _needs_fallback_member(config: NodeConfig) -> bool:
+    """Return whether a node offers the replica service while no replica node is ready."""
+    settings = config.proxy
+    if not settings.searcher_fallback:
+        return False
+    if config.role is not Role.ROUTER:
+        return config.role is Role.METASTORE
+    # Searchers key their pools by address, so only one member there may offer the service.
+    is_advertised = Role.READ_REPLICA.value in settings.router.advertise_as
+    return not is_advertised and settings.fallback_concurrency > 0
 
 
 def _lag_bucket(lag: float | None) -> str:

@@ -4,8 +4,8 @@ A Quickwit node keeps one address pool per service, containing the ready members
 `compute_cluster_change_events` in `quickwit-cluster` and `balance_channel_for_service` in
 `quickwit-serve`). A searcher with `use_metastore_read_replica: true` depends on two pools:
 
-- It reads only from `metastore_read_replica` members. A primary node therefore advertises a second
-  member with that service at its own address, which is ready only while no replica node is.
+- It reads only from `metastore_read_replica` members. A primary node or router therefore advertises
+  a second member with that service at its own address, which is ready only while no replica is.
 - It does not start until a `metastore` member is ready, although it never reads from one. During a
   database outage, primary nodes therefore stay ready in gossip as placeholders.
 """
@@ -34,7 +34,7 @@ _STATUS_TEXTS: Final = {
 
 
 class SearcherFallback:
-    """Decides whether searchers fall back to this primary node. Times are monotonic seconds.
+    """Decides whether searchers fall back to this node. Times are monotonic seconds.
 
     Attributes:
         problem: Why the fallback is active, or None while it is inactive.

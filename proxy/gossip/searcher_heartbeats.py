@@ -54,9 +54,9 @@ class SearcherHeartbeats:
     """Tracks the searchers, and encodes their heartbeats.
 
     Attributes:
-        has_started: Whether heartbeats are being sent. They start once another replica node is
-            ready, because until then searchers have nowhere else to go. They never stop, not even
-            on the last node: a searcher that has learned to expect them would declare it dead.
+        has_started: Whether heartbeats are being sent. They start once searchers have somewhere
+            else to go: another ready replica node, or a fallback. They never stop, not even on the
+            last node: a searcher that has learned to expect them would declare it dead.
     """
 
     def __init__(self, me: Member, settings: GossipSettings) -> None:
@@ -74,7 +74,8 @@ class SearcherHeartbeats:
         if not view.me.offers_replica:
             return
         others = [member for member in view.members if not member.is_self]
-        if any(member.is_ready and member.offers_replica for member in others):
+        has_replica = any(member.is_ready and member.offers_replica for member in others)
+        if has_replica or any(member.is_live for member in view.fallback_members):
             self.has_started = True
         self._searcher_addresses = {
             member.gossip_address for member in others if _SEARCHER_SERVICE in member.services

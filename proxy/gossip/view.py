@@ -105,12 +105,17 @@ class MemberView:
 
     @property
     def offers_replica(self) -> bool:
-        """Whether searchers treat the member as a read replica, which includes most routers."""
+        """Whether searchers treat the member as a read replica."""
         return Role.READ_REPLICA.value in self.services
 
     @property
+    def is_advertised_router(self) -> bool:
+        """Whether the member is a router that searchers use even while replica nodes are ready."""
+        return self.offers_replica and self.role is Role.ROUTER
+
+    @property
     def is_fallback(self) -> bool:
-        """Whether this is the additional member that a primary node advertises to searchers."""
+        """Whether this is the additional member of a primary node or router, for searchers."""
         return SEARCHER_FALLBACK in self.keys
 
     @property
@@ -178,7 +183,7 @@ class ClusterView:
         duplicates: Node IDs that are in use by more than one running process.
         rejected_by: Addresses of peers that recently rejected this node's cluster ID.
         loopback_nodes: IDs of nodes on other hosts that advertise a loopback address.
-        fallback_members: The replica members that primary nodes advertise to searchers.
+        fallback_members: The replica members that primary nodes and routers advertise to searchers.
     """
 
     cluster_id: str
@@ -198,6 +203,16 @@ class ClusterView:
     def is_alone(self) -> bool:
         """Whether no other member is live."""
         return not any(member.is_live and not member.is_self for member in self.members)
+
+    @property
+    def lacks_fallback(self) -> bool:
+        """Whether there are replica and primary nodes, but searchers can use only the former."""
+        routers = [member for member in self.members if member.is_advertised_router]
+        return (
+            any(member.is_replica for member in self.members)
+            and any(member.is_primary and member.is_live for member in self.members)
+            and not any(member.is_live for member in (*self.fallback_members, *routers))
+        )
 
     def get(self, node_id: str) -> MemberView | None:
         """Look up a member by node ID."""

@@ -52,8 +52,8 @@ _TRANSIENT: Final = frozenset(
 # and only if nothing else explains it.
 _SECONDARY: Final = (
     ProblemCode.PEER_CACHE_WAITING,
-    ProblemCode.NO_REPLICA,
     ProblemCode.SEARCHER_FALLBACK,
+    ProblemCode.NO_REPLICA,
     ProblemCode.NO_BACKEND,
     ProblemCode.REQUESTS_FAILING,
 )
@@ -76,6 +76,10 @@ _DISCOVERY_FAILURES: Final = frozenset(
 )
 _SHUT_DOWN: Final = frozenset({NodeCondition.DRAINING, NodeCondition.STOPPED})
 _MAX_DETAILS: Final = 10
+_FALLBACK_ADVICE: Final = (
+    "Searchers have no fallback to the primary, so searches fail whenever no replica node is "
+    "ready. Run a router with `proxy.searcher_fallback` enabled."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +103,11 @@ def summarize(status: Status) -> str:
         # The nodes that it sees, including itself, are not the ones that Quickwit uses.
         return "Searchers cannot find this node, and it cannot see how they are being served."
     return f"{search_impact(status).text} {write_impact(status).text}"
+
+
+def advise(status: Status) -> list[str]:
+    """Return recommendations. Unlike diagnostics, they do not mean that something is wrong."""
+    return [_FALLBACK_ADVICE] if status.lacks_fallback else []
 
 
 def diagnose(status: Status, changed_at: Mapping[NodeKind, float]) -> list[Diagnostic]:

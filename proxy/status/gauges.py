@@ -144,7 +144,7 @@ class NodeGauges(Collector):
         yield labeled_metric(
             "metastore_proxy_gossip_events_total", [((event,), count) for event, count in events]
         )
-        if self.config.role is Role.METASTORE:
+        if self.config.role is not Role.READ_REPLICA:
             yield unlabeled_metric(
                 "metastore_proxy_searcher_fallback", self.membership.is_fallback_active
             )

@@ -24,6 +24,14 @@ _ROLES: Final = {NodeKind.PRIMARY: BackendRole.PRIMARY, NodeKind.REPLICA: Backen
 _SERVING_CONDITIONS: Final = frozenset(
     {NodeCondition.READY, NodeCondition.STALE, NodeCondition.CACHE_ONLY, NodeCondition.IN_RECOVERY}
 )
+_UNREADY: Final = frozenset(
+    {
+        NodeCondition.NOT_READY,
+        NodeCondition.DRAINING,
+        NodeCondition.STOPPED,
+        NodeCondition.UNREACHABLE,
+    }
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +65,10 @@ def search_impact(status: Status) -> Impact:
             return Impact(f"Searches that need {names} are failing.", is_failing=True)
         return Impact("Searches are failing.", is_failing=True)
     if best[0].kind is NodeKind.PRIMARY:
+        replicas = status.nodes_of(NodeKind.REPLICA)
+        if status.lacks_fallback and all(node.condition in _UNREADY for node in replicas):
+            # Not necessarily a failure: during an installation, no searcher has the setting yet.
+            return Impact("Only searchers without `use_metastore_read_replica` can search.")
         return Impact("Searches are served by the primary database.")
     if ready := _in_condition(best, NodeCondition.READY):
         return Impact(f"Searches are served by {_count(ready, 'replica')}.")

@@ -200,6 +200,8 @@ class Status(msgspec.Struct, frozen=True):
     Attributes:
         summary: How searches and writes are being served.
         diagnostics: The cluster's problems grouped by cause, most severe first.
+        advice: Recommendations for a cluster that works, but could be more resilient.
+        lacks_fallback: Whether the cluster has a primary node that searchers cannot fall back to.
         cache: Null on a node without a cache, or with `proxy.databases`.
         databases: Empty on a node without `proxy.databases`.
         omitted_nodes: The number of nodes that did not fit into `nodes`.
@@ -222,6 +224,8 @@ class Status(msgspec.Struct, frozen=True):
     serve_stale: bool = True
     summary: str = ""
     diagnostics: Sequence[Diagnostic] = ()
+    advice: Sequence[str] = ()
+    lacks_fallback: bool = False
     cache: CacheSummary | None = None
     databases: Sequence[DatabaseSummary] = ()
     nodes: Sequence[NodeStatus] = ()

@@ -22,7 +22,7 @@ from proxy.state.cache_status import CacheStatus
 from proxy.state.node_state import NodeState
 from proxy.state.upstream_state import UpstreamState
 from proxy.status import peers
-from proxy.status.diagnostics import diagnose, summarize
+from proxy.status.diagnostics import advise, diagnose, summarize
 from proxy.status.model import (
     CacheSummary,
     DatabaseSummary,
@@ -109,6 +109,7 @@ class StatusReporter:
         config = self._config
         state = self._provider.refresh()
         report = state.report
+        view = self._membership.view
         now = self._wall_clock()
         nodes = self._describe_nodes(state, now)
         listed = [
@@ -132,6 +133,7 @@ class StatusReporter:
             search_only=config.proxy.search_only,
             max_lag=config.proxy.max_lag,
             serve_stale=config.proxy.serve_stale,
+            lacks_fallback=view is not None and view.lacks_fallback,
             cache=None if cache is None else self._describe_cache(cache),
             databases=[self._describe_database(upstream) for upstream in named],
             nodes=listed,
@@ -144,7 +146,9 @@ class StatusReporter:
             config=self._rendered_config,
         )
         diagnostics = diagnose(status, self._changed_at)
-        return replace(status, summary=summarize(status), diagnostics=diagnostics)
+        return replace(
+            status, summary=summarize(status), diagnostics=diagnostics, advice=advise(status)
+        )
 
     def _describe_database(self, upstream: UpstreamState) -> DatabaseSummary:
         report = upstream.report

@@ -91,6 +91,8 @@ def _overview_lines(status: Status) -> Iterator[str]:
         yield f"  -> {diagnostic.advice}"
     if not status.diagnostics:
         yield "No problems detected."
+    for advice in status.advice:
+        yield f"Advice: {advice}"
 
 
 def _cache_lines(cache: CacheSummary, now: float) -> Iterator[str]:

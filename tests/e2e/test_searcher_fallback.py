@@ -10,11 +10,9 @@ import pytest
 
 from tests.e2e.searcher import Searcher, service_pool
 from tests.support.cluster import SCALE, create_index_request, dedicated_cluster
-from tests.support.endpoints import wait_for_text
+from tests.support.endpoints import read_text, wait_for_text
 from tests.support.plain import PlainClient
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.timing
 
 log = logging.getLogger(__name__)
 
@@ -24,6 +22,7 @@ GOSSIP_INTERVAL_MS = 1000
 TIME_LIMIT_FACTOR = 1.0 if SCALE >= 1 else 2.0
 
 
+@pytest.mark.timing
 async def test_searchers_switch_between_replica_and_primary_nodes() -> None:
     async with dedicated_cluster(gossip_interval_ms=GOSSIP_INTERVAL_MS) as cluster:
         primary_nodes = [cluster.add_metastore(), cluster.add_metastore()]
@@ -77,3 +76,28 @@ async def test_searchers_switch_between_replica_and_primary_nodes() -> None:
             assert len(lines) == 5, lines
             # Falling back is a warning only if the cluster previously had a replica node.
             assert [" WARN" in line for line in lines] == [False, False, True, False, True]
+
+
+async def test_router_is_the_fallback_of_a_primary_node_without_one() -> None:
+    async with dedicated_cluster() as cluster:
+        primary = cluster.add_metastore(proxy={"searcher_fallback": False})
+        replica = cluster.add_replica()
+        await cluster.start()
+        advice = "Advice: Searchers have no fallback"
+        await wait_for_text(replica, "/status.txt", f"No problems detected.\n{advice}")
+
+        router = cluster.add_router()
+        await cluster.start()
+        await wait_for_text(router, "/status.txt", "Searches are served by 1 replica node")
+        async with service_pool(cluster, 0.25) as pool:
+            await until(lambda: pool.addresses == {replica.address})
+            await replica.terminate()
+            await until(lambda: pool.addresses == {router.address})
+        for node in (primary, router):
+            await wait_for_text(node, "/status.txt", "WARNING: Searchers have fallen back")
+            text = await read_text(node, "/status.txt")
+            assert "ERROR" not in text
+            assert advice not in text
+
+        router.kill()
+        await wait_for_text(primary, "/status.txt", "Only searchers without")

@@ -106,6 +106,7 @@ async def test_searches_fail_if_the_waiting_cache_may_not_serve(cluster: Cluster
         with pytest.raises(grpc.aio.AioRpcError, match=r"proxy\.max_lag"):
             await search(node.address, index_uid)
     assert (await read_status(replica))["is_ready"]
+    await wait_for_text(router, "/metrics", "metastore_proxy_searcher_fallback 0.0")
 
 
 @pytest.mark.parametrize(

@@ -64,8 +64,7 @@ async def test_nodes_of_all_roles_discover_each_other() -> None:
             assert primary.grpc_address == "127.0.0.1:10000"
             assert primary.rest_address == "127.0.0.1:20000"
             assert (primary.lag, replica.lag) == (None, 1.0)
-            # Quickwit treats the router as a replica.
-            assert router.services == {"metastore_read_replica"}
+            assert not router.services
             assert router.role is Role.ROUTER
         assert nodes[0].writer.gossip_address == get(nodes[1].view, "node-0").gossip_address
         assert [node.conflicts for node in nodes] == [(), (), ()]
@@ -191,9 +190,9 @@ async def test_isolated_node_reports_why_each_seed_failed(
     [
         (Role.METASTORE, (), "metastore"),
         (Role.READ_REPLICA, (), "metastore_read_replica"),
-        (Role.ROUTER, RouterSettings().advertise_as, "metastore_read_replica"),
+        (Role.ROUTER, ("metastore_read_replica",), "metastore_read_replica"),
         (Role.ROUTER, ("metastore", "metastore_read_replica"), "metastore,metastore_read_replica"),
-        (Role.ROUTER, (), ""),
+        (Role.ROUTER, RouterSettings().advertise_as, ""),
     ],
 )
 def test_initial_keys(role: Role, advertise_as: tuple[str, ...], services: str) -> None:

@@ -1,12 +1,15 @@
-"""What primary nodes advertise when the replica nodes or the database are unavailable."""
+"""What primary nodes and routers advertise when replica nodes or the database are unavailable."""
 
 from __future__ import annotations
 
+import asyncio
 import math
+import time
 from dataclasses import replace
 
 import pytest
 
+from proxy.config.model import ProxySettings, RouterSettings
 from proxy.gossip import MemberStatus, MemberView
 from proxy.gossip.membership import Availability
 from proxy.gossip.searcher_fallback import (
@@ -18,7 +21,7 @@ from proxy.gossip.searcher_fallback import (
 from proxy.gossip.view import ClusterView
 from proxy.problems import Problem, ProblemCode
 from proxy.roles import Role
-from tests.gossip.support import cluster_view, get, live, member_view
+from tests.gossip.support import cluster_view, get, live, member_view, running
 from tests.gossip.test_membership import members
 from tests.support.waiting import until
 
@@ -146,3 +149,55 @@ async def test_fallback_member_is_ready_only_while_its_node_has_a_database(
         primary.publish(Availability.DATABASE_OUTAGE, None)
         await until(lambda: not ready_fallbacks())
         await until(lambda: get(observer.view, "node-0").keys["readiness"] == "READY")
+
+
+@pytest.mark.parametrize(
+    ("settings", "offered_by"),
+    [
+        (ProxySettings(), ["node-0-reads"]),
+        (ProxySettings(router=RouterSettings(("metastore",))), ["node-0-reads"]),
+        (ProxySettings(router=RouterSettings(("metastore_read_replica",))), ["node-0"]),
+        (ProxySettings(searcher_fallback=False), []),
+        (ProxySettings(fallback_concurrency=0), []),
+    ],
+)
+async def test_router_offers_the_replica_service_at_most_once(
+    settings: ProxySettings, offered_by: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("proxy.gossip.searcher_fallback.DEBOUNCE_SECONDS", 0.1)
+    async with members(Role.ROUTER, Role.READ_REPLICA, proxy=settings) as [router, replica]:
+        own = (router.view.me, *router.view.fallback_members)
+        assert [member.node_id for member in own if member.offers_replica] == offered_by
+        router.publish(Availability.READY, None)
+        await until(lambda: router.is_fallback_active == bool(offered_by))
+        replica.publish(Availability.READY, 0.0)
+        await until(lambda: not router.is_fallback_active)
+
+
+async def test_no_member_is_ready_while_the_event_loop_hangs(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("proxy.gossip.searcher_fallback.DEBOUNCE_SECONDS", 0.1)
+    monkeypatch.setattr("proxy.gossip.agent.LOOP_TIMEOUT_SECONDS", 1.5)
+    async with members(Role.ROUTER) as [node], running("observer", node.gossip_address) as observer:
+
+        def ready_members() -> int:
+            view = observer.view
+            return sum(member.is_ready for member in (*view.members, *view.fallback_members))
+
+        def block_loop_until_unready(timeout: float) -> None:
+            deadline = time.monotonic() + timeout
+            while time.monotonic() < deadline and ready_members():
+                time.sleep(0.01)
+
+        node.publish(Availability.READY, None)
+        await until(lambda: ready_members() == 2)
+        # A loop that is merely busy still runs its callbacks now and then.
+        for _ in range(8):
+            block_loop_until_unready(0.25)
+            await asyncio.sleep(0)
+        assert "event loop" not in caplog.text
+
+        block_loop_until_unready(20)
+        assert ready_members() == 0
+        await until(lambda: ready_members() == 2)

@@ -10,7 +10,7 @@ import pytest
 from proxy.gossip import searcher_heartbeats
 from proxy.gossip.messages import decode
 from proxy.gossip.protocol import GossipProtocol
-from proxy.gossip.view import FORGET_AFTER_SECONDS
+from proxy.gossip.view import FORGET_AFTER_SECONDS, SEARCHER_FALLBACK
 from proxy.gossip.wire import MemberId
 from tests.gossip.search_cluster import WARM_UP_SECONDS, SearchCluster, chitchat_failure_detector
 from tests.gossip.support import (
@@ -34,6 +34,7 @@ from tests.gossip.support import (
 from tests.support.waiting import until
 
 REPLICA = KEYS | {"enabled_services": "metastore_read_replica"}
+IDLE_FALLBACK = REPLICA | {"readiness": "NOT_READY", SEARCHER_FALLBACK: "router"}
 SEARCHER = KEYS | {"enabled_services": "indexer,searcher"}
 
 
@@ -55,10 +56,11 @@ def join(node: GossipProtocol, members: Mapping[MemberId, Mapping[str, str]]) ->
         pytest.param(REPLICA, REPLICA, True, id="two replica nodes"),
         pytest.param(REPLICA, KEYS, False, id="the only replica node"),
         pytest.param(REPLICA, REPLICA | {"readiness": "NOT_READY"}, False, id="the only ready one"),
+        pytest.param(REPLICA, IDLE_FALLBACK, True, id="a fallback"),
         pytest.param(KEYS, REPLICA, False, id="primary node"),
     ],
 )
-def test_heartbeats_start_once_searchers_have_another_replica_node(
+def test_heartbeats_start_once_searchers_have_an_alternative(
     own_keys: dict[str, str], peer_keys: dict[str, str], expected: bool
 ) -> None:
     node = protocol(keys=own_keys)

@@ -147,6 +147,27 @@ async def test_stopping_one_of_two_replica_nodes_does_not_page(
     assert not await prometheus.query('ALERTS{severity="critical"}')
 
 
+async def test_fallback_to_a_router_warns_and_pages_only_without_a_database(tmp_path: Path) -> None:
+    async with dedicated_cluster() as cluster:
+        # Like Quickwit's own, this node is not scraped and offers no fallback.
+        cluster.add_metastore(proxy={"searcher_fallback": False})
+        router = cluster.add_router()
+        replica = cluster.add_replica()
+        await cluster.start()
+        async with PrometheusServer(tmp_path, [router, replica]) as prometheus:
+            await prometheus.wait_for_alerts()
+            await replica.terminate()
+            await prometheus.wait_for_alerts(
+                "MetastoreProxyNodeUnavailable", "MetastoreProxyReadsOnPrimary"
+            )
+            assert not await prometheus.query('ALERTS{severity="critical"}')
+
+            await cluster.pair.primary.stop()
+            await prometheus.wait_for(
+                'ALERTS{alertname="MetastoreProxySearchesFailing", alertstate="firing"}'
+            )
+
+
 async def test_node_without_cache_alerts(cluster: Cluster, tmp_path: Path) -> None:
     replica = cluster.nodes_with_role(Role.READ_REPLICA)[0]
     await replica.terminate()

@@ -42,7 +42,7 @@ async def test_replica_nodes_next_to_quickwit_metastore(
             await restart_in_turn(replicas, workload)
             await workload.wait_for_new_documents()
 
-        # Quickwit's metastore offers no fallback, so searches wait for a replica node.
+        # Without a router, there is no fallback, so searches wait for a replica node.
         async with workload.phase("loss of all replica nodes", may_fail=True):
             for replica in replicas:
                 replica.kill()
@@ -63,6 +63,7 @@ async def test_searches_stay_fast_when_quickwit_metastore_loses_its_database(
     """That node stays ready for 30 s. Waiting for it would make the searches queue up."""
     defaults = {"proxy": {"probe_interval": "1s"}, "gossip_interval_ms": 1000}
     replicas = [cluster.add_replica(**defaults), cluster.add_replica(**defaults)]
+    router = cluster.add_router(**defaults)
     await quickwit.start(cluster, "metastore", metastore_uri=cluster.pair.primary_uri(DATABASE))
     await cluster.start()
     indexer = await quickwit.start_indexer(cluster)
@@ -70,8 +71,9 @@ async def test_searches_stay_fast_when_quickwit_metastore_loses_its_database(
     async with Workload(indexer, searcher, report).running():
         await wait_for_cache_hits(replicas)
 
+    fallbacks = router.count_in_log("searchers read from the primary")
     async with searches_at_fixed_rate(searcher, per_second=10) as phase, database_outage(cluster):
-        pass
+        assert router.count_in_log("searchers read from the primary") == fallbacks
     percentile = statistics.quantiles(phase.seconds, n=100)[-1]
     report(f"{phase}, 99% within {percentile:.2f} s")
     assert not phase.failures

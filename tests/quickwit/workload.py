@@ -54,10 +54,16 @@ async def search_numbers(searcher: QuickwitProcess, index_id: str = INDEX_ID) ->
 
 @dataclass
 class Phase:
-    """The searches that started during one step of a scenario."""
+    """The searches that started during one step of a scenario.
+
+    Attributes:
+        failure_offsets: How many seconds into the phase each failed search started.
+    """
 
     seconds: list[float] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
+    failure_offsets: list[float] = field(default_factory=list)
+    started: float = field(default_factory=time.monotonic)
 
     def __str__(self) -> str:
         return (
@@ -77,6 +83,7 @@ class Phase:
             return await search
         except QuickwitError as error:
             self.failures.append(str(error))
+            self.failure_offsets.append(started - self.started)
             return None
         finally:
             self.seconds.append(time.monotonic() - started)

@@ -68,6 +68,30 @@ tests:
           - {labels: '{alertname="MetastoreProxyNodeUnavailable", severity="warning"}', value: 1}
           - {labels: '{alertname="MetastoreProxyReadsOnPrimary", severity="warning"}', value: 1}
 
+  - name: Scaling to zero replica nodes pages only once the router cannot reach a primary node
+    interval: 1m
+    input_series:
+      - series: metastore_proxy_build_info{job="a", instance="router", role="metastore_router"}
+        values: 1x30
+      - series: metastore_proxy_ready{job="a", instance="router"}
+        values: 1x30
+      - series: metastore_proxy_build_info{job="a", instance="replica-1", role="metastore_read_replica"}
+        values: 1 stale
+      - series: metastore_proxy_searcher_fallback{job="a", instance="router"}
+        values: 1x30
+      - series: metastore_proxy_backend_eligibility{job="a", instance="router", backend="peer", backend_role="primary", reason="eligible"}
+        values: 1x20 0x10
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyReadsOnPrimary", severity="warning"}', value: 1}
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyReadsOnPrimary", severity="warning"}', value: 1}
+          - {labels: '{alertname="MetastoreProxySearchesFailing", severity="critical"}', value: 1}
+
   - name: Losing the last replica node pages if searcher fallback is disabled
     interval: 1m
     input_series:

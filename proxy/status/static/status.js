@@ -217,10 +217,12 @@ function diagnosticsSection(status) {
     const advice = "The data below is outdated. Check that the process is running, and its log.";
     return [banner("error", title, element("p", "", advice))];
   }
-  if (status.diagnostics.length === 0) {
-    return [banner("good", "No problems detected.", element("p", "", status.summary))];
+  const banners = status.diagnostics.map((diagnostic) => diagnosticBanner(diagnostic, status.time));
+  if (banners.length === 0) {
+    banners.push(banner("good", "No problems detected.", element("p", "", status.summary)));
   }
-  return status.diagnostics.map((diagnostic) => diagnosticBanner(diagnostic, status.time));
+  const advice = status.advice.map((text) => element("p", "muted", ...richText(`Advice: ${text}`)));
+  return [...banners, ...advice];
 }
 
 /** Tells screen readers about new diagnostics, but not about every change in lag. */

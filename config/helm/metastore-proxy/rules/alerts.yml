@@ -14,7 +14,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No node can serve searches
-          description: No replica node is ready, and no primary node has taken over. Writes may be failing too.
+          description: No replica node is ready, and no primary node or router has taken over. Writes may be failing too.
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxysearchesfailing
 
       # If searches fail from the start, that alert pages for both. If they fail later, this one stays on.

@@ -116,12 +116,16 @@ groups:
             )
           )
 
-      # Present while no replica node is ready and no primary node serves searchers instead. A primary
-      # node without gossip has no searcher fallback metric, and its clients fall back on their own.
+      # Present while no replica node is ready and no primary node or router serves searchers instead.
+      # A primary node without gossip has no searcher fallback metric, and its clients fall back on their own.
       - record: metastore_proxy:searches_unavailable
         expr: |
           group by (namespace, job) (metastore_proxy:ready_nodes:count{role="metastore_read_replica"} == 0)
           unless on (namespace, job) (
             metastore_proxy:ready{role="metastore"} == 1
             unless on (namespace, job, instance) metastore_proxy_searcher_fallback == 0
+          )
+          unless on (namespace, job) (
+            metastore_proxy_searcher_fallback == 1
+            and on (namespace, job, instance) metastore_proxy_backend_eligibility{reason="eligible"} == 1
           )
