@@ -37,6 +37,7 @@ SERVICE_BY_COMPONENT = {
     "router": "metastore_router",
 }
 DIGEST = "sha256:" + "0" * 64
+TLS = {"cert_path": "/tls/tls.crt", "key_path": "/tls/tls.key"}
 READER = {"podSelector": {"matchLabels": {"app": "reader"}}}
 WRITER = {"ipBlock": {"cidr": "fd00::/8"}}
 PROMETHEUS = {"namespaceSelector": {"matchLabels": {"name": "monitoring"}}}
@@ -134,9 +135,10 @@ def workloads(manifests: list[Manifest]) -> list[Manifest]:
 def node_config(values: Values, component: str = "read-replica") -> NodeConfig:
     """Load a component's rendered config file the way its node does."""
     deployment = find_manifest(render(values), "Deployment", component)
-    service = "metastore" if component == "heartbeat" else SERVICE_BY_COMPONENT[component]
+    others = {"heartbeat": "metastore", "fallback-router": "metastore_router"}
+    service = (SERVICE_BY_COMPONENT | others)[component]
     environ = {}
-    if component != "router":
+    if service != "metastore_router":
         environ[f"QW_{service.upper()}_URI"] = "postgresql://postgres/quickwit"
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "node.yaml"
@@ -148,8 +150,72 @@ def node_config(values: Values, component: str = "read-replica") -> NodeConfig:
 def test_feature_adds_valid_resources(feature: str) -> None:
     values, added_kinds = FEATURES[feature]
     manifests = render(values)
-    assert sorted(manifest["kind"] for manifest in manifests) == sorted(DEFAULT_KINDS + added_kinds)
+    kinds = [manifest["kind"] for manifest in manifests if not is_fallback(manifest)]
+    assert sorted(kinds) == sorted(DEFAULT_KINDS + added_kinds)
     validate(manifests)
+
+
+def is_fallback(manifest: Manifest) -> bool:
+    return manifest["metadata"]["name"].endswith("fallback-router")
+
+
+def test_fallback_router_rejects_writes_and_does_not_block_a_drain() -> None:
+    tls = {**TLS, "ca_path": "/ca", "verify_client_cert": True}
+    proxy = {"allowed_writers": ["indexer"], "router": {"advertise_as": "metastore"}}
+    values = AUTOSCALED | {
+        "config": {"grpc": {"tls": tls}, "proxy": proxy},
+        "networkPolicy": {"enabled": True},
+        "podDisruptionBudget": {"minAvailable": 1},
+    }
+    manifests = list(filter(is_fallback, render(values)))
+    assert sorted(manifest["kind"] for manifest in manifests) == ["Deployment", "NetworkPolicy"]
+    deployment = find_manifest(manifests, "Deployment")
+    assert deployment["spec"]["replicas"] == 1
+    assert not any("emptyDir" in volume for volume in pod_spec(deployment)["volumes"])
+    settings = node_config(values, "fallback-router").proxy
+    assert settings.searcher_fallback
+    assert settings.allowed_writers == settings.router.advertise_as == ()
+
+
+def test_fallback_router_runs_where_replica_pods_may_but_prefers_another_host() -> None:
+    placement = {"nodeSelector": {"pool": "search"}, "tolerations": [{"operator": "Exists"}]}
+    limits = {"cpu": 2, "memory": "2Gi"}
+    resources = {"requests": {"cpu": 1, "memory": "100Mi"}, "limits": limits}
+    mounts = [{"name": "cache", "mountPath": "/cache"}]
+    manifests = render(
+        {
+            "readReplica": {**placement, "resources": resources},
+            "initContainers": [INIT_CONTAINER | {"volumeMounts": mounts}],
+        }
+    )
+    router = find_manifest(manifests, "Deployment", "fallback-router")
+    spec = pod_spec(router)
+    assert placement.items() <= spec.items()
+    assert "cache" in [volume["name"] for volume in spec["volumes"]]
+    requests = {"cpu": "100m", "memory": "100Mi"}
+    assert main_container(router)["resources"] == {"requests": requests, "limits": limits}
+    (term,) = spec["affinity"]["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
+    replica = find_manifest(manifests, "Deployment", "read-replica")
+    assert term["podAffinityTerm"]["labelSelector"] == replica["spec"]["selector"]
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"metastore": {"enabled": True}},
+        {"router": {"enabled": True}},
+        {"readReplica": {"enabled": False}},
+        {"readReplica": {"databases": DATABASES}},
+        {"config": {"proxy": {"search_only": True}}},
+        {"config": {"proxy": {"searcher_fallback": False}}},
+        {"config": {"proxy": {"fallback_concurrency": 0}}},
+        {"config": {"proxy": {"gossip": False}}},
+        {"config": {"proxy": {"discovery": "static"}}},
+        {"config": {"grpc": {"tls": TLS}}},
+    ],
+)
+def test_fallback_router_is_omitted_if_redundant_or_unable_to_run(values: Values) -> None:
+    assert not any(map(is_fallback, render(values)))
 
 
 def test_helm_lint() -> None:
@@ -358,7 +424,7 @@ def test_cache_limit_is_derived_from_volume_size(size: str, size_bytes: float) -
     config = node_config(values)
     assert config.proxy.cache.max_size == int(0.9 * size_bytes)
 
-    deployment = find_manifest(render(values), "Deployment")
+    deployment = find_manifest(render(values), "Deployment", "read-replica")
     container = main_container(deployment)
     assert {"name": "cache", "emptyDir": {"sizeLimit": size}} in pod_spec(deployment)["volumes"]
     assert {"name": "cache", "mountPath": config.data_dir} in container["volumeMounts"]
@@ -367,7 +433,7 @@ def test_cache_limit_is_derived_from_volume_size(size: str, size_bytes: float) -
 
 def test_stateful_set_name_leaves_room_for_the_revision_hash() -> None:
     values = {"readReplica": {"cache": {"persistence": {"enabled": True}}}}
-    (stateful_set,) = workloads(render(values, release="r" * 53))
+    stateful_set = find_manifest(render(values, release="r" * 53), "StatefulSet")
     assert len(stateful_set["metadata"]["name"]) <= 52
 
 
@@ -376,7 +442,7 @@ def test_persistent_cache_uses_stateful_set() -> None:
     manifests = render({"readReplica": {"cache": cache_values}, **AUTOSCALED})
     validate(manifests)
 
-    (stateful_set,) = workloads(manifests)
+    (stateful_set,) = (item for item in workloads(manifests) if not is_fallback(item))
     (claim,) = stateful_set["spec"]["volumeClaimTemplates"]
     assert claim["metadata"] == {"name": "cache"}
     assert claim["spec"]["storageClassName"] == "ssd"
@@ -783,7 +849,8 @@ def test_password_can_come_from_separate_secret() -> None:
         "uri": "postgresql://quickwit_ro@replica/quickwit",
         "passwordSecret": {"name": "postgres-app"},
     }
-    deployment = find_manifest(render({"readReplica": {"database": database}}), "Deployment")
+    manifests = render({"readReplica": {"database": database}})
+    deployment = find_manifest(manifests, "Deployment", "read-replica")
     environment = main_container(deployment)["env"]
     assert {"name": "QW_METASTORE_READ_REPLICA_URI", "value": database["uri"]} in environment
     secret = {"name": "postgres-app", "key": "password"}

@@ -147,6 +147,19 @@ def test_rollout(main: Installation) -> None:
     assert old_pods.keys().isdisjoint(main.proxy.pods("read-replica"))
 
 
+def test_scaling_the_replica_nodes_to_zero(main: Installation) -> None:
+    workload = "deployment/metastore-proxy-read-replica"
+    (router,) = main.proxy.pods("fallback-router")
+    with main.phase("scaling the replica nodes to zero and back"):
+        main.namespace.kubectl("scale", workload, "--replicas=0")
+        wait_until(lambda: "Searchers have fallen back" in main.status(router), "the fallback")
+        main.keep_searching(20)
+        assert not main.proxy.pods("read-replica")
+        main.namespace.kubectl("scale", workload, "--replicas=2")
+        main.namespace.wait_for_rollouts()
+        wait_until_healthy(main)
+
+
 def test_killed_pod(main: Installation) -> None:
     victim = next(iter(main.proxy.pods("read-replica")))
     with main.phase("killed pod", may_fail=True) as phase:

@@ -1,5 +1,5 @@
-# By default, the chart installs two replica nodes and a Service. The only prerequisite is a Secret
-# containing the URI of a PostgreSQL standby:
+# By default, the chart installs two replica nodes, a Service and a fallback router. The only prerequisite
+# is a Secret containing the URI of a PostgreSQL standby:
 #
 #   kubectl create secret generic metastore-proxy \
 #     --from-literal=replica-uri='postgresql://quickwit_ro:password@postgres-replica:5432/quickwit'
@@ -118,7 +118,7 @@ metastore:
     podLabels: {}
     podAnnotations: {}
 
-# Routers, for gRPC clients that are not cluster members.
+# Routers, for gRPC clients that are not cluster members. They replace the fallback router.
 router:
   enabled: false
   replicaCount: 2
@@ -151,9 +151,10 @@ config:
     # Client certificate identities that may write, enforced by primary nodes and routers. Include the
     # routers' own identity. If unset, every client may write; an empty list denies all writes.
     # allowed_writers: [quickwit.example.org, metastore.example.org]
-    router:
-      # Searchers connect directly to the replica nodes.
-      advertise_as: none
+    # Send searches to the primary while no replica node is ready. Without `metastore.enabled` or
+    # `router.enabled`, this adds one read-only router, with the limits and placement of `readReplica`.
+    # With `grpc.tls`, that requires `ca_path`.
+    searcher_fallback: true
     # Keep serving after SIGTERM until the pod has been removed from all Services.
     shutdown_delay: 5s
     log_format: json

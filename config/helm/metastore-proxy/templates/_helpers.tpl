@@ -239,6 +239,9 @@ spec:
 {{- if .role.readOnly }}
 {{- $_ := set $proxy "allowed_writers" list }}
 {{- end }}
+{{- if eq .component "fallback-router" }}
+{{- $_ := unset $proxy "router" }}
+{{- end }}
 {{- if .role.databases }}
 {{- $_ := set $proxy "search_only" true }}
 {{- else if ne .component "read-replica" }}
@@ -353,4 +356,54 @@ router
 
 {{- define "metastore-proxy.serviceAccount" -}}
 {{- .Values.serviceAccount.name | default (ternary (include "metastore-proxy.name" .) "default" .Values.serviceAccount.create) -}}
+{{- end -}}
+
+{{/*
+The values of the fallback router, which serves searchers while no replica node is ready. It is left out
+if the release's other nodes do that, or if it could not reach a primary node. It takes its placement and
+limits from the replica nodes, so that it is admitted and scheduled wherever they are.
+*/}}
+{{- define "metastore-proxy.fallbackRouter" -}}
+{{- $replica := .Values.readReplica }}
+{{- $proxy := .Values.config.proxy }}
+{{- $tls := (.Values.config.grpc).tls }}
+{{- $isWanted := and $replica.enabled (ne (toString $proxy.searcher_fallback) "false") (ne (toString $proxy.fallback_concurrency) "0") }}
+{{- $isRedundant := or .Values.metastore.enabled .Values.router.enabled }}
+{{- $isSearchOnly := or $proxy.search_only $replica.databases }}
+{{- $findsPrimary := and (ne (toString $proxy.gossip) "false") (or $proxy.primary (ne (toString $proxy.discovery) "static")) }}
+{{- $verifiesPrimary := or (not $tls) ($tls).ca_path }}
+{{- if and $isWanted (not $isRedundant) (not $isSearchOnly) $findsPrimary $verifiesPrimary }}
+{{- $resources := include "metastore-proxy.resources" $replica | fromYaml }}
+{{- $requests := pick ($resources.requests | default dict) "cpu" "memory" "ephemeral-storage" }}
+{{- range $resource, $small := dict "cpu" "100m" "memory" "128Mi" "ephemeral-storage" "128Mi" }}
+{{- with $request := get $requests $resource | default (get ($resources.limits | default dict) $resource) }}
+{{- $amount := include "metastore-proxy.quantity" (dict "value" $request "path" (printf "readReplica.resources: %s" $resource)) | float64 }}
+{{- if gt $amount (include "metastore-proxy.quantity" (dict "value" $small) | float64) }}
+{{- $_ := set $requests $resource $small }}
+{{- end }}
+{{- end }}
+{{- end }}
+enabled: true
+replicaCount: 1
+readOnly: true
+resources:
+  requests: {{ toJson $requests }}
+  limits: {{ toJson ($resources.limits | default dict) }}
+nodeSelector: {{ toJson $replica.nodeSelector }}
+tolerations: {{ toJson $replica.tolerations }}
+affinity:
+  {{- with ($replica.affinity).nodeAffinity }}
+  nodeAffinity: {{ toJson . }}
+  {{- end }}
+  podAntiAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        podAffinityTerm:
+          topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchLabels:
+              {{- include "metastore-proxy.selector" (dict "root" . "component" "read-replica") | nindent 14 }}
+{{- else }}
+enabled: false
+{{- end }}
 {{- end -}}

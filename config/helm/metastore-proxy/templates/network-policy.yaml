@@ -3,7 +3,8 @@
 {{- /* Readers must not reach a router that would forward their writes. */}}
 {{- $routerRestrictsWrites := or .Values.router.readOnly (kindIs "slice" .Values.config.proxy.allowed_writers) }}
 {{- $admitsReaders := dict "metastore" false "read-replica" true "router" $routerRestrictsWrites }}
-{{- range $component, $role := dict "metastore" .Values.metastore "read-replica" .Values.readReplica "router" .Values.router }}
+{{- $fallback := include "metastore-proxy.fallbackRouter" . | fromYaml }}
+{{- range $component, $role := dict "metastore" .Values.metastore "read-replica" .Values.readReplica "router" .Values.router "fallback-router" $fallback }}
 {{- if and $policy.enabled $role.enabled }}
 {{- $clients := concat $members ($policy.writers | default list) }}
 {{- if get $admitsReaders $component }}

@@ -1,8 +1,12 @@
 {{- $name := include "metastore-proxy.name" . }}
-{{- range $service, $role := dict "metastore" .Values.metastore "metastore_read_replica" .Values.readReplica "metastore_router" .Values.router }}
+{{- $fallback := include "metastore-proxy.fallbackRouter" . | fromYaml }}
+{{- $services := dict "metastore" "metastore" "read-replica" "metastore_read_replica" "router" "metastore_router" "fallback-router" "metastore_router" }}
+{{- range $component, $role := dict "metastore" .Values.metastore "read-replica" .Values.readReplica "router" .Values.router "fallback-router" $fallback }}
 {{- if $role.enabled }}
-{{- $component := $service | trimPrefix "metastore_" | replace "_" "-" }}
-{{- $autoscaled := and $.Values.autoscaling.enabled (ne $service "metastore") }}
+{{- $service := get $services $component }}
+{{- /* Searchers find the fallback router through gossip, and it is normally idle. It has no Service, budget or autoscaler. */}}
+{{- $isFallback := eq $component "fallback-router" }}
+{{- $autoscaled := and $.Values.autoscaling.enabled (ne $service "metastore") (not $isFallback) }}
 {{- $persistent := (($role.cache).persistence).enabled | default false }}
 {{- $kind := ternary "StatefulSet" "Deployment" $persistent }}
 {{- $context := dict "root" $ "role" $role "component" $component "persistent" $persistent }}
@@ -11,6 +15,7 @@
 {{- $scheme := ternary "http" "https" (empty ($.Values.config.rest).tls) }}
 {{- $podAnnotations = merge $podAnnotations (dict "prometheus.io/scrape" "true" "prometheus.io/port" "7280" "prometheus.io/scheme" $scheme) }}
 {{- end }}
+{{- if not $isFallback }}
 ---
 apiVersion: v1
 kind: Service
@@ -32,6 +37,7 @@ spec:
   ports:
     - {name: grpc, port: 7281, targetPort: grpc, appProtocol: tcp}
     - {name: rest, port: 7280, targetPort: rest, appProtocol: tcp}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: {{ $kind }}
@@ -112,11 +118,17 @@ spec:
         {{- if and $role.cache (not $persistent) }}
         - name: cache
           emptyDir: {sizeLimit: {{ $role.cache.size }}}
+        {{- else if and $isFallback (contains `"name":"cache"` (toJson (list $.Values.sidecars $.Values.initContainers))) }}
+        # An additional container mounts the replica pods' volume.
+        - name: cache
+          emptyDir: {}
         {{- end }}
         {{- with $.Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+{{- if not $isFallback }}
 {{ include "metastore-proxy.disruptionBudget" $context }}
+{{- end }}
 {{- if $autoscaled }}
 ---
 apiVersion: autoscaling/v2
