@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from functools import cache
-from importlib import resources
+from proxy.package_data import package_text
 
 
-@cache
 def read_query(package: str, name: str) -> str:
     """Return the contents of `<package>/sql/<name>.sql`."""
-    return resources.files(package).joinpath("sql", f"{name}.sql").read_text(encoding="utf-8")
+    return package_text(package, f"sql/{name}.sql")

@@ -15,12 +15,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cache
-from importlib import resources
 from typing import Final
 
 import asyncpg
 
 from proxy import errors
+from proxy.package_data import package_text
 from proxy.postgres.connection import Connection
 from proxy.postgres.connector import close_quietly
 from proxy.postgres.database import Database
@@ -175,8 +175,7 @@ class SchemaStatus:
 @cache
 def known_migrations(*, deferred: bool) -> tuple[Migration, ...]:
     """Return either the required or the deferred migrations, in version order."""
-    directory = resources.files(__package__).joinpath("sql", "migrations")
-    manifest = json.loads(directory.joinpath("manifest.json").read_text(encoding="utf-8"))
+    manifest = json.loads(package_text(__package__, "sql/migrations/manifest.json"))
     track = "deferred" if deferred else "required"
     return tuple(
         Migration(
@@ -184,7 +183,7 @@ def known_migrations(*, deferred: bool) -> tuple[Migration, ...]:
             description=entry["description"],
             checksum=bytes.fromhex(entry["sha384"]),
             is_deferred=deferred,
-            sql=directory.joinpath(entry["file"]).read_text(encoding="utf-8"),
+            sql=package_text(__package__, f"sql/migrations/{entry['file']}"),
             concurrent_index=entry.get("concurrent_index"),
         )
         for entry in manifest

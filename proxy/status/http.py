@@ -17,7 +17,6 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import cache
 from http import HTTPStatus
-from importlib import resources
 from typing import Final
 
 import msgspec
@@ -26,6 +25,7 @@ from aiohttp.http_exceptions import HttpProcessingError, LineTooLong
 
 from proxy import errors
 from proxy.config import NodeConfig
+from proxy.package_data import package_text
 from proxy.problems import Problem
 from proxy.redaction import redact
 from proxy.state.node_state import NodeState
@@ -231,10 +231,9 @@ def _load_page() -> tuple[str, str]:
 
     The policy allows only the inline script and style, and requests to the same node.
     """
-    directory = resources.files(__package__) / "static"
-    page = (directory / "index.html").read_text("utf-8")
-    style = (directory / "status.css").read_text("utf-8")
-    script = (directory / "status.js").read_text("utf-8")
+    page = package_text(__package__, "static/index.html")
+    style = package_text(__package__, "static/status.css")
+    script = package_text(__package__, "static/status.js")
     policy = (
         f"default-src 'none'; script-src {_csp_hash(script)}; style-src {_csp_hash(style)}; "
         "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; "

@@ -17,7 +17,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from functools import cache, cached_property, partial
-from importlib import resources
 from typing import Final, TypeAlias
 
 import msgspec
@@ -36,6 +35,7 @@ from prometheus_client.registry import Collector
 
 from proxy import __version__
 from proxy.errors import Code
+from proxy.package_data import package_text
 from proxy.roles import Role
 from proxy.routing.backends import BackendRole, BackendStatus, Eligibility
 from proxy.routing.consistency import Route
@@ -89,7 +89,7 @@ class Series(msgspec.Struct, frozen=True):
 
 
 SERIES: Final[Mapping[str, Series]] = msgspec.json.decode(
-    (resources.files(__package__) / "series.json").read_bytes(), type=dict[str, Series]
+    package_text(__package__, "series.json"), type=dict[str, Series]
 )
 
 
