@@ -13,11 +13,12 @@ import asyncio
 import logging
 import ssl
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
@@ -103,6 +104,19 @@ class Validity:
             f"`{self.subject}` is valid from {_format_time(self.start)} "
             f"to {_format_time(self.expiry)}"
         )
+
+
+class _DelegatingContext(ssl.SSLContext):
+    """Makes asyncio accept each connection with the latest context.
+
+    A resumed session skips certificate verification, so sessions must not outlive a CA. They belong
+    to the context that accepted the connection, even if `sni_callback` then switches to another.
+    """
+
+    get_latest: Callable[[], ssl.SSLContext]
+
+    def wrap_bio(self, *args: Any, **options: Any) -> ssl.SSLObject:
+        return self.get_latest().wrap_bio(*args, **options)
 
 
 class TlsFiles:
@@ -203,16 +217,9 @@ class TlsFiles:
         return [(option, name) for option in options] if name else []
 
     def ssl_context(self) -> ssl.SSLContext:
-        """Return an HTTP server context that uses the latest certificate for new connections."""
-        context = self._server_context()
-        # Disable session resumption, which would skip client certificate verification.
-        context.num_tickets = 0
-
-        def use_latest(connection: ssl.SSLObject, _name: str | None, _old: ssl.SSLContext) -> None:
-            if self._context is not None:
-                connection.context = self._context
-
-        context.sni_callback = use_latest
+        """Return an HTTP server context that uses the latest files for new connections."""
+        context = _DelegatingContext(ssl.PROTOCOL_TLS_SERVER)
+        context.get_latest = lambda: self._context or self._server_context()
         return context
 
     def _activate(
@@ -293,6 +300,8 @@ class TlsFiles:
 
     def _server_context(self) -> ssl.SSLContext:
         context = create_context(is_server=True)
+        # This disables session resumption for TLS 1.3. Python cannot do so for TLS 1.2.
+        context.num_tickets = 0
         settings = self.settings
         key = self._describe("key_path")
         cert = self._describe("cert_path")

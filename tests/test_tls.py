@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Callable
+import socket
+import ssl
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 
+import grpc
 import pytest
+from aiohttp import web
 from cryptography.hazmat.primitives.serialization import (
     BestAvailableEncryption,
     Encoding,
@@ -15,7 +21,8 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from proxy.tls import TlsError, TlsFiles, TlsSettings, certificate_identities
+from proxy.status.http import handle_livez, listen
+from proxy.tls import TlsError, TlsFiles, TlsSettings, certificate_identities, create_context
 from tests.support.certificates import CertificateAuthority, replace_file, tls_settings
 
 
@@ -121,3 +128,60 @@ def test_identities_are_uri_and_dns_names_only(authority: CertificateAuthority) 
     assert certificate_identities(issued.cert.read_bytes()) == ("indexer.example",)
     assert certificate_identities(authority.ca.read_bytes()) == ()
     assert certificate_identities(b"garbage") == ()
+
+
+@asynccontextmanager
+async def serve(protocol: str, files: TlsFiles) -> AsyncIterator[int]:
+    if protocol == "http":
+        routes = [web.get("/", handle_livez)]
+        async with listen("127.0.0.1", 0, "", routes, files.ssl_context()) as port:
+            yield port
+        return
+    server = grpc.aio.server()
+    port = server.add_secure_port("127.0.0.1:0", files.server_credentials())
+    await server.start()
+    try:
+        yield port
+    finally:
+        await server.stop(None)
+
+
+@pytest.mark.parametrize("protocol", ["http", "grpc"])
+@pytest.mark.parametrize("resumption", ["TLS 1.2 ticket", "TLS 1.2 session ID", "TLS 1.3"])
+async def test_session_cannot_be_resumed_after_its_ca_is_replaced(
+    settings: TlsSettings, tmp_path: Path, protocol: str, resumption: str
+) -> None:
+    files = TlsFiles(settings, "tls")
+    files.load()
+    context = create_context()
+    context.load_verify_locations(settings.ca_path)
+    context.load_cert_chain(settings.cert_path, settings.key_path)
+    context.set_alpn_protocols(["h2"])
+    if resumption != "TLS 1.3":
+        context.maximum_version = ssl.TLSVersion.TLSv1_2
+    if resumption == "TLS 1.2 session ID":
+        context.options |= ssl.OP_NO_TICKET
+
+    def connect(session: ssl.SSLSession | None) -> ssl.SSLSocket:
+        """Return a connection on which the server has sent application data."""
+        plain = socket.create_connection(("127.0.0.1", port), timeout=20)
+        connection = context.wrap_socket(plain, server_hostname="127.0.0.1", session=session)
+        connections.enter_context(connection)
+        if protocol == "http":
+            connection.sendall(b"GET / HTTP/1.1\r\nHost: node\r\n\r\n")
+        if not connection.recv(1024):
+            raise ConnectionResetError
+        return connection
+
+    async with serve(protocol, files) as port:
+        # OpenSSL forgets a session whose connection was closed abruptly, so keep them open.
+        with ExitStack() as connections:
+            first = await asyncio.to_thread(connect, None)
+            await asyncio.to_thread(connect, first.session)
+            new_authority = CertificateAuthority(tmp_path)
+            assert await files.reload()
+            with pytest.raises((ssl.SSLError, ConnectionError)):
+                await asyncio.to_thread(connect, first.session)
+            renewed = new_authority.issue("client")
+            context.load_cert_chain(renewed.cert, renewed.key)
+            await asyncio.to_thread(connect, None)
