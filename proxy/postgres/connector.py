@@ -27,7 +27,7 @@ from proxy.postgres.errors import (
     explain,
 )
 from proxy.postgres.lag import LagMeter
-from proxy.postgres.parameters import APPLICATION_NAME, connect_arguments, session_settings
+from proxy.postgres.parameters import APPLICATION_NAME, load_connect_arguments, session_settings
 from proxy.postgres.queries import read_query
 from proxy.postgres.server_selection import DatabaseServer, ServerSelector, SupersededServerError
 from proxy.redaction import redact, redact_words
@@ -188,7 +188,7 @@ class Connector:
     ) -> TrackedConnection:
         try:
             connection: TrackedConnection = await asyncpg.connect(
-                **connect_arguments(uri),
+                **await load_connect_arguments(uri),
                 server_settings=session_settings(uri, application_name, read_only=self._read_only),
                 command_timeout=command_timeout,
                 connection_class=TrackedConnection,

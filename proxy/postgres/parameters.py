@@ -1,18 +1,21 @@
 """Connection parameters for asyncpg, following libpq where the two differ.
 
 Password files and certificates are read for every new connection, so they can be rotated without a
-restart.
+restart. CA certificates are parsed only when a file has changed.
 """
 
 from __future__ import annotations
 
+import asyncio
 import getpass
+import hashlib
 import os
 import re
 import ssl
 import stat
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlencode
@@ -33,6 +36,11 @@ _TLS_PARAMETERS: Final = ("sslcert", "sslcrl", "sslkey", "sslmode", "sslpassword
 _PASSWORD_FILE_ENTRY: Final = re.compile(":".join([r"((?:\\.|\\$|[^\\:])*)"] * 5))
 # Makes a transaction fail if row-level security would hide rows from it.
 REQUIRE_ALL_ROWS: Final = "SET LOCAL row_security = off"
+
+# With only one thread, concurrent logins parse a new CA bundle only once.
+_FILE_READER: Final = ThreadPoolExecutor(1, thread_name_prefix="login-files")
+# The latest context for each set of options, with a digest of the files that it was built from.
+_contexts: Final[dict[_Verification, tuple[bytes, ssl.SSLContext]]] = {}
 
 
 def session_settings(
@@ -68,6 +76,11 @@ def session_settings(
     return defaults | uri.server_settings | required
 
 
+async def load_connect_arguments(uri: PostgresUri) -> dict[str, Any]:
+    """Return `connect_arguments` without blocking the event loop."""
+    return await asyncio.get_running_loop().run_in_executor(_FILE_READER, connect_arguments, uri)
+
+
 def connect_arguments(uri: PostgresUri) -> dict[str, Any]:
     """Return the keyword arguments for `asyncpg.connect`, except for `server_settings`.
 
@@ -88,57 +101,101 @@ def connect_arguments(uri: PostgresUri) -> dict[str, Any]:
         ports = [port or DEFAULT_PORT for port in uri.ports]
         arguments["port"] = ports if any(uri.hosts) else ports[0]
     tls = {name: value for name, value in uri.parameters if name in _TLS_PARAMETERS}
-    if _uses_system_cas(tls):
-        arguments["ssl"] = _system_ca_context(tls)
+    if (verification := _find_verification(tls)) is not None:
+        arguments["ssl"] = _cached_context(verification)
     elif tls:
         arguments["dsn"] = f"postgresql://?{urlencode(tls)}"
     return {name: value for name, value in arguments.items() if value is not None}
 
 
-def _uses_system_cas(tls: Mapping[str, str]) -> bool:
-    """Return whether to verify the server against the system's CAs, which asyncpg cannot do.
+@dataclass(frozen=True)
+class _Verification:
+    """The TLS options of a connection that verifies the server's certificate.
+
+    asyncpg would parse `ca_file` for every connection, and cannot use the system's CAs.
+
+    Attributes:
+        ca_file: The trusted CAs, or None for those of the system.
+    """
+
+    ca_file: Path | None
+    check_hostname: bool
+    crl: Path | None
+    certificate: Path | None
+    key: Path | None
+    key_password: str = field(repr=False)
+
+
+def _find_verification(tls: Mapping[str, str]) -> _Verification | None:
+    """Return how to verify the server, or None if `sslmode` does not call for that.
 
     Unlike libpq, Quickwit needs no CA file to verify a server, and users copy its URI.
     """
+    mode = tls.get("sslmode", os.getenv("PGSSLMODE", "prefer")).replace("_", "-")
     ca_file = _find_file(tls.get("sslrootcert"), "PGSSLROOTCERT", ".postgresql/root.crt")
-    if ca_file is not None:
-        return str(ca_file) == "system"
-    return tls.get("sslmode", os.getenv("PGSSLMODE")) in ("verify-ca", "verify-full")
-
-
-def _system_ca_context(tls: Mapping[str, str]) -> ssl.SSLContext:
-    """Return a `verify-full` context. Given one, asyncpg ignores all other TLS parameters.
-
-    The host name is verified even for `verify-ca`, because public CAs issue certificates to anyone.
-    """
-    crl = _find_file(tls.get("sslcrl"), "PGSSLCRL", ".postgresql/root.crl")
+    if ca_file == Path("system"):
+        ca_file = None
+        mode = "verify-full"
+    elif mode == "require" and ca_file is not None:
+        mode = "verify-ca"
+    if mode not in ("verify-ca", "verify-full"):
+        return None
     certificate = _find_file(tls.get("sslcert"), "PGSSLCERT", ".postgresql/postgresql.crt")
     key = None
     if certificate is not None:
         key = _find_file(tls.get("sslkey"), "PGSSLKEY", ".postgresql/postgresql.key")
-    paths = (ssl.get_default_verify_paths().cafile, crl, certificate, key)
-    contents = tuple(Path(path).read_bytes() for path in paths if path is not None)
-    return _build_context(crl, certificate, key, tls.get("sslpassword", ""), contents)
+    return _Verification(
+        ca_file=ca_file,
+        # Public CAs issue certificates to anyone, so `verify-ca` alone would prove nothing.
+        check_hostname=mode == "verify-full" or ca_file is None,
+        crl=_find_file(tls.get("sslcrl"), "PGSSLCRL", ".postgresql/root.crl"),
+        certificate=certificate,
+        key=key,
+        key_password=tls.get("sslpassword", ""),
+    )
 
 
-@lru_cache(maxsize=16)
-def _build_context(
-    crl: Path | None,
-    certificate: Path | None,
-    key: Path | None,
-    password: str,
-    _file_contents: tuple[bytes, ...],
-) -> ssl.SSLContext:
-    """Build a context once per version of the files. Loading the system's CAs takes about 0.1 s."""
-    context = create_context()
-    context.load_default_certs()
-    if crl is not None:
-        context.load_verify_locations(crl)
-        context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
-    if certificate is not None:
-        # Without a password argument, OpenSSL would prompt for one on the terminal.
-        context.load_cert_chain(certificate, key, password=password)
+def _cached_context(options: _Verification) -> ssl.SSLContext:
+    """Return a context, which is built once per version of its files."""
+    ca_file = options.ca_file or ssl.get_default_verify_paths().cafile
+    paths = (ca_file, options.crl, options.certificate, options.key)
+    contents = b"".join(Path(path).read_bytes() for path in paths if path is not None)
+    digest = hashlib.sha256(contents).digest()
+    cached_digest, context = _contexts.get(options, (None, None))
+    if context is None or digest != cached_digest:
+        context = _build_context(options)
+        _contexts[options] = (digest, context)
     return context
+
+
+def _build_context(options: _Verification) -> ssl.SSLContext:
+    """Build a context. Given one, asyncpg ignores all other TLS parameters and variables."""
+    context = create_context()
+    context.check_hostname = options.check_hostname
+    context.set_alpn_protocols(["postgresql"])
+    context.minimum_version = _tls_version("PGSSLMINPROTOCOLVERSION", context.minimum_version)
+    context.maximum_version = _tls_version("PGSSLMAXPROTOCOLVERSION", context.maximum_version)
+    if options.certificate is not None:
+        # Without a password argument, OpenSSL would prompt for one on the terminal.
+        context.load_cert_chain(options.certificate, options.key, password=options.key_password)
+    if options.ca_file is None:
+        context.load_default_certs()
+    else:
+        context.load_verify_locations(options.ca_file)
+        # libpq requires a chain to end at a root certificate.
+        context.verify_flags &= ~ssl.VERIFY_X509_PARTIAL_CHAIN
+    if options.crl is not None:
+        context.load_verify_locations(options.crl)
+        context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
+    return context
+
+
+def _tls_version(variable: str, default: ssl.TLSVersion) -> ssl.TLSVersion:
+    name = os.getenv(variable)
+    try:
+        return ssl.TLSVersion[name.replace(".", "_")] if name else default
+    except KeyError:
+        raise OSError(f"{variable} must be a TLS version, such as TLSv1.3") from None
 
 
 def _find_file(parameter: str | None, variable: str, default_in_home: str) -> Path | None:

@@ -129,6 +129,10 @@ async def test_database_connections_use_tls(
         ):
             with pytest.raises(errors.Connection, match=message):
                 await database_at(f"{server.uri()}?{options}").pool.open()
+        # A rotated CA file applies to the next login.
+        replace_file(other_authority.ca, authority.ca.read_bytes())
+        rotated_uri = f"{server.uri()}?sslmode=verify-full&sslrootcert={other_authority.ca}"
+        await database_at(rotated_uri).connector.check_login()
         monkeypatch.setenv("SSL_CERT_FILE", str(authority.ca))
         database = database_at(f"{server.uri()}?sslmode=verify-full")
         await database.pool.open()

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import threading
 from pathlib import Path
 from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives import serialization
 
+from proxy import errors
 from proxy.config import parse_postgres_uri
 from proxy.postgres.parameters import connect_arguments, find_password
 from proxy.redaction import REDACTED
+from tests.postgres.support import database_at
 from tests.support.certificates import CertificateAuthority
+from tests.support.postgres import ScratchDatabase
 
 # The expected arguments for each URI, in addition to the default statement cache size.
 ARGUMENTS: dict[str, dict[str, Any]] = {
@@ -41,8 +45,8 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
         "database": "d",
     },
     "postgresql://h?user=&dbname=&port=&host=&sslmode=": {"host": ["h"]},
-    "postgresql://?ssl-mode=VERIFY-FULL&ssl-ca=/a": {
-        "dsn": "postgresql://?sslmode=verify-full&sslrootcert=%2Fa"
+    "postgresql://?ssl-mode=PREFER&ssl-ca=/a": {
+        "dsn": "postgresql://?sslmode=prefer&sslrootcert=%2Fa"
     },
     "postgresql://?ssl-ca=/c%20a&ssl-cert=/b&sslkey=/k": {
         "dsn": "postgresql://?sslcert=%2Fb&sslkey=%2Fk&sslrootcert=%2Fc+a"
@@ -100,8 +104,9 @@ def test_verification_without_ca_file_uses_system_cas(
     assert connect_arguments(uri)["ssl"] is not context
 
     (tmp_path / ".postgresql").mkdir()
-    (tmp_path / ".postgresql" / "root.crt").touch()
-    assert "ssl" not in connect_arguments(uri)
+    CertificateAuthority(tmp_path, "private").ca.rename(tmp_path / ".postgresql" / "root.crt")
+    (trusted,) = connect_arguments(uri)["ssl"].get_ca_certs()
+    assert "private" in str(trusted["subject"])
 
 
 async def test_system_roots_work_with_an_encrypted_client_key(
@@ -133,3 +138,41 @@ async def test_system_roots_work_with_an_encrypted_client_key(
         reader, writer = await asyncio.open_connection(host, port, ssl=context)
         assert await reader.read() == b"authenticated"
         writer.close()
+
+
+@pytest.mark.parametrize("mode", ["require", "verify-ca", "verify-full"])
+def test_ca_file_is_applied_as_in_libpq(
+    mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PGSSLMINPROTOCOLVERSION", "TLSv1.3")
+    ca_file = CertificateAuthority(tmp_path).ca
+    uri = parse_postgres_uri(f"pg://h?ssl-mode={mode.upper()}&ssl-ca={ca_file}")
+    context = connect_arguments(uri)["ssl"]
+    assert context.verify_mode is ssl.CERT_REQUIRED
+    assert context.check_hostname is (mode == "verify-full")
+    assert context.minimum_version is ssl.TLSVersion.TLSv1_3
+    assert not context.verify_flags & ssl.VERIFY_X509_PARTIAL_CHAIN
+    assert len(context.get_ca_certs()) == 1
+
+
+async def test_ca_file_is_parsed_once_per_change_and_off_the_event_loop(
+    fresh_database: ScratchDatabase, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    parsing_threads = []
+    load = ssl.SSLContext.load_verify_locations
+
+    def record_and_load(*arguments: Any, **options: Any) -> None:
+        parsing_threads.append(threading.current_thread())
+        load(*arguments, **options)
+
+    async def log_in(ca_file: Path) -> None:
+        uri = f"{fresh_database.primary_uri}?sslmode=verify-full&sslrootcert={ca_file}"
+        with pytest.raises(errors.Connection, match="does not support TLS"):
+            await database_at(uri).connector.check_login()
+
+    monkeypatch.setattr(ssl.SSLContext, "load_verify_locations", record_and_load)
+    for version in (1, 2):
+        ca_file = CertificateAuthority(tmp_path).ca
+        await asyncio.gather(*(log_in(ca_file) for _ in range(10)))
+        assert len(parsing_threads) == version
+    assert threading.current_thread() not in parsing_threads
