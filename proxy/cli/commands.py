@@ -166,12 +166,12 @@ def check_config(config_file: str | None, services: tuple[str, ...]) -> int:
       metastore-proxy check-config --config node.yaml
       QW_CONFIG=node.yaml metastore-proxy check-config --service metastore_router > /dev/null
 
-    Exits with 2 if `run` would reject the configuration.
+    Exits with 2 if `run` would reject the configuration on this host. Does not check that the
+    ports are free, or connect to the database.
     """
     from proxy.cli.check_config import print_config
 
-    print_config(config_file, services)
-    return 0
+    return _execute(print_config(config_file, services))
 
 
 @cli.command()

@@ -11,7 +11,7 @@ import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from importlib import import_module
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from opentelemetry import context, trace
 from opentelemetry.trace import Span, SpanKind, StatusCode, Tracer, TracerProvider
@@ -20,9 +20,13 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from proxy import __version__
 from proxy.config import ConfigError, NodeConfig
 from proxy.errors import Code
+from proxy.redaction import redact
 from proxy.routing.backends import BackendRole
 from proxy.rpcs import SERVICE, Metadata, Rpc
 from proxy.telemetry.calls import CallRecord
+
+if TYPE_CHECKING:
+    from opentelemetry.sdk.trace import TracerProvider as SdkTracerProvider
 
 _PROPAGATOR: Final = TraceContextTextMapPropagator()
 
@@ -123,20 +127,37 @@ async def export_spans(config: NodeConfig, timeout: float = 3.0) -> AsyncIterato
         timeout: Maximum seconds to spend flushing spans on exit.
 
     Raises:
-        ConfigError: The optional OpenTelemetry SDK is not installed.
+        ConfigError: The optional OpenTelemetry SDK is not installed, or rejects its settings.
     """
-    transport = config.tracing.protocol.removesuffix("/protobuf")
     try:
-        from opentelemetry.sdk import trace as sdk  # noqa: PLC0415
-        from opentelemetry.sdk.resources import OTELResourceDetector, Resource  # noqa: PLC0415
-        from opentelemetry.sdk.trace.export import BatchSpanProcessor  # noqa: PLC0415
-
-        otlp = import_module(f"opentelemetry.exporter.otlp.proto.{transport}.trace_exporter")
+        provider = _create_provider(config)
     except ImportError as error:
         raise ConfigError(
             "tracing is enabled, but the OpenTelemetry SDK is not installed: "
             "pip install 'metastore-proxy[otlp]'"
         ) from error
+    except Exception as error:
+        # The SDK's errors for invalid settings have no common base class.
+        reason = redact(str(error), config.secrets)
+        raise ConfigError(f"an `OTEL_*` environment variable is invalid: {reason}") from error
+    install(provider)
+    try:
+        yield
+    finally:
+        uninstall()
+        # Use a daemon thread so that an unresponsive collector cannot block the exit.
+        flush = threading.Thread(target=provider.shutdown, name="span-export", daemon=True)
+        flush.start()
+        await asyncio.to_thread(flush.join, timeout)
+
+
+def _create_provider(config: NodeConfig) -> SdkTracerProvider:
+    from opentelemetry.sdk import trace as sdk  # noqa: PLC0415
+    from opentelemetry.sdk.resources import OTELResourceDetector, Resource  # noqa: PLC0415
+    from opentelemetry.sdk.trace.export import BatchSpanProcessor  # noqa: PLC0415
+
+    transport = config.tracing.protocol.removesuffix("/protobuf")
+    otlp = import_module(f"opentelemetry.exporter.otlp.proto.{transport}.trace_exporter")
     node_attributes = {
         "service.name": "metastore-proxy",
         "service.version": __version__,
@@ -154,12 +175,4 @@ async def export_spans(config: NodeConfig, timeout: float = 3.0) -> AsyncIterato
     else:
         exporter = otlp.OTLPSpanExporter()
     provider.add_span_processor(BatchSpanProcessor(exporter))
-    install(provider)
-    try:
-        yield
-    finally:
-        uninstall()
-        # Use a daemon thread so that an unresponsive collector cannot block the exit.
-        flush = threading.Thread(target=provider.shutdown, name="span-export", daemon=True)
-        flush.start()
-        await asyncio.to_thread(flush.join, timeout)
+    return provider

@@ -1,0 +1,53 @@
+"""`check-config` fails wherever `run` would reject the configuration."""
+
+from __future__ import annotations
+
+import socket
+import sys
+
+import pytest
+
+from proxy.cli.demo.processes import free_port
+from tests.cli.conftest import Run
+
+
+@pytest.fixture(autouse=True)
+def valid_config(clean_process: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("QW_METASTORE_URI", "postgresql://user@127.0.0.1:1/quickwit")
+    monkeypatch.setenv("QW_REST_LISTEN_PORT", str(free_port()))
+    monkeypatch.setenv("QW_GRPC_LISTEN_PORT", str(free_port()))
+    monkeypatch.setenv("QW_ENABLE_OPENTELEMETRY_OTLP_EXPORTER", "true")
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "expected"),
+    [
+        ("OTEL_BSP_MAX_QUEUE_SIZE", "0", "an `OTEL_*` environment variable is invalid"),
+        ("OTEL_EXPORTER_OTLP_COMPRESSION", "zstd", "an `OTEL_*` environment variable is invalid"),
+        ("QW_ADVERTISE_ADDRESS", "0.0.0.0", "`advertise_address` 0.0.0.0 is not reachable"),
+        ("QW_LISTEN_ADDRESS", "203.0.113.77", "`listen_address` 203.0.113.77 does not belong"),
+    ],
+)
+async def test_settings_that_prevent_startup_are_rejected(
+    run: Run, monkeypatch: pytest.MonkeyPatch, variable: str, value: str, expected: str
+) -> None:
+    monkeypatch.setenv(variable, value)
+    status, out, err = await run("check-config")
+    assert (status, out) == (2, "")
+    assert expected in err
+
+
+async def test_tracing_requires_the_otlp_extra(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "opentelemetry.sdk", None)
+    result = await run("check-config")
+    assert result.status == 2
+    assert "pip install 'metastore-proxy[otlp]'" in result.err
+    assert await run("run") == result
+
+
+async def test_config_of_a_running_node_is_accepted(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        monkeypatch.setenv("QW_REST_LISTEN_PORT", str(listener.getsockname()[1]))
+        assert (await run("check-config")).status == 0
