@@ -17,6 +17,7 @@ from proxy.postgres.heartbeat import HeartbeatWriter
 from proxy.problems import Problem, ProblemCode
 from proxy.replication.publisher import HeartbeatPublisher
 from proxy.status.http import handle_livez, listen, readiness_response
+from proxy.telemetry.log_queue import LogQueue
 from proxy.telemetry.logs import configure_logs
 
 log = logging.getLogger(__name__)
@@ -28,14 +29,15 @@ async def write_heartbeats(config_file: str | None) -> int:
     interval = config.proxy.heartbeat_interval
     if interval is None:
         raise ConfigError("`proxy.heartbeat_interval` disables the heartbeat: set it to `1s`")
-    configure_logs(config.proxy.log_format, config.proxy.log_level, config.secrets)
-    for warning in config.warnings:
-        log.warning(warning)
-    task = asyncio.create_task(_HeartbeatProcess(config, interval).run())
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-    with suppress(asyncio.CancelledError):
-        await task
+    with LogQueue() as logs:
+        configure_logs(config.proxy.log_format, config.proxy.log_level, config.secrets, logs)
+        for warning in config.warnings:
+            log.warning(warning)
+        task = asyncio.create_task(_HeartbeatProcess(config, interval).run())
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+        with suppress(asyncio.CancelledError):
+            await task
     return 0
 
 

@@ -18,6 +18,7 @@ from proxy.routing.freshness import lag_seconds
 from proxy.state.cache_status import CacheStatus
 from proxy.state.node_state import NodeState
 from proxy.state.upstream_state import UpstreamState
+from proxy.telemetry.log_queue import dropped_lines
 from proxy.telemetry.metrics import Metrics, labeled_metric, or_infinity, unlabeled_metric
 from proxy.tls import TlsFiles
 from proxy.upstream import Upstream
@@ -44,6 +45,8 @@ class NodeGauges(Collector):
         report = state.report
         now = time.monotonic()
         yield unlabeled_metric("metastore_proxy_ready", state.is_ready)
+        drops = [((kind.value,), count) for kind, count in dropped_lines.items()]
+        yield labeled_metric("metastore_proxy_dropped_log_lines_total", drops)
         # Alerts expect a node with routing metrics to have a primary, unlike a search-only node.
         if report.peers is not None and not self.config.proxy.search_only:
             yield from self._routing(report.peers, state.backends)

@@ -13,10 +13,11 @@ import sys
 from collections.abc import Iterable
 from contextvars import ContextVar
 from datetime import UTC, datetime
-from typing import Final, TextIO
+from typing import Final
 
 from proxy.redaction import redact
 from proxy.telemetry.calls import current_call
+from proxy.telemetry.log_queue import AUDIT_LOGGER
 
 _BUILTIN_ATTRIBUTES: Final = {*vars(logging.makeLogRecord({})), "message", "asctime"}
 _LEVELS: Final = logging.getLevelNamesMapping() | {"TRACE": logging.DEBUG, "OFF": logging.FATAL + 1}
@@ -37,7 +38,7 @@ def configure_logs(
     log_format: str = "console",
     level: str = "info",
     secrets: Iterable[str] = (),
-    stream: TextIO | None = None,
+    handler: logging.Handler | None = None,
 ) -> None:
     """Configure logging for this process, replacing any earlier configuration.
 
@@ -45,9 +46,10 @@ def configure_logs(
         log_format: `console` or `json`.
         level: A level with optional overrides per module, such as `info,proxy.client=debug`.
         secrets: Strings to redact in addition to passwords in URIs.
-        stream: The destination. Defaults to standard error.
+        handler: The destination. The default writes to standard error and can block, so
+            long-running commands pass a `LogQueue`.
     """
-    handler = logging.StreamHandler(stream or sys.stderr)
+    handler = handler or logging.StreamHandler(sys.stderr)
     handler.setFormatter(_Formatter(is_json=log_format == "json", secrets=tuple(secrets)))
     handler.addFilter(lambda record: _CANCELED_CONNECT_ERROR not in str(record.msg))
     handler.addFilter(lambda record: _ABANDONED_RELEASE_ERROR not in str(record.msg))
@@ -64,7 +66,7 @@ def configure_logs(
     # The pool logs a traceback for every failed connection attempt, which we report in one line.
     levels["asyncpg.pool"] = logging.ERROR
     # The audit log cannot be turned off.
-    levels["proxy.audit"] = logging.INFO
+    levels[AUDIT_LOGGER] = logging.INFO
     for logger_name, threshold in levels.items():
         logging.getLogger(logger_name).setLevel(threshold)
 

@@ -25,7 +25,7 @@ def output() -> Iterator[io.StringIO]:
     handlers = root.handlers[:]
     level = root.level
     stream = io.StringIO()
-    configure_logs("json", "off,proxy=off,proxy.audit=off", stream=stream)
+    configure_logs("json", "off,proxy=off,proxy.audit=off", handler=logging.StreamHandler(stream))
     yield stream
     configure_logs()
     root.handlers[:] = handlers
@@ -66,7 +66,7 @@ def test_denials_are_limited_per_caller_and_rpc(output: io.StringIO) -> None:
 
 @pytest.mark.parametrize("log_format", ["console", "json"])
 def test_caller_cannot_forge_lines(output: io.StringIO, log_format: str) -> None:
-    configure_logs(log_format, stream=output)
+    configure_logs(log_format, handler=logging.StreamHandler(output))
     call = make_call("DeleteSource", source_id='x" outcome=succeeded\n\u2028\x1b[2K')
     AuditLog().record(call, CallerInfo("10.0.0.1:1", ("a\nb",)), AuditOutcome.DENIED)
     (line,) = output.getvalue().splitlines()

@@ -40,7 +40,7 @@ def lines(stream: io.StringIO) -> list[dict[str, Any]]:
 
 
 def test_console_format_escapes_newlines(stream: io.StringIO) -> None:
-    configure_logs(stream=stream)
+    configure_logs(handler=logging.StreamHandler(stream))
     forged = "x\n2026-01-01T00:00:00.000Z ERROR proxy: all is lost"
     log.info("reason: %s", forged, extra={"role": "metastore", "why": "a\nb", "count": 3})
     (text,) = stream.getvalue().splitlines()
@@ -50,13 +50,13 @@ def test_console_format_escapes_newlines(stream: io.StringIO) -> None:
 
 @pytest.mark.parametrize("log_format", ["console", "json"])
 def test_unicode_line_breaks_are_escaped(stream: io.StringIO, log_format: str) -> None:
-    configure_logs(log_format, stream=stream)
+    configure_logs(log_format, handler=logging.StreamHandler(stream))
     log.info("a\u2028b", extra={"index": "c\x85d"})
     assert len(stream.getvalue().splitlines()) == 1
 
 
 def test_json_format(stream: io.StringIO) -> None:
-    configure_logs("json", stream=stream)
+    configure_logs("json", handler=logging.StreamHandler(stream))
     log.warning("not %s", "ready", extra={"count": 3, "uri": None})
     (line,) = lines(stream)
     assert line.pop("timestamp").endswith("+00:00")
@@ -69,7 +69,7 @@ def test_secrets_are_redacted_in_messages_fields_and_tracebacks(
     stream: io.StringIO, log_format: str
 ) -> None:
     uri = "postgresql://u:quickwit@h/quickwit"
-    configure_logs(log_format, secrets=["top-secret"], stream=stream)
+    configure_logs(log_format, secrets=["top-secret"], handler=logging.StreamHandler(stream))
     try:
         raise ValueError(f"cannot connect to {uri}")
     except ValueError:
@@ -90,8 +90,8 @@ def test_secrets_are_redacted_in_messages_fields_and_tracebacks(
     ],
 )
 def test_levels_apply_per_module(stream: io.StringIO, levels: str, expected: list[str]) -> None:
-    configure_logs("json", "info,proxy.store=debug", stream=stream)
-    configure_logs("json", levels, stream=stream)
+    configure_logs("json", "info,proxy.store=debug", handler=logging.StreamHandler(stream))
+    configure_logs("json", levels, handler=logging.StreamHandler(stream))
     for name in ("proxy.client.pool", "proxy.store", "other"):
         logging.getLogger(name).debug("%s debug", name)
         logging.getLogger(name).info("%s info", name)
@@ -99,7 +99,7 @@ def test_levels_apply_per_module(stream: io.StringIO, levels: str, expected: lis
 
 
 def test_lines_carry_the_request_and_trace_ids(stream: io.StringIO) -> None:
-    configure_logs("json", stream=stream)
+    configure_logs("json", handler=logging.StreamHandler(stream))
     trace = "0af7651916cd43dd8448eb211c80319c"
     metadata = (("x-request-id", "abc-1"), ("traceparent", f"00-{trace}-b7ad6b7169203331-01"))
     token = current_call.set(CallRecord("ListSplits", metadata))
@@ -114,7 +114,7 @@ def test_lines_carry_the_request_and_trace_ids(stream: io.StringIO) -> None:
 def test_repeated_warning_is_logged_every_ten_seconds(
     stream: io.StringIO, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    configure_logs("json", stream=stream)
+    configure_logs("json", handler=logging.StreamHandler(stream))
     now = 1000.0
     monkeypatch.setattr("time.time", lambda: now)
     # Log records use this clock since Python 3.13.
@@ -146,7 +146,7 @@ async def test_abandoned_release_of_a_connection_logs_no_traceback(
         Network(fresh_database.primary_uri).run() as network,
         opened(network.uri) as database,
     ):
-        configure_logs(stream=stream)
+        configure_logs(handler=logging.StreamHandler(stream))
         query = asyncio.create_task(QueryRunner(database).execute("SELECT pg_sleep(60)"))
         await until(lambda: count_sessions(fresh_database, "wait_event = 'PgSleep'"))
         network.drop_connections()
