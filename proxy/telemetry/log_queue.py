@@ -50,7 +50,10 @@ class LogQueue(QueueHandler):
         """Create a handler for a file descriptor, which defaults to standard error."""
         self._lines: SimpleQueue[_Line | None] = SimpleQueue()
         super().__init__(self._lines)
-        self._descriptor = sys.stderr.fileno() if descriptor is None else descriptor
+        if descriptor is None:
+            # A replacement for the original stream may have no descriptor.
+            descriptor = (sys.__stderr__ or sys.stderr).fileno()
+        self._descriptor = descriptor
         # Reentrant, because the garbage collector can run a finalizer that logs.
         self._counts_lock = threading.RLock()
         self._queued_bytes: Counter[LineKind] = Counter()

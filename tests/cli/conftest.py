@@ -38,7 +38,7 @@ def clean_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.fixture
-def run(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
+def run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
     """Return a function that runs a command and captures its exit status and output."""
 
     async def run_command(*arguments: str) -> CommandResult:
@@ -48,8 +48,8 @@ def run(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> R
             "proxy.event_loop.run",
             lambda main: asyncio.run_coroutine_threadsafe(main, loop).result(),
         )
-        capfd.readouterr()
+        capsys.readouterr()
         status = await asyncio.to_thread(main, arguments)
-        return CommandResult(status, *capfd.readouterr())
+        return CommandResult(status, *capsys.readouterr())
 
     return run_command

@@ -22,7 +22,7 @@ from tests.support.processes import PostgresPair
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
-SITE_PACKAGES = Path(sysconfig.get_path("purelib"))
+DEPENDENCIES = list(Path(sysconfig.get_path("purelib")).iterdir())
 
 
 @pytest.mark.parametrize("has_audit_lines", [False, True])
@@ -54,7 +54,7 @@ async def test_node_serves_and_exits_while_its_log_is_blocked(
 async def test_nodes_need_neither_their_package_nor_its_dependencies(tmp_path: Path) -> None:
     installation = tmp_path / "installation"
     installation.mkdir()
-    for path in (ROOT / "proxy", *SITE_PACKAGES.iterdir()):
+    for path in (ROOT / "proxy", *DEPENDENCIES):
         (installation / path.name).symlink_to(path)
     async with dedicated_cluster() as cluster:
         cluster.add_metastore()
