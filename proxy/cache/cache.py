@@ -13,6 +13,7 @@ from typing import Final
 import asyncpg
 
 from proxy import errors
+from proxy.backoff import next_backoff
 from proxy.cache.clock import Clock
 from proxy.cache.contents import CacheContents
 from proxy.cache.failures import (
@@ -485,8 +486,9 @@ class Cache:
     async def _back_off(self) -> None:
         """Retry the first failure immediately, and wait exponentially longer after further ones."""
         await asyncio.sleep(self._backoff_seconds)
-        doubled = max(self._options.retry_interval, self._backoff_seconds * 2)
-        self._backoff_seconds = min(doubled, MAX_BACKOFF_SECONDS)
+        self._backoff_seconds = next_backoff(
+            self._backoff_seconds, self._options.retry_interval, MAX_BACKOFF_SECONDS
+        )
 
     def _report(self, problem: Problem) -> None:
         if problem != self._problem:

@@ -17,6 +17,7 @@ from typing import Final
 import asyncpg
 
 from proxy import errors
+from proxy.backoff import next_backoff
 from proxy.config import PoolSettings, PostgresUri
 from proxy.postgres.connection import Connection, TrackedConnection, UnsupportedQueries
 from proxy.postgres.errors import (
@@ -129,7 +130,7 @@ class Connector:
         except DRIVER_ERRORS as error:
             # A host that was not selected may still have shown a newer timeline.
             self._close_superseded(None)
-            self._backoff_seconds = _next_backoff(error, previous_backoff_seconds)
+            self._backoff_seconds = _backoff_after(error, previous_backoff_seconds)
             self._last_error = error
             self._last_error_at = time.monotonic()
             if isinstance(error, TEMPORARILY_UNAVAILABLE):
@@ -237,16 +238,17 @@ class Connector:
                 connection.terminate()
 
 
-def _next_backoff(error: Exception, previous_seconds: float) -> float:
+def _backoff_after(error: Exception, previous_seconds: float) -> float:
     """Return how long to refrain from connecting after an error."""
     if isinstance(error, (asyncpg.TooManyConnectionsError, SupersededServerError)):
         return LOGIN_BACKOFF_SECONDS
-    doubled_seconds = min(2 * previous_seconds, MAX_LOGIN_BACKOFF_SECONDS)
     # PgBouncer reports a wrong password as a protocol violation.
     if isinstance(error, LOGIN_REJECTED) or "authentication failed" in str(error):
-        return max(doubled_seconds, LOGIN_BACKOFF_SECONDS)
+        return next_backoff(previous_seconds, LOGIN_BACKOFF_SECONDS, MAX_LOGIN_BACKOFF_SECONDS)
     if isinstance(error, asyncpg.InvalidCatalogNameError):
-        return max(doubled_seconds, MISSING_DATABASE_BACKOFF_SECONDS)
+        return next_backoff(
+            previous_seconds, MISSING_DATABASE_BACKOFF_SECONDS, MAX_LOGIN_BACKOFF_SECONDS
+        )
     return 0.0
 
 

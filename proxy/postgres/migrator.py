@@ -6,6 +6,7 @@ import asyncio
 import logging
 from typing import Final
 
+from proxy.backoff import next_backoff
 from proxy.config import PostgresFlags
 from proxy.postgres import migrations
 from proxy.postgres.database import Database
@@ -50,7 +51,7 @@ class Migrator:
                     break
 
     async def _apply_deferred_with_retries(self) -> None:
-        backoff = INITIAL_BACKOFF_SECONDS
+        backoff = 0.0
         while True:
             outcome = await migrations.apply_deferred(self._database)
             if outcome in (DeferredOutcome.APPLIED, DeferredOutcome.FAILED):
@@ -58,5 +59,5 @@ class Migrator:
             if outcome in (DeferredOutcome.APPLIED, DeferredOutcome.UP_TO_DATE):
                 return
             # Another node's build may be interrupted as well, so check on it too.
+            backoff = next_backoff(backoff, INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
             await asyncio.sleep(backoff)
-            backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)

@@ -19,6 +19,7 @@ from typing import Any, Final, TypeAlias
 import asyncpg
 
 from proxy import errors
+from proxy.backoff import next_backoff
 from proxy.config import PoolSettings
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.connector import Connector
@@ -308,9 +309,8 @@ class ConnectionPool:
 
     def _record_check_failure(self, error: BaseException) -> str:
         """Start or extend the backoff, and return the reason for it."""
-        backoff = INITIAL_CHECK_BACKOFF_SECONDS
-        if self._check_failure is not None:
-            backoff = min(2 * self._check_failure.backoff_seconds, MAX_CHECK_BACKOFF_SECONDS)
+        previous = 0.0 if self._check_failure is None else self._check_failure.backoff_seconds
+        backoff = next_backoff(previous, INITIAL_CHECK_BACKOFF_SECONDS, MAX_CHECK_BACKOFF_SECONDS)
         reason = f"the login succeeded, but the first query failed: {describe(error)}"
         self._check_failure = _CheckFailure(reason, time.monotonic(), backoff)
         return reason

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from proxy import errors
+from proxy.backoff import next_backoff
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.errors import DRIVER_ERRORS
 from proxy.postgres.lag import LagMeter
@@ -33,7 +34,7 @@ class ConnectionReplacer:
         self._meter = meter
         self._connect = connect
         self._threshold = meter.lag_threshold
-        self._backoff = INITIAL_BACKOFF_SECONDS
+        self._backoff = 0.0
         self._next_attempt_at = 0.0
 
     async def renew(self, current: TrackedConnection) -> TrackedConnection | None:
@@ -63,10 +64,10 @@ class ConnectionReplacer:
         if now < self._next_attempt_at or not self._is_lagging(current, now):
             return None
         if now > self._next_attempt_at + MAX_BACKOFF_SECONDS:
-            self._backoff = INITIAL_BACKOFF_SECONDS
+            self._backoff = 0.0
+        self._backoff = next_backoff(self._backoff, INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
         # Jitter keeps a round-robin balancer from always assigning the same server.
         self._next_attempt_at = now + self._backoff * random.uniform(0.5, 1.0)
-        self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
 
         for _ in range(CONNECTIONS_PER_ATTEMPT):
             candidate = await self._open_measured(ATTEMPT_TIMEOUT_SECONDS)

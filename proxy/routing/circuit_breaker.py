@@ -14,6 +14,8 @@ from __future__ import annotations
 import random
 from typing import Final
 
+from proxy.backoff import next_backoff
+
 FAILURE_THRESHOLD: Final = 3
 INITIAL_BACKOFF_SECONDS: Final = 0.5
 MAX_BACKOFF_SECONDS: Final = 10.0
@@ -30,7 +32,7 @@ class CircuitBreaker:
     def __init__(self) -> None:
         self.open_until: float | None = None
         self._consecutive_failures = 0
-        self._backoff = INITIAL_BACKOFF_SECONDS
+        self._backoff = 0.0
         self._is_half_open = False
 
     def allows_call(self, now: float) -> bool:
@@ -48,7 +50,7 @@ class CircuitBreaker:
         if self.open_until is None or self._is_half_open:
             self.open_until = None
             self._consecutive_failures = 0
-            self._backoff = INITIAL_BACKOFF_SECONDS
+            self._backoff = 0.0
             self._is_half_open = False
 
     def record_failure(self, now: float) -> bool:
@@ -58,8 +60,8 @@ class CircuitBreaker:
         self._consecutive_failures += 1
         if self._consecutive_failures < FAILURE_THRESHOLD:
             return False
+        self._backoff = next_backoff(self._backoff, INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
         # Jitter keeps clients from probing the backend simultaneously.
         self.open_until = now + self._backoff * random.uniform(0.5, 1.0)
-        self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
         self._is_half_open = False
         return True
