@@ -137,7 +137,8 @@ def node_config(values: Values, component: str = "read-replica") -> NodeConfig:
     deployment = find_manifest(render(values), "Deployment", component)
     others = {"heartbeat": "metastore", "fallback-router": "metastore_router"}
     service = (SERVICE_BY_COMPONENT | others)[component]
-    environ = {}
+    variables = main_container(deployment)["env"]
+    environ = {item["name"]: item["value"] for item in variables if "PROXY" in item["name"]}
     if service != "metastore_router":
         environ[f"QW_{service.upper()}_URI"] = "postgresql://postgres/quickwit"
     with tempfile.TemporaryDirectory() as directory:
@@ -166,9 +167,11 @@ def test_fallback_router_rejects_writes_and_does_not_block_a_drain() -> None:
         "config": {"grpc": {"tls": tls}, "proxy": proxy},
         "networkPolicy": {"enabled": True},
         "podDisruptionBudget": {"minAvailable": 1},
+        "extraEnv": [{"name": "QW_PROXY_ALLOWED_WRITERS", "value": "indexer"}],
     }
     manifests = list(filter(is_fallback, render(values)))
-    assert sorted(manifest["kind"] for manifest in manifests) == ["Deployment", "NetworkPolicy"]
+    kinds = sorted(manifest["kind"] for manifest in manifests)
+    assert kinds == ["Deployment", "NetworkPolicy", "Service"]
     deployment = find_manifest(manifests, "Deployment")
     assert deployment["spec"]["replicas"] == 1
     assert not any("emptyDir" in volume for volume in pod_spec(deployment)["volumes"])
@@ -212,6 +215,7 @@ def test_fallback_router_runs_where_replica_pods_may_but_prefers_another_host() 
         {"config": {"proxy": {"gossip": False}}},
         {"config": {"proxy": {"discovery": "static"}}},
         {"config": {"grpc": {"tls": TLS}}},
+        {"extraEnv": [{"name": "QW_PROXY_SEARCH_ONLY", "value": "true"}]},
     ],
 )
 def test_fallback_router_is_omitted_if_redundant_or_unable_to_run(values: Values) -> None:

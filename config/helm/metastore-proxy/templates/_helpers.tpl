@@ -66,9 +66,21 @@ annotations:
 {{- toYaml $merged }}
 {{- end -}}
 
-{{/* A container's `env`. Takes the `.root` context and `.env` as YAML. `extraEnv` replaces entries by name. */}}
+{{/*
+A container's `env`. Takes the `.root` context and `.env` as YAML. `extraEnv` replaces entries by name,
+except for those in the optional map `.fixed`.
+*/}}
 {{- define "metastore-proxy.env" -}}
-{{- $extra := .root.Values.extraEnv | default list }}
+{{- $fixed := .fixed | default dict }}
+{{- $extra := list }}
+{{- range .root.Values.extraEnv }}
+{{- if not (hasKey $fixed .name) }}
+{{- $extra = append $extra . }}
+{{- end }}
+{{- end }}
+{{- range $name, $value := $fixed }}
+{{- $extra = append $extra (dict "name" $name "value" $value) }}
+{{- end }}
 {{- $overridden := dict }}
 {{- range $extra }}
 {{- $_ := set $overridden .name true }}
@@ -239,9 +251,6 @@ spec:
 {{- if .role.readOnly }}
 {{- $_ := set $proxy "allowed_writers" list }}
 {{- end }}
-{{- if eq .component "fallback-router" }}
-{{- $_ := unset $proxy "router" }}
-{{- end }}
 {{- if .role.databases }}
 {{- $_ := set $proxy "search_only" true }}
 {{- else if ne .component "read-replica" }}
@@ -360,7 +369,7 @@ router
 
 {{/*
 The values of the fallback router, which serves searchers while no replica node is ready. It is left out
-if the release's other nodes do that, or if it could not reach a primary node. It takes its placement and
+if the release's other nodes do that, or if it might not reach a primary node. It takes its placement and
 limits from the replica nodes, so that it is admitted and scheduled wherever they are.
 */}}
 {{- define "metastore-proxy.fallbackRouter" -}}
@@ -372,7 +381,8 @@ limits from the replica nodes, so that it is admitted and scheduled wherever the
 {{- $isSearchOnly := or $proxy.search_only $replica.databases }}
 {{- $findsPrimary := and (ne (toString $proxy.gossip) "false") (or $proxy.primary (ne (toString $proxy.discovery) "static")) }}
 {{- $verifiesPrimary := or (not $tls) ($tls).ca_path }}
-{{- if and $isWanted (not $isRedundant) (not $isSearchOnly) $findsPrimary $verifiesPrimary }}
+{{- $isOverridden := regexMatch `"QW_(PROXY_(SEARCH_ONLY|GOSSIP|DISCOVERY)|GRPC_TLS_CERT_PATH)"` (toJson .Values.extraEnv) }}
+{{- if and $isWanted (not $isRedundant) (not $isSearchOnly) $findsPrimary $verifiesPrimary (not $isOverridden) }}
 {{- $resources := include "metastore-proxy.resources" $replica | fromYaml }}
 {{- $requests := pick ($resources.requests | default dict) "cpu" "memory" "ephemeral-storage" }}
 {{- range $resource, $small := dict "cpu" "100m" "memory" "128Mi" "ephemeral-storage" "128Mi" }}
@@ -386,6 +396,7 @@ limits from the replica nodes, so that it is admitted and scheduled wherever the
 enabled: true
 replicaCount: 1
 readOnly: true
+fixedEnv: {QW_PROXY_ALLOWED_WRITERS: "[]", QW_PROXY_ROUTER_ADVERTISE_AS: none, QW_PROXY_SEARCH_ONLY: "false"}
 resources:
   requests: {{ toJson $requests }}
   limits: {{ toJson ($resources.limits | default dict) }}

@@ -4,7 +4,7 @@
 {{- range $component, $role := dict "metastore" .Values.metastore "read-replica" .Values.readReplica "router" .Values.router "fallback-router" $fallback }}
 {{- if $role.enabled }}
 {{- $service := get $services $component }}
-{{- /* Searchers find the fallback router through gossip, and it is normally idle. It has no Service, budget or autoscaler. */}}
+{{- /* The fallback router is normally idle, so it has no disruption budget or autoscaler. */}}
 {{- $isFallback := eq $component "fallback-router" }}
 {{- $autoscaled := and $.Values.autoscaling.enabled (ne $service "metastore") (not $isFallback) }}
 {{- $persistent := (($role.cache).persistence).enabled | default false }}
@@ -15,7 +15,6 @@
 {{- $scheme := ternary "http" "https" (empty ($.Values.config.rest).tls) }}
 {{- $podAnnotations = merge $podAnnotations (dict "prometheus.io/scrape" "true" "prometheus.io/port" "7280" "prometheus.io/scheme" $scheme) }}
 {{- end }}
-{{- if not $isFallback }}
 ---
 apiVersion: v1
 kind: Service
@@ -37,7 +36,6 @@ spec:
   ports:
     - {name: grpc, port: 7281, targetPort: grpc, appProtocol: tcp}
     - {name: rest, port: 7280, targetPort: rest, appProtocol: tcp}
-{{- end }}
 ---
 apiVersion: apps/v1
 kind: {{ $kind }}
@@ -92,7 +90,7 @@ spec:
           args: [run]
           env:
             {{- $env := include "metastore-proxy.nodeEnv" (dict "root" $ "role" $role "service" $service) }}
-            {{- include "metastore-proxy.env" (dict "root" $ "env" $env) | nindent 12 }}
+            {{- include "metastore-proxy.env" (dict "root" $ "env" $env "fixed" $role.fixedEnv) | nindent 12 }}
           ports:
             - {name: rest, containerPort: 7280}
             - {name: grpc, containerPort: 7281}
