@@ -34,10 +34,8 @@ from proxy.telemetry.calls import ClientObserver, current_call
 
 log = logging.getLogger(__name__)
 
-# A read with less time than this says nothing about its backend.
-_MIN_TIMEOUT_SECONDS: Final = 0.05
-# A timeout is recorded slightly early, because a caller that gives up just cancels the read.
-_TIMEOUT_FRACTION: Final = 0.9
+# A caller that gives up sooner than this says nothing about the backend.
+_MIN_TIMEOUT_SECONDS: Final = 0.09
 
 
 class CallExecutor:
@@ -280,7 +278,7 @@ class BackendCall:
     def _time_read(self, address: str, started_at: float) -> Iterator[None]:
         """Report to a backend's `SlowReadDetector` whether the block gets a timely response."""
         rpc = self._call.rpc
-        timeout = _TIMEOUT_FRACTION * min(SLOW_READ_SECONDS, self._call.deadline - started_at)
+        timeout = min(SLOW_READ_SECONDS, self._call.deadline - started_at)
         if not rpc.is_read or timeout < _MIN_TIMEOUT_SECONDS:
             yield
             return
@@ -306,6 +304,10 @@ class BackendCall:
         except AttemptError as failed:
             if failed.failure in (Failure.REQUEST, Failure.DEADLINE):
                 record(is_timely=failed.failure is Failure.REQUEST)
+            raise
+        except asyncio.CancelledError:
+            if time.monotonic() - started_at >= _MIN_TIMEOUT_SECONDS:
+                record(is_timely=False)
             raise
         finally:
             timer.cancel()

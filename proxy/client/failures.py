@@ -1,7 +1,7 @@
 """Classifies gRPC errors.
 
 grpcio exposes some distinctions only in its error text. Only this module matches on that text. A
-peer can send any text, so it never decides whether a call is retried.
+peer can send any text, so it is never a reason to retry a call.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ _NOT_CONNECTED_PREFIX: Final = re.compile(
     r"^failed to connect to all addresses; last error: \w+: \S+ "
 )
 _MAX_CONNECTION_AGE: Final = "max connection age"
+_OVERSIZED: Final = "message larger than max"
 
 # Fragments of grpcio's error text, and what to show instead.
 _EXPLANATIONS: Final = {
@@ -33,14 +34,14 @@ _EXPLANATIONS: Final = {
     "CERTIFICATE_VERIFY_FAILED": "the node's certificate is not signed by a CA in `ca_path`",
     "Hostname Verification": "the node's certificate is for another name; check `expected_name`",
 }
-# Transport-level codes for which another backend might succeed. Others, such as the code for an
-# oversized message, would recur on every backend.
+# Transport-level codes for which another backend might succeed. Others would recur on all of them.
 _TRANSPORT_CODES: Final = frozenset(
     {
         Code.ABORTED,
         Code.DATA_LOSS,
         Code.INTERNAL,
         Code.PERMISSION_DENIED,
+        Code.RESOURCE_EXHAUSTED,
         Code.UNAUTHENTICATED,
         Code.UNIMPLEMENTED,
         Code.UNKNOWN,
@@ -86,5 +87,6 @@ def classify_failure(
         return AttemptError(Failure.CONNECTION, errors.Timeout(message))
     if code is Code.UNAVAILABLE:
         return AttemptError(Failure.CONNECTION, errors.Unavailable(message))
-    failure = Failure.CONNECTION if code in _TRANSPORT_CODES else Failure.REQUEST
+    is_transport_error = code in _TRANSPORT_CODES and _OVERSIZED not in message
+    failure = Failure.CONNECTION if is_transport_error else Failure.REQUEST
     return AttemptError(failure, errors.Internal(message))

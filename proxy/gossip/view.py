@@ -209,7 +209,7 @@ class ClusterView:
         """Whether there are replica and primary nodes, but searchers can use only the former."""
         routers = [member for member in self.members if member.is_advertised_router]
         return (
-            any(member.is_replica for member in self.members)
+            any(member.is_replica for member in self.members + self.expired)
             and any(member.is_primary and member.is_live for member in self.members)
             and not any(member.is_live for member in (*self.fallback_members, *routers))
         )

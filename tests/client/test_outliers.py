@@ -16,7 +16,7 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing import slow_reads
 from proxy.routing.slow_reads import TIMEOUT_THRESHOLD
 from tests.client.conftest import Nodes
-from tests.client.fake_node import aborting, empty_response, hang
+from tests.client.fake_node import Gate, aborting, empty_response, hang
 from tests.support.waiting import until
 
 REQUEST = pb.IndexMetadataRequest(index_id="logs")
@@ -53,16 +53,28 @@ async def test_hanging_node_is_demoted_only_for_the_rpc_that_hangs(nodes: Nodes)
 
 
 @pytest.mark.usefixtures("no_probes")
-async def test_reads_that_their_callers_cancel_demote_a_node(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+async def test_reads_demote_a_node_long_before_their_deadline(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Searchers send no deadline."""
     monkeypatch.setattr(executor, "SLOW_READ_SECONDS", TIMEOUT_SECONDS)
+    gate = Gate()
+    nodes.fresh.unary = gate
+    async with nodes.client() as client:
+        reads = asyncio.gather(*(client.rpc.index_metadata(REQUEST, timeout=60) for _ in range(10)))
+        await until(lambda: "backend demoted" in caplog.text)
+        gate.is_open.set()
+        await reads
+        # Late responses do not end the demotion.
+        assert "fresh" not in [await read(client) for _ in range(20)]
+
+
+@pytest.mark.usefixtures("no_probes")
+async def test_reads_that_their_callers_cancel_demote_a_node(nodes: Nodes) -> None:
     nodes.fresh.unary = hang
     async with nodes.client() as client:
         for _ in range(60):
             with suppress(TimeoutError):
-                await asyncio.wait_for(client.rpc.index_metadata(REQUEST), 1.5 * TIMEOUT_SECONDS)
+                await asyncio.wait_for(client.rpc.index_metadata(REQUEST), TIMEOUT_SECONDS)
     assert nodes.fresh.calls.total() == TIMEOUT_THRESHOLD
 
 
@@ -104,7 +116,9 @@ async def test_expensive_query_moves_no_read_to_the_primary(nodes: Nodes) -> Non
     assert nodes.primary.calls.total() == 0
 
 
-@pytest.mark.parametrize("code", ["UNAVAILABLE", "CANCELLED", "INTERNAL", "PERMISSION_DENIED"])
+@pytest.mark.parametrize(
+    "code", ["UNAVAILABLE", "CANCELLED", "INTERNAL", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED"]
+)
 async def test_transport_errors_eject_a_node(nodes: Nodes, code: str) -> None:
     nodes.fresh.unary = aborting(grpc.StatusCode[code])
     async with nodes.client() as client:

@@ -38,6 +38,10 @@ BUSY = errors.TooManyRequests()
 UNSUPPORTED = errors.Unsupported("x")
 
 
+async def oversized_response(*_: object) -> bytes:
+    return bytes(ClientOptions().max_message_size + 2**20)
+
+
 def crashing(node: FakeNode) -> UnaryHandler:
     """Return a handler that stops the node as soon as a call arrives."""
 
@@ -61,13 +65,7 @@ def crashing(node: FakeNode) -> UnaryHandler:
             "NotFound: index `a`",
             [0, 0, 1],
         ),
-        # For example, an oversized response.
-        (
-            aborting(grpc.StatusCode.RESOURCE_EXHAUSTED),
-            empty_response,
-            "Internal: injected",
-            [0, 0, 1],
-        ),
+        (oversized_response, empty_response, "Internal: larger than max", [0, 0, 1]),
         (failing(BUSY), failing(BUSY, times=3), "primary", [4, 4, 4]),
         (failing(BUSY), failing(BUSY), "TooManyRequests", None),
     ],
@@ -77,7 +75,7 @@ def crashing(node: FakeNode) -> UnaryHandler:
         "unimplemented",
         "all nodes fail",
         "not found",
-        "resource exhausted",
+        "oversized response",
         "briefly overloaded",
         "always overloaded",
     ],

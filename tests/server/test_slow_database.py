@@ -16,7 +16,6 @@ import pytest
 from proxy import dispatch
 from proxy.cache.contents import CacheContents
 from proxy.cache.file import FileHeader
-from proxy.client import executor
 from proxy.metastore import Metastore
 from proxy.node.lifecycle import Node
 from proxy.postgres import health, read_query
@@ -171,7 +170,6 @@ async def test_reads_skip_a_primary_node_that_keeps_timing_out(
     async def uses_primary() -> bool:
         return (await cluster.search(cluster.replica)).metadata[consistency.SERVED_BY] == "primary"
 
-    monkeypatch.setattr(executor, "SLOW_READ_SECONDS", SLOW_READ_SECONDS)
     (upstream,) = cluster.replica.components.upstreams
     report = upstream.report
 
