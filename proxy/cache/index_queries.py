@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
+from contextlib import aclosing, closing
 from functools import partial
 from typing import Final
 
@@ -17,6 +17,7 @@ from proxy.cache.failures import DamagedFileError, check_document
 from proxy.metastore import documents
 from proxy.metastore.index_patterns import IndexPatterns
 from proxy.metastore.index_reads import IndexBatches, RenderedIndex
+from proxy.metastore.pattern_matching import simplify
 from proxy.postgres import read_query
 
 # Each list holds a connection and a snapshot while it is being compressed.
@@ -62,15 +63,21 @@ class CachedIndexReader:
         included = patterns.included
         if len(included) == 1 and "*" not in included[0] and not patterns.excluded:
             return self._list_one(included[0], patterns.admits)
-        parameters = {
-            "exact_ids": documents.encode(patterns.exact_ids),
-            "prefixes": documents.encode(patterns.prefixes()),
-        }
-        sql = _FIND_BY_PATTERN.format(
-            wildcards=_matches_any(patterns.wildcards, "wildcard", parameters),
-            excluded=_matches_any(patterns.excluded, "excluded", parameters),
+        return self._list_by_patterns(patterns)
+
+    async def _list_by_patterns(self, patterns: IndexPatterns) -> IndexBatches:
+        patterns = await simplify(patterns, self._list_ids)
+        sql, parameters = _pattern_query(patterns, "json_group_array(row_id)")
+        async with aclosing(self._list(sql, parameters, patterns.admits)) as batches:
+            async for batch in batches:
+                yield batch
+
+    async def _list_ids(self, patterns: IndexPatterns) -> str:
+        sql, parameters = _pattern_query(patterns, "group_concat(index_id, char(10))")
+        (index_ids,) = await self._pool.run(
+            lambda connection: connection.execute(sql, parameters).fetchone()
         )
-        return self._list(sql, parameters, patterns.admits)
+        return index_ids or ""
 
     async def _list_one(self, index_id: str, admits: Callable[[str], bool] | None) -> IndexBatches:
         if admits and not admits(index_id):
@@ -90,6 +97,20 @@ class CachedIndexReader:
                     row_count, batch = await self._pool.run(fetch, snapshot)
                     del row_ids[:row_count]
                     yield batch
+
+
+def _pattern_query(patterns: IndexPatterns, aggregate: str) -> tuple[str, dict[str, str]]:
+    """Return a query that aggregates the matching indexes, and its parameters."""
+    parameters = {
+        "exact_ids": documents.encode(patterns.exact_ids),
+        "prefixes": documents.encode(patterns.prefixes()),
+    }
+    sql = _FIND_BY_PATTERN.format(
+        aggregate=aggregate,
+        wildcards=_matches_any(patterns.wildcards, "wildcard", parameters),
+        excluded=_matches_any(patterns.excluded, "excluded", parameters),
+    )
+    return sql, parameters
 
 
 def _find_row_ids(

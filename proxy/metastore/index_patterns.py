@@ -13,10 +13,11 @@ from itertools import chain
 from typing import Final, Self
 
 from proxy import ids
-from proxy.errors import Internal, InvalidArgument
+from proxy.errors import Internal
 from proxy.metastore.statements import WhereClause, statement
 
 # Exact IDs are looked up, whereas wildcards and exclusions may be tested against every index.
+# Lists beyond these thresholds are therefore matched by `pattern_matching` instead of a query.
 MAX_SCANNING_PATTERNS: Final = 100
 MAX_SCANNING_CHARS: Final = 4096
 # The part of a pattern after its first `*` is also tested at every position in the index ID.
@@ -50,7 +51,6 @@ class IndexPatterns:
 
         Raises:
             Internal: A pattern is invalid, or none is an inclusion. Quickwit uses the same error.
-            InvalidArgument: The wildcard patterns and exclusions exceed a limit.
         """
         included = [pattern for pattern in patterns if not pattern.startswith("-")]
         excluded = [pattern[1:] for pattern in patterns if pattern.startswith("-")]
@@ -62,8 +62,12 @@ class IndexPatterns:
         for pattern in (*included, *excluded):
             if problem := ids.index_pattern_problem(pattern):
                 raise Internal(message, problem)
-        _check_cost([*(pattern for pattern in included if "*" in pattern), *excluded])
         return cls(included, excluded)
+
+    @property
+    def is_cheap(self) -> bool:
+        """Whether a query can afford to test every index against these patterns."""
+        return _is_cheap([*self.wildcards, *self.excluded])
 
     @property
     def needs_custom_plan(self) -> bool:
@@ -79,6 +83,19 @@ class IndexPatterns:
     def wildcards(self) -> list[str]:
         """The inclusions that have a wildcard."""
         return [pattern for pattern in self.included if "*" in pattern]
+
+    def widened(self) -> IndexPatterns:
+        """Return cheap patterns that match at least the same IDs."""
+        if self.is_cheap:
+            return self
+        wildcards = self.wildcards
+        length = MAX_SCANNING_CHARS // MAX_SCANNING_PATTERNS
+        while not _is_cheap(wildcards):
+            prefixes = {pattern[:length].partition("*")[0] for pattern in wildcards}
+            wildcards = [f"{prefix}*" for prefix in prefixes]
+            length //= 2
+        excluded = self.excluded if _is_cheap([*wildcards, *self.excluded]) else ()
+        return IndexPatterns([*self.exact_ids, *wildcards], excluded)
 
     def prefixes(self) -> list[str]:
         """Return prefixes such that each ID that matches `wildcards` starts with exactly one."""
@@ -123,19 +140,11 @@ def _expand_prefix(pattern: str) -> Iterator[str]:
     yield prefix
 
 
-def _check_cost(patterns: Sequence[str]) -> None:
-    """Limit the CPU time that the wildcard patterns and exclusions of one request can take."""
-    if len(patterns) > MAX_SCANNING_PATTERNS:
-        limit = f"{MAX_SCANNING_PATTERNS} wildcard patterns and exclusions"
-    elif sum(len(pattern) for pattern in patterns) > MAX_SCANNING_CHARS:
-        limit = f"{MAX_SCANNING_CHARS} characters in wildcard patterns and exclusions"
-    elif sum(len(pattern.partition("*")[2]) for pattern in patterns) > MAX_BACKTRACKING_CHARS:
-        limit = f"{MAX_BACKTRACKING_CHARS} characters that follow a `*`"
-    else:
-        return
-    raise InvalidArgument(
-        f"field `index_id_patterns` exceeds the limit of {limit}: "
-        "use fewer patterns, or list exact index IDs"
+def _is_cheap(patterns: Sequence[str]) -> bool:
+    return (
+        len(patterns) <= MAX_SCANNING_PATTERNS
+        and sum(len(pattern) for pattern in patterns) <= MAX_SCANNING_CHARS
+        and sum(len(pattern.partition("*")[2]) for pattern in patterns) <= MAX_BACKTRACKING_CHARS
     )
 
 

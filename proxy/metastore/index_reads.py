@@ -15,6 +15,7 @@ from proxy.ids import index_id_of
 from proxy.metastore.batches import DocumentQuery, fetch_batches
 from proxy.metastore.index_metadata import render_index_metadata
 from proxy.metastore.index_patterns import IndexPatterns
+from proxy.metastore.pattern_matching import simplify
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.source_secrets import redact_source_secrets
 from proxy.metastore.statements import statement
@@ -83,15 +84,26 @@ class DatabaseIndexReader:
         conditions = "index_id = ANY($1::text[]) OR index_uid = ANY($2::text[])"
         return self._list(conditions, [index_ids, index_uids])
 
-    def list_matching(self, patterns: IndexPatterns) -> IndexBatches:
+    async def list_matching(self, patterns: IndexPatterns) -> IndexBatches:
         """Yield the indexes whose IDs match the patterns."""
+        patterns = await simplify(patterns, self.list_ids)
         where = patterns.to_where_clause()
-        return self._list(
+        batches = self._list(
             where.to_sql(),
             where.parameters,
             patterns.admits,
             custom_plan=patterns.needs_custom_plan,
         )
+        async with aclosing(batches):
+            async for batch in batches:
+                yield batch
+
+    async def list_ids(self, patterns: IndexPatterns) -> str:
+        """Return the IDs that match cheap patterns, one per line."""
+        where = patterns.to_where_clause()
+        sql = statement("indexes/list_ids", conditions=where.to_sql())
+        (row,) = await self._database.fetch(sql, *where.parameters, custom_plan=True)
+        return str(row["index_ids"])
 
     async def _get(self, conditions: str, key: str) -> RenderedIndex | None:
         row = await self._database.fetchrow(statement("indexes/list", conditions=conditions), key)
@@ -194,6 +206,7 @@ async def list_indexes_metadata(
 
     Raises:
         Internal: The patterns are invalid.
+        InvalidArgument: They take too long to match.
     """
     patterns = IndexPatterns.parse(request.index_id_patterns, "list_indexes_metadata")
     array = _CompressedArray()

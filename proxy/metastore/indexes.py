@@ -11,6 +11,8 @@ from proxy.ids import index_id_of
 from proxy.metastore import documents, index_config, sources
 from proxy.metastore.index_metadata import CURRENT_VERSION, lock
 from proxy.metastore.index_patterns import IndexPatterns
+from proxy.metastore.index_reads import DatabaseIndexReader
+from proxy.metastore.pattern_matching import simplify
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.statements import statement
 from proxy.postgres import QueryRunner
@@ -92,6 +94,7 @@ async def list_index_stats(
         Internal: The patterns are invalid, or a split has an unknown state.
     """
     patterns = IndexPatterns.parse(request.index_id_patterns, "list_index_stats")
+    patterns = await simplify(patterns, DatabaseIndexReader(database).list_ids)
     where = patterns.to_where_clause()
     sql = statement("indexes/stats", conditions=where.to_sql())
     rows = await database.fetch(sql, *where.parameters, custom_plan=patterns.needs_custom_plan)

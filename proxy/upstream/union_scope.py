@@ -39,7 +39,8 @@ def needed_for_uids(
 
 def needed_for_patterns(upstreams: Sequence[Upstream], patterns: IndexPatterns) -> list[Upstream]:
     """Return the databases whose `indexes` list may admit an ID that a request's patterns match."""
-    exact_ids = [pattern for pattern in patterns.included if "*" not in pattern]
+    patterns = patterns.widened()
+    exact_ids = patterns.exact_ids
     return [
         upstream
         for upstream in upstreams

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import random
 import re
@@ -12,12 +13,12 @@ from typing import Any
 import pytest
 
 from proxy.cache import Cache
-from proxy.metastore import Metastore
+from proxy.metastore import Metastore, index_patterns, pattern_matching
 from proxy.metastore.index_patterns import IndexPatterns
 from proxy.postgres import QueryRunner
 from tests.bench.corpus import TEMPLATE_INDEX_ID, insert_indexes
 from tests.cache.support import CacheHarness, response
-from tests.support.documents import ULID_TEXT
+from tests.support.documents import ULID_TEXT, days_of_year
 
 
 async def create_indexes(harness: CacheHarness, index_ids: Sequence[str]) -> None:
@@ -47,7 +48,11 @@ def rows_read(plan: dict[str, Any]) -> float:
     return rows + sum(map(rows_read, plan.get("Plans", ())))
 
 
-async def test_underscore_matches_any_character(harness: CacheHarness) -> None:
+@pytest.mark.parametrize("max_patterns", [100, 1], ids=["by query", "on the node"])
+async def test_underscore_matches_any_character(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch, max_patterns: int
+) -> None:
+    monkeypatch.setattr(index_patterns, "MAX_SCANNING_PATTERNS", max_patterns)
     rng = random.Random(1)
 
     def random_id() -> str:
@@ -110,3 +115,50 @@ async def test_underscores_do_not_widen_the_scan(
     async with harness.synced_cache() as cache:
         assert len(await matches(cache, patterns)) == 21
     assert len(set(tested_ids)) == 20
+
+
+async def test_year_of_daily_patterns(harness: CacheHarness) -> None:
+    days = days_of_year(2026)
+    wanted = [f"logs-web-{day}" for day in days]
+    others = [f"logs-web-{day}" for day in days_of_year(2027)]
+    await create_indexes(harness, [*wanted, *others])
+    cases = [
+        ([f"logs-*-{day}" for day in days], wanted),
+        ([f"logs-*-{day}" for day in days[:12]], wanted[:12]),
+        ([f"logs-web-{day}*" for day in days], wanted),
+        ([f"*{day.replace('.', '_')}*" for day in days], wanted),
+        ([*(f"*-{day}" for day in days), wanted[0], others[0]], [*wanted, others[0]]),
+        (["*", *(f"-logs-*-{day}" for day in days)], others),
+        (["logs-*", *(f"-{index_id}" for index_id in wanted)], others),
+        ([f"traces-*-{day}" for day in days], []),
+    ]
+    async with harness.synced_cache() as cache:
+        for patterns, expected in cases:
+            assert await matches(harness.standby, patterns) == expected, patterns[-1]
+            assert await matches(cache, patterns) == expected, patterns[-1]
+            stats = await harness.write("ListIndexStats", index_id_patterns=patterns)
+            assert sorted(item.index_uid.index_id for item in stats.index_stats) == expected
+
+
+async def test_pathological_lists_are_rejected_and_let_other_reads_pass(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pattern_matching, "MAX_CPU_SECONDS", 0.1)
+    await create_indexes(harness, ["logs-web-2026.01.01", *(f"{'a' * 200}{n}" for n in range(500))])
+    # These occur everywhere in the IDs, and fail to match only at the end.
+    patterns = [f"{'*a' * stars}{'_' * gap}a" for stars in range(1, 40) for gap in range(20)]
+    month = [f"logs-*-{day}" for day in days_of_year(2026)[:31]]
+    async with harness.synced_cache() as cache:
+        for source in (cache, harness.standby):
+            slow_reads = [
+                asyncio.create_task(
+                    response(source, "ListIndexesMetadata", index_id_patterns=patterns)
+                )
+                for _ in range(10)
+            ]
+            await asyncio.sleep(0)
+            for other in (["logs-*"], month):
+                assert await matches(source, other) == ["logs-web-2026.01.01"]
+            assert not any(read.done() for read in slow_reads)
+            for _, message in await asyncio.gather(*slow_reads):
+                assert message.startswith("invalid argument: field `index_id_patterns` exceeds")

@@ -10,6 +10,7 @@ from typing import Final
 from proxy.rpcs import RPCS
 from tests.quickwit.conftest import QuickwitLauncher, Reporter
 from tests.support.cluster import DATABASE, Cluster
+from tests.support.documents import days_of_year
 from tests.support.endpoints import read_metric
 from tests.support.quickwit import QuickwitProcess
 from tests.support.waiting import until
@@ -68,6 +69,31 @@ async def test_no_request_is_rejected(
         if await count_requests(primary, rpc=rpc.metric_name, code="ok")
     ]
     report(f"{len(served)} of {len(RPCS)} RPCs called, none rejected")
+
+
+async def test_search_of_a_year_of_daily_indexes(
+    cluster: Cluster, quickwit: QuickwitLauncher
+) -> None:
+    cluster.add_metastore()
+    replica = cluster.add_replica()
+    await cluster.start()
+    indexer = await quickwit.start_indexer(cluster)
+    template = {**SETTINGS, "template_id": "logs", "index_id_patterns": ["logs*"]}
+    await indexer.request("POST", "/api/v1/templates", json=template)
+    expected = ["logs-api-2026.12.31", "logs-web-2026.01.01"]
+    for index_id in (*expected, "logs-web-2027.01.01"):
+        document = json.dumps({"tenant": index_id, "timestamp": int(time.time())})
+        await indexer.request("POST", f"/api/v1/{index_id}/ingest?commit=wait_for", data=document)
+    await cluster.wait_caught_up()
+
+    from_cache = await quickwit.start_searcher(cluster)
+    by_sql = await quickwit.start(cluster, "searcher")
+    patterns = ",".join(f"logs-*-{day}" for day in days_of_year(2026))
+    for searcher in (from_cache, by_sql):
+        response = await searcher.request("POST", f"/api/v1/{patterns}/search", json={"query": "*"})
+        assert sorted(hit["tenant"] for hit in response["hits"]) == expected
+    assert await read_metric(replica, "metastore_proxy_cache_hits_total")
+    assert not await read_metric(replica, "metastore_proxy_cache_misses_total")
 
 
 async def ingest_through_template(indexer: QuickwitProcess) -> None:

@@ -247,28 +247,14 @@ async def test_tags_with_json_punctuation_match_as_in_sql(deployment: ServingNod
 
 
 @pytest.mark.parametrize("path", ["cached", "sql"])
-@pytest.mark.parametrize(
-    ("at_limit", "one_more", "limit"),
-    [
-        (["small*"] * 100, "-large", "100 wildcard patterns"),
-        (["small*", *["x" * 204 + "*"] * 19, "x" * 194 + "*"], "x*", "4096 characters"),
-        (["*mall", "*" + "x" * 124], "-*x", "128 characters that follow"),
-    ],
-)
-async def test_wildcard_patterns_are_limited(
-    deployment: ServingNodes, path: str, at_limit: list[str], one_more: str, limit: str
-) -> None:
+async def test_long_pattern_list_is_served(deployment: ServingNodes, path: str) -> None:
     exact_ids = [f"missing-{number}" for number in range(1000)]
-    request = pb.ListIndexesMetadataRequest(index_id_patterns=[*at_limit, *exact_ids])
+    wildcards = [f"*-{number}-*" for number in range(10_000)]
+    request = pb.ListIndexesMetadataRequest(index_id_patterns=[*wildcards, "*mall", *exact_ids])
     async with PlainClient(deployment.nodes[path].address) as client:
         response, _ = await client.call("ListIndexesMetadata", request)
-        (index,) = json.loads(zstandard.decompress(response.indexes_metadata_json_zstd))
-        assert index["index_uid"] == deployment.small_index
-
-        request.index_id_patterns.append(one_more)
-        with pytest.raises(grpc.aio.AioRpcError, match=f"`index_id_patterns` .* {limit}") as caught:
-            await client.call("ListIndexesMetadata", request)
-    assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+    (index,) = json.loads(zstandard.decompress(response.indexes_metadata_json_zstd))
+    assert index["index_uid"] == deployment.small_index
 
 
 async def test_hits_and_misses_are_counted(deployment: ServingNodes) -> None:

@@ -175,11 +175,9 @@ def inflate_field(
     if field.is_repeated and within_limits:
         count = scaled(max_elements)
         if field.message_type is None and "_json" not in field.name:
-            # Wildcard patterns have a much lower limit than exact IDs.
-            stem = value[0].replace("*", "x")
             yield (
                 "elements",
-                prefix + serialize(*(f"{stem}{number:015}" for number in range(count))),
+                prefix + serialize(*(f"{value[0]}{number:015}" for number in range(count))),
             )
         else:
             # Documents also count toward the limit on JSON values.

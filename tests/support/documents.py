@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from datetime import datetime
+from datetime import date, datetime
 from pathlib import Path
 from typing import Any
 
@@ -251,3 +251,9 @@ def parquet_query(index_uid: str, **filters: Any) -> Document:
         "max_time_range_end": None,
         **filters,
     }
+
+
+def days_of_year(year: int) -> list[str]:
+    """Return the dates in the IDs of a year's daily indexes, such as `2026.12.01`."""
+    ordinals = range(date(year, 1, 1).toordinal(), date(year + 1, 1, 1).toordinal())
+    return [f"{date.fromordinal(ordinal):%Y.%m.%d}" for ordinal in ordinals]

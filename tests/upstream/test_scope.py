@@ -47,3 +47,9 @@ def test_patterns_overlap_exactly_when_an_id_matches_both_unless_there_are_exclu
 def test_exclusion_that_covers_a_pattern_rules_out_the_database() -> None:
     assert not can_overlap(IndexPatterns(["logs-eu-*"]), ["*", "-logs-*"])
     assert not can_overlap(IndexPatterns(["*"], ["log*"]), ["logs-*"])
+
+
+def test_long_list_does_not_need_unrelated_databases() -> None:
+    patterns = IndexPatterns([f"logs-*-{number}" for number in range(365)], ["logs-eu-*"]).widened()
+    assert can_overlap(patterns, ["logs-us-*"])
+    assert not can_overlap(patterns, ["logs-eu-*", "traces-*"])

@@ -1,7 +1,7 @@
--- SQLite: the row IDs of the indexes that satisfy the conditions from `list_matching`. Only those in
+-- SQLite: aggregate the indexes that satisfy the conditions from `_pattern_query`. Only those in
 -- the JSON array :exact_ids, or that start with one of :prefixes, are examined. `~` sorts after every
 -- character of an ID.
-SELECT json_group_array(row_id)
+SELECT {aggregate}
 FROM (
     SELECT indexes.rowid AS row_id, index_id
     FROM json_each(:exact_ids)
