@@ -14,5 +14,5 @@ WHERE
     -- Every poll would have to visit rows that an import has dated in the future. Also, given two
     -- unknown bounds, the planner expects few rows and uses the index.
     AND update_timestamp <= (SELECT (now() AT TIME ZONE 'UTC') + interval '1 day')
-    -- Unlike <> ALL, this uses a hash table.
+    -- Unlike <> ALL, this uses a hash table. The generic plan does so even beyond work_mem.
     AND xmin::text::bigint NOT IN (SELECT unnest($3::bigint[]))
