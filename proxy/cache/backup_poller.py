@@ -1,4 +1,4 @@
-"""Copies the small tables that searches never read, but that make the cache a complete backup.
+"""Copies the tables that searches never read, but that make the cache a complete backup.
 
 A shard position that is ahead of the splits would skip documents after a restore. These tables are
 therefore read only in a snapshot whose splits have been polled. They may fall behind, if they are
@@ -8,7 +8,7 @@ unreadable or too expensive to scan, because that can at worst duplicate documen
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import asyncpg
@@ -26,6 +26,8 @@ RETRY_INTERVAL_SECONDS: Final = 5.0
 # How many transaction IDs a poll looks back to find writes that committed out of order.
 OVERLAP_TRANSACTIONS: Final = 100
 FETCH_ROWS: Final = 500
+# The revision of a row that an earlier session has stored.
+_UNKNOWN_REVISION: Final = 0
 
 
 class BackupPoller:
@@ -43,8 +45,9 @@ class BackupPoller:
         self._store = store
         self._clock = clock
         self._budget = CpuBudget(clock, share=CPU_SHARE, burst_seconds=0.3)
-        # The revision of each cached row by key, for the tables that this session has read.
-        self._revisions: dict[BackupTable, dict[str, int]] = {}
+        # The revision of each cached row by its SQLite row ID, for the tables that this session has
+        # read. A queue source has 100,000 shards, whose keys would take too much memory.
+        self._revisions: dict[BackupTable, dict[int, int]] = {}
         self._retry_at = -math.inf
         self._polled_snapshot: DatabaseSnapshot | None = None
 
@@ -67,6 +70,11 @@ class BackupPoller:
             await self._retry(table, snapshot)
         self._budget.charge(self._source.cpu_seconds - cpu_before)
 
+    def covers(self, snapshot: DatabaseSnapshot) -> bool:
+        """Return whether the readable tables have been synced up to a snapshot."""
+        polled = self._polled_snapshot
+        return snapshot is polled or not snapshot.has_commits_since(polled)
+
     async def _retry(self, table: BackupTable, snapshot: DatabaseSnapshot) -> None:
         error = await self._try_sync([table], snapshot)
         if error is None:
@@ -76,7 +84,7 @@ class BackupPoller:
         self._retry_at = self._clock.monotonic() + RETRY_INTERVAL_SECONDS
         if table not in self._revisions:
             # This server may have lost commits, so the old rows could be ahead of its splits.
-            await self._store.retain_backup_rows(table, [])
+            await self._store.delete_backup_rows(await self._store.backup_row_ids(table))
 
     async def _try_sync(
         self, tables: Sequence[BackupTable], snapshot: DatabaseSnapshot
@@ -95,24 +103,36 @@ class BackupPoller:
         polled_xmax = self._polled_snapshot.xmax if self._polled_snapshot else 0
         transaction_count = snapshot.xmax - polled_xmax + OVERLAP_TRANSACTIONS
         for table, scan in (await self._source.backup_revisions(tables, transaction_count)).items():
-            known = self._revisions.get(table, {})
-            rows = scan.rows
-            revisions = known | {key: row.revision for key, row in rows.items()}
-            is_complete = scan.digest == RowDigest(len(revisions), sum(revisions.values()))
-            if not is_complete:
+            revisions = self._revisions.get(table)
+            if revisions is None:
+                row_ids = await self._store.backup_row_ids(table)
+                revisions = dict.fromkeys(row_ids, _UNKNOWN_REVISION)
+            ctids = scan.ctids
+            await self._store_changed(table, ctids, revisions)
+            if scan.digest != RowDigest(len(revisions), sum(revisions.values())):
                 # A row was deleted, or written by an older transaction.
-                rows = (await self._source.backup_revisions([table], None))[table].rows
-                revisions = {key: row.revision for key, row in rows.items()}
-            if not is_complete or table not in self._revisions:
-                await self._store.retain_backup_rows(table, list(revisions))
+                if len(ctids) < scan.digest.row_count:
+                    ctids = (await self._source.backup_revisions([table], None))[table].ctids
+                    await self._store_changed(table, ctids, revisions)
+                deleted = [
+                    row_id for row_id, revision in revisions.items() if revision not in ctids
+                ]
+                await self._store.delete_backup_rows(deleted)
+                for row_id in deleted:
+                    del revisions[row_id]
+            self._revisions[table] = revisions
 
-            changed = {key: row.ctid for key, row in rows.items() if row.revision != known.get(key)}
-            if table is BackupTable.KV and table in self._revisions and RESTORE_KEY in changed:
+    async def _store_changed(
+        self, table: BackupTable, ctids: Mapping[int, str], revisions: dict[int, int]
+    ) -> None:
+        """Store the listed rows that are not among `revisions`, and add them to it."""
+        known = {revision for revision in revisions.values() if revision in ctids}
+        changed = [ctid for revision, ctid in ctids.items() if revision not in known]
+        detects_restore = table is BackupTable.KV and table in self._revisions
+        for start in range(0, len(changed), FETCH_ROWS):
+            rows = await self._source.fetch_backup_rows(table, changed[start : start + FETCH_ROWS])
+            if detects_restore and any(row.key == RESTORE_KEY for row in rows):
                 # Restored splits keep their old timestamps, so polling would not find them.
                 raise ReconciliationNeededError("a backup was restored into the database")
-            ctids = list(changed.values())
-            for start in range(0, len(ctids), FETCH_ROWS):
-                batch = ctids[start : start + FETCH_ROWS]
-                fetched = await self._source.fetch_backup_rows(table, batch)
-                await self._store.put_backup_rows(table, fetched)
-            self._revisions[table] = revisions
+            row_ids = await self._store.put_backup_rows(table, rows)
+            revisions.update(zip(row_ids, (row.revision for row in rows), strict=True))

@@ -115,11 +115,13 @@ class BackupRow(Struct, frozen=True, gc=False):
         key: Its primary key as one string.
         index_uid: The index that it belongs to, or empty if there is none.
         json: An object with all of its columns.
+        revision: Identifies this version of the row on one server. It is not stored.
     """
 
     key: str
     index_uid: str
     json: str
+    revision: int
 
 
 class BackupState(Struct, frozen=True):
@@ -129,11 +131,14 @@ class BackupState(Struct, frozen=True):
         complete_until: The splits include the writes up to this time, by the database's clock.
         is_redacted: Whether source credentials have been removed.
         unreadable_tables: The error for each table whose rows are missing or outdated.
+        metadata_complete_until: Like `complete_until`, for the indexes and the readable backup
+            tables, which are polled less often if they are large. Unknown before version 0.7.
     """
 
     complete_until: datetime
     is_redacted: bool
     unreadable_tables: dict[BackupTable, str]
+    metadata_complete_until: datetime | None = None
 
     def describe_unreadable(self) -> str:
         """Return one line that names the unreadable tables and their errors."""

@@ -97,8 +97,10 @@ class SyncSession:
         self._applied_snapshot: DatabaseSnapshot | None = None
         self._applied_at = -math.inf
         self._applied_lag = self._lag
-        # The database time up to which the splits have been polled.
+        # The database time up to which the splits, indexes and backup tables have been polled.
         self._complete_until = cursor.watermark
+        self._indexes_complete_until = cursor.watermark
+        self._backup_complete_until = cursor.watermark
         self._latest_change = cursor.watermark
         if self._store.header is not None:
             # The most recently changed rows may have been deleted since.
@@ -148,10 +150,10 @@ class SyncSession:
         Nothing is published before this, because the server may have lost commits that the cache
         contains.
         """
-        async with self._source.snapshot() as snapshot:
+        async with self._poll_snapshot() as snapshot:
             differing = await self._reconciler.compare_all()
             # Later polls can then tell whether a restore has invalidated this comparison.
-            await self._backup_poller.poll(snapshot)
+            await self._poll_backup(snapshot)
         self._expected_split_count = self._store.split_count + sum(
             count - self._store.digest(index_uid).row_count
             for index_uid, count in differing.items()
@@ -241,6 +243,7 @@ class SyncSession:
         lineage = self._lineage
         if lineage is None or not is_unchanged or xmax != self._lineage_xmax:
             lineage = await self._source.read_lineage()
+        metadata_complete_until = min(self._indexes_complete_until, self._backup_complete_until)
         header = FileHeader(
             synced_at=self._clock.now(),
             freshness=freshness,
@@ -249,6 +252,7 @@ class SyncSession:
                 complete_until=self._complete_until.replace(tzinfo=UTC),
                 is_redacted=self._options.redact_secrets,
                 unreadable_tables=dict(self._backup_poller.errors),
+                metadata_complete_until=metadata_complete_until.replace(tzinfo=UTC),
             ),
             lineage=lineage,
             latest_change=self._latest_change,
@@ -299,7 +303,7 @@ class SyncSession:
         self._mark_applied(snapshot)
 
     async def _poll_backup(self, snapshot: DatabaseSnapshot) -> None:
-        """Add the backup tables to a snapshot whose splits have been polled."""
+        """Add the backup tables to a snapshot whose splits are polled before the next commit."""
         await self._backup_poller.poll(snapshot)
         watermark = self._split_poller.watermark
         bounds = [self._complete_until, watermark]
@@ -313,6 +317,10 @@ class SyncSession:
             committed_until = datetime.fromtimestamp(position.committed_until, UTC)
             bounds.append(committed_until.replace(tzinfo=None))
         self._complete_until = max(bounds)
+        if snapshot is self._applied_snapshot:
+            self._indexes_complete_until = self._complete_until
+        if self._backup_poller.covers(snapshot):
+            self._backup_complete_until = self._complete_until
 
     def _mark_applied(self, snapshot: DatabaseSnapshot) -> None:
         self._applied_snapshot = snapshot

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Final, NamedTuple
+from typing import Final
 
 import asyncpg
 import msgspec
@@ -147,19 +147,12 @@ class RevisionScan:
     revisions: dict[str, int]
 
 
-class RowRevision(NamedTuple):
-    """The revision of a row, and its physical location in the current snapshot."""
-
-    revision: int
-    ctid: str
-
-
 @dataclass(frozen=True, slots=True)
 class BackupScan:
-    """A digest of the revisions of a whole `BackupTable`, and some of its rows by key."""
+    """A digest of the revisions of a whole `BackupTable`, and some row locations by revision."""
 
     digest: RowDigest
-    rows: dict[str, RowRevision]
+    ctids: dict[int, str]
 
 
 class SyncSource:
@@ -488,20 +481,18 @@ class SyncSource:
         self, tables: Sequence[BackupTable], transaction_count: int | None
     ) -> dict[BackupTable, BackupScan]:
         """Scan tables for the rows of this many recent transactions, or of all if None."""
-        sql = "UNION ALL\n".join(
-            _sql("backup_revisions", table=table, **_BACKUP_TABLES[table]) for table in tables
-        )
+        sql = "UNION ALL\n".join(_backup_sql("backup_revisions", table) for table in tables)
         return {
             BackupTable(row["table_name"]): BackupScan(
                 _digest(row),
-                msgspec.json.decode(row["revisions"] or "{}", type=dict[str, RowRevision]),
+                msgspec.json.decode(row["ctids"] or "{}", type=dict[int, str]),
             )
             for row in await self._fetch(sql, transaction_count, table=tables[0])
         }
 
     async def fetch_backup_rows(self, table: BackupTable, ctids: Sequence[str]) -> list[BackupRow]:
         """Fetch rows that `backup_revisions` has listed in the open snapshot."""
-        sql = _sql("backup_rows", table=table, **_BACKUP_TABLES[table])
+        sql = _backup_sql("backup_rows", table)
         return [BackupRow(**row) for row in await self.connection.fetch(sql, ctids)]
 
     # Statement execution
@@ -540,6 +531,14 @@ def _range_sql(name: str, split_range: SplitRange, **fragments: str) -> str:
     return _sql(name, end_condition=end_condition, **fragments)
 
 
+def _backup_sql(name: str, table: BackupTable) -> str:
+    # A file, a location in it and a transaction identify one version of one row, and are much
+    # cheaper to hash than a long key.
+    file_id = f"(SELECT coalesce(pg_relation_filenode('{table}'), 0)::bigint << 32)"
+    revision = f"hashtidextended(ctid, {file_id} | {_XMIN})"
+    return _sql(name, table=table, revision=revision, **_BACKUP_TABLES[table])
+
+
 def _key_arrays(keys: Collection[SplitKey]) -> tuple[list[str], list[str]]:
     return [key.index_uid for key in keys], [key.split_id for key in keys]
 
@@ -549,7 +548,7 @@ def _staged_counts(rows: Sequence[asyncpg.Record]) -> StagedCounts:
 
 
 def _digest(row: asyncpg.Record) -> RowDigest:
-    return RowDigest(row["row_count"], row["version_sum"])
+    return RowDigest(row["row_count"], int(row["version_sum"]))
 
 
 def _split_key(row: asyncpg.Record) -> SplitKey:

@@ -309,6 +309,13 @@ class Store:
         )
         return {row["index_uid"] for row in rows}
 
+    @_in_writer_thread
+    def backup_row_ids(self, table: BackupTable) -> list[int]:
+        """Return the row IDs of a backup table."""
+        sql = "SELECT json_group_array(rowid) FROM backup_rows WHERE table_name = ?"
+        (row_ids,) = self._sqlite.execute(sql, (table.value,)).fetchone()
+        return msgspec.json.decode(row_ids, type=list[int])
+
     # Writes
 
     @_in_writer_thread
@@ -365,22 +372,24 @@ class Store:
         self._finish_batch(row_count)
 
     @_in_writer_thread
-    def put_backup_rows(self, table: BackupTable, rows: Sequence[BackupRow]) -> None:
-        """Add or replace rows of a backup table."""
-        self._sqlite.executemany(
-            read_query(__package__, "store/put_backup_row"),
-            ((table.value, row.key, row.index_uid, row.json) for row in rows),
-        )
+    def put_backup_rows(self, table: BackupTable, rows: Sequence[BackupRow]) -> list[int]:
+        """Add or replace rows of a backup table, and return their row IDs in the same order."""
+        sql = read_query(__package__, "store/put_backup_rows")
+        self._sqlite.execute(sql, {"table": table.value, "rows": encode(rows)})
+        sql = read_query(__package__, "store/backup_row_ids")
+        keys = encode([row.key for row in rows])
+        (row_ids,) = self._sqlite.execute(sql, {"table": table.value, "keys": keys}).fetchone()
         self._finish_batch(0)
+        return msgspec.json.decode(row_ids, type=list[int])
 
     @_in_writer_thread
-    def retain_backup_rows(self, table: BackupTable, keys: Collection[str]) -> None:
-        """Remove all other rows of a backup table."""
-        self._sqlite.execute(
-            "DELETE FROM backup_rows"
-            " WHERE table_name = ? AND key NOT IN (SELECT value FROM json_each(?))",
-            (table.value, encode(keys)),
-        )
+    def delete_backup_rows(self, row_ids: Sequence[int]) -> None:
+        """Remove rows of the backup tables."""
+        for start in range(0, len(row_ids), DELETE_BATCH_ROWS):
+            self._sqlite.execute(
+                "DELETE FROM backup_rows WHERE rowid IN (SELECT value FROM json_each(?))",
+                (encode(row_ids[start : start + DELETE_BATCH_ROWS]),),
+            )
 
     @_in_writer_thread
     def invalidate_split(self, key: SplitKey) -> None:

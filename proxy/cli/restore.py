@@ -129,7 +129,12 @@ def describe_age(file: BackupFile) -> str:
     """Say up to when a cache is known to be complete, by its database's clock."""
     complete_until = file.header.backup.complete_until
     age = format_duration(time.time() - complete_until.timestamp())
-    return f"last synced {age} ago ({complete_until:%Y-%m-%d %H:%M:%S} UTC)"
+    text = f"last synced {age} ago ({complete_until:%Y-%m-%d %H:%M:%S} UTC)"
+    metadata_complete_until = file.header.backup.metadata_complete_until or complete_until
+    if metadata_complete_until < complete_until.replace(microsecond=0):
+        difference = format_duration((complete_until - metadata_complete_until).total_seconds())
+        text += f"; shards and other metadata are up to {difference} older"
+    return text
 
 
 def describe_omission(plan: IndexPlan) -> str | None:

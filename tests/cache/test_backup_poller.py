@@ -61,6 +61,16 @@ async def test_tables_follow_inserts_updates_and_deletes(harness: CacheHarness) 
             await until_equal(harness, table)
 
 
+async def test_rewrite_that_moves_rows_is_followed(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    await harness.execute(INSERT_SHARDS, uid_text(uid), 20)
+    async with harness.synced_cache():
+        # This puts `10` where `2` was, and both have the same `xmin`.
+        await harness.execute("CLUSTER shards USING shards_pkey")
+        await harness.execute("DELETE FROM shards WHERE shard_id = '10'")
+        await until_equal(harness, BackupTable.SHARDS)
+
+
 async def test_heartbeat_is_not_stored(harness: CacheHarness) -> None:
     await harness.execute("INSERT INTO kv VALUES ($1, '{}')", HEARTBEAT_KEY)
     async with harness.synced_cache():

@@ -16,9 +16,12 @@ from asyncio.subprocess import PIPE
 from contextlib import closing
 from datetime import datetime
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
+from proxy.cache import backup_poller, session
+from proxy.cache.cpu_budget import CpuBudget
 from proxy.cache.file import new_saved_path
 from proxy.postgres.lag import LagMeter
 from proxy.restore import export
@@ -231,3 +234,38 @@ async def test_printed_time_stops_when_the_standby_stalls(scenario: Scenario) ->
         _, _, err = await scenario.run("cache", "save", str(scenario.path))
     printed = re.search(r"1 splits, .* \((.*) UTC\)", err)[1]
     assert started_at <= datetime.fromisoformat(f"{printed}Z").timestamp() <= stalled_at
+
+
+@pytest.mark.parametrize("module", [backup_poller, session], ids=["shards", "indexes"])
+async def test_metadata_that_is_older_than_the_splits_is_reported(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch, module: ModuleType
+) -> None:
+    is_throttled = False
+
+    class ThrottledBudget(CpuBudget):
+        def is_exhausted(self) -> bool:
+            shares = (backup_poller.CPU_SHARE, session.INDEX_POLL_CPU_SHARE)
+            return is_throttled and self.share in shares
+
+    async def reported_seconds() -> float:
+        scenario.path.unlink(missing_ok=True)
+        status, _, err = await scenario.run("cache", "save", str(scenario.path))
+        assert status == 0, err
+        match = re.search(r"UTC\); shards and other metadata are up to ([\d.]+) s older", err)
+        return float(match[1]) if match else 0
+
+    monkeypatch.setattr(module, "CpuBudget", ThrottledBudget)
+    original = scenario.original
+    uid = await original.create_index()
+    async with original.synced_cache() as cache:
+        is_throttled = True
+        await original.publish(uid, "a")
+        await until_listed(cache, uid, {"a"})
+        await asyncio.sleep(1.1)
+        await original.publish(uid, "b")
+        await until_listed(cache, uid, {"a", "b"})
+        assert await reported_seconds() >= 1
+
+        is_throttled = False
+        await original.sync(cache)
+        assert await reported_seconds() == 0

@@ -1,11 +1,11 @@
--- A digest of the revisions of a backup table, and the rows written by the last $1 transactions
--- (all rows if $1 is NULL).
+-- A digest of the revisions of a backup table, and the locations of the rows written by the last $1
+-- transactions (all rows if $1 is NULL).
 SELECT
     '{table}' AS table_name,
     count(*) AS row_count,
-    coalesce(sum({index_revision}), 0)::bigint AS version_sum,
-    json_object_agg({key}, json_build_array({index_revision}, ctid)) FILTER (
+    coalesce(sum({revision}), 0) AS version_sum,
+    json_object_agg({revision}, ctid) FILTER (
         WHERE $1::bigint IS NULL OR age(xmin) BETWEEN 0 AND $1::bigint
-    ) AS revisions
+    ) AS ctids
 FROM {table}
 WHERE {condition}
