@@ -12,7 +12,14 @@ from proxy.errors import InvalidArgument
 from proxy.rpcs import RPCS
 from proxy.server import request_limits
 from proxy.server.request_limits import MAX_JSON_DEPTH, check_structure, decompress, is_small
-from tests.support.documents import ULID_TEXT, compact, split_query, terms_filter, unknown_uid
+from tests.support.documents import (
+    ULID_TEXT,
+    compact,
+    split_metadata,
+    split_query,
+    terms_filter,
+    unknown_uid,
+)
 
 
 def check(rpc_name: str, **fields: object) -> None:
@@ -26,6 +33,9 @@ def check(rpc_name: str, **fields: object) -> None:
 def test_largest_quickwit_requests_are_accepted() -> None:
     check("DeleteSplits", split_ids=[ULID_TEXT] * 250_000)
     check("IndexesMetadata", subrequests=[{"index_uid": unknown_uid()}] * 10_000)
+    # The default `max_num_partitions`, each with three tag fields at their limit of 1,000 values.
+    splits = [split_metadata(ULID_TEXT, tags=["tenant:value"] * 3000)] * 201
+    check("StageSplits", split_metadata_list_serialized_json=compact(splits))
     tags = terms_filter("tenant", range(65_536))
     query = split_query(index_uids=[f"logs:{ULID_TEXT}"] * 10_000, tags=tags)
     check("ListSplits", query_json=compact(query))
