@@ -22,7 +22,7 @@ error from the binary trailing metadata key `qw-error-bin`.
     └── Unavailable(message)                  UNAVAILABLE         retryable, outcome unknown
 
 "Outcome unknown" means that a write may have been committed. Base retries on `is_retryable`, never
-on the message text.
+on the message text. Quickwit reports some invalid requests as INTERNAL; see `effective_code`.
 
 Source: `MetastoreError` in Quickwit's `quickwit-proto/src/metastore/mod.rs`.
 """
@@ -41,6 +41,14 @@ import msgspec
 ERROR_METADATA_KEY: Final = "qw-error-bin"
 UPGRADE_HINT: Final = "if it comes from a newer Quickwit, upgrade metastore-proxy"
 _UNSUPPORTED_KEY: Final = "unsupported"
+# Quickwit's `Internal` messages for invalid requests. Its own nodes give no other indication.
+_INVALID_REQUEST_MESSAGES: Final = frozenset(
+    {
+        "failed to build `list_indexes_metadata` SQL query",
+        "failed to build `list_index_stats` SQL query",
+        "invalid request: neither `index_id` nor `index_uid` is set",
+    }
+)
 
 # gRPC drops trailing metadata above 8 KiB, so long strings and ID lists are truncated. Each error
 # is sent twice: as base64-encoded JSON and as a percent-encoded status message.
@@ -156,7 +164,6 @@ class MetastoreError(Exception):
     Attributes:
         template: The format string for the error message.
         is_newtype: Whether the JSON content is the only field's value, rather than an object.
-        is_retryable: Whether a retry may succeed.
         served_by: The responding node's ID or address. Empty if no node responded.
         route: Why that node was selected: `replica`, `primary`, `fallback` or `stale`.
         lag: An upper bound on that node's replication lag in seconds, if known.
@@ -165,7 +172,6 @@ class MetastoreError(Exception):
     code: ClassVar[Code]
     template: ClassVar[str]
     is_newtype: ClassVar[bool] = False
-    is_retryable: ClassVar[bool] = False
     served_by = ""
     route = ""
     lag: float | None = None
@@ -184,6 +190,20 @@ class MetastoreError(Exception):
         """The name of the variant in Quickwit's enum."""
         return type(self).__name__
 
+    @property
+    def effective_code(self) -> Code:
+        """The code for metrics and logs. Unlike `code`, it never blames a node for bad input."""
+        return Code.INVALID_ARGUMENT if self._is_invalid_request() else self.code
+
+    @property
+    def is_retryable(self) -> bool:
+        """Whether a retry may succeed."""
+        return isinstance(self, _UnknownOutcome) and not self._is_invalid_request()
+
+    def _is_invalid_request(self) -> bool:
+        """Return whether the request is at fault, although `code` indicates a server error."""
+        return False
+
     def to_json(self) -> bytes:
         """Encode the error for the `qw-error-bin` metadata key."""
         content = self.args[0] if self.is_newtype else self._content
@@ -196,7 +216,7 @@ class MetastoreError(Exception):
 
 
 class _UnknownOutcome(MetastoreError):
-    is_retryable = True
+    """The base class of errors after which a write may have been committed."""
 
 
 @dataclass(eq=False)
@@ -246,6 +266,10 @@ class Db(_MessageError, _UnknownOutcome):
 
     code = Code.INTERNAL
     template = "database error: {message}"
+
+    def _is_invalid_request(self) -> bool:
+        # For example, opening a shard of an index that has been deleted.
+        return "violates foreign key constraint" in self.message
 
 
 class Forbidden(_MessageError):
@@ -300,6 +324,9 @@ class Internal(_UnknownOutcome):
     code = Code.INTERNAL
     template = "internal error: {message}; cause: `{cause}`"
 
+    def _is_invalid_request(self) -> bool:
+        return self.message in _INVALID_REQUEST_MESSAGES
+
 
 @dataclass(eq=False)
 class InvalidPublishToken(MetastoreError):
@@ -321,6 +348,11 @@ class JsonDeserializeError(_JsonError):
     """A JSON document in the request or the database is malformed."""
 
     template = "failed to deserialize `{struct_name}` from JSON: {message}"
+
+    def _is_invalid_request(self) -> bool:
+        # Quickwit names a type by its full path only if the document is part of the request.
+        # A newer Quickwit's document is valid, and it is this node that needs attention.
+        return "::" in self.struct_name and not self.message.endswith(UPGRADE_HINT)
 
 
 class JsonSerializeError(_JsonError):

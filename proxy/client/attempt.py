@@ -163,6 +163,8 @@ class Attempt:
         result = classify_failure(self.call, self._code, grpc_error.details() or "", encoded_error)
         result.error.__cause__ = grpc_error
         if encoded_error is not None:
+            if self._code is Code.INTERNAL:
+                self._code = result.error.effective_code
             info = self._response_info(grpc_error.initial_metadata(), trailers)
             result.error.served_by = info.served_by
             result.error.route = info.route

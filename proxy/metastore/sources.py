@@ -11,7 +11,7 @@ from typing import Annotated, Final
 import msgspec
 
 from proxy import errors, ids
-from proxy.metastore import documents
+from proxy.metastore import documents, index_metadata
 from proxy.metastore.documents import Fields
 from proxy.metastore.index_metadata import FormatVersion, lock
 from proxy.metastore.requests import required_index_uid
@@ -20,6 +20,8 @@ from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 STRUCT_NAME: Final = "quickwit_config::source_config::SourceConfig"
+# An error in a stored config is not the caller's, and is reported as one in its index.
+_STORED_STRUCT_NAME: Final = index_metadata.STRUCT_NAME
 _RESERVED_IDS: Final = frozenset({"_ingest-cli-source", "_ingest-api-source", "_ingest-source"})
 # From `SourceParams` in the quickwit-config crate. Sources of other types can still be stored.
 _SOURCE_TYPES: Final = frozenset(
@@ -81,12 +83,12 @@ def is_shard_tracked(config: msgspec.Raw, *, has_token: bool) -> bool:
     Raises:
         Unsupported: There is a token, and the source type is unknown.
     """
-    source = documents.decode(config, _SourceConfig, STRUCT_NAME)
+    source = documents.decode(config, _SourceConfig, _STORED_STRUCT_NAME)
     if has_token and source.source_type not in _SOURCE_TYPES:
         raise errors.Unsupported.unknown(f"source type `{source.source_type}` with a publish token")
     if source.source_type != "file":
         return source.source_type == "ingest"
-    return bool(documents.decode(source.params, _FileParams, STRUCT_NAME).notifications)
+    return bool(documents.decode(source.params, _FileParams, _STORED_STRUCT_NAME).notifications)
 
 
 async def add_source(database: QueryRunner, request: pb.AddSourceRequest) -> None:
@@ -128,8 +130,8 @@ async def toggle_source(database: QueryRunner, request: pb.ToggleSourceRequest) 
     index_uid = required_index_uid(request)
     async with lock(database, index_uid) as (_, index):
         current = index.source(request.source_id)
-        if documents.decode(current, _SourceConfig, STRUCT_NAME).enabled != request.enable:
-            config = documents.decode(current, Fields, STRUCT_NAME)
+        if documents.decode(current, _SourceConfig, _STORED_STRUCT_NAME).enabled != request.enable:
+            config = documents.decode(current, Fields, _STORED_STRUCT_NAME)
             config["enabled"] = documents.raw(request.enable)
             index.sources[request.source_id] = documents.raw(config)
 

@@ -36,7 +36,7 @@ from proxy.server.responses import (
 from proxy.server.server_call import QUICKWIT_TIMEOUT_SECONDS, CallHandler, ServerCall
 from proxy.telemetry import traces
 from proxy.telemetry.calls import REQUEST_ID, current_call
-from proxy.telemetry.metrics import Metrics
+from proxy.telemetry.metrics import SERVER_ERRORS, Metrics
 
 log = logging.getLogger(__name__)
 
@@ -134,7 +134,10 @@ class MetastoreService:
                     response = await self._authorize_and_respond(call, context, writer)
             code = Code.OK
         except errors.MetastoreError as error:
-            code = error.code
+            # A caller that has stopped reading has in effect canceled its call.
+            code = Code.CANCELLED if writer.is_stalled else error.effective_code
+            if code in SERVER_ERRORS:
+                _log_failure(call, error)
             raise
         except Exception as error:
             # This is a bug. Log the traceback, but do not reveal it to the caller.
@@ -146,6 +149,7 @@ class MetastoreService:
             seconds = time.monotonic() - started
             if code is Code.CANCELLED and _has_timed_out(call, seconds):
                 code = Code.DEADLINE_EXCEEDED
+                _log_failure(call, errors.Timeout(f"the caller gave up after {seconds:.1f} s"))
             self._record(call, context, code, seconds)
             traces.end_span(span, code, call)
             current_call.reset(token)
@@ -279,6 +283,14 @@ def _has_timed_out(call: ServerCall, seconds: float) -> bool:
     if call.time_remaining < _DEADLINE_TOLERANCE_SECONDS:
         return True
     return seconds - call.send_time > QUICKWIT_TIMEOUT_SECONDS - _DEADLINE_TOLERANCE_SECONDS
+
+
+def _log_failure(call: ServerCall, error: errors.MetastoreError) -> None:
+    """Log an error that counts toward the error rate."""
+    # Only string fields tell repeated warnings apart, so errors that vary cannot flood the log.
+    # The copy has no traceback, which would keep the request in memory.
+    fields = {"rpc": call.rpc_name, "code": error.code.name, "error": Exception(str(error))}
+    log.warning("request failed", extra=fields)
 
 
 def _log_fields(

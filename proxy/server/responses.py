@@ -74,6 +74,11 @@ class ResponseWriter:
         self._write: asyncio.Task[None] | None = None
         self._wakeup: asyncio.Future[None] | None = None
 
+    @property
+    def is_stalled(self) -> bool:
+        """Whether a write is still waiting for the caller to read."""
+        return self._write is not None and not self._write.done()
+
     async def write(self, message: bytes) -> None:
         """Send one message.
 

@@ -47,7 +47,7 @@ _LOOP_SAMPLE_INTERVAL_SECONDS: Final = 1.0
 _STATUSES: Final = ("success", "error", "cancelled")
 _STATUS_BY_CODE: Final = {Code.OK: "success", Code.CANCELLED: "cancelled"}
 # All other codes indicate a problem with the request rather than with the server.
-_SERVER_ERRORS: Final = frozenset(
+SERVER_ERRORS: Final = frozenset(
     {
         Code.UNKNOWN,
         Code.DEADLINE_EXCEEDED,
@@ -115,7 +115,7 @@ class RequestCounts:
     def add(self, code: Code) -> None:
         """Count a request that completed with `code`."""
         self.by_status[_status_label(code)] += 1
-        if code in _SERVER_ERRORS:
+        if code in SERVER_ERRORS:
             self.failed += 1
 
 
