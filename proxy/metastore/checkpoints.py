@@ -2,7 +2,7 @@
 
 A position is a string: empty for the beginning of a partition, an offset, or `~` with an optional
 offset for its end. End positions sort last, and offsets compare as text, never as numbers. A delta
-may start after the stored position, but not before it.
+never starts before the stored position. One that starts after it leaves a gap.
 """
 
 from __future__ import annotations
@@ -56,6 +56,15 @@ def find_conflict(positions: Mapping[str, str], delta: CheckpointDelta) -> str |
                 f"`{_format_position(interval.start)}` (exclusive)"
             )
     return None
+
+
+def find_gaps(positions: Mapping[str, str], delta: CheckpointDelta) -> dict[str, str]:
+    """Return the ranges that a delta skips, by partition ID. A new partition may start anywhere."""
+    return {
+        partition_id: f"({positions[partition_id]}, {interval.start}]"
+        for partition_id, interval in delta.partitions.items()
+        if positions.get(partition_id, interval.start) != interval.start
+    }
 
 
 def position_order(position: str) -> tuple[bool, str]:

@@ -3,6 +3,9 @@
 Some sources track their positions in the `shards` table, guarded by publish tokens. The others use
 the checkpoint in the index metadata. As in Quickwit, a position conflict is `InvalidArgument` for
 the former and `FailedPrecondition` for the latter.
+
+Unlike Quickwit, which only logs it, we also reject a delta that skips positions of a replayable
+source. That happens when a pipeline outlives a restore. It then restarts, and fills the gap.
 """
 
 from __future__ import annotations
@@ -18,11 +21,11 @@ import asyncpg
 from proxy import errors
 from proxy.ids import index_id_of
 from proxy.metastore import documents
-from proxy.metastore.checkpoints import STRUCT_NAME, CheckpointDelta, find_conflict
+from proxy.metastore.checkpoints import STRUCT_NAME, CheckpointDelta, find_conflict, find_gaps
 from proxy.metastore.index_metadata import LockedIndex, lock
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.shards import ORDERED_TOKEN
-from proxy.metastore.sources import is_shard_tracked
+from proxy.metastore.sources import is_replayable, is_shard_tracked
 from proxy.metastore.statements import statement
 from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -75,7 +78,8 @@ async def publish_transaction(
         InvalidArgument: The publish token is missing, the delta conflicts with a shard, or the
             token is unordered and does not own one of the shards.
         InvalidPublishToken: The token is ordered and does not own one of the shards.
-        FailedPrecondition: The delta conflicts with the checkpoint in the index metadata.
+        FailedPrecondition: The delta conflicts with the checkpoint in the index metadata, or skips
+            positions that the source can replay.
     """
     index_uid = required_index_uid(request)
     delta = None
@@ -105,10 +109,19 @@ async def publish_transaction(
 
 def _advance_checkpoint(index: LockedIndex, delta: CheckpointDelta) -> None:
     positions = index.checkpoint.get(delta.source_id, {})
+    entity = errors.checkpoint_delta(index.index_id, delta.source_id)
     if conflict := find_conflict(positions, delta):
-        entity = errors.checkpoint_delta(index.index_id, delta.source_id)
         raise errors.FailedPrecondition(entity, conflict)
-    _log_gaps(index.index_id, positions, delta)
+    if gaps := find_gaps(positions, delta):
+        is_rejected = is_replayable(index.source(delta.source_id))
+        _log_gaps(index.index_id, delta.source_id, gaps, is_rejected=is_rejected)
+        if is_rejected:
+            partition_id, gap = min(gaps.items())
+            raise errors.FailedPrecondition(
+                entity,
+                f"checkpoint delta skips positions {gap} of partition `{partition_id}`: the "
+                "pipeline must restart from its checkpoint",
+            )
     for partition_id, interval in delta.partitions.items():
         index.checkpoint.setdefault(delta.source_id, {})[partition_id] = interval.end
 
@@ -127,21 +140,18 @@ async def _advance_shards(
     positions = {row["shard_id"]: row["publish_position_inclusive"] for row in rows}
     if conflict := find_conflict(positions, delta):
         raise errors.InvalidArgument(conflict)
-    _log_gaps(index_id_of(index_uid), positions, delta)
+    if gaps := find_gaps(positions, delta):
+        _log_gaps(index_id_of(index_uid), delta.source_id, gaps, is_rejected=False)
     new_positions = [interval.end for interval in delta.partitions.values()]
     # Shard timestamps come from the node's clock, not the database's.
     await connection.execute(statement("shards/advance"), *shard_keys, new_positions, time.time())
 
 
-def _log_gaps(index_id: str, positions: Mapping[str, str], delta: CheckpointDelta) -> None:
-    """Warn about documents that will never be indexed, as when a pipeline outlives a restore."""
-    gaps = {
-        partition_id: f"({positions[partition_id]}, {interval.start}]"
-        for partition_id, interval in delta.partitions.items()
-        if positions.get(partition_id, interval.start) != interval.start
-    }
-    if gaps:
-        fields = {"index": index_id, "source": delta.source_id, "partitions": gaps}
+def _log_gaps(index_id: str, source_id: str, gaps: Mapping[str, str], *, is_rejected: bool) -> None:
+    fields = {"index": index_id, "source": source_id, "partitions": gaps}
+    if is_rejected:
+        log.warning("rejected a publish that would skip source positions", extra=fields)
+    else:
         log.warning("a publish skipped source positions", extra=fields)
 
 

@@ -38,6 +38,9 @@ _SOURCE_TYPES: Final = frozenset(
         "void",
     }
 )
+# A new pipeline of these types starts its first delta at the stored position, even if that record
+# no longer exists. Pub/Sub and the ingest API discard what they have delivered or published.
+_REPLAYABLE_TYPES: Final = frozenset({"file", "kafka", "kinesis", "pulsar"})
 
 
 class _SourceConfig(msgspec.Struct):
@@ -89,6 +92,11 @@ def is_shard_tracked(config: msgspec.Raw, *, has_token: bool) -> bool:
     if source.source_type != "file":
         return source.source_type == "ingest"
     return bool(documents.decode(source.params, _FileParams, _STORED_STRUCT_NAME).notifications)
+
+
+def is_replayable(config: msgspec.Raw) -> bool:
+    """Return whether a source that is not shard-tracked rereads from its checkpoint on restart."""
+    return documents.decode(config, _SourceConfig, STRUCT_NAME).source_type in _REPLAYABLE_TYPES
 
 
 async def add_source(database: QueryRunner, request: pb.AddSourceRequest) -> None:
