@@ -408,14 +408,15 @@ def restore(
 
     Nothing is changed if the target has newer work, or if an index would lose most of its
     documents. Each index is restored atomically, so it is safe to interrupt and rerun. See
-    docs/recovery.md for the procedure, which includes restarting Quickwit.
+    docs/recovery.md for the procedure, which stops Quickwit first.
 
     \b
     Examples:
       QW_METASTORE_URI=postgresql://owner:password@db/quickwit metastore-proxy restore backup.sqlite
       metastore-proxy restore backup.sqlite --config node.yaml --yes
 
-    Exits with 1 if any index or split is, or would be, left out.
+    Exits with 1 if any index or split is, or would be, left out, or if the target is about to
+    delete unexpired documents without a replacement.
     """
     from proxy.cli.restore import restore_backup
 

@@ -29,6 +29,18 @@ _FORCE_WARNING: Final = (
     "warning: with --force, documents may be duplicated, and splits that Quickwit has deleted "
     "since the last sync come back without their files"
 )
+_STOP_WARNING: Final = (
+    "warning: if Quickwit can reach the target, stop its indexers, control plane and janitor "
+    "before restoring, as docs/recovery.md describes"
+)
+_DELETION_ADVICE: Final = (
+    "Quickwit will delete documents, even after a forced restore: unless that is intended, stop "
+    "its janitor now, and restore the file into an empty database instead"
+)
+_NEXT_STEP: Final = (
+    "Next, continue with docs/recovery.md. If Quickwit was using the target during this restore, "
+    "first stop it as described there, and restore again."
+)
 
 
 async def restore_backup(
@@ -67,6 +79,8 @@ async def restore_backup(
         restorer = Restorer(file, database, display.update)
         plan = await restorer.plan(index_ids)
         display.print("\n".join(_plan_lines(file, plan, str(database.uri))))
+        if not plan.creates_schema:
+            display.print(_STOP_WARNING)
         if plan.needs_force:
             display.print(_FORCE_WARNING)
         if plan.needs_force and not force:
@@ -85,19 +99,28 @@ async def restore_backup(
         }
         restored = await _apply(restorer, plan, display, audit_fields)
         has_indexes = await restorer.build_indexes()
+    _report_result(plan, restored, has_indexes=has_indexes)
+    return 0
 
+
+def _report_result(plan: RestorePlan, restored: list[IndexPlan], *, has_indexes: bool) -> None:
+    """Print a summary, and raise `BackupError` unless all of the file's documents are safe."""
     added = sum(index.added.splits for index in restored)
     removed = sum(index.removed.splits for index in restored)
-    click.echo("\nNext, restart Quickwit in the order of docs/recovery.md, step 5.")
+    has_deletions = any(index.deletions for index in restored)
+    click.echo()
+    if not has_deletions:
+        click.echo(_NEXT_STEP)
     click.echo(
         f"Restored {len(restored):,} of {len(plan.indexes):,} indexes: {added:,} splits added, "
         f"{removed:,} removed."
     )
     if not has_indexes:
         click.echo("Run `metastore-proxy migrate` as the tables' owner to build the sync indexes.")
+    if has_deletions:
+        raise BackupError(_DELETION_ADVICE)
     if len(restored) < len(plan.indexes) or any(map(describe_omission, restored)):
         raise BackupError("some indexes or splits were not restored, for the reasons given above")
-    return 0
 
 
 async def _apply(
@@ -150,7 +173,7 @@ def describe_omission(plan: IndexPlan) -> str | None:
 
 
 def _exit_status(indexes: list[IndexPlan]) -> int:
-    return 1 if any(map(describe_omission, indexes)) else 0
+    return 1 if any(index.deletions or describe_omission(index) for index in indexes) else 0
 
 
 def _plan_lines(file: BackupFile, plan: RestorePlan, target: str) -> Iterator[str]:
@@ -189,6 +212,9 @@ def _messages(file: BackupFile, plan: RestorePlan) -> Iterator[str]:
         yield from (f"conflict: index `{index.index.index_id}`: {item}" for item in index.conflicts)
         if omission := describe_omission(index):
             yield f"error: {omission}"
+        yield from (f"error: index `{index.index.index_id}`: {item}" for item in index.deletions)
+    if any(index.deletions for index in plan.indexes):
+        yield f"error: {_DELETION_ADVICE}"
     if plan.is_other_cluster:
         yield (
             "conflict: the target has none of the file's indexes, so it may belong to another "

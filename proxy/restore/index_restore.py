@@ -26,8 +26,8 @@ from proxy.restore.metadata_merge import (
     merge_metadata,
     retention_seconds,
 )
-from proxy.restore.plan import IndexPlan
-from proxy.restore.split_merge import SplitAction, TargetSplit, decide
+from proxy.restore.plan import IndexPlan, SplitCount
+from proxy.restore.split_merge import SplitAction, TargetSplit, decide, is_discarded
 from proxy.restore.target import Target, TargetIndex, to_postgres_time
 
 BATCH_ROWS: Final = 2000
@@ -128,6 +128,8 @@ class IndexRestore:
         retention = max(retention_seconds(metadata), retention_seconds(stored_metadata or metadata))
         self._expired_until = time.time() - retention
         await self._merge_splits(splits_uid)
+        if self._target is not None and splits_uid is not None:
+            await self._report_discarded_splits(self._target, splits_uid)
         self._report_split_conflicts()
         await self._merge_delete_tasks(replaced_uid)
         await self._merge_metadata_and_shards(metadata, stored_metadata)
@@ -252,6 +254,29 @@ class IndexRestore:
         self._to_delete = []
         self._read_splits = 0
 
+    async def _report_discarded_splits(self, target: Target, target_uid: str) -> None:
+        """Report marks that neither a merge nor retention explains.
+
+        They are not undone, because the janitor deletes a split's file before its row.
+        """
+        if not self._actions[SplitAction.NEWER] and not self._actions[SplitAction.NEWER_MARK]:
+            return
+        last_merge = await target.last_merge(target_uid)
+        in_file = SplitCount()
+        newer = SplitCount()
+        async for saved, stored in self._pair_splits(target_uid):
+            if stored is None or _end_time(stored) <= self._expired_until:
+                continue
+            if is_discarded(saved, stored, self._synced_at, last_merge):
+                count = newer if saved is None else in_file
+                count.add(stored.num_docs)
+        for count, owner in ((in_file, "the file's"), (newer, "the target's newer")):
+            if count.splits:
+                self._plan.deletions.append(
+                    f"{count.documents:,} documents in {count.splits:,} of {owner} splits are "
+                    "marked for deletion without a replacement"
+                )
+
     def _report_split_conflicts(self) -> None:
         plan = self._plan
         marks = self._actions[SplitAction.NEWER_MARK]
@@ -311,6 +336,10 @@ class IndexRestore:
             plan.notes.append(
                 f"the target's delete tasks {clashes.newer} still apply, but may skip restored "
                 "splits: create them again"
+            )
+        if clashes.newer and self._index.split_count:
+            plan.deletions.append(
+                f"the target's delete tasks {clashes.newer} may erase the file's documents"
             )
         if self._writer is not None:
             await self._writer.add_delete_tasks(tasks.values())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 import msgspec
@@ -111,7 +112,7 @@ def merge_metadata(
         return MergedMetadata(saved.to_json(), notes, set())
     if keeps_retention:
         saved.config["retention"] = target.config.get("retention", documents.raw(None))
-    notes += _describe_replaced(saved, target, is_redacted=is_redacted)
+    notes += _describe_replaced(saved, target)
     rewound_sources = {name for name in saved.sources if _is_ahead(target, saved, name)}
     for source_id in sorted(target.sources.keys() - saved.sources.keys()):
         # Sources have no timestamps, so only the operator knows whether it was added or deleted.
@@ -135,19 +136,29 @@ def _may_expire_sooner(saved_text: str, target_text: str) -> bool:
     return not retention_seconds(target_text) <= retention_seconds(saved_text) < math.inf
 
 
-def _describe_replaced(saved: LockedIndex, target: LockedIndex, *, is_redacted: bool) -> list[str]:
+def _describe_replaced(saved: LockedIndex, target: LockedIndex) -> list[str]:
+    """Name every setting that changes, but not its values, which may be credentials."""
     notes = [
-        f"`{key}` in its config is replaced by the file's"
+        f"`{path}` in its config is replaced by the file's"
         for key in sorted(saved.config.keys() | target.config.keys())
-        if _plain(saved.config.get(key)) != _plain(target.config.get(key))
+        for path in _differences(_plain(saved.config.get(key)), _plain(target.config.get(key)), key)
     ]
-    if is_redacted:
-        # Its sources keep the target's parameters.
-        return notes
-    for source_id in sorted(target.sources.keys() & saved.sources.keys()):
-        if _parse(target.sources[source_id]) != _parse(saved.sources[source_id]):
-            notes.append(f"source `{source_id}` is replaced by the file's")
+    for source_id, source in sorted(saved.sources.items()):
+        if source_id not in target.sources:
+            notes.append(f"source `{source_id}` is only in the file, and is added")
+        elif paths := list(_differences(_plain(source), _plain(target.sources[source_id]))):
+            names = ", ".join(f"`{path}`" for path in paths)
+            notes.append(f"source `{source_id}` is replaced by the file's, which changes {names}")
     return notes
+
+
+def _differences(first: object, second: object, *path: str) -> Iterator[str]:
+    """Yield the dotted paths at which two JSON values differ. An absent member equals null."""
+    if isinstance(first, dict) and isinstance(second, dict):
+        for key in sorted(first.keys() | second.keys()):
+            yield from _differences(first.get(key), second.get(key), *path, key)
+    elif first != second:
+        yield ".".join(path)
 
 
 def _is_ahead(target: LockedIndex, saved: LockedIndex, source_id: str) -> bool:

@@ -31,6 +31,7 @@ class IndexPlan:
         conflicts: The ways in which the target looks healthier than the file.
         error: Why the index cannot be restored at all.
         malformed_splits: The number of splits that are left out.
+        deletions: The documents that Quickwit will delete despite the restore, and why.
         notes: Other effects that the operator should know about.
     """
 
@@ -41,6 +42,7 @@ class IndexPlan:
     conflicts: list[str] = field(default_factory=list)
     error: str | None = None
     malformed_splits: int = 0
+    deletions: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
 

@@ -146,8 +146,13 @@ class Restorer:
         is_related = any(name.index_uid in saved_uids for name in stored)
         # Different identities prove nothing, because a database that came back empty has a new one.
         identity = _saved_identity(self._file)
-        has_same_identity = identity is not None and identity == await target.identity()
+        stored_identity = await target.identity()
+        has_same_identity = identity is not None and identity == stored_identity
         plan.is_other_cluster = is_older and not is_related and not has_same_identity
+        if plan.is_other_cluster:
+            plan.identity = None
+        if plan.identity is not None and stored_identity not in (None, plan.identity):
+            plan.notes.append("the cluster identity is replaced by the file's")
 
     async def _restore_shared_state(self, plan: RestorePlan, target: Target) -> None:
         """Run before the indexes, so that no split is ever ahead of the delete task sequence."""
@@ -156,7 +161,7 @@ class Restorer:
         async with target.transaction(writes=True):
             await target.advance_opstamps(max_opstamp)
             await target.put_templates(templates[key] for key in plan.template_ids)
-            if plan.identity is not None and not plan.is_other_cluster:
+            if plan.identity is not None:
                 await target.set_identity(plan.identity)
 
     @asynccontextmanager

@@ -85,6 +85,27 @@ def decide(saved: SavedSplit | None, target: TargetSplit | None, synced_at: int)
     return SplitAction.MALFORMED if saved.metadata_json is None else action
 
 
+def is_discarded(
+    saved: SavedSplit | None, target: TargetSplit, synced_at: int, last_merge: int
+) -> bool:
+    """Return whether a split has been marked since the last sync, and nothing replaces it.
+
+    Splits that the file lacks count too, because they may be merges of the file's splits.
+
+    Args:
+        last_merge: The time of the target's latest merge whose output is still published.
+    """
+    if target.split_state not in MARKED_STATES:
+        return False
+    if decide(saved, target, synced_at) not in (SplitAction.NEWER, SplitAction.NEWER_MARK):
+        return False
+    # A merge sets both timestamps of its inputs. Any other mark leaves `published_at` alone.
+    is_merged = target.published_at == target.updated_at <= last_merge
+    if saved is None:
+        return not is_merged and target.published_at >= synced_at - COMMIT_MARGIN_MICROSECONDS
+    return not is_merged or target.published_at == saved.published_at
+
+
 def _is_abandoned(saved: SavedSplit, target: TargetSplit) -> bool:
     """Return whether the target has marked a split without ever publishing it.
 

@@ -244,6 +244,11 @@ class Target:
             for row in rows:
                 yield TargetSplit(*row)
 
+    async def last_merge(self, index_uid: str) -> int:
+        """Return the time of the latest merge whose output is published, or `NO_TIMESTAMP`."""
+        merged_at: int = await self._connection.fetchval(_sql("last_merge"), index_uid)
+        return merged_at
+
     async def delete_splits(self, splits: Collection[TargetSplit]) -> None:
         """Delete the rows of locked splits by location, which needs no planner statistics."""
         ctids = [split.ctid for split in splits]

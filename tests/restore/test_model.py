@@ -267,7 +267,8 @@ async def check_newer_target(scenario: Scenario, rng: Random) -> None:
     await write_newer_work(scenario.target, index_uid, rng)
     before = await State.read(scenario.target)
     await scenario.refused()
-    await scenario.restore("--yes", "--force")
+    result = await scenario.run("restore", str(scenario.path), "--yes", "--force")
+    assert result.status == (1 if "without a replacement" in result.out else 0), result
     check_no_harm(saved, before, await State.read(scenario.target))
 
 

@@ -51,10 +51,11 @@ async def advance(
     metastore: MetastoreWriter, uid: IndexUid, source_id: str, **positions: int
 ) -> None:
     """Advance partitions of the Kafka source, or the ingest source's shard, without any split."""
-    ranges = {
-        "1" if source_id == "ingest" else partition: (offset(position), offset(position))
-        for partition, position in positions.items()
-    }
+    stored = (await metadata(metastore, uid.index_id))["checkpoint"].get(source_id, {})
+    ranges = {}
+    for partition, position in positions.items():
+        end = offset(position)
+        ranges["1" if source_id == "ingest" else partition] = (stored.get(partition, end), end)
     await metastore.write(
         "PublishSplits",
         index_uid=uid,
@@ -140,7 +141,9 @@ async def test_newer_work_is_refused_or_kept(scenario: Scenario, uid: IndexUid, 
     await advance(target, uid, "ingest", shard=30)
     assert "index `logs`: Quickwit has written" in await scenario.refused()
 
-    assert "documents may be duplicated" in (await scenario.restore("--yes", "--force")).out
+    status = 1 if work == "mark saved split" else 0
+    out = (await scenario.restore("--yes", "--force", status=status)).out
+    assert "documents may be duplicated" in out
     assert await scenario.states() == expected
     positions = {"first": offset(20), "second": offset(20)}
     assert (await metadata(target))["checkpoint"]["kafka"] == positions
@@ -179,7 +182,7 @@ async def test_mark_is_kept_only_if_the_target_had_published_the_split(
         await target.write("PublishSplits", index_uid=uid, staged_split_ids=["merged"])
     await target.write("MarkSplitsForDeletion", index_uid=uid, split_ids=["merged"])
     assert "written 1 of its splits" in await scenario.refused()
-    out = (await scenario.restore("--yes", "--force")).out
+    out = (await scenario.restore("--yes", "--force", status=1 if was_published else 0)).out
     assert f"{1 if was_published else 2} splits added" in out
     assert await scenario.states() == RESTORED | {"merged": MARKED if was_published else PUBLISHED}
 
@@ -286,7 +289,8 @@ async def test_reused_opstamp_is_a_conflict(scenario: Scenario, uid: IndexUid) -
     await scenario.save()
     await scenario.target.write("CreateDeleteTask", index_uid=uid, query_ast="newer")
     assert "now have its opstamps [1]" in (await scenario.restore("--yes", status=1)).out
-    out = (await scenario.restore("--yes", "--force")).out
+    out = (await scenario.restore("--yes", "--force", status=1)).out
+    assert "the target's delete tasks [1] may erase the file's documents" in out
     assert "the file's delete tasks [1] must be created again" in out
     assert "the target's delete tasks [1] still apply, but may skip restored splits" in out
     ((query,),) = await select(scenario.target, "SELECT delete_query_json FROM delete_tasks")
@@ -347,7 +351,7 @@ async def test_file_of_another_cluster_needs_force(scenario: Scenario) -> None:
     # Quickwit has found an empty database, and created an identity and its default indexes.
     await scenario.target.execute("DELETE FROM indexes")
     await scenario.target.create_index("otel-logs")
-    await scenario.restore("--yes")
+    assert "cluster identity is replaced" in (await scenario.restore("--yes")).out
     assert await scenario.target.write("GetClusterIdentity") == ours
 
 

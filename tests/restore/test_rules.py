@@ -6,6 +6,7 @@ import time
 
 import pytest
 
+from proxy import errors
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from tests.cache.support import MetastoreWriter
 from tests.restore.conftest import Scenario, backdate, select
@@ -137,22 +138,116 @@ async def test_positions_whose_splits_are_gone_are_replayed(scenario: Scenario) 
     assert await select(target, SHARDS) == [("1", "")]
 
 
+async def publish_range(
+    metastore: MetastoreWriter, uid: IndexUid, source_id: str, start: str, end: str
+) -> None:
+    await metastore.write(
+        "PublishSplits",
+        index_uid=uid,
+        index_checkpoint_delta_json_opt=delta(source_id, {"1": (start, end)}),
+        publish_token_opt="token" if source_id == "ingest" else None,
+    )
+
+
+async def add_source(metastore: MetastoreWriter, uid: IndexUid, source_type: str) -> str:
+    source_id = f"{source_type}-source"
+    source = source_config(source_id) | {"source_type": source_type}
+    await metastore.write("AddSource", index_uid=uid, source_config_json=compact(source))
+    return source_id
+
+
 async def test_skipped_positions_are_logged(
     harness: MetastoreWriter, caplog: pytest.LogCaptureFixture
 ) -> None:
     uid = await create_index(harness)
-    for source_id, token in (("kafka", None), ("ingest", "token")):
+    types = ("pubsub", "ingest-api", "ingest-cli", "vec", "void", "unknown")
+    source_ids = [await add_source(harness, uid, source_type) for source_type in types]
+    for source_id in ("ingest", *source_ids):
         caplog.clear()
         for interval in (("", "10"), ("10", "20"), ("25", "30")):
-            await harness.write(
-                "PublishSplits",
-                index_uid=uid,
-                index_checkpoint_delta_json_opt=delta(source_id, {"1": interval}),
-                publish_token_opt=token,
-            )
+            await publish_range(harness, uid, source_id, *interval)
         (record,) = (item for item in caplog.records if "skipped source positions" in item.message)
         assert (record.index, record.source) == ("logs", source_id)
         assert record.partitions == {"1": "(20, 25]"}
+
+
+async def test_replayable_sources_cannot_skip_positions(harness: MetastoreWriter) -> None:
+    uid = await harness.create_index()
+    for source_type in ("kafka", "kinesis", "pulsar", "file"):
+        source_id = await add_source(harness, uid, source_type)
+        await publish_range(harness, uid, source_id, "10", "20")
+        with pytest.raises(errors.FailedPrecondition, match=r"skips positions \(20, 25\]"):
+            await publish_range(harness, uid, source_id, "25", "30")
+        await publish_range(harness, uid, source_id, "20", "30")
+        await harness.write("ResetSourceCheckpoint", index_uid=uid, source_id=source_id)
+        await publish_range(harness, uid, source_id, "40", "50")
+
+
+async def test_marks_without_a_replacement_are_an_error(scenario: Scenario) -> None:
+    uid = await scenario.original.create_index()
+    await scenario.original.publish(uid, "a", "b", "c", num_docs=100, time_range=days_ago(10))
+    await scenario.original.publish(uid, "expired", time_range=days_ago(91))
+    await scenario.load_old_dump()
+    await scenario.save()
+    target = scenario.target
+
+    async def mark(*split_ids: str) -> None:
+        await target.write("MarkSplitsForDeletion", index_uid=uid, split_ids=split_ids)
+
+    async def merge(output: str, *inputs: str) -> None:
+        await target.publish(uid, output, replaced=inputs, num_docs=200, time_range=days_ago(10))
+
+    async def check_and_reset(message: str) -> None:
+        assert "into an empty database" in (await scenario.restore("--force", status=1)).out
+        result = await scenario.restore("--force", "--yes", status=1)
+        assert message in result.out
+        assert "stop its janitor now" in result.err
+        assert "Next," not in result.out
+        await scenario.load(await scenario.dump())
+
+    # Quickwit's routine work discards nothing.
+    await target.stage(uid, "abandoned", time_range=days_ago(0))
+    await mark("expired", "abandoned")
+    await merge("first", "a", "b")
+    await merge("second", "first")
+    await merge("unrelated", "c")
+    out = (await scenario.restore("--force", "--yes")).out
+    assert "stop its indexers, control plane and janitor before restoring" in out
+    await mark("second")
+    await check_and_reset("200 documents in 1 of the target's newer splits")
+
+    await set_retention(target, uid, "1 day")
+    await mark("a", "b", "c")
+    await target.publish(uid, "later", num_docs=1000, time_range=days_ago(0))
+    await check_and_reset("300 documents in 3 of the file's splits")
+
+    await merge("merged", "a", "b")
+    await target.execute("UPDATE splits SET split_state = $1 WHERE split_id = 'c'", MARKED)
+    await check_and_reset("100 documents in 1 of the file's splits")
+
+    await merge("merged", "a", "b")
+    await target.execute("DELETE FROM splits WHERE split_id = 'merged'")
+    await check_and_reset("200 documents in 2 of the file's splits")
+
+
+@pytest.mark.parametrize("is_redacted", [False, True])
+async def test_plan_names_every_changed_setting(scenario: Scenario, *, is_redacted: bool) -> None:
+    uid = await create_index(scenario.original)
+    await scenario.load_old_dump()
+    await scenario.save(redact_secrets=is_redacted)
+    assert "replaced" not in (await scenario.restore()).out
+    source = source_config("kafka", input_format="plain_text", num_pipelines=7, unknown=1)
+    source["params"]["client_params"]["sasl.password"] = "hunter2"
+    await scenario.target.write("UpdateSource", index_uid=uid, source_config_json=compact(source))
+    await scenario.target.write("DeleteSource", index_uid=uid, source_id="ingest")
+    await scenario.target.set_commit_timeout(uid, 99)
+    out = (await scenario.restore("--force", "--yes")).out
+    for name in ("input_format", "num_pipelines", "unknown"):
+        assert f"`{name}`" in out
+    assert "`indexing_settings.commit_timeout_secs`" in out
+    assert "source `ingest` is only in the file" in out
+    assert ("`params.client_params.sasl.password`" in out) != is_redacted
+    assert "hunter2" not in out
 
 
 async def test_only_selected_indexes_are_judged_and_restored(scenario: Scenario) -> None:
