@@ -81,13 +81,19 @@ async def test_recovery(stack: Stack, lost: str) -> None:
     for service in lost.split():
         stack.run(f"docker volume rm {stack.name}_{service}")
     stack.ingest(during, commit="auto")
-    stack.follow("recovery.md", "migrate restore")
+    stack.follow("recovery.md", "$caches")
     await wait_for_messages(stack, *messages, during)
     stack.follow("recovery.md", "compose restart")
 
     await wait_until_healthy(stack)
     stack.ingest(after)
     await wait_for_messages(stack, *messages, during, after)
+
+    async def accepts_documents() -> None:
+        lines = stack.follow("recovery.md", "-d probe").splitlines()
+        assert {line.split()[1] for line in lines} == {"200"}
+
+    await eventually(accepts_documents, timeout=TIMEOUT_SECONDS)
     assert stack.inspect(STARTED_AT, survivors) == started
 
 

@@ -37,12 +37,12 @@ class Runbook:
         return files
 
     def restore(self) -> str:
-        """Follow step 4, with the Service `new-server` as the target, and return the output."""
+        """Follow step 5, with the Service `new-server` as the target, and return the output."""
         return self._run(_block("metastore-proxy restore"))
 
     @contextmanager
     def quickwit_stopped(self, *, has_kafka: bool) -> Iterator[None]:
-        """Follow items 1 to 4 of step 5. The block moves the address."""
+        """Follow steps 3, 4 and 8. The block restores the database, and moves the address."""
         self._run(_block("--replicas=0"))
         if has_kafka:
             restarts = self._indexer_restarts()
@@ -52,10 +52,9 @@ class Runbook:
         self._run(_block("--replicas=1"))
 
     def restart_indexers(self) -> None:
-        """Follow item 5 of step 5, and wait for the new pods."""
-        (command,) = re.findall(r"`(kubectl [^`]* rollout restart [^`]*)`", PAGE.read_text())
-        self._run(command)
-        self._run("kubectl -n quickwit rollout status statefulset/quickwit-indexer --timeout=10m")
+        """Follow step 9, which waits for the new pods."""
+        script = _block("rollout restart")
+        self._run(script.replace("rollout status", "rollout status --timeout=10m"))
 
     def _indexer_restarts(self) -> int:
         (container,) = self.namespace.get("pod/quickwit-indexer-0")["status"]["containerStatuses"]

@@ -348,18 +348,17 @@ def test_recovery_runbook(main: Installation, tmp_path: Path, *, has_kafka: bool
         assert len(runbook.save_caches()) == len(main.proxy.pods("read-replica"))
         main.primary = Server(main.namespace, "new-server")
         main.primary.create()
-        output = runbook.restore()
-        assert "Nothing was changed" in output
-        assert re.search(r"Restored (\d+) of \1 indexes", output), output
         with runbook.quickwit_stopped(has_kafka=has_kafka):
+            output = runbook.restore()
+            assert "Nothing was changed" in output
+            assert re.search(r"Restored (\d+) of \1 indexes", output), output
             main.primary.take_address("primary")
             main.standby.create()
         wait_until_healthy(main)
 
         description = "the documents from the outage are searchable"
         wait_until(lambda: added_documents() == 7, description, TIMEOUT_SECONDS)
-        if not has_kafka:
-            runbook.restart_indexers()
+        runbook.restart_indexers()
         main.ingest(5, GROWING_INDEX_ID)
         wait_until(lambda: added_documents() == 12, "new documents are searchable")
     assert restart_counts() == restarts_before

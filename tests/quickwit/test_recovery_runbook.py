@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
+import shlex
 import shutil
 import signal
 import sys
@@ -25,6 +27,7 @@ from tests.quickwit.workload import INDEX_CONFIG, INDEX_ID, Phase, Workload, sea
 from tests.server.support import search
 from tests.support.cluster import DATABASE, Cluster
 from tests.support.endpoints import read_metric
+from tests.support.kafka import Kafka, java_command
 from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.quickwit import QuickwitProcess
 from tests.support.waiting import until
@@ -40,8 +43,16 @@ ARCHIVE_CONFIG: Final = INDEX_CONFIG | {
     "index_id": ARCHIVE_ID,
     "indexing_settings": {"commit_timeout_secs": 1, "merge_policy": {"type": "no_merge"}},
 }
+PROGRAM: Final = (sys.executable, "-m", "proxy")
 DAY_SECONDS: Final = 86_400
 PUBLISHED_SPLITS: Final = "SELECT array_agg(split_id) FROM splits WHERE split_state = 'Published'"
+
+
+def runbook_script(text: str) -> str:
+    """Return the code block that contains a text. Its copies for other platforms must be equal."""
+    page = ROOT / "docs" / "recovery.md"
+    (script,) = {block.text for block in blocks(page) if text in block.text}
+    return script
 
 
 class Operator:
@@ -98,8 +109,7 @@ class Operator:
     async def list_orphans(self) -> set[str]:
         """Run the runbook's commands on the workload's index, and return the split IDs."""
         directory = self._cluster.directory
-        page = ROOT / "docs" / "recovery.md"
-        (script,) = (block.text for block in blocks(page) if "comm -23" in block.text)
+        script = runbook_script("comm -23")
         script = script.replace("aws s3 ls s3://bucket/", "ls -l ").replace("hdfs-logs", INDEX_ID)
         script = f"cd {directory}; PATH={self._pair.binaries}:$PATH\n{script}"
         uri = self._pair.primary_uri(DATABASE)
@@ -139,19 +149,21 @@ class Operator:
         for server in self._pair.servers:
             await asyncio.to_thread(shutil.rmtree, server.data)
 
-    async def restore(self, *options: str, loads_dump: bool = False) -> str:
-        """Follow steps 1 to 4, and return the last line of the restore's output."""
-        pair = self._pair
-        program = [sys.executable, "-m", "proxy"]
+    async def save_caches(self) -> Path:
+        """Save every replica node's cache, and return the latest file."""
         saved_at = {}
         for node in self._cluster.nodes_with_role(Role.READ_REPLICA):
             path = self._cluster.directory / f"{node.node_id}.sqlite"
             config = self._cluster.directory / f"{node.node_id}.json"
-            command = [*program, "cache", "save", path, "--config", config]
+            command = [*PROGRAM, "cache", "save", path, "--config", config]
             output = await self.run(command, QW_DATA_DIR=str(node.data_dir))
             saved_at[path] = output.rpartition("(")[2]
-        newest = max(saved_at, key=saved_at.get)
+        return max(saved_at, key=saved_at.get)
 
+    async def restore(self, *options: str, loads_dump: bool = False) -> str:
+        """Restore the latest cache into a new server, and return the last line of the output."""
+        pair = self._pair
+        newest = await self.save_caches()
         pair.primary.port = free_port()
         # This runs initdb, so the new server has another system identifier.
         await PostgresPair.initialize(pair)
@@ -159,15 +171,44 @@ class Operator:
         await pair.create_database(DATABASE)
         if loads_dump:
             await self.run_postgres("pg_restore", self.dump)
-        uri = pair.primary_uri(DATABASE)
-        await self.run([*program, "restore", newest, *options], QW_METASTORE_URI=uri)
-        output = await self.run(
-            [*program, "restore", newest, *options, "--yes"], QW_METASTORE_URI=uri
-        )
+        return await self.restore_file(newest, *options)
+
+    async def restore_file(self, path: Path, *options: str) -> str:
+        """Plan and run a restore into the primary database, and return the last line of output."""
+        uri = self._pair.primary_uri(DATABASE)
+        command = [*PROGRAM, "restore", path, *options]
+        await self.run(command, QW_METASTORE_URI=uri)
+        output = await self.run([*command, "--yes"], QW_METASTORE_URI=uri)
         return output.splitlines()[-1]
 
+    async def rewind_consumer_group(self, kafka: Kafka, index_id: str) -> None:
+        """Run the runbook's command for the source `kafka`, whose topic is the index ID."""
+        tool = java_command("org.apache.kafka.tools.consumer.group.ConsumerGroupCommand")
+        index_uid = await self.value("SELECT index_uid FROM indexes WHERE index_id = $1", index_id)
+        script = runbook_script("--reset-offsets")
+        for placeholder, value in (
+            ("kafka:9092", kafka.address),
+            ("TOPIC", index_id),
+            ("SOURCE_ID", "kafka"),
+            ("INDEX_UID", index_uid),
+            ("kafka-consumer-groups.sh", shlex.join(map(str, tool))),
+        ):
+            script = script.replace(placeholder, value)
+
+        async def prints_offsets() -> bool:
+            return index_id in (await self.run(["/bin/sh", "-ec", script])).split()
+
+        await until(prints_offsets, timeout=TIMEOUT_SECONDS)
+
+    async def check_ingestion(self, node: QuickwitProcess) -> dict[str, int]:
+        """Run the runbook's last step against a node, and return each index's HTTP status."""
+        script = runbook_script("-d probe").replace("localhost:7280", node.rest_url)
+        output = await self.run(["/bin/sh", "-ec", script], no_proxy="*")
+        lines = re.findall(r'(\S+) (\d+) +"num_published_docs": \d+', output)
+        return {index_id: int(status) for index_id, status in lines}
+
     async def move_address(self, *stopped: QuickwitProcess) -> None:
-        """Follow items 1 to 4 of step 5, stopping these nodes in order."""
+        """Give the new server the old address, while these nodes are stopped."""
         pair = self._pair
         for node in stopped:
             await stop(node)
@@ -180,7 +221,7 @@ class Operator:
             await start(node)
 
     async def restart_indexer(self, indexer: QuickwitProcess) -> None:
-        """Follow item 5 of step 5."""
+        """Restart an indexer gracefully, once it has published again."""
         now = await self.value("SELECT timezone('UTC', now())")
         sql = "SELECT count(*) FROM splits WHERE publish_timestamp > $1"
         await until(lambda: self.value(sql, now), indexer.log_tail, timeout=TIMEOUT_SECONDS)

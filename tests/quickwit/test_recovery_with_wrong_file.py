@@ -9,16 +9,18 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import pytest
 
+from proxy.roles import Role
 from tests.quickwit.conftest import QuickwitLauncher, Reporter
 from tests.quickwit.test_recovery_runbook import TIMEOUT_SECONDS, Operator, start, stop
 from tests.quickwit.workload import INDEX_CONFIG, INDEX_ID, search_numbers
 from tests.support.cluster import DATABASE, Cluster
-from tests.support.kafka import kafka_broker, kafka_producer
+from tests.support.kafka import Kafka, kafka_broker
 from tests.support.quickwit import QuickwitError, QuickwitProcess
 from tests.support.waiting import until
 
@@ -40,7 +42,7 @@ class Feed:
     def __init__(self, index_id: str, send: Callable[[str], Awaitable[object]]) -> None:
         self.index_id = index_id
         self.acknowledged: set[int] = set()
-        self._send = send
+        self.send = send
         self._numbers = itertools.count()
 
     async def send_batch(self) -> bool:
@@ -48,7 +50,7 @@ class Feed:
         numbers = list(itertools.islice(self._numbers, 5))
         documents = [{"number": item, "timestamp": FIRST_TIMESTAMP + item} for item in numbers]
         try:
-            await self._send("\n".join(map(json.dumps, documents)))
+            await self.send("\n".join(map(json.dumps, documents)))
         except QuickwitError:
             return False
         self.acknowledged.update(numbers)
@@ -86,15 +88,25 @@ class Incident:
         await request("POST", "/api/v1/indexes", json=INDEX_CONFIG | {"index_id": index_id})
         return Feed(index_id, lambda body: request("POST", f"/api/v1/{index_id}/ingest", data=body))
 
-    @asynccontextmanager
-    async def kafka_feed(self, broker: str, index_id: str) -> AsyncIterator[Feed]:
-        """Create an index that reads the topic of the same name."""
+    async def kafka_feed(self, kafka: Kafka, index_id: str, **topic_settings: str) -> Feed:
+        """Create an index and a topic of that name, and feed the first of its two partitions."""
         await self.ingest_feed(index_id)
-        params = {"topic": index_id, "client_params": {"bootstrap.servers": broker}}
+        await kafka.create_topic(index_id, partitions=2, **topic_settings)
+        client_params = {
+            "bootstrap.servers": kafka.address,
+            "auto.offset.reset": "earliest",
+            # By default, a killed indexer keeps its partitions for 45 seconds.
+            "session.timeout.ms": 10_000,
+        }
+        params = {"topic": index_id, "client_params": client_params}
         source = {"version": "0.9", "source_id": "kafka", "source_type": "kafka", "params": params}
-        async with kafka_producer(broker, index_id) as send:
-            await self.indexer.request("POST", f"/api/v1/indexes/{index_id}/sources", json=source)
-            yield Feed(index_id, send)
+        await self.indexer.request("POST", f"/api/v1/indexes/{index_id}/sources", json=source)
+        return Feed(index_id, partial(kafka.send, index_id))
+
+    def has_rejected_gap(self) -> bool:
+        """Return whether the primary node has rejected a publish for skipping positions."""
+        (node,) = self.cluster.nodes_with_role(Role.METASTORE)
+        return "would skip source positions" in node.log_path.read_text()
 
     async def last_published(self, feed: Feed) -> int:
         """Return the highest document number in the primary database's splits."""
@@ -170,11 +182,9 @@ async def incident(
 
 
 async def test_kafka_replays_what_the_file_lacks(incident: Incident) -> None:
-    async with (
-        kafka_broker(incident.cluster.directory) as broker,
-        incident.kafka_feed(broker, "busy") as busy,
-        incident.kafka_feed(broker, "quiet") as quiet,
-    ):
+    async with kafka_broker(incident.cluster.directory) as kafka:
+        busy = await incident.kafka_feed(kafka, "busy")
+        quiet = await incident.kafka_feed(kafka, "quiet")
         await incident.publish_batch(busy)
         await incident.publish_batch(quiet)
         # The quiet topic's pipeline makes no call during the outage, so it does not notice it.
@@ -185,13 +195,40 @@ async def test_kafka_replays_what_the_file_lacks(incident: Incident) -> None:
         await incident.check(quiet, may_be_lost=set())
 
 
+async def test_kafka_replays_after_a_forced_restore(incident: Incident) -> None:
+    operator = incident.operator
+    async with kafka_broker(incident.cluster.directory) as kafka:
+        running = await incident.kafka_feed(kafka, "running")
+        new_partition = await incident.kafka_feed(kafka, "new-partition")
+        feeds = (running, new_partition)
+        await asyncio.gather(*map(incident.publish_batch, feeds))
+        await incident.cluster.wait_caught_up()
+        file = await operator.save_caches()
+        new_partition.send = partial(kafka.send, new_partition.index_id, partition=1)
+        await asyncio.gather(*map(incident.publish_batch, feeds))
+        await operator.value("DELETE FROM splits")
+
+        # Contrary to the runbook, the pipelines keep running.
+        await operator.restore_file(file, "--force")
+        await incident.check(running, may_be_lost=set())
+        assert incident.has_rejected_gap()
+
+        # A partition without a checkpoint would resume from its consumer group's offset.
+        await incident.indexer.kill()
+        await stop(incident.control_plane)
+        await operator.rewind_consumer_group(kafka, new_partition.index_id)
+        await start(incident.control_plane)
+        await start(incident.indexer)
+        await incident.check(new_partition, may_be_lost=set())
+        found = await search_numbers(incident.searcher, new_partition.index_id)
+        assert found == Counter(new_partition.acknowledged)
+
+
 async def test_flushed_indexer_with_both_sources_loses_nothing(incident: Incident) -> None:
     """The indexer is killed and comes back before the address moves, as it does on Kubernetes."""
-    async with (
-        kafka_broker(incident.cluster.directory) as broker,
-        incident.kafka_feed(broker, "busy") as busy,
-        incident.kafka_feed(broker, "quiet") as quiet,
-    ):
+    async with kafka_broker(incident.cluster.directory) as kafka:
+        busy = await incident.kafka_feed(kafka, "busy")
+        quiet = await incident.kafka_feed(kafka, "quiet")
         queued = await incident.ingest_feed("queued")
         for feed in (queued, busy, quiet):
             await incident.publish_batch(feed)
@@ -222,6 +259,29 @@ async def test_ingest_api_loses_only_what_the_file_lacks(incident: Incident) -> 
     in_missing_shard = set(new_shard.acknowledged)
     await incident.check(new_shard, may_be_lost=in_missing_shard)
     await incident.check(busy, may_be_lost=in_missing_splits)
+
+
+async def test_empty_database_saves_splits_that_were_marked_by_mistake(incident: Incident) -> None:
+    operator = incident.operator
+    feed = await incident.ingest_feed(INDEX_ID)
+    await incident.publish_batch(feed)
+    await incident.cluster.wait_caught_up()
+    file = await operator.save_caches()
+    files = operator.split_files()
+    path = f"/api/v1/indexes/{INDEX_ID}/splits/mark-for-deletion"
+    await incident.indexer.request("PUT", path, json={"split_ids": sorted(files)})
+    await incident.indexer.kill()
+    await stop(incident.control_plane)
+    with pytest.raises(AssertionError, match="restore the file into an empty database"):
+        await operator.restore_file(file, "--force", "--yes")
+
+    await operator.value("TRUNCATE indexes CASCADE")
+    await operator.restore_file(file)
+    await operator.delete_marked_files()
+    assert operator.split_files() == files
+    await start(incident.control_plane)
+    await start(incident.indexer)
+    await incident.check(feed, may_be_lost=set())
 
 
 async def test_forcing_a_cache_that_followed_a_delete_keeps_the_files(incident: Incident) -> None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
-from asyncio.subprocess import PIPE
-from collections.abc import AsyncIterator, Awaitable, Callable
+from asyncio.subprocess import PIPE, Process
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
@@ -19,15 +20,56 @@ TIMEOUT_SECONDS: Final = 120
 CLUSTER_ID: Final = "bWV0YXN0b3JlLXByb3h5IQ"
 
 
-def _java(main_class: str, *arguments: str | Path) -> list[str | Path]:
+def java_command(main_class: str | Path, *arguments: str | Path) -> list[str | Path]:
+    """Return the command that runs a class or a source file with Kafka's libraries."""
     home = os.environ.get("KAFKA_HOME") or pytest.skip("set KAFKA_HOME to a Kafka 4 distribution")
     options = ["-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{home}/libs/*"]
     return [find_program("java"), *options, main_class, *arguments]
 
 
+class Kafka:
+    """A client of the broker, which passes commands to `KafkaClient.java`."""
+
+    def __init__(self, address: str, process: Process) -> None:
+        self.address = address
+        self._process = process
+        self._lock = asyncio.Lock()
+
+    async def create_topic(self, topic: str, partitions: int, **settings: str) -> None:
+        await self._call("create", topic, partitions, *itertools.chain(*settings.items()))
+
+    async def send(self, topic: str, lines: str, partition: int = 0) -> None:
+        """Send one message per line, which is also its key."""
+        await self._call("send", topic, partition, *lines.splitlines())
+
+    async def transact(self, topic: str, lines: str, *, commits: bool) -> None:
+        """Send messages to the first partition in a transaction."""
+        await self._call("commit" if commits else "abort", topic, 0, *lines.splitlines())
+
+    async def truncate(self, topic: str) -> None:
+        """Delete all messages of the first partition, as retention would."""
+        await self._call("truncate", topic, 0)
+
+    async def count(self, topic: str) -> int:
+        """Count the messages that remain in the first partition."""
+        return await self._call("count", topic, 0)
+
+    async def _call(self, *fields: object) -> int:
+        # A canceled call must not leave its result for the next one.
+        return await asyncio.shield(self._exchange("\t".join(map(str, fields))))
+
+    async def _exchange(self, command: str) -> int:
+        async with self._lock:
+            self._process.stdin.write(f"{command}\n".encode())
+            async for line in self._process.stdout:
+                if line.startswith(b"result "):
+                    return int(line.removeprefix(b"result "))
+        raise AssertionError(f"the Kafka client exited during {command!r}")
+
+
 @asynccontextmanager
-async def kafka_broker(directory: Path) -> AsyncIterator[str]:
-    """Start a broker on loopback, and yield its address. Clients wait until it is ready."""
+async def kafka_broker(directory: Path) -> AsyncIterator[Kafka]:
+    """Start a broker on loopback, and yield a client, whose calls wait until it is ready."""
     address = f"{HOST}:{free_port()}"
     controller = f"{HOST}:{free_port()}"
     settings = {
@@ -40,38 +82,25 @@ async def kafka_broker(directory: Path) -> AsyncIterator[str]:
         "offsets.topic.num.partitions": 1,
         "offsets.topic.replication.factor": 1,
         "group.initial.rebalance.delay.ms": 0,
+        "transaction.state.log.num.partitions": 1,
+        "transaction.state.log.replication.factor": 1,
+        "transaction.state.log.min.isr": 1,
+        "log.cleaner.backoff.ms": 500,
     }
     config = directory / "kafka.properties"
     config.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
     process = ChildProcess("kafka", directory)
-    process.launch(_java("kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c", config), {})
+    process.launch(
+        java_command("kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c", config), {}
+    )
     assert await process.wait(TIMEOUT_SECONDS) == 0, process.log_tail()
-    process.launch(_java("kafka.Kafka", config), {})
+    process.launch(java_command("kafka.Kafka", config), {})
+    command = java_command(Path(__file__).with_name("KafkaClient.java"), address)
+    client = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE)
     try:
-        yield address
+        yield Kafka(address, client)
     finally:
         await process.wait(0)
-
-
-@asynccontextmanager
-async def kafka_producer(
-    address: str, topic: str
-) -> AsyncIterator[Callable[[str], Awaitable[None]]]:
-    """Create a topic, and yield a function that sends one message per line to it."""
-    arguments = ["--bootstrap-server", address, "--topic", topic]
-    command = _java("org.apache.kafka.tools.TopicCommand", "--create", *arguments)
-    process = await asyncio.create_subprocess_exec(*command)
-    assert await process.wait() == 0
-    command = _java("org.apache.kafka.tools.ConsoleProducer", *arguments)
-    process = await asyncio.create_subprocess_exec(*command, stdin=PIPE)
-
-    async def send(lines: str) -> None:
-        process.stdin.write(f"{lines}\n".encode())
-        await process.stdin.drain()
-
-    try:
-        yield send
-    finally:
-        process.stdin.close()
-        process.kill()
-        await process.wait()
+        if client.returncode is None:
+            client.kill()
+        await client.communicate()

@@ -52,7 +52,7 @@ class QuickwitProcess(ChildProcess):
         rest_port = free_port()
         grpc_port = free_port()
         self.address = f"{HOST}:{grpc_port}"
-        self._rest_url = f"http://{HOST}:{rest_port}"
+        self.rest_url = f"http://{HOST}:{rest_port}"
 
         data_dir = cluster.directory / node_id
         data_dir.mkdir()
@@ -100,7 +100,7 @@ class QuickwitProcess(ChildProcess):
         Raises:
             QuickwitError: The node is unreachable, timed out or returned an error status.
         """
-        url = self._rest_url + path
+        url = self.rest_url + path
         timeout = aiohttp.ClientTimeout(REQUEST_TIMEOUT_SECONDS)
         try:
             async with aiohttp.request(method, url, timeout=timeout, **options) as response:

@@ -1,0 +1,129 @@
+"""Holes in Kafka's offsets are not gaps in a checkpoint, so they never stall indexing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Final
+
+from tests.quickwit.test_recovery_runbook import TIMEOUT_SECONDS
+from tests.quickwit.test_recovery_with_wrong_file import Feed, Incident, incident
+from tests.support.kafka import Kafka, kafka_broker
+from tests.support.waiting import until
+
+__all__ = ["incident"]
+
+COMPACTION: Final = {
+    "cleanup.policy": "compact",
+    "segment.ms": "100",
+    "min.cleanable.dirty.ratio": "0",
+}
+
+
+def source_path(feed: Feed) -> str:
+    return f"/api/v1/indexes/{feed.index_id}/sources/kafka"
+
+
+async def published_feed(incident: Incident, kafka: Kafka, name: str, **settings: str) -> Feed:
+    """Return a feed whose first partition has a checkpoint."""
+    feed = await incident.kafka_feed(kafka, name, **settings)
+    await incident.publish_batch(feed)
+    return feed
+
+
+@asynccontextmanager
+async def source_disabled(incident: Incident, feed: Feed) -> AsyncIterator[None]:
+    """Stop a pipeline during a block, so that a new one starts from the checkpoint."""
+    toggle = partial(incident.indexer.request, "PUT", f"{source_path(feed)}/toggle")
+
+    async def is_stopped() -> bool:
+        # Indexers advertise their pipelines through gossip.
+        cluster = await incident.indexer.request("GET", "/api/v1/cluster")
+        return not any(
+            key.startswith("indexer.task:")
+            and entry["status"] == "Set"
+            and entry["value"].startswith(f"{feed.index_id}:")
+            for node in cluster["chitchat_state_snapshot"]["node_states"]
+            for key, entry in node["key_values"].items()
+        )
+
+    assert not await is_stopped()
+    await toggle(json={"enable": False})
+    await until(is_stopped, timeout=TIMEOUT_SECONDS)
+    yield
+    await toggle(json={"enable": True})
+
+
+async def delete_records(incident: Incident, kafka: Kafka) -> Feed:
+    feed = await published_feed(incident, kafka, "deleted")
+    async with source_disabled(incident, feed):
+        await kafka.send(feed.index_id, "deleted\nunread")
+        await kafka.truncate(feed.index_id)
+        assert await kafka.count(feed.index_id) == 0
+    return feed
+
+
+async def compact_topic(incident: Incident, kafka: Kafka) -> Feed:
+    feed = await published_feed(incident, kafka, "compacted", **COMPACTION)
+
+    async def is_compacted() -> bool:
+        # Only a write closes the active segment.
+        await feed.send_batch()
+        return await kafka.count(feed.index_id) == len(feed.acknowledged) + 1
+
+    async with source_disabled(incident, feed):
+        await kafka.send(feed.index_id, "same\nsame\nsame")
+        await until(is_compacted, timeout=TIMEOUT_SECONDS)
+    return feed
+
+
+async def use_transactions(incident: Incident, kafka: Kafka) -> Feed:
+    feed = await published_feed(incident, kafka, "transactional")
+    feed.send = partial(kafka.transact, feed.index_id, commits=True)
+    for _ in range(2):
+        await kafka.transact(feed.index_id, "aborted", commits=False)
+        await incident.publish_batch(feed)
+    async with source_disabled(incident, feed):
+        await kafka.transact(feed.index_id, "aborted", commits=False)
+    return feed
+
+
+async def rebalance(incident: Incident, kafka: Kafka) -> Feed:
+    feed = await published_feed(incident, kafka, "rebalanced")
+
+    async def send_to_both(lines: str) -> None:
+        for number, line in enumerate(lines.splitlines()):
+            await kafka.send(feed.index_id, line, partition=number % 2)
+
+    def is_assigned(partitions: str) -> bool:
+        lines = incident.indexer.log_path.read_text().splitlines()
+        assignments = [line for line in lines if "after rebalance index_id=rebalanced" in line]
+        return any(f"partitions={partitions}" in line for line in assignments)
+
+    feed.send = send_to_both
+    source = await incident.indexer.request("GET", source_path(feed))
+    async with feed.running():
+        await incident.publish_batch(feed)
+        await incident.indexer.request("PUT", source_path(feed), json=source | {"num_pipelines": 2})
+        await until(lambda: is_assigned("[0]") and is_assigned("[1]"), timeout=TIMEOUT_SECONDS)
+    return feed
+
+
+async def reset_checkpoint(incident: Incident, kafka: Kafka) -> Feed:
+    feed = await published_feed(incident, kafka, "reset")
+    reset = partial(incident.indexer.request, "PUT", f"{source_path(feed)}/reset-checkpoint")
+    await reset()
+    await incident.publish_batch(feed)
+    async with source_disabled(incident, feed):
+        await reset()
+    return feed
+
+
+async def test_normal_indexing_is_never_rejected(incident: Incident) -> None:
+    events = (delete_records, compact_topic, use_transactions, rebalance, reset_checkpoint)
+    async with kafka_broker(incident.cluster.directory) as kafka:
+        feeds = await asyncio.gather(*(event(incident, kafka) for event in events))
+        await asyncio.gather(*(incident.check(feed, may_be_lost=set()) for feed in feeds))
+    assert not incident.has_rejected_gap()

@@ -1,0 +1,127 @@
+"""Follows `docs/recovery.md` after Quickwit has run on a database that came back empty."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.quickwit.conftest import QuickwitLauncher, Reporter
+from tests.quickwit.test_recovery_runbook import TIMEOUT_SECONDS, Operator, start, stop
+from tests.quickwit.workload import INDEX_CONFIG, INDEX_ID
+from tests.support.cluster import DATABASE, Cluster
+from tests.support.postgres import create_schema
+from tests.support.quickwit import QuickwitError, QuickwitProcess
+from tests.support.waiting import eventually, until
+
+LOGS_ID: Final = "otel-logs-v0_9"
+TRACES_ID: Final = "otel-traces-v0_9"
+# The timestamp field of each index, and a field for the document's number.
+FIELDS: Final = {INDEX_ID: ("timestamp", "number"), LOGS_ID: ("timestamp_nanos", "severity_number")}
+# Such an indexer creates the OpenTelemetry indexes when it starts, which is the default.
+INDEXER: Final = {"enable_otlp_endpoint": True}
+
+
+@asynccontextmanager
+async def killed(nodes: list[QuickwitProcess]) -> AsyncIterator[None]:
+    """Kill nodes, and start them in order after a block."""
+    for node in nodes:
+        await node.kill()
+    yield
+    for node in nodes:
+        await start(node)
+
+
+async def is_searchable(searcher: QuickwitProcess, index_id: str, number: int) -> bool:
+    _, field = FIELDS[index_id]
+    try:
+        result = await searcher.request("GET", f"/api/v1/{index_id}/search?query={field}:{number}")
+    except QuickwitError:
+        return False
+    return result["num_hits"] > 0
+
+
+async def index_document(
+    receiver: QuickwitProcess, searcher: QuickwitProcess, index_id: str, number: int
+) -> None:
+    """Send a document until it is accepted, and wait until it is searchable."""
+    document = json.dumps(dict(zip(FIELDS[index_id], (int(time.time()), number), strict=True)))
+
+    async def is_accepted() -> bool:
+        try:
+            await receiver.request("POST", f"/api/v1/{index_id}/ingest", data=document)
+        except QuickwitError:
+            return False
+        return True
+
+    await until(is_accepted, receiver.log_tail, timeout=TIMEOUT_SECONDS)
+    await until(lambda: is_searchable(searcher, index_id, number), timeout=TIMEOUT_SECONDS)
+
+
+@pytest.mark.parametrize("layout", ["two indexers", "all in one"])
+async def test_every_index_ingests_after_quickwit_used_an_empty_database(
+    cluster: Cluster,
+    quickwit: QuickwitLauncher,
+    quickwit_binary: Path,
+    report: Reporter,
+    layout: str,
+) -> None:
+    operator = Operator(cluster, quickwit_binary)
+    cluster.add_replica()
+    if layout == "two indexers":
+        cluster.add_metastore()
+        await cluster.start()
+        control_plane = await quickwit.start(cluster, "control_plane", "janitor")
+        indexers = [await quickwit.start(cluster, "indexer", indexer=INDEXER) for _ in range(2)]
+        searcher = await quickwit.start_searcher(cluster)
+        writers = [control_plane, *indexers]
+        receivers = [*indexers, searcher]
+    else:
+        await create_schema(cluster.pair.primary_uri(DATABASE))
+        await cluster.start()
+        searcher = await quickwit.start(
+            cluster,
+            *("metastore", "control_plane", "janitor", "indexer", "searcher"),
+            metastore_uri=cluster.pair.primary_uri(DATABASE),
+            indexer=INDEXER,
+        )
+        writers = [searcher]
+        receivers = [searcher]
+    await searcher.request("POST", "/api/v1/indexes", json=INDEX_CONFIG)
+    await asyncio.gather(*(index_document(searcher, searcher, name, 1) for name in FIELDS))
+    await cluster.wait_caught_up()
+
+    # The indexers discard their shards, and recreate the logs index with a newer UID.
+    async with killed(writers):
+        await operator.value("TRUNCATE indexes CASCADE")
+    await index_document(searcher, searcher, LOGS_ID, 2)
+
+    # Unlike SIGTERM, this leaves shards of the recreated index on disk, as on Kubernetes.
+    async with killed(writers):
+        report(await operator.restore_file(await operator.save_caches(), "--force"))
+    if layout == "two indexers":
+        assert (await operator.check_ingestion(searcher))[LOGS_ID] == 503
+    for node in receivers:
+        await stop(node)
+        await start(node)
+
+    async def passes_check() -> None:
+        for node in receivers:
+            assert await operator.check_ingestion(node) == dict.fromkeys([*FIELDS, TRACES_ID], 200)
+
+    await eventually(passes_check, timeout=120)
+    await asyncio.gather(
+        *(
+            index_document(node, searcher, index_id, number)
+            for number, node in enumerate(receivers, start=3)
+            for index_id in FIELDS
+        )
+    )
+    for index_id, number in ((INDEX_ID, 1), (LOGS_ID, 1), (LOGS_ID, 2)):
+        assert await is_searchable(searcher, index_id, number)
