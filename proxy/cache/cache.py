@@ -393,9 +393,7 @@ class Cache:
         if self._contents is None:
             return True
         header = self._contents.store.header
-        if header is None or header.lineage is None:
-            return False
-        return lineage.has_same_history(header.lineage)
+        return header is not None and lineage.has_same_history(header.lineage)
 
     async def _open_connection(self) -> TrackedConnection:
         return await self._database.connect(

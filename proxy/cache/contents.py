@@ -145,7 +145,7 @@ class CacheContents:
         if header is None:
             return Decision(Action.FOLLOW, "there is no complete cache")
         is_restored = self._file.loss_marker.exists()
-        if not is_restored and header.lineage is not None:
+        if not is_restored:
             if (decision := decide_by_lineage(header.lineage, lineage)) is not None:
                 return decision
             is_restored = lineage.is_restored_since(header.lineage)

@@ -31,14 +31,9 @@ from proxy.routing.freshness import Freshness
 
 # Increment this when the schema, the version hashes or the rendering of documents changes.
 FORMAT_VERSION: Final = 3
-# The format of version 0.4. Such a file is served, but not synced, until it can be rebuilt.
-READABLE_FORMAT_VERSION: Final = 2
 DIRECTORY_NAME: Final = "metastore-proxy-cache"
 SAVED_DIRECTORY_NAME: Final = "saved"
-# Version 0.5 ignores files with this prefix, so a rollback does not report them as a loss.
 ROUTINE_PREFIX: Final = "routine."
-_EPOCH: Final = datetime.fromisoformat("1970-01-01")
-_NO_BACKUP: Final = BackupState(_EPOCH, is_redacted=False, unreadable_tables={})
 _MAX_LABEL_LENGTH: Final = 40
 _NAME_HASH_LENGTH: Final = 16
 
@@ -46,8 +41,6 @@ _NAME_HASH_LENGTH: Final = 16
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileHeader:
     """Describes the contents of a cache file, and is committed together with them.
-
-    The fields that have defaults are absent in `READABLE_FORMAT_VERSION`.
 
     Attributes:
         synced_at: When the header was written.
@@ -61,9 +54,9 @@ class FileHeader:
     synced_at: Instant
     freshness: Freshness | None
     last_reconciliation: float
-    backup: BackupState = _NO_BACKUP
-    lineage: Lineage | None = None
-    latest_change: datetime = _EPOCH
+    backup: BackupState
+    lineage: Lineage
+    latest_change: datetime
 
     def freshness_at(self, now: Instant) -> Freshness | None:
         """Translate the freshness to the monotonic clock of `now`, which may follow a reboot."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Collection
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -51,10 +50,6 @@ class Inventory:
     async def compare(self, source: SyncSource, header: FileHeader) -> Comparison:
         """Look up each index and its newest splits. Only the first call reads the whole file."""
         latest_change = header.latest_change
-        if header.lineage is None:
-            # Version 0.4 recorded neither.
-            synced_at = datetime.fromtimestamp(header.synced_at.unix_time, UTC)
-            latest_change = synced_at.replace(tzinfo=None)
         newest_splits = await self._load_newest_splits()
         newest_keys = [key for keys in newest_splits.values() for key in keys]
         async with source.snapshot() as snapshot:

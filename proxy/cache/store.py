@@ -22,7 +22,7 @@ from proxy.cache.failures import (
     classify,
     result_code,
 )
-from proxy.cache.file import FORMAT_VERSION, READABLE_FORMAT_VERSION, CacheFile, FileHeader
+from proxy.cache.file import FORMAT_VERSION, CacheFile, FileHeader
 from proxy.cache.records import (
     BackupRow,
     BackupTable,
@@ -153,8 +153,7 @@ class Store:
         self._sqlite.executescript(PRAGMAS)
         if self._select_integer("PRAGMA schema_version") == 0:
             self._create_schema(fingerprint)
-        version = self._select_integer("PRAGMA user_version")
-        if version not in (FORMAT_VERSION, READABLE_FORMAT_VERSION):
+        if self._select_integer("PRAGMA user_version") != FORMAT_VERSION:
             raise UnusableFileError("the file has an incompatible format")
         (stored_fingerprint,) = self._sqlite.execute("SELECT fingerprint FROM origin").fetchone()
         if stored_fingerprint != fingerprint:
@@ -162,11 +161,7 @@ class Store:
                 "the file was written for a different database URI or `proxy.search_only` setting"
             )
         self._inodes = self._file.inodes()
-        if version != FORMAT_VERSION:
-            self._sqlite.execute(read_query(__package__, "store/make_readable"))
         self._load_summaries()
-        if version != FORMAT_VERSION:
-            raise UnusableFileError("the file was written by an earlier version")
         self._check_size()
 
     @_in_writer_thread

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import random
 import time
 from collections.abc import Awaitable, Callable
@@ -238,10 +237,6 @@ def with_jitter(interval: float) -> float:
 
 
 def _parse_database(state: pb.DatabaseState, requested_at: float) -> BackendDatabase:
-    latest_change = state.cache.latest_change
-    if state.cache.is_waiting and not state.cache.HasField("latest_change"):
-        # Version 0.5 does not report it, and an upgrade must not replace the only copy of the data.
-        latest_change = math.inf
     return BackendDatabase(
         state.name,
         has_database=state.has_database,
@@ -250,7 +245,7 @@ def _parse_database(state: pb.DatabaseState, requested_at: float) -> BackendData
         prefers_cache=state.cache.is_preferred,
         is_cache_syncing=state.cache.is_syncing,
         is_cache_waiting=state.cache.is_waiting,
-        latest_change=latest_change,
+        latest_change=state.cache.latest_change,
     )
 
 

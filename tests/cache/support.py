@@ -38,16 +38,7 @@ from tests.support.waiting import until
 MIB = 1024 * 1024
 NEVER = 1e9
 DISCARDED = "discarding the cache file"
-# Turns a file into one that version 0.4 could have written.
-DOWNGRADE = """
-    DROP TRIGGER retire_split;
-    DROP TABLE retired_splits;
-    DROP TABLE backup_rows;
-    ALTER TABLE documents DROP backup_columns;
-    UPDATE header
-    SET json = json_remove(CAST(json AS TEXT), '$.backup', '$.lineage', '$.latest_change');
-    PRAGMA user_version = 2;
-"""
+CHANGE_FORMAT = "PRAGMA user_version = 999"
 
 _COPY_SPLIT = """
     INSERT INTO splits (

@@ -14,7 +14,7 @@ from proxy.problems import ProblemCode
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.state.cache_status import DataLoss
 from tests.cache.replacement import dump, restore, saved_splits
-from tests.cache.support import DISCARDED, DOWNGRADE, MIB, CacheHarness, run_sql, until_listed
+from tests.cache.support import DISCARDED, MIB, CacheHarness, until_listed
 from tests.cache.test_replaced_database import (
     assert_follows,
     behind_address,
@@ -94,18 +94,6 @@ async def test_cache_does_not_wait_while_a_rewrite_holds_its_lock(harness: Cache
             await harness.pair.standby.wait_until("SELECT bool_or(NOT granted) FROM pg_locks")
             assert not cache.status.is_waiting
         await assert_follows(harness, cache, uid, {"kept"})
-
-
-async def test_index_deleted_during_an_upgrade_is_followed(harness: CacheHarness) -> None:
-    await index_with_split(harness, "kept")
-    uid = await index_with_split(harness, "deleted")
-    async with harness.synced_cache():
-        pass
-    run_sql(DOWNGRADE)(harness.file)
-    await harness.write("DeleteIndex", index_uid=uid)
-    async with harness.synced_cache() as cache:
-        await assert_follows(harness, cache, uid, set())
-        assert saved_codes(cache) == [ProblemCode.CACHE_COPIED]
 
 
 async def test_deletes_and_garbage_collection_after_a_switchover_only_warn(tmp_path: Path) -> None:

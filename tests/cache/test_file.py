@@ -25,6 +25,7 @@ from proxy.cache.file import (
     list_saved_files,
     new_saved_path,
 )
+from proxy.cache.lineage import Lineage
 from proxy.cache.records import BackupState
 from proxy.cache.size_limit import SizeLimit
 from proxy.config.uri import parse_postgres_uri
@@ -34,8 +35,8 @@ from proxy.routing.freshness import Freshness, LagSource
 from proxy.rpcs import RPCS
 from proxy.state.cache_status import CacheState
 from tests.cache.support import (
+    CHANGE_FORMAT,
     DISCARDED,
-    DOWNGRADE,
     MIB,
     CacheHarness,
     ShiftedClock,
@@ -77,6 +78,8 @@ def test_age_after_restart(now: Instant, expected_lag: float | None) -> None:
         freshness=Freshness(98, LagSource.HEARTBEAT),
         last_reconciliation=0,
         backup=BackupState(datetime.now(UTC), is_redacted=False, unreadable_tables={}),
+        lineage=Lineage(system_id=None, storage_id="", incarnation="", position=None),
+        latest_change=datetime.now(UTC),
     )
     freshness = header.freshness_at(now)
     assert (freshness.lag(now.monotonic) if freshness else None) == expected_lag
@@ -143,7 +146,9 @@ async def test_unusable_files_are_discarded(
     damage_by_reason: dict[str, Callable[[Path], object]] = {
         "not a database": lambda path: path.write_bytes(b"garbage" * 10_000),
         "malformed": lambda path: os.truncate(path, 2 * store.PAGE_BYTES),
-        "incompatible": run_sql("PRAGMA user_version = 999"),
+        "incompatible": run_sql(CHANGE_FORMAT),
+        # A file of version 0.4 also has a header that cannot be decoded.
+        "format": run_sql("UPDATE header SET json = '{}'; PRAGMA user_version = 2"),
         "already exists": run_sql("PRAGMA schema_version = 0"),
         "no such table": run_sql("DROP TABLE digests"),
         "different database URI": run_sql("UPDATE origin SET fingerprint = 'other'"),
@@ -159,27 +164,6 @@ async def test_unusable_files_are_discarded(
             assert await listed(cache, uid) == {"a"}
         (record,) = (record for record in caplog.records if record.message == DISCARDED)
         assert reason in record.reason
-
-
-async def test_file_of_the_previous_version_is_served_until_it_can_be_rebuilt(
-    harness: CacheHarness, caplog: pytest.LogCaptureFixture
-) -> None:
-    uid = await harness.create_index()
-    await harness.publish_copies(uid, 3000)
-    async with harness.synced_cache():
-        pass
-    run_sql(DOWNGRADE)(harness.file)
-    await harness.execute("ALTER TABLE splits RENAME TO unreadable")
-    await harness.pair.wait_caught_up()
-    async with harness.running_cache() as cache:
-        await until(lambda: cache.status.is_waiting)
-        assert await listed(cache, uid) == set(numbered(3000))
-        assert cache.status.problem.code is ProblemCode.CACHE_WAITING
-        await harness.execute("ALTER TABLE unreadable RENAME TO splits")
-        await harness.sync(cache)
-        assert cache.status.problem is None
-    assert DISCARDED in caplog.text
-    assert not list_saved_files(harness.file)
 
 
 async def test_file_is_rebuilt_when_a_read_finds_damage(

@@ -25,8 +25,8 @@ from proxy.rpcs import RPCS
 from proxy.state.cache_status import DataLoss
 from tests.cache.replacement import copy_directory, dump, restore, saved_splits
 from tests.cache.support import (
+    CHANGE_FORMAT,
     DISCARDED,
-    DOWNGRADE,
     MIB,
     CacheHarness,
     MetastoreWriter,
@@ -262,7 +262,7 @@ async def test_file_that_cannot_be_used_is_still_saved(
     await harness.execute("TRUNCATE splits")
     await harness.pair.wait_caught_up()
     if defect == "format":
-        run_sql(DOWNGRADE)(harness.file)
+        run_sql(CHANGE_FORMAT)(harness.file)
     elif defect == "damage":
         zero_root_page("documents", harness.file)
     async with harness.running_cache(
@@ -271,7 +271,7 @@ async def test_file_that_cannot_be_used_is_still_saved(
         redact_secrets=defect == "search_only",
     ) as cache:
         await until_problem(cache, ProblemCode.CACHE_WAITING)
-        assert cache.status.is_waiting == (defect not in ("age", "search_only"))
+        assert cache.status.is_waiting == (defect in ("damage", "size"))
         assert DISCARDED not in caplog.text
         await harness.publish(uid, "new")
         await until(lambda: cache.status.saved)

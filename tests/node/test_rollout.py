@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from proxy.cache.contents import CacheContents
 from proxy.cache.file import cache_path
 from proxy.cache.session import SyncSession
-from proxy.config import NodeConfig, parse_postgres_uri
+from proxy.config import CacheSettings, NodeConfig, parse_postgres_uri
 from proxy.node import state_tracker
 from proxy.node.lifecycle import Node
 from proxy.problems import ProblemCode
 from proxy.roles import Role
-from tests.cache.support import DOWNGRADE, run_sql
+from tests.cache.support import MIB, run_sql
 from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.local import address, local_config, running
 from tests.support.postgres import Credentials, ScratchDatabase
@@ -89,7 +89,7 @@ async def test_primary_node_without_write_access_yields_to_one_that_has_it(
             await until(lambda: first.state.is_ready, lambda: first.state.problems)
 
 
-async def test_upgraded_node_is_not_ready_until_it_has_rebuilt_its_cache(
+async def test_node_is_not_ready_until_it_has_rebuilt_an_oversized_cache(
     migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def hold(owner: type, name: str) -> asyncio.Event:
@@ -106,10 +106,12 @@ async def test_upgraded_node_is_not_ready_until_it_has_rebuilt_its_cache(
 
     database = migrated_database
     async with running(local_config("old", Role.READ_REPLICA, database)) as old:
-        config = local_config("new", Role.READ_REPLICA, database, old)
+        cache = CacheSettings(max_size=8 * MIB)
+        config = local_config("new", Role.READ_REPLICA, database, old, cache=cache)
         async with running(config):
             pass
-        run_sql(DOWNGRADE)(cache_path(Path(config.data_dir), config.metastore_read_replica_uri))
+        inflate = run_sql(f"CREATE TABLE filler AS SELECT zeroblob({cache.max_size})")
+        inflate(cache_path(Path(config.data_dir), config.metastore_read_replica_uri))
         may_discard = hold(CacheContents, "decide")
         may_load = hold(SyncSession, "recover")
         async with running(config, is_ready=False) as new:

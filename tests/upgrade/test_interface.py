@@ -9,10 +9,8 @@ from tests.docs.pages import ROOT
 from tests.upgrade import interface
 from tests.upgrade.releases import PREVIOUS_VERSION, REVISIONS, install, run
 
-# By the last release that had them. After 0.5, that release must have deprecated them.
-REMOVED: Final = {
-    "0.5.0": {"header x-metastore-cache-only"},
-}
+# By the last release that had them, which must have deprecated them.
+REMOVED: Final[dict[str, set[str]]] = {}
 
 
 def test_no_name_is_removed_or_redefined() -> None:
