@@ -175,6 +175,7 @@ class Cache:
             has_synced=self._has_synced,
             is_waiting=contents.is_waiting,
             latest_change=contents.latest_change,
+            newest_split=contents.newest_split,
             saved=saved,
         )
 
@@ -489,6 +490,9 @@ class Cache:
         )
 
     def _report(self, problem: Problem) -> None:
+        """Record why sync has stopped. Other nodes then compare their caches with this one."""
+        if self._contents is not None:
+            self._contents.find_newest_split()
         if problem != self._problem:
             # The database monitor already warns about outages.
             level = logging.WARNING if problem.code in _STORAGE_PROBLEMS else logging.INFO

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from datetime import UTC
 from typing import Final
 
 import asyncpg
 
+from proxy import errors
 from proxy.cache.clock import Clock
 from proxy.cache.failures import DamagedFileError, UnusableFileError
 from proxy.cache.file import CacheFile, FileHeader
@@ -36,6 +38,7 @@ class CacheContents:
         index_uids: The UIDs of all indexes as of the last commit.
         defect: Why the file must be replaced, if it must. Until then, it serves what it can.
         is_waiting: Whether the database lacks, or may lack, indexes or splits that the file has.
+        newest_split: See `CacheStatus.newest_split`.
     """
 
     def __init__(self, file: CacheFile, store: Store, clock: Clock) -> None:
@@ -44,6 +47,8 @@ class CacheContents:
         self.index_uids: frozenset[str] = frozenset()
         self.defect: UnusableFileError | None = None
         self.is_waiting = False
+        self.newest_split: float | None = None
+        self._scan: asyncio.Task[None] | None = None
         self._file = file
         self._clock = clock
         self._inventory: Inventory | None = None
@@ -67,6 +72,7 @@ class CacheContents:
             contents = cls(file, store, clock)
             stack.push_async_callback(contents._reader.close)
             stack.callback(contents._close_inventory)
+            stack.callback(contents._forget_newest_split)
             try:
                 await store.open(fingerprint)
             except UnusableFileError as error:
@@ -85,6 +91,11 @@ class CacheContents:
         """See `CacheStatus.latest_change`."""
         header = self.store.header
         return 0.0 if header is None else header.latest_change.replace(tzinfo=UTC).timestamp()
+
+    def find_newest_split(self) -> None:
+        """Set `newest_split` in the background. This scans the file, at most once per `publish`."""
+        if self._scan is None and self._is_servable:
+            self._scan = asyncio.create_task(self._scan_for_newest_split())
 
     def record_defect(self, error: UnusableFileError) -> None:
         """Schedule the file's replacement. The first reason is kept."""
@@ -111,11 +122,13 @@ class CacheContents:
             # The standby of a primary that was rolled back is behind, but has nothing to replay.
             self.is_waiting = source.is_presumed_fresh
         else:
+            self.is_waiting = True
             self._file.loss_marker.touch(mode=0o600)
         return decision
 
     async def publish(self, header: FileHeader) -> None:
         """Commit the store's writes, which must add up to a consistent snapshot."""
+        self._forget_newest_split()
         freshness = header.freshness
         # During the commit, a reader may see either state, so report the older one. That can be the
         # new state, after a switch to a standby that is further behind.
@@ -151,16 +164,31 @@ class CacheContents:
             is_restored = lineage.is_restored_since(header.lineage)
         if is_restored:
             self.is_waiting = True
-        # A table rewrite can hold its lock for a long time, which is no sign of a loss.
+        has_evidence_of_loss = self.is_waiting
         try:
+            # A table rewrite can hold its lock for a long time, which is no sign of a loss.
             async with source.snapshot():
                 self.is_waiting = True
+            comparison = await self._open_inventory().compare(source, header)
         except asyncpg.InsufficientPrivilegeError:
             # A restore grants privileges last.
-            self.is_waiting = True
+            has_evidence_of_loss = True
             raise
-        comparison = await self._open_inventory().compare(source, header)
+        finally:
+            # A comparison that is interrupted proves nothing.
+            self.is_waiting = has_evidence_of_loss
         return decide_by_contents(comparison, is_restored=is_restored)
+
+    async def _scan_for_newest_split(self) -> None:
+        with closing(Inventory(self._file.path)) as inventory, suppress(errors.Unavailable):
+            # An import can date rows in the future.
+            self.newest_split = min(await inventory.find_newest_split(), self.latest_change)
+
+    def _forget_newest_split(self) -> None:
+        if self._scan is not None:
+            self._scan.cancel()
+        self._scan = None
+        self.newest_split = None
 
     def _open_inventory(self) -> Inventory:
         self._inventory = self._inventory or Inventory(self._file.path)

@@ -22,6 +22,7 @@ from proxy.state.cache_status import DataLoss
 PAGE_ROWS: Final = 2000
 # Publish times are stored in whole seconds, so several splits can be the newest of their index.
 MAX_NEWEST_SPLITS: Final = 100
+_POSTGRES_EPOCH_MICROSECONDS: Final = 946_684_800_000_000
 
 
 class Inventory:
@@ -46,6 +47,10 @@ class Inventory:
             if self._pool.has_found_damage:
                 return None
             raise
+
+    async def find_newest_split(self) -> float:
+        """Scan the file for the Unix time of its most recently written split, or return 0."""
+        return await self._pool.run_in_thread(_read_newest_timestamp)
 
     async def compare(self, source: SyncSource, header: FileHeader) -> Comparison:
         """Look up each index and its newest splits. Only the first call reads the whole file."""
@@ -120,6 +125,14 @@ def _read_newest_splits(connection: sqlite3.Connection) -> dict[str, list[SplitK
             if seconds == latest
         ]
     return newest_splits
+
+
+def _read_newest_timestamp(connection: sqlite3.Connection) -> float:
+    (packed,) = connection.execute(read_query(__package__, "inventory/newest_timestamp")).fetchone()
+    if packed is None:
+        return 0.0
+    # A single division rounds like `datetime.timestamp`, so that equal times compare as equal.
+    return (int.from_bytes(packed) + _POSTGRES_EPOCH_MICROSECONDS) / 1_000_000
 
 
 def _read_keys(after: SplitKey, connection: sqlite3.Connection) -> list[SplitKey]:

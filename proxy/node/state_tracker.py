@@ -149,8 +149,17 @@ class StateTracker:
             for address, (peer, seen_at) in (self._frozen_peers | current).items()
             if now - seen_at < FROZEN_PEER_TIMEOUT_SECONDS
             and any(item.has_cache and not item.is_cache_syncing for item in peer.databases)
+            and not self._has_announced_shutdown(peer)
         }
         return [peer for peer, _ in self._frozen_peers.values()]
+
+    def _has_announced_shutdown(self, peer: Backend) -> bool:
+        view = self._components.membership.view
+        return view is not None and any(
+            ProblemCode.DRAINING in MemberReport.from_keys(member.keys).problems
+            for member in view.members
+            if member.node_id == peer.node_id
+        )
 
     def _is_connecting(self, upstreams: Sequence[UpstreamReport]) -> bool:
         """Return whether the first contact with a database or a peer is still outstanding."""

@@ -113,7 +113,7 @@ class BackendDatabase:
         prefers_cache: Whether that data comes from the cache.
         is_cache_syncing: See `CacheStatus.is_syncing`.
         is_cache_waiting: See `CacheStatus.is_waiting`.
-        latest_change: See `CacheStatus.latest_change`.
+        latest_change: See `UpstreamReport.change_to_match`.
     """
 
     name: str

@@ -98,7 +98,7 @@ class ProxyService:
                 state.cache.is_preferred = prefers_cache
                 state.cache.is_syncing = upstream.cache.is_syncing
                 state.cache.is_waiting = upstream.cache.is_waiting
-                state.cache.latest_change = upstream.cache.latest_change
+                state.cache.latest_change = upstream.change_to_match
                 _set_lag(state.cache, upstream.cache.freshness, now)
         states = response.databases
         response.has_database = all(state.has_database for state in states)

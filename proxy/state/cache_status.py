@@ -84,7 +84,9 @@ class CacheStatus(msgspec.Struct, frozen=True):
         is_waiting: Whether the cache can serve, and its database lacks some of its data or is being
             checked for that. The database must not serve searches meanwhile.
         latest_change: Unix time of the latest staging, publish or mark that the cache has seen, by
-            the database's clock, or 0. Of two caches, the one with the greater value is newer.
+            the database's clock, or 0.
+        newest_split: Unix time of the most recently written split that it contains, or 0. Finding
+            it takes a scan, so this is None until shortly after sync has stopped.
         saved: The files that it has saved, oldest first.
     """
 
@@ -103,6 +105,7 @@ class CacheStatus(msgspec.Struct, frozen=True):
     has_synced: bool = False
     is_waiting: bool = False
     latest_change: float = 0.0
+    newest_split: float | None = None
     saved: tuple[SavedCache, ...] = ()
 
     @property

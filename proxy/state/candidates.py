@@ -106,7 +106,7 @@ def _as_new_as_waiting_caches(
     """
     for own in upstreams:
         if own.is_cache_waiting:
-            backends = [node for node in backends if node.has_cached(own.name, own.latest_change)]
+            backends = [node for node in backends if node.has_cached(own.name, own.change_to_match)]
     waiting = [database for node in backends for database in node.waiting_caches]
     return [
         node

@@ -19,7 +19,7 @@ class NodeReport:
         upstreams: The node's databases with their caches. A router has none.
         peers: The nodes that requests can be forwarded to, or None if forwarding is disabled.
         frozen_peers: The last reports of recently ready replica nodes whose cache was not syncing,
-            even if they no longer respond.
+            even if they no longer respond, unless they have announced their shutdown.
         warnings: Problems from other components, which never affect readiness.
         is_new: Whether it is a replica node that has never been ready, or a primary node that has
             never had write access.

@@ -39,7 +39,7 @@ def decide_readiness(node: NodeReport, now: float) -> Readiness:
     if node.is_new:
         if node.is_starting:
             return Readiness.STARTING
-        lacks_a_database = any(not own.has_data for own in node.upstreams)
+        lacks_a_database = any(_lacks_database(node, own) for own in node.upstreams)
         if node.has_writable_peer or (peers.serving_replicas and lacks_a_database):
             return Readiness.PEER_HAS_ACCESS
         for own, peer in _shared_databases(node):
@@ -61,6 +61,15 @@ def decide_readiness(node: NodeReport, now: float) -> Readiness:
     is_router = not node.upstreams
     can_route = is_router and (peers.has_primary or _can_route_some_search(node, now))
     return Readiness.READY if can_serve or can_route else Readiness.CANNOT_SERVE
+
+
+def _lacks_database(node: NodeReport, own: UpstreamReport) -> bool:
+    """Return whether a node has no data for a database, unless its peers have none either."""
+    if own.has_data:
+        return False
+    reported = [peer for _, peer in _shared_databases(node) if peer.name == own.name]
+    # If no peer is configured for the database, the rollout has added it, perhaps with a wrong URI.
+    return not reported or any(peer.has_database or peer.has_cache for peer in reported)
 
 
 def _shared_databases(node: NodeReport) -> list[tuple[UpstreamReport, BackendDatabase]]:

@@ -73,6 +73,17 @@ class UpstreamReport:
         """See `CacheStatus.latest_change`."""
         return 0.0 if self.cache is None else self.cache.latest_change
 
+    @property
+    def change_to_match(self) -> float:
+        """The `latest_change` that another cache needs in order to be as new as this one.
+
+        Only the contents count, because a new cache can never see rows that have been deleted or
+        were not restored. The other cache need not contain the split: it may have seen it expire.
+        """
+        if self.cache is None or self.cache.newest_split is None:
+            return self.latest_change
+        return self.cache.newest_split
+
     def debounced(self) -> UpstreamReport:
         """Ignore failed probes until they persist, so that readiness does not flap."""
         return replace(self, database=replace(self.database, is_probe_failing=False))

@@ -9,12 +9,14 @@ import pytest
 
 from proxy.cache import Cache
 from proxy.cache.file import ROUTINE_PREFIX, list_saved_files
+from proxy.cache.inventory import Inventory
 from proxy.cache.size_limit import SizeLimit
 from proxy.problems import ProblemCode
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.state.cache_status import DataLoss
 from tests.cache.replacement import dump, restore, saved_splits
 from tests.cache.support import DISCARDED, MIB, CacheHarness, until_listed
+from tests.cache.test_recovery import hold, outage
 from tests.cache.test_replaced_database import (
     assert_follows,
     behind_address,
@@ -196,3 +198,52 @@ async def test_latest_change_depends_only_on_writes(harness: CacheHarness, tmp_p
     await harness.write("DeleteSplits", index_uid=uid, split_ids=["a"])
     async with harness.synced_cache() as restarted:
         assert restarted.status.latest_change == latest
+
+
+async def test_cache_that_stops_syncing_finds_its_newest_split(harness: CacheHarness) -> None:
+    async def newest_split() -> float:
+        await harness.sync(cache)
+        assert cache.status.newest_split is None
+        async with outage(harness):
+            await until(lambda: cache.status.newest_split is not None)
+            return cache.status.newest_split
+
+    async with harness.synced_cache() as cache:
+        assert await newest_split() == 0
+        uid = await index_with_split(harness, "kept")
+        published_at = await newest_split()
+        assert published_at == cache.status.latest_change
+
+        deleted_uid = await index_with_split(harness, "deleted")
+        assert await newest_split() > published_at
+        await harness.write("DeleteIndex", index_uid=deleted_uid)
+        await harness.stage(uid, "staged")
+        assert await newest_split() == published_at
+
+        await harness.execute("UPDATE splits SET update_timestamp = '2999-01-01'")
+        assert await newest_split() <= cache.status.latest_change
+
+
+@pytest.mark.parametrize("is_restored", [False, True], ids=["rewrite", "restore"])
+async def test_interrupted_comparison_leaves_the_cache_waiting_only_after_a_restore(
+    harness: CacheHarness,
+    migrated_database: ScratchDatabase,
+    monkeypatch: pytest.MonkeyPatch,
+    is_restored: bool,
+) -> None:
+    await index_with_split(harness, "kept")
+    async with harness.synced_cache():
+        pass
+    if is_restored:
+        path = await dump(harness.pair.primary, migrated_database.name)
+        await restore(harness.pair.primary, migrated_database.name, path, "--clean")
+    else:
+        await harness.execute("CLUSTER splits USING splits_pkey")
+    await harness.pair.wait_caught_up()
+    may_compare = hold(monkeypatch, Inventory, "compare")
+    async with harness.running_cache() as cache:
+        await until(lambda: cache.status.is_waiting)
+        async with outage(harness):
+            may_compare.set()
+            await until(lambda: cache.status.problem)
+            assert cache.status.is_waiting == is_restored

@@ -87,6 +87,19 @@ async def outage(harness: CacheHarness) -> AsyncIterator[None]:
     await harness.pair.primary.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
 
 
+def hold(monkeypatch: pytest.MonkeyPatch, owner: type, name: str) -> asyncio.Event:
+    """Make an asynchronous method wait until the returned event is set."""
+    may_run = asyncio.Event()
+    method = getattr(owner, name)
+
+    async def wait_and_run(*arguments: object) -> object:
+        await may_run.wait()
+        return await method(*arguments)
+
+    monkeypatch.setattr(owner, name, wait_and_run)
+    return may_run
+
+
 async def test_interrupted_load_resumes(
     harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

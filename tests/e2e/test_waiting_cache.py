@@ -9,14 +9,20 @@ from typing import Any
 
 import grpc
 import pytest
+from msgspec.structs import replace
 
+from proxy.cache import Cache
+from proxy.cache.inventory import Inventory
+from proxy.config import parse_postgres_uri
 from proxy.roles import Role
 from proxy.routing.consistency import SERVED_BY
 from tests.cache.replacement import copy_directory, dump, restore
+from tests.cache.test_recovery import hold
 from tests.e2e.conftest import wait_until_not_ready
 from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.cluster import DATABASE, Cluster, dedicated_cluster
 from tests.support.endpoints import read_text, wait_for_text
+from tests.support.local import address, local_config, running
 from tests.support.postgres import ScratchDatabase
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually, until
@@ -153,3 +159,44 @@ async def test_one_nodes_old_database_affects_no_search(cluster: Cluster, stalls
         database=DATABASE,
     )
     await eventually(lambda: assert_searches_are_current(SPLIT_COUNT - 1))
+
+
+@pytest.mark.slow
+async def test_searches_move_to_the_primary_if_the_standby_is_lost_during_a_comparison(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pair = cluster.pair
+    standby = await pair.add_cascading_standby()
+    database = ScratchDatabase(pair, DATABASE)
+    config = local_config("primary", Role.METASTORE, database, heartbeat_interval=0.1)
+    async with running(config) as primary:
+        index_uid = await create_splits(address(primary), database, "logs", SPLIT_COUNT)
+    replica_config = replace(
+        local_config("replica", Role.READ_REPLICA, None, primary, max_lag=1.0),
+        metastore_read_replica_uri=parse_postgres_uri(standby.uri(DATABASE)),
+    )
+    await pair.wait_caught_up()
+    async with running(replica_config) as replica:
+        await wait_until_cached(address(replica), index_uid, SPLIT_COUNT)
+        may_compare = hold(monkeypatch, Inventory, "compare")
+        await standby.stop()
+        await pair.primary.stop()
+        await pair.promote()
+        async with running(replace(config, metastore_uri=parse_postgres_uri(database.standby_uri))):
+            # The cache must not reconnect before the standby has a heartbeat of the new timeline.
+            may_connect = hold(monkeypatch, Cache, "_new_source")
+            await standby.start()
+            await until(lambda: not replica.state.is_stale and replica.state.has_primary)
+            position = await pair.standby.value("SELECT pg_current_wal_lsn()::text")
+            await standby.wait_until(f"SELECT pg_last_wal_replay_lsn() > '{position}'")
+            may_connect.set()
+            await until(lambda: replica.state.report.upstreams[0].is_cache_waiting)
+            await standby.stop()
+            may_compare.set()
+
+            async def assert_served_by_primary() -> None:
+                listing = await search(address(replica), index_uid)
+                assert listing.metadata[SERVED_BY] == "primary"
+                assert len(listing.split_ids) == SPLIT_COUNT
+
+            await eventually(assert_served_by_primary)

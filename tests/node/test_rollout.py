@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-from contextlib import AsyncExitStack
+import math
+from contextlib import AsyncExitStack, nullcontext
 from pathlib import Path
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -18,11 +17,18 @@ from proxy.node import state_tracker
 from proxy.node.lifecycle import Node
 from proxy.problems import ProblemCode
 from proxy.roles import Role
-from tests.cache.support import MIB, run_sql
+from tests.cache.replacement import dump, restore
+from tests.cache.support import MIB, CacheHarness, run_sql
+from tests.cache.test_recovery import hold, outage
+from tests.restore.conftest import Scenario, clean_process, harness, run, scenario
 from tests.server.support import create_splits, search, wait_until_cached
+from tests.support.documents import uid_text
 from tests.support.local import address, local_config, running
+from tests.support.plain import wait_for_cache_sync
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until
+
+__all__ = ["clean_process", "harness", "run", "scenario"]
 
 
 def with_uri(config: NodeConfig, uri: str) -> NodeConfig:
@@ -92,18 +98,6 @@ async def test_primary_node_without_write_access_yields_to_one_that_has_it(
 async def test_node_is_not_ready_until_it_has_rebuilt_an_oversized_cache(
     migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def hold(owner: type, name: str) -> asyncio.Event:
-        """Make a method wait until the returned event is set."""
-        may_run = asyncio.Event()
-        method = getattr(owner, name)
-
-        async def wait_and_run(*arguments: object) -> Any:
-            await may_run.wait()
-            return await method(*arguments)
-
-        monkeypatch.setattr(owner, name, wait_and_run)
-        return may_run
-
     database = migrated_database
     async with running(local_config("old", Role.READ_REPLICA, database)) as old:
         cache = CacheSettings(max_size=8 * MIB)
@@ -112,8 +106,8 @@ async def test_node_is_not_ready_until_it_has_rebuilt_an_oversized_cache(
             pass
         inflate = run_sql(f"CREATE TABLE filler AS SELECT zeroblob({cache.max_size})")
         inflate(cache_path(Path(config.data_dir), config.metastore_read_replica_uri))
-        may_discard = hold(CacheContents, "decide")
-        may_load = hold(SyncSession, "recover")
+        may_discard = hold(monkeypatch, CacheContents, "decide")
+        may_load = hold(monkeypatch, SyncSession, "recover")
         async with running(config, is_ready=False) as new:
             await wait_for_problem(new, ProblemCode.CACHE_REBUILD_PENDING)
             await wait_for_problem(new, ProblemCode.WARMING_UP)
@@ -145,9 +139,11 @@ async def test_node_with_the_uri_of_an_empty_database_never_serves_it_once_ready
             await wait_for_problem(new, ProblemCode.DATABASE_DIVERGED)
 
 
-async def test_briefly_losing_a_waiting_peer_does_not_make_a_new_node_ready(
-    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_announced", [False, True], ids=["crash", "shutdown"])
+async def test_waiting_peer_that_is_gone_still_counts_unless_it_has_shut_down(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch, is_announced: bool
 ) -> None:
+    monkeypatch.setattr(state_tracker, "FROZEN_PEER_TIMEOUT_SECONDS", math.inf)
     database = migrated_database
     async with (
         running(local_config("primary", Role.METASTORE, database)) as primary,
@@ -163,8 +159,97 @@ async def test_briefly_losing_a_waiting_peer_does_not_make_a_new_node_ready(
         async with running(config, is_ready=False) as new:
             await wait_for_problem(new, ProblemCode.PEER_CACHE_WAITING)
             assert new.state.upstreams[0].report.cache.has_synced
+            if not is_announced:
+                await old.components.membership.close()
             await old_node.aclose()
             await until(lambda: not new.state.report.peers.serving_replicas)
-            assert not new.state.is_ready
-            monkeypatch.setattr(state_tracker, "FROZEN_PEER_TIMEOUT_SECONDS", 0.0)
+            if not is_announced:
+                assert not new.state.is_ready
+                monkeypatch.setattr(state_tracker, "FROZEN_PEER_TIMEOUT_SECONDS", 0.0)
             await until(lambda: new.state.is_ready)
+
+
+def replica_config(node_id: str, uri: str, *seeds: Node) -> NodeConfig:
+    return with_uri(local_config(node_id, Role.READ_REPLICA, None, *seeds), uri)
+
+
+async def sync(node: Node, harness: CacheHarness) -> None:
+    await harness.pair.wait_caught_up()
+    await wait_for_cache_sync(address(node))
+
+
+async def assert_passes_gate(old: Node, uri: str) -> None:
+    """Check that a new node becomes ready next to one whose cache is not syncing."""
+    await wait_for_problem(old, ProblemCode.CACHE_SYNC_FAILED)
+    async with running(replica_config("new", uri, old)) as new:
+        assert new.state.report.frozen_peers
+
+
+@pytest.mark.parametrize("expires_in_outage", [False, True])
+async def test_rollout_away_from_a_lost_standby_finishes_after_the_last_split_has_expired(
+    harness: CacheHarness,
+    migrated_database: ScratchDatabase,
+    readonly_user: Credentials,
+    expires_in_outage: bool,
+) -> None:
+    database = migrated_database
+    uid = await harness.create_index()
+    await harness.publish(uid, "kept")
+    await harness.publish(uid, "expired")
+    expired = {"index_uid": uid, "split_ids": ["expired"]}
+    async with running(replica_config("old", database.uris_for(readonly_user)[1])) as old:
+        await sync(old, harness)
+        if not expires_in_outage:
+            await harness.write("MarkSplitsForDeletion", **expired)
+            await sync(old, harness)
+            await harness.write("DeleteSplits", **expired)
+        await database.execute(f"ALTER ROLE {readonly_user.user} NOLOGIN")
+        await database.pair.wait_caught_up()
+        await database.pair.standby.execute(
+            "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
+            f" WHERE usename = '{readonly_user.user}'"
+        )
+        if expires_in_outage:
+            await harness.write("MarkSplitsForDeletion", **expired)
+        await assert_passes_gate(old, database.primary_uri)
+
+
+async def test_rollout_to_a_restored_database_finishes_without_its_staged_split(
+    scenario: Scenario, migrated_database: ScratchDatabase
+) -> None:
+    original = scenario.original
+    uid = await original.create_index()
+    await original.publish(uid, "published")
+    await original.stage(uid, "staged")
+    await scenario.save()
+    await scenario.restore("--yes")
+    async with running(replica_config("old", migrated_database.standby_uri)) as old:
+        await sync(old, original)
+        async with outage(original):
+            await assert_passes_gate(old, scenario.target_database.primary_uri)
+
+
+@pytest.mark.parametrize("has_moved", [False, True], ids=["same URI", "new URI"])
+async def test_rollout_to_an_old_dump_stalls(
+    scenario: Scenario, migrated_database: ScratchDatabase, has_moved: bool
+) -> None:
+    """The dump lacks only the publish that immediately follows it."""
+    original = scenario.original
+    server = original.pair.primary
+    uid = await original.create_index()
+    await original.publish(uid, "kept")
+    await original.stage(uid, "lost")
+    path = await dump(server, migrated_database.name)
+    await original.write("PublishSplits", index_uid=uid, staged_split_ids=["lost"])
+    target = scenario.target_database if has_moved else migrated_database
+    async with running(replica_config("old", migrated_database.standby_uri)) as old:
+        await sync(old, original)
+        async with outage(original) if has_moved else nullcontext():
+            await restore(server, target.name, path, "--clean", "--single-transaction")
+            await original.pair.wait_caught_up()
+            await until(lambda: old.state.report.upstreams[0].cache.newest_split)
+            config = replica_config("new", target.standby_uri, old)
+            async with running(config, is_ready=False) as new:
+                await wait_for_problem(new, ProblemCode.PEER_CACHE_WAITING)
+                assert not new.state.is_ready
+                await wait_until_cached(address(old), uid_text(uid), 2)

@@ -123,6 +123,13 @@ def test_waiting_cache_yields_only_to_a_replica_node_whose_cache_is_as_new(
         assert database.latest_change >= latest_change
 
 
+def test_waiting_cache_yields_to_a_fresh_cache_with_the_same_contents() -> None:
+    cache = available_cache(aged(30), is_waiting=True, latest_change=200, newest_split=100)
+    peer = backend("replica", has_cache=True, cache={"latest_change": 100})
+    report = changed(NodeReport(max_lag=MAX_LAG_SECONDS), cache=cache, backends=[peer])
+    assert usable_candidate(report).name == peer.backend.address
+
+
 @seeded
 @given(REPLICA_NODES)
 def test_replica_node_is_ready_while_it_waits_or_some_search_needs_no_peers_cache(

@@ -39,11 +39,15 @@ class Release:
         """The command line. Without `-I`, it would import the working directory's code."""
         return [self.python, "-I", "-m", "proxy"]
 
+    def launch(self, node: NodeProcess) -> None:
+        """Start a stopped node from this release, with its usual config, ports and data."""
+        assert node.pid is None
+        node.launch([*self.command, "run", "--service", node.role.value], node.variables)
+
     async def start(self, *nodes: NodeProcess) -> None:
-        """Start stopped nodes from this release, with their usual config, ports and data."""
+        """Launch nodes, and wait until they are ready."""
         for node in nodes:
-            assert node.pid is None
-            node.launch([*self.command, "run", "--service", node.role.value], node.variables)
+            self.launch(node)
         for node in nodes:
             await node.wait_ready(60)
 

@@ -17,6 +17,7 @@ from proxy.proto.quickwit import common_pb2
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.consistency import CACHE, ROLE, SERVED_BY
+from tests.e2e.conftest import wait_until_not_ready
 from tests.e2e.searcher import Searcher, service_pool
 from tests.support.cluster import DATABASE, GOSSIP_INTERVAL_MS, Cluster, cluster_with_postgres
 from tests.support.documents import delta, offset, source_config, uid_text
@@ -199,6 +200,53 @@ async def test_each_release_serves_the_cache_of_the_other_in_an_outage(cluster: 
             await check_cluster(cluster, workload)
             await workload.publish(primary)
             await check_cluster(cluster, workload)
+
+
+@pytest.mark.parametrize("is_rollback", [False, True], ids=["upgrade", "rollback"])
+@pytest.mark.parametrize("has_lost_split", [False, True], ids=["complete", "incomplete"])
+async def test_frozen_cache_of_the_other_release_stalls_a_rollout_only_after_a_loss(
+    cluster: Cluster, is_rollback: bool, has_lost_split: bool
+) -> None:
+    """The latest change is a staged split, which 0.6 reports although no cache contains it."""
+    previous = install(PREVIOUS_VERSION)
+    old_release, new_release = (CURRENT, previous) if is_rollback else (previous, CURRENT)
+    primary = cluster.add_metastore()
+    old = cluster.add_replica()
+    async with deployed(cluster, old_release) as workload:
+        await workload.drivers[primary].stage(workload.uid, split_id(workload.published))
+        await cluster.wait_caught_up()
+    await cluster.pair.standby.stop()
+    await wait_for_text(old, "/health/readyz?verbose", "cache_sync_failed")
+    if has_lost_split:
+        delete = "DELETE FROM splits WHERE split_id >= $1"
+        await cluster.pair.primary.value(delete, split_id(INITIAL_SPLITS - 1), database=DATABASE)
+
+    new = cluster.add("new", Role.READ_REPLICA, cluster.pair.primary_uri(DATABASE))
+    new_release.launch(new)
+    if has_lost_split:
+        await wait_until_not_ready(new, "peer_cache_waiting")
+    else:
+        await new.wait_ready()
+
+
+async def test_waiting_caches_with_the_same_contents_are_upgraded_and_rolled_back(
+    cluster: Cluster,
+) -> None:
+    previous = install(PREVIOUS_VERSION)
+    primary = cluster.add_metastore()
+    replicas = [cluster.add_replica() for _ in range(2)]
+    async with deployed(cluster, previous) as workload:
+        await workload.drivers[primary].stage(workload.uid, "staged")
+        await cluster.wait_caught_up()
+        await cluster.pair.primary.execute("TRUNCATE splits", database=DATABASE)
+        for node in replicas:
+            await wait_for_text(node, "/health/readyz?verbose", "cache_waiting")
+        for release in (CURRENT, previous):
+            for node in replicas:
+                assert await node.terminate() == 0
+                await release.start(node)
+                await asyncio.wait_for(workload.drivers[node].channel.channel_ready(), 30)
+                await workload.check_splits(node)
 
 
 @pytest.mark.parametrize("version", REVISIONS)

@@ -209,6 +209,18 @@ async def test_cache_that_ages_while_the_call_waits_is_ranked_again(
         assert float(reader.trailers[LAG]) <= 30
 
 
+async def test_new_node_is_ready_next_to_a_peer_that_lacks_the_same_database(
+    indexing_clusters: Clusters,
+) -> None:
+    config = union_config(indexing_clusters, SEPARATE)
+    async with indexing_clusters["platform"].outage(), running(config, is_ready=False) as peer:
+        await until(lambda: peer.state.is_ready)
+        config = union_config(indexing_clusters, SEPARATE, peer, node_id="search-2")
+        async with running(config, is_ready=False) as node:
+            await until(lambda: node.state.is_ready, lambda: node.state.problems)
+            assert node.state.report.peers.serving_replicas
+
+
 async def test_new_node_without_one_database_is_unready_but_forwards_only_calls_that_need_it(
     indexing_clusters: Clusters,
 ) -> None:

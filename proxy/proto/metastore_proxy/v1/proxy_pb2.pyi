@@ -172,8 +172,8 @@ class CacheState(_message.Message):
     is_waiting: _builtins.bool
     """Whether the database lacks data that the cache has, as during a restore."""
     latest_change: _builtins.float
-    """Unix time of the latest change in the cache, by the database's clock. Of two caches, the one with
-    the greater value is newer. Absent before version 0.6.
+    """Unix time of the latest change that the cache has seen or, once sync has stopped, of the newest
+    split that it contains, by the database's clock. A cache that has seen this change is as new.
     """
     def __init__(
         self,
