@@ -7,7 +7,7 @@ than escaped or compressed strings, UIDs and other binary fields are text rather
 
 from __future__ import annotations
 
-from base64 import b64decode, b64encode
+from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -76,7 +76,9 @@ def _holds_json(field: FieldDescriptor) -> bool:
 
 def _to_readable(field: FieldDescriptor, value: Any) -> object:
     if field.message_type is not None:
-        return index_uid_text(json_format.ParseDict(value, IndexUid()))
+        incarnation_id = b64decode(value.get("incarnation_id", ""))
+        uid = IndexUid(index_id=value.get("index_id", ""), incarnation_id=incarnation_id)
+        return index_uid_text(uid)
     if _holds_json(field):
         try:
             return msgspec.json.decode(value)
@@ -101,6 +103,12 @@ def _from_readable(field: FieldDescriptor, value: object) -> object:
     if not isinstance(value, str):
         raise ValueError(f"field `{field.name}` must be a string")
     if field.type == field.TYPE_MESSAGE:
-        return json_format.MessageToDict(index_uid_message(value))
+        uid = index_uid_message(value)
+        return {"index_id": uid.index_id, "incarnation_id": _to_base64(uid.incarnation_id)}
     raw = decode_ulid(value) if field.name == _ULID_FIELD else value.encode()
-    return b64encode(raw).decode()
+    return _to_base64(raw)
+
+
+def _to_base64(raw: bytes) -> str:
+    # protobuf writes the standard alphabet, but parsing that causes a warning on Python 3.15.
+    return urlsafe_b64encode(raw).decode()
