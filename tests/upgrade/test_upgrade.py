@@ -168,6 +168,11 @@ async def test_no_call_fails_during_upgrade_and_rollback(cluster: Cluster) -> No
                 assert await node.terminate() == 0
                 await release.start(node)
                 await check_cluster(cluster, workload)
+                # Since 0.7, searchers use a router only while no replica node is ready.
+                if node in routers and release is CURRENT:
+                    searcher_addresses.remove(node.address)
+                elif node in routers:
+                    searcher_addresses.add(node.address)
                 await until(lambda: pool.addresses == searcher_addresses, lambda: pool.changes)
                 balanced[:] = routers
                 await asyncio.gather(reads.wait_for_more_calls(20), writes.wait_for_more_calls(20))
