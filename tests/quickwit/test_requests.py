@@ -12,7 +12,7 @@ from tests.quickwit.conftest import QuickwitLauncher, Reporter
 from tests.support.cluster import DATABASE, Cluster
 from tests.support.documents import days_of_year
 from tests.support.endpoints import read_metric
-from tests.support.quickwit import QuickwitProcess
+from tests.support.quickwit import QuickwitError, QuickwitProcess
 from tests.support.waiting import until
 
 DOC_MAPPING: Final = {
@@ -82,8 +82,7 @@ async def test_search_of_a_year_of_daily_indexes(
     await indexer.request("POST", "/api/v1/templates", json=template)
     expected = ["logs-api-2026.12.31", "logs-web-2026.01.01"]
     for index_id in (*expected, "logs-web-2027.01.01"):
-        document = json.dumps({"tenant": index_id, "timestamp": int(time.time())})
-        await indexer.request("POST", f"/api/v1/{index_id}/ingest?commit=wait_for", data=document)
+        await until(partial(try_ingest, indexer, index_id), indexer.log_tail)
     await cluster.wait_caught_up()
 
     from_cache = await quickwit.start_searcher(cluster)
@@ -94,6 +93,18 @@ async def test_search_of_a_year_of_daily_indexes(
         assert sorted(hit["tenant"] for hit in response["hits"]) == expected
     assert await read_metric(replica, "metastore_proxy_cache_hits_total")
     assert not await read_metric(replica, "metastore_proxy_cache_misses_total")
+
+
+async def try_ingest(indexer: QuickwitProcess, index_id: str) -> bool:
+    """Publish a document that names its index, unless the indexer cannot open a shard yet."""
+    document = json.dumps({"tenant": index_id, "timestamp": int(time.time())})
+    try:
+        await indexer.request("POST", f"/api/v1/{index_id}/ingest?commit=wait_for", data=document)
+    except QuickwitError as error:
+        if "no shards available" not in str(error):
+            raise
+        return False
+    return True
 
 
 async def ingest_through_template(indexer: QuickwitProcess) -> None:
