@@ -15,7 +15,6 @@ import asyncpg
 from proxy import errors
 from proxy.backoff import next_backoff
 from proxy.cache.clock import Clock
-from proxy.cache.contents import CacheContents
 from proxy.cache.failures import (
     CacheFullError,
     FileLockedError,
@@ -26,11 +25,12 @@ from proxy.cache.failures import (
 from proxy.cache.file import CacheFile, cache_path, claim_file, compute_fingerprint
 from proxy.cache.lineage import Action, Decision, Lineage
 from proxy.cache.options import CacheOptions
-from proxy.cache.reader import CacheReader
-from proxy.cache.saved_files import SavedFiles
-from proxy.cache.session import INDEX_POLL_CPU_SHARE, RECONCILE_CPU_SHARE, SyncSession
-from proxy.cache.source import ReconciliationNeededError, SyncSource
-from proxy.cache.verifier import VerifyEvent
+from proxy.cache.serving.reader import CacheReader
+from proxy.cache.sync.contents import CacheContents
+from proxy.cache.sync.saved_files import SavedFiles
+from proxy.cache.sync.session import INDEX_POLL_CPU_SHARE, RECONCILE_CPU_SHARE, SyncSession
+from proxy.cache.sync.source import ReconciliationNeededError, SyncSource
+from proxy.cache.sync.verifier import VerifyEvent
 from proxy.postgres import Database
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.errors import DRIVER_ERRORS

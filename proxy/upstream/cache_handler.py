@@ -7,7 +7,7 @@ from typing import TypeAlias, TypeVar
 
 from proxy import errors
 from proxy.cache import Cache
-from proxy.cache.reader import CacheReader
+from proxy.cache.serving.reader import CacheReader
 from proxy.config import NodeConfig
 from proxy.routing.consistency import Consistency
 from proxy.routing.freshness import oldest

@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 from google.protobuf.message import Message
 
 from proxy import errors
-from proxy.cache.reader import CacheReader, to_cache_query
+from proxy.cache.serving.reader import CacheReader, to_cache_query
 from proxy.config import NodeConfig
 from proxy.metastore import Metastore
 from proxy.postgres.pool import FailFast

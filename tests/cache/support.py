@@ -17,7 +17,7 @@ import zstandard
 from proxy.cache import Cache, CacheOptions
 from proxy.cache.clock import Clock, Instant
 from proxy.cache.file import cache_path
-from proxy.cache.reader import to_cache_query
+from proxy.cache.serving.reader import to_cache_query
 from proxy.cache.size_limit import SizeLimit
 from proxy.config import PoolSettings
 from proxy.errors import MetastoreError

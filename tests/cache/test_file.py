@@ -15,7 +15,6 @@ from pathlib import Path
 
 import pytest
 
-from proxy.cache import store
 from proxy.cache.clock import Instant
 from proxy.cache.file import (
     FileHeader,
@@ -28,6 +27,7 @@ from proxy.cache.file import (
 from proxy.cache.lineage import Lineage
 from proxy.cache.records import BackupState
 from proxy.cache.size_limit import SizeLimit
+from proxy.cache.sync import store
 from proxy.config.uri import parse_postgres_uri
 from proxy.postgres import QueryRunner
 from proxy.problems import ProblemCode

@@ -18,13 +18,15 @@ import pytest
 from msgspec.structs import replace
 
 from proxy import errors
-from proxy.cache import Cache, source, split_queries, store
-from proxy.cache.contents import CacheContents
+from proxy.cache import Cache
 from proxy.cache.failures import DamagedFileError
 from proxy.cache.file import cache_path
-from proxy.cache.reader import CacheReader, to_cache_query
 from proxy.cache.records import CachedSplit, SplitKey
+from proxy.cache.serving import split_queries
+from proxy.cache.serving.reader import CacheReader, to_cache_query
 from proxy.cache.size_limit import SizeLimit
+from proxy.cache.sync import source, store
+from proxy.cache.sync.contents import CacheContents
 from proxy.config.uri import parse_postgres_uri
 from proxy.problems import Problem, ProblemCode
 from proxy.proto.quickwit import metastore_pb2 as pb

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from proxy.cache import Cache
-from proxy.cache.inventory import Inventory
+from proxy.cache.sync.inventory import Inventory
 from proxy.config import parse_postgres_uri
 from proxy.roles import Role
 from proxy.routing.consistency import SERVED_BY

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from proxy.cache.contents import CacheContents
 from proxy.cache.file import cache_path
-from proxy.cache.session import SyncSession
+from proxy.cache.sync.contents import CacheContents
+from proxy.cache.sync.session import SyncSession
 from proxy.config import CacheSettings, NodeConfig, parse_postgres_uri
 from proxy.node import state_tracker
 from proxy.node.lifecycle import Node

@@ -27,7 +27,7 @@ from proxy.restore.split_merge import SplitAction, decide
 from proxy.roles import Role
 from proxy.rpcs import RPCS
 from tests.cache.support import MetastoreWriter, response
-from tests.cache.test_backup_poller import INSERT_SHARDS, until_equal
+from tests.cache.sync.test_backup_poller import INSERT_SHARDS, until_equal
 from tests.contract.checker import Request
 from tests.contract.test_random_calls import (
     INDEX_IDS,

@@ -23,7 +23,7 @@ from proxy.postgres.lag import LagMeter
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.redaction import REDACTED
 from tests.cache.support import MetastoreWriter, response, root_page_offset, until_listed
-from tests.cache.test_backup_poller import INSERT_SHARDS
+from tests.cache.sync.test_backup_poller import INSERT_SHARDS
 from tests.restore.conftest import Scenario, select
 from tests.support.documents import compact, delta, index_config, offset, source_config, uid_text
 from tests.support.postgres import ScratchDatabase, select_only_user

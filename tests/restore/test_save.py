@@ -20,9 +20,9 @@ from types import ModuleType
 
 import pytest
 
-from proxy.cache import backup_poller, session
-from proxy.cache.cpu_budget import CpuBudget
 from proxy.cache.file import new_saved_path
+from proxy.cache.sync import backup_poller, session
+from proxy.cache.sync.cpu_budget import CpuBudget
 from proxy.postgres.lag import LagMeter
 from proxy.restore import export
 from proxy.restore.backup_file import BackupFile

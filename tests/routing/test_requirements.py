@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.cache.reader import to_cache_query
+from proxy.cache.serving.reader import to_cache_query
 from proxy.proto.quickwit.metastore_pb2 import ListSplitsRequest
 from proxy.routing.consistency import NO_HEADERS, Consistency, RequestHeaders
 from proxy.routing.freshness import NO_LAG, Freshness, LagSource

@@ -12,7 +12,7 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
-from proxy.cache.session import SyncSession
+from proxy.cache.sync.session import SyncSession
 from proxy.cli.demo.processes import free_port
 from proxy.client import ClientOptions, MetastoreClient
 from proxy.config import parse_postgres_uri

@@ -14,8 +14,8 @@ from unittest.mock import patch
 import pytest
 
 from proxy import dispatch
-from proxy.cache.contents import CacheContents
 from proxy.cache.file import FileHeader
+from proxy.cache.sync.contents import CacheContents
 from proxy.metastore import Metastore
 from proxy.node.lifecycle import Node
 from proxy.postgres import health, read_query

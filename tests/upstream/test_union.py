@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from proxy import errors
 from proxy.cache import Cache
-from proxy.cache.session import SyncSession
+from proxy.cache.sync.session import SyncSession
 from proxy.config import CacheSettings
 from proxy.node.lifecycle import Node
 from proxy.problems import ProblemCode

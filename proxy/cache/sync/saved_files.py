@@ -21,11 +21,11 @@ from proxy.cache.file import (
     list_saved_files,
     new_saved_path,
 )
-from proxy.cache.inventory import Inventory
 from proxy.cache.lineage import Comparison, Lineage
 from proxy.cache.options import CacheOptions
-from proxy.cache.session import RECONCILE_CPU_SHARE
-from proxy.cache.source import ReconciliationNeededError, SyncSource
+from proxy.cache.sync.inventory import Inventory
+from proxy.cache.sync.session import RECONCILE_CPU_SHARE
+from proxy.cache.sync.source import ReconciliationNeededError, SyncSource
 from proxy.postgres.errors import DRIVER_ERRORS
 from proxy.state.cache_status import DataLoss, SavedCache
 

@@ -10,10 +10,10 @@ from datetime import timedelta
 
 import pytest
 
-from proxy.cache import poller, source
-from proxy.cache.cpu_budget import CpuBudget
 from proxy.cache.records import SplitVersion
-from proxy.cache.store import Store
+from proxy.cache.sync import poller, source
+from proxy.cache.sync.cpu_budget import CpuBudget
+from proxy.cache.sync.store import Store
 from proxy.rpcs import RPCS
 from tests.cache.support import (
     NEVER,

@@ -16,7 +16,6 @@ from asyncpg.transaction import Transaction
 
 from proxy import errors
 from proxy.cache.columns import search_columns
-from proxy.cache.cursor import PollCursor, StagedCounts
 from proxy.cache.lineage import Lineage, WalPosition
 from proxy.cache.records import (
     BATCH_BYTES,
@@ -34,6 +33,7 @@ from proxy.cache.records import (
     SplitVersion,
     next_split_id,
 )
+from proxy.cache.sync.cursor import PollCursor, StagedCounts
 from proxy.metastore.index_metadata import render_index_metadata
 from proxy.metastore.source_secrets import redact_source_secrets
 from proxy.metastore.split_rows import SPLIT_ROW_COLUMNS, SplitRow, render_split

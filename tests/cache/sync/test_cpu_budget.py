@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.cache.cpu_budget import CpuBudget
+from proxy.cache.sync.cpu_budget import CpuBudget
 from tests.cache.support import ShiftedClock
 
 

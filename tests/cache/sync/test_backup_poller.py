@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from proxy.cache import backup_poller
 from proxy.cache.records import RESTORE_KEY, BackupTable
+from proxy.cache.sync import backup_poller
 from proxy.postgres import QueryRunner
 from proxy.postgres.heartbeat import HEARTBEAT_KEY
 from proxy.problems import ProblemCode

@@ -17,12 +17,13 @@ from pathlib import Path
 import pytest
 
 from proxy import errors
-from proxy.cache import Cache, split_queries
+from proxy.cache import Cache
 from proxy.cache.file import FORMAT_VERSION, CacheFile
-from proxy.cache.reader import CacheReader, to_cache_query
+from proxy.cache.serving import split_queries
+from proxy.cache.serving.reader import CacheReader, to_cache_query
+from proxy.cache.serving.split_queries import SplitSearch
 from proxy.cache.size_limit import SizeLimit
-from proxy.cache.split_queries import SplitSearch
-from proxy.cache.store import Store
+from proxy.cache.sync.store import Store
 from proxy.postgres import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.cache.support import MIB, CacheHarness, list_request, numbered, response

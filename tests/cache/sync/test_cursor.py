@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from proxy.cache.cursor import PollCursor, StagedCounts
+from proxy.cache.sync.cursor import PollCursor, StagedCounts
 
 
 def at(seconds: int) -> datetime:

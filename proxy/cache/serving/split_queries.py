@@ -35,7 +35,7 @@ MAX_SQL_FILTER_OPERANDS: Final = 12
 # that a tag filter rejects count too, or one statement could read millions of them.
 PAGE_ROWS: Final = 20_000
 
-_FIND_SPLITS: Final = read_query(__package__, "read/find_splits")
+_FIND_SPLITS: Final = read_query(__package__, "find_splits")
 _FIND_KEYS: Final = _FIND_SPLITS.format(
     columns="index_uid, splits.max_duration, range_end, range_start, document_id"
 )
@@ -43,11 +43,11 @@ _FROM_START: Final = "range_end >= :start"
 _FROM_CURSOR: Final = """
     (range_end, range_start, document_id) > (after_end, after_start, after_id)
     AND document_id <= :last_document_id"""
-_FIND_RETIRED: Final = read_query(__package__, "read/find_retired_splits")
-_COLLECT_MATCHES: Final = read_query(__package__, "read/collect_matches")
+_FIND_RETIRED: Final = read_query(__package__, "find_retired_splits")
+_COLLECT_MATCHES: Final = read_query(__package__, "collect_matches")
 _LAST_SEQUENCE: Final = "SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = ?"
-_JOIN_DOCUMENTS: Final = read_query(__package__, "read/join_documents")
-_COUNT_INTACT: Final = read_query(__package__, "read/count_intact_documents")
+_JOIN_DOCUMENTS: Final = read_query(__package__, "join_documents")
+_COUNT_INTACT: Final = read_query(__package__, "count_intact_documents")
 _FIND_ERROR: Final = "SELECT max(error) FROM json_each(?) JOIN documents ON document_id = value"
 # A split's tags as JSON text. See `SearchColumns.tags`.
 _TAGS: Final = """coalesce(splits.tags, (

@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from proxy.cache import Cache, poller, session, source, store
-from proxy.cache.backup_poller import BackupPoller
-from proxy.cache.cpu_budget import CpuBudget
-from proxy.cache.session import RECONCILE_CPU_SHARE
-from proxy.cache.source import DatabaseSnapshot
+from proxy.cache import Cache
+from proxy.cache.sync import poller, session, source, store
+from proxy.cache.sync.backup_poller import BackupPoller
+from proxy.cache.sync.cpu_budget import CpuBudget
+from proxy.cache.sync.session import RECONCILE_CPU_SHARE
+from proxy.cache.sync.source import DatabaseSnapshot
 from proxy.postgres import read_query
 from proxy.problems import ProblemCode
 from tests.cache.support import NEVER, CacheHarness, ShiftedClock, listed, numbered, until_listed

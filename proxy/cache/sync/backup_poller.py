@@ -14,10 +14,10 @@ from typing import Final
 import asyncpg
 
 from proxy.cache.clock import Clock
-from proxy.cache.cpu_budget import CpuBudget
 from proxy.cache.records import RESTORE_KEY, BackupTable, RowDigest
-from proxy.cache.source import DatabaseSnapshot, ReconciliationNeededError, SyncSource
-from proxy.cache.store import Store
+from proxy.cache.sync.cpu_budget import CpuBudget
+from proxy.cache.sync.source import DatabaseSnapshot, ReconciliationNeededError, SyncSource
+from proxy.cache.sync.store import Store
 from proxy.postgres.errors import describe
 
 CPU_SHARE: Final = 0.02

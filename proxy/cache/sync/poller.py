@@ -6,11 +6,11 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from proxy.cache.clock import Clock
-from proxy.cache.cursor import PollCursor
-from proxy.cache.reconciler import Reconciler
 from proxy.cache.records import RowDigest, SplitChange, batch_by_size
-from proxy.cache.source import DatabaseSnapshot, ReconciliationNeededError, SyncSource
-from proxy.cache.store import Store
+from proxy.cache.sync.cursor import PollCursor
+from proxy.cache.sync.reconciler import Reconciler
+from proxy.cache.sync.source import DatabaseSnapshot, ReconciliationNeededError, SyncSource
+from proxy.cache.sync.store import Store
 
 # A larger backlog is left to the reconciler, because standbys cancel long snapshots.
 MAX_FETCHED_SPLITS: Final = 20_000

@@ -180,7 +180,7 @@ class Store:
         self._size_limit.release(self._file.path)
 
     def _create_schema(self, fingerprint: str) -> None:
-        self._sqlite.executescript(f"BEGIN; {read_query(__package__, 'schema')}")
+        self._sqlite.executescript(f"BEGIN; {read_query('proxy.cache', 'schema')}")
         self._sqlite.execute(_WRITE_FORMAT_VERSION)
         self._sqlite.execute("INSERT INTO origin VALUES (?)", (fingerprint,))
         self._sqlite.commit()

@@ -9,15 +9,14 @@ import pytest
 
 from proxy.cache import Cache
 from proxy.cache.file import ROUTINE_PREFIX, list_saved_files
-from proxy.cache.inventory import Inventory
 from proxy.cache.size_limit import SizeLimit
+from proxy.cache.sync.inventory import Inventory
 from proxy.problems import ProblemCode
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.state.cache_status import DataLoss
 from tests.cache.replacement import dump, restore, saved_splits
 from tests.cache.support import DISCARDED, MIB, CacheHarness, until_listed
-from tests.cache.test_recovery import hold, outage
-from tests.cache.test_replaced_database import (
+from tests.cache.sync.test_replaced_database import (
     assert_follows,
     behind_address,
     saved_split_ids,
@@ -25,6 +24,7 @@ from tests.cache.test_replaced_database import (
     until_waiting,
     writing_to,
 )
+from tests.cache.test_recovery import hold, outage
 from tests.support.documents import uid_text
 from tests.support.pairs import TemplatePair
 from tests.support.postgres import ScratchDatabase

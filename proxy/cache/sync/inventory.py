@@ -11,11 +11,11 @@ from typing import Final
 import msgspec
 
 from proxy import errors
-from proxy.cache.connections import ReadPool
 from proxy.cache.file import FileHeader
 from proxy.cache.lineage import Comparison
 from proxy.cache.records import SplitKey
-from proxy.cache.source import SyncSource
+from proxy.cache.serving.connections import ReadPool
+from proxy.cache.sync.source import SyncSource
 from proxy.postgres import read_query
 from proxy.state.cache_status import DataLoss
 

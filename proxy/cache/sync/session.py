@@ -15,20 +15,20 @@ from datetime import UTC, datetime
 from typing import Final
 
 from proxy import errors
-from proxy.cache.backup_poller import BackupPoller
 from proxy.cache.clock import Clock, Instant
-from proxy.cache.contents import CacheContents
-from proxy.cache.cpu_budget import CpuBudget
-from proxy.cache.cursor import PollCursor
 from proxy.cache.file import FileHeader
 from proxy.cache.lineage import Lineage
 from proxy.cache.options import CacheOptions
-from proxy.cache.poller import IndexPoller, SplitPoller
-from proxy.cache.range_scan import RangeScan
-from proxy.cache.reconciler import Reconciler
 from proxy.cache.records import BackupState
-from proxy.cache.source import DatabaseSnapshot, SyncSource
-from proxy.cache.verifier import Verifier
+from proxy.cache.sync.backup_poller import BackupPoller
+from proxy.cache.sync.contents import CacheContents
+from proxy.cache.sync.cpu_budget import CpuBudget
+from proxy.cache.sync.cursor import PollCursor
+from proxy.cache.sync.poller import IndexPoller, SplitPoller
+from proxy.cache.sync.range_scan import RangeScan
+from proxy.cache.sync.reconciler import Reconciler
+from proxy.cache.sync.source import DatabaseSnapshot, SyncSource
+from proxy.cache.sync.verifier import Verifier
 from proxy.postgres.lag import LagReading
 
 # Fractions of one database core. With the sync indexes, the cost of a poll is proportional to the

@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 
 from proxy import errors
-from proxy.cache.connections import ReadPool
 from proxy.cache.failures import DamagedFileError, check_document
+from proxy.cache.serving.connections import ReadPool
 from proxy.metastore import documents
 from proxy.metastore.index_patterns import IndexPatterns
 from proxy.metastore.index_reads import IndexBatches, RenderedIndex
@@ -29,8 +29,8 @@ _SELECT: Final = "SELECT index_uid, index_id, document, error FROM "
 _BY_ID: Final = _SELECT + "indexes WHERE index_id = ?"
 _BY_UID: Final = _SELECT + "indexes WHERE index_uid = ?"
 _BY_ROW_IDS: Final = _SELECT + "json_each(?) CROSS JOIN indexes ON indexes.rowid = value"
-_FIND_BY_NAME: Final = read_query(__package__, "read/indexes_by_name")
-_FIND_BY_PATTERN: Final = read_query(__package__, "read/indexes_by_pattern")
+_FIND_BY_NAME: Final = read_query(__package__, "indexes_by_name")
+_FIND_BY_PATTERN: Final = read_query(__package__, "indexes_by_pattern")
 _IS_LISTED: Final = "index_id IN (SELECT value FROM json_each(:{ids}))"
 
 

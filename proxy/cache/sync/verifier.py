@@ -8,11 +8,11 @@ from collections.abc import AsyncGenerator, Sequence
 from typing import TypeAlias
 
 from proxy import errors
-from proxy.cache.reader import CacheReader
-from proxy.cache.reconciler import Reconciler
 from proxy.cache.records import CachedIndex, CachedSplit, SplitRange, batch_by_size
-from proxy.cache.source import SyncSource
-from proxy.cache.store import Store
+from proxy.cache.serving.reader import CacheReader
+from proxy.cache.sync.reconciler import Reconciler
+from proxy.cache.sync.source import SyncSource
+from proxy.cache.sync.store import Store
 from proxy.proto.metastore_proxy.v1.proxy_pb2 import CacheDifference, CacheProgress
 
 VerifyEvent: TypeAlias = CacheProgress | CacheDifference

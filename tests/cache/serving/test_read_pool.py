@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.cache.connections import ReadPool
+from proxy.cache.serving.connections import ReadPool
 
 
 async def test_bulk_transfers_leave_most_loop_iterations_to_other_work(tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
 
 from proxy.cache.records import SplitRange, SplitVersion, batch_by_size, next_split_id
-from proxy.cache.source import SyncSource
-from proxy.cache.store import Store
+from proxy.cache.sync.source import SyncSource
+from proxy.cache.sync.store import Store
 
 
 class Reconciler:
@@ -16,7 +16,7 @@ class Reconciler:
 
     A range in which nothing is cached has nothing to compare, so its rows are fetched directly.
     All work is done in ranges of about `range_size` splits, which limits memory use and statement
-    duration. The reconciler never commits; see `proxy.cache.session` for when that is safe.
+    duration. The reconciler never commits; see `proxy.cache.sync.session` for when that is safe.
     """
 
     def __init__(self, source: SyncSource, store: Store, range_size: int) -> None:

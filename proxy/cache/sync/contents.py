@@ -15,12 +15,12 @@ from proxy import errors
 from proxy.cache.clock import Clock
 from proxy.cache.failures import DamagedFileError, UnusableFileError
 from proxy.cache.file import CacheFile, FileHeader
-from proxy.cache.inventory import Inventory
 from proxy.cache.lineage import Action, Decision, Lineage, decide_by_contents, decide_by_lineage
-from proxy.cache.reader import CacheReader
+from proxy.cache.serving.reader import CacheReader
 from proxy.cache.size_limit import SizeLimit
-from proxy.cache.source import SyncSource
-from proxy.cache.store import Store
+from proxy.cache.sync.inventory import Inventory
+from proxy.cache.sync.source import SyncSource
+from proxy.cache.sync.store import Store
 from proxy.routing.freshness import Freshness
 
 # A reopened file that was last synced longer ago is not served until it has been reconciled.

@@ -18,10 +18,10 @@ from typing import Final, TypeAlias, TypeVar
 import msgspec
 from google.protobuf.message import Message
 
-from proxy.cache.connections import ReadPool
 from proxy.cache.failures import DamagedFileError
-from proxy.cache.index_queries import CachedIndexReader
-from proxy.cache.split_queries import DocumentBatch, SplitSearch, build_message, check_batch
+from proxy.cache.serving.connections import ReadPool
+from proxy.cache.serving.index_queries import CachedIndexReader
+from proxy.cache.serving.split_queries import DocumentBatch, SplitSearch, build_message, check_batch
 from proxy.metastore import index_reads
 from proxy.metastore.requests import reject_unknown_fields
 from proxy.metastore.split_query import UNBOUNDED, ListSplitsQuery, decode_query

@@ -8,9 +8,9 @@ from typing import Final
 import asyncpg
 
 from proxy.cache.clock import Clock
-from proxy.cache.reconciler import Reconciler
 from proxy.cache.records import SplitRange
-from proxy.cache.source import SyncSource
+from proxy.cache.sync.reconciler import Reconciler
+from proxy.cache.sync.source import SyncSource
 
 # A comparison that takes longer is canceled, and retried with a smaller range.
 TIMEOUT_SECONDS: Final = 1.0

@@ -1,0 +1,1 @@
+"""Serves reads from the cache file, starting in `reader`. It never imports `proxy.cache.sync`."""

@@ -1,0 +1,1 @@
+"""Keeps the cache file in sync with PostgreSQL, starting in `session`."""
