@@ -100,7 +100,7 @@ def test_documented_paths_exist() -> None:
 
 def test_documented_layers_match_import_contract() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
-    layers = " > ".join(settings["contracts"][0]["layers"]).replace("proxy.", "")
+    layers = " > ".join(settings["contracts"][0]["layers"])
     page = (ROOT / "docs" / "architecture.md").read_text("utf-8")
     assert layers in " ".join(page.split())
 

@@ -1,6 +1,6 @@
 """Checks that peers can use a node's certificate, and determines how long they can.
 
-This module is slow to import, so `proxy.tls` imports it only when TLS is configured.
+This module is slow to import, so `proxy.tls.files` imports it only when TLS is configured.
 """
 
 from __future__ import annotations

@@ -248,7 +248,7 @@ class TlsFiles:
         """Raise `TlsError` if the certificate loads, but connections that use it would fail."""
         if self.server is None:
             return
-        from proxy import certificates  # noqa: PLC0415
+        from proxy.tls import certificates  # noqa: PLC0415
 
         cert = self._describe("cert_path")
         # With mTLS, nodes and their command-line tools present the gRPC certificate as clients.
@@ -345,7 +345,7 @@ def certificate_identities(pem: bytes) -> tuple[str, ...]:
     """
     from cryptography import x509  # noqa: PLC0415
 
-    from proxy.certificates import PARSE_ERRORS  # noqa: PLC0415
+    from proxy.tls.certificates import PARSE_ERRORS  # noqa: PLC0415
 
     try:
         extensions = x509.load_pem_x509_certificate(pem).extensions
@@ -361,7 +361,7 @@ def certificate_identities(pem: bytes) -> tuple[str, ...]:
 def _read_validity(material: TlsMaterial) -> Validity | None:
     if not material.chain:
         return None
-    from proxy import certificates  # noqa: PLC0415
+    from proxy.tls import certificates  # noqa: PLC0415
 
     certificate = certificates.first_to_expire(material.chain, material.roots)
     if certificate is None:

@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPri
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from proxy.certificates import first_to_expire
 from proxy.tls import TlsError, TlsFiles, TlsServer, TlsSettings
+from proxy.tls.certificates import first_to_expire
 
 NOW = datetime.now(UTC).replace(microsecond=0)
 SERVER_ONLY = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
