@@ -22,6 +22,7 @@ from tests.bench import (
     large_splits,
     many_shards,
     scaling,
+    searcher_latency,
     several_databases,
     sql_path,
 )
@@ -36,6 +37,7 @@ DEFAULT_SUITES: Final = {
     "many-shards": many_shards.run,
     "daily-indexes": daily_indexes.run,
     "scaling": scaling.run,
+    "searcher-latency": searcher_latency.run,
     "cache-sync": cache_sync.run,
     "cache-budget": cache_budget.run,
     "cache-restore": cache_restore.run,

@@ -44,7 +44,7 @@ async def measure(deployment: Deployment, settings: Settings, report: Report) ->
         deployment.postgres.connection(deployment.database) as connection,
         AsyncExitStack() as stack,
     ):
-        report.add("Round trip to the delayed database", await _round_trip_ms(network.uri), "ms")
+        report.add("Round trip to the delayed database", await round_trip_ms(network.uri), "ms")
         node = deployment.cluster.add(
             "delayed", Role.METASTORE, network.uri, proxy=STANDALONE_SETTINGS
         )
@@ -85,7 +85,8 @@ async def _slow_commits(deployment: Deployment) -> AsyncIterator[None]:
     await restart(original)
 
 
-async def _round_trip_ms(uri: str) -> float:
+async def round_trip_ms(uri: str) -> float:
+    """Return the median duration of an empty query."""
     connection = await asyncpg.connect(uri)
     samples = []
     for _ in range(100):

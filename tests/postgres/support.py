@@ -123,12 +123,16 @@ class Network:
     Args:
         *uris: The servers.
         delay: One-way latency in seconds.
+        request_delay: Additional latency toward the server. Each delay lasts at least 1 ms.
         rewrites_pid: Whether to replace the backend PID at login, as some cloud proxies do.
     """
 
-    def __init__(self, *uris: str, delay: float = 0.0, rewrites_pid: bool = False) -> None:
+    def __init__(
+        self, *uris: str, delay: float = 0.0, request_delay: float = 0.0, rewrites_pid: bool = False
+    ) -> None:
         self.uri = ""
         self._delay = delay
+        self._request_delay = request_delay
         self._rewrites_pid = rewrites_pid
         self.targets = [self.target(uri) for uri in uris]
         self._template = uris[0]
@@ -156,8 +160,10 @@ class Network:
         with suppress(OSError, asyncio.CancelledError):
             server_reader, server_writer = await asyncio.open_connection(host, port)
             await asyncio.gather(
-                self._relay(reader, server_writer, is_forwarding),
-                self._relay(server_reader, writer, is_forwarding),
+                self._relay(
+                    reader, server_writer, is_forwarding, self._delay + self._request_delay
+                ),
+                self._relay(server_reader, writer, is_forwarding, self._delay),
             )
         writer.close()
 
@@ -166,10 +172,11 @@ class Network:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         is_forwarding: asyncio.Event,
+        delay: float,
     ) -> None:
         try:
             while data := await reader.read(65536):
-                await asyncio.sleep(self._delay)
+                await asyncio.sleep(delay)
                 if self._rewrites_pid:
                     data = _BACKEND_KEY_PID.sub(b"\0\0\0\1", data)
                 if is_forwarding.is_set():
