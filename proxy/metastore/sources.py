@@ -96,7 +96,10 @@ def is_shard_tracked(config: msgspec.Raw, *, has_token: bool) -> bool:
 
 def is_replayable(config: msgspec.Raw) -> bool:
     """Return whether a source that is not shard-tracked rereads from its checkpoint on restart."""
-    return documents.decode(config, _SourceConfig, STRUCT_NAME).source_type in _REPLAYABLE_TYPES
+    return (
+        documents.decode(config, _SourceConfig, _STORED_STRUCT_NAME).source_type
+        in _REPLAYABLE_TYPES
+    )
 
 
 async def add_source(database: QueryRunner, request: pb.AddSourceRequest) -> None:
