@@ -859,3 +859,14 @@ def test_password_can_come_from_separate_secret() -> None:
     assert {"name": "QW_METASTORE_READ_REPLICA_URI", "value": database["uri"]} in environment
     secret = {"name": "postgres-app", "key": "password"}
     assert {"name": "PGPASSWORD", "valueFrom": {"secretKeyRef": secret}} in environment
+
+
+def test_readme_installs_what_it_says() -> None:
+    (block,) = (block for block in blocks(ROOT / "README.md") if "helm install" in block.text)
+    (secret,) = re.findall(r"generic (\S+) \\\s+--from-literal=([\w-]+)=", block.text)
+    ((release, chart),) = re.findall(r"helm install (\S+) (\S+)", block.text)
+    router, replica = workloads(render(release=release, chart=ROOT / chart))
+    assert is_fallback(router)
+    assert replica["spec"]["replicas"] == 2
+    source = {"secretKeyRef": dict(zip(("name", "key"), secret, strict=True))}
+    assert source in [entry.get("valueFrom") for entry in main_container(replica)["env"]]

@@ -59,8 +59,8 @@ def test_readme_links_to_every_page() -> None:
     assert {f"docs/{page.name}" for page in other_pages} <= targets
 
 
-def test_readme_creates_the_same_indexes_as_migrate() -> None:
-    text = " ".join((ROOT / "README.md").read_text("utf-8").split())
+def test_deployment_guide_creates_the_same_indexes_as_migrate() -> None:
+    text = " ".join((ROOT / "docs" / "deploy.md").read_text("utf-8").split())
     # The indexes already exist if `migrate` or a primary node has run.
     expected = [
         statement.replace("CONCURRENTLY", "CONCURRENTLY IF NOT EXISTS")
