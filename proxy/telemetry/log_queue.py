@@ -52,7 +52,9 @@ class LogQueue(QueueHandler):
         super().__init__(self._lines)
         if descriptor is None:
             # A replacement for the original stream may have no descriptor.
-            descriptor = (sys.__stderr__ or sys.stderr).fileno()
+            stream = sys.__stderr__ or sys.stderr
+            # If standard error is closed, every line counts as dropped.
+            descriptor = stream.fileno() if stream else -1
         self._descriptor = descriptor
         # Reentrant, because the garbage collector can run a finalizer that logs.
         self._counts_lock = threading.RLock()

@@ -62,3 +62,13 @@ def test_lines_are_counted_if_the_reader_has_exited() -> None:
         emit(logs, AUDIT_LOGGER)
     assert Counter(dropped_lines) - previous_drops == {LineKind.OTHER: 1, LineKind.AUDIT: 1}
     assert logs.has_unreported_audit_lines
+
+
+def test_lines_are_counted_if_standard_error_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    previous_drops = Counter(dropped_lines)
+    with monkeypatch.context() as patch:
+        patch.setattr("sys.stderr", None)
+        patch.setattr("sys.__stderr__", None)
+        with LogQueue() as logs:
+            emit(logs, "other")
+    assert Counter(dropped_lines) - previous_drops == {LineKind.OTHER: 1}
