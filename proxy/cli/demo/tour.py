@@ -239,6 +239,7 @@ def _print_next_steps(cluster: DemoCluster) -> None:
     program = shlex.quote(str(Path(sys.executable).with_name("metastore-proxy")))
     click.echo(f"""
 Status page: {cluster.router.rest_url}
+gRPC address: {cluster.router.address}
 
 Try in another terminal:
   {program} status --node {cluster.router.address}
