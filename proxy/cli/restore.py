@@ -25,9 +25,10 @@ from proxy.status.text import format_duration, format_table
 from proxy.telemetry.logs import configure_logs
 
 _COLUMNS: Final = ("INDEX", "ADD SPLITS", "ADD DOCUMENTS", "REMOVE SPLITS", "REMOVE DOCUMENTS")
-_FORCE_WARNING: Final = (
-    "warning: with --force, documents may be duplicated, and splits that Quickwit has deleted "
-    "since the last sync come back without their files"
+_FORCE_WARNING: Final = "warning: with --force, documents may be duplicated"
+# A row that the janitor has deleted looks like one that was lost.
+_JANITOR_WARNING: Final = (
+    "warning: splits that Quickwit has deleted since the last sync come back without their files"
 )
 _STOP_WARNING: Final = (
     "warning: if Quickwit can reach the target, stop its indexers, control plane and janitor "
@@ -81,6 +82,8 @@ async def restore_backup(
         display.print("\n".join(_plan_lines(file, plan, str(database.uri))))
         if not plan.creates_schema:
             display.print(_STOP_WARNING)
+            if any(index.added.splits for index in plan.indexes):
+                display.print(_JANITOR_WARNING)
         if plan.needs_force:
             display.print(_FORCE_WARNING)
         if plan.needs_force and not force:
