@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -44,7 +45,7 @@ async def source_disabled(incident: Incident, feed: Feed) -> AsyncIterator[None]
         return not any(
             key.startswith("indexer.task:")
             and entry["status"] == "Set"
-            and entry["value"].startswith(f"{feed.index_id}:")
+            and re.match(rf"{feed.index_id}:\w+:kafka:", entry["value"])
             for node in cluster["chitchat_state_snapshot"]["node_states"]
             for key, entry in node["key_values"].items()
         )
@@ -97,27 +98,26 @@ async def rebalance(incident: Incident, kafka: Kafka) -> Feed:
         for number, line in enumerate(lines.splitlines()):
             await kafka.send(feed.index_id, line, partition=number % 2)
 
-    def is_assigned(partitions: str) -> bool:
-        lines = incident.indexer.log_path.read_text().splitlines()
-        assignments = [line for line in lines if "after rebalance index_id=rebalanced" in line]
-        return any(f"partitions={partitions}" in line for line in assignments)
+    def assignments() -> int:
+        return incident.indexer.log_path.read_text().count("after rebalance index_id=rebalanced")
 
     feed.send = send_to_both
-    source = await incident.indexer.request("GET", source_path(feed))
+    index = await incident.indexer.request("GET", f"/api/v1/indexes/{feed.index_id}")
     async with feed.running():
         await incident.publish_batch(feed)
-        await incident.indexer.request("PUT", source_path(feed), json=source | {"num_pipelines": 2})
-        await until(lambda: is_assigned("[0]") and is_assigned("[1]"), timeout=TIMEOUT_SECONDS)
+        before = assignments()
+        await kafka.join_and_leave(feed.index_id, f"quickwit-{index['index_uid']}-kafka")
+        await until(lambda: assignments() >= before + 2, timeout=TIMEOUT_SECONDS)
     return feed
 
 
 async def reset_checkpoint(incident: Incident, kafka: Kafka) -> Feed:
     feed = await published_feed(incident, kafka, "reset")
-    reset = partial(incident.indexer.request, "PUT", f"{source_path(feed)}/reset-checkpoint")
-    await reset()
+    await incident.indexer.request("PUT", f"{source_path(feed)}/reset-checkpoint")
+    # With any metastore, Quickwit 0.9.0 cannot start a pipeline between a reset and a publish.
     await incident.publish_batch(feed)
     async with source_disabled(incident, feed):
-        await reset()
+        await feed.send_batch()
     return feed
 
 

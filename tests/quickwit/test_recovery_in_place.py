@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -100,13 +101,23 @@ async def test_every_index_ingests_after_quickwit_used_an_empty_database(
     # The indexers discard their shards, and recreate the logs index with a newer UID.
     async with killed(writers):
         await operator.value("TRUNCATE indexes CASCADE")
+        # Left to the indexers, this races with a report that makes the control plane panic.
+        for queues in cluster.directory.glob("quickwit-*/wal"):
+            await asyncio.to_thread(shutil.rmtree, queues)
     await index_document(searcher, searcher, LOGS_ID, 2)
 
     # Unlike SIGTERM, this leaves shards of the recreated index on disk, as on Kubernetes.
     async with killed(writers):
         report(await operator.restore_file(await operator.save_caches(), "--force"))
+        shard_ids = await operator.value("SELECT array_agg(shard_id) FROM shards")
+    statuses = await operator.check_ingestion(searcher)
     if layout == "two indexers":
-        assert (await operator.check_ingestion(searcher))[LOGS_ID] == 503
+        # The searcher ignores an index UID that is older than one it has seen.
+        assert statuses[LOGS_ID] != 200
+    # Quickwit takes a commit timeout to retire the restored shards, which no indexer has. A node
+    # that routes to one in the meantime keeps doing so, which is why the runbook waits.
+    are_retired = "SELECT count(*) = 0 FROM shards WHERE shard_id = ANY($1)"
+    await until(lambda: operator.value(are_retired, shard_ids), timeout=TIMEOUT_SECONDS)
     for node in receivers:
         await stop(node)
         await start(node)

@@ -42,6 +42,7 @@ public class KafkaClient {
                 case "abort" -> client.transact(partition, fields, false);
                 case "truncate" -> client.truncate(partition);
                 case "count" -> result = client.count(partition);
+                case "join" -> client.joinAndLeave(topic, fields.pop());
                 default -> throw new IllegalArgumentException(command);
             }
             System.out.println("result " + result);
@@ -81,6 +82,18 @@ public class KafkaClient {
 
     void truncate(TopicPartition partition) throws Exception {
         admin.deleteRecords(Map.of(partition, RecordsToDelete.beforeOffset(-1))).all().get();
+    }
+
+    void joinAndLeave(String topic, String group) {
+        var settings = new HashMap<>(config);
+        settings.put("group.id", group);
+        settings.put("enable.auto.commit", false);
+        try (var consumer = new KafkaConsumer<String, String>(settings)) {
+            consumer.subscribe(List.of(topic));
+            while (consumer.assignment().isEmpty()) {
+                consumer.poll(Duration.ofMillis(100));
+            }
+        }
     }
 
     long count(TopicPartition partition) {

@@ -54,6 +54,10 @@ class Kafka:
         """Count the messages that remain in the first partition."""
         return await self._call("count", topic, 0)
 
+    async def join_and_leave(self, topic: str, group: str) -> None:
+        """Make a consumer group rebalance twice, without committing any offset."""
+        await self._call("join", topic, 0, group)
+
     async def _call(self, *fields: object) -> int:
         # A canceled call must not leave its result for the next one.
         return await asyncio.shield(self._exchange("\t".join(map(str, fields))))
