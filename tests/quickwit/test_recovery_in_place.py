@@ -104,6 +104,8 @@ async def test_every_index_ingests_after_quickwit_used_an_empty_database(
         # Left to the indexers, this races with a report that makes the control plane panic.
         for queues in cluster.directory.glob("quickwit-*/wal"):
             await asyncio.to_thread(shutil.rmtree, queues)
+    # The searcher routes to a discarded shard until another node has opened a new one.
+    await index_document(receivers[0], searcher, LOGS_ID, 2)
     await index_document(searcher, searcher, LOGS_ID, 2)
 
     # Unlike SIGTERM, this leaves shards of the recreated index on disk, as on Kubernetes.
