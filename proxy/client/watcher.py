@@ -45,6 +45,10 @@ _BACKEND_ROLES: Final = {
 }
 
 
+class _DisconnectedError(Exception):
+    """A node accepts no new connection, although its health stream is still open."""
+
+
 class BackendWatcher:
     """Watches a backend's health service and polls its lag until closed.
 
@@ -104,7 +108,9 @@ class BackendWatcher:
             try:
                 # Report the first failure immediately, then let the channel retry on its own.
                 await self._watch_connection(wait_for_ready=is_failing)
-            except Exception:
+            except* _DisconnectedError:
+                self.mark_down("the node no longer accepts connections")
+            except* Exception:
                 # A bug must not freeze the backend in its last state.
                 log.exception("backend monitoring failed", extra={"backend": self.backend.address})
                 self.mark_down("monitoring failed; see the client's log")
@@ -146,6 +152,9 @@ class BackendWatcher:
             await asyncio.sleep(with_jitter(self._poll_interval))
         while True:
             await self._probe_quickwit_node()
+            if not self.backend.has_database and not self.channel.is_connected:
+                # After SIGTERM, Quickwit closes its port, and exits only once all streams end.
+                raise _DisconnectedError
             await asyncio.sleep(with_jitter(_PROBE_INTERVAL_SECONDS))
 
     async def _publish_poll(self) -> None:

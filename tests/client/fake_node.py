@@ -206,14 +206,18 @@ class FakeNode:
             await server.stop(None)
 
     @asynccontextmanager
-    async def refusing_connections(self) -> AsyncIterator[None]:
-        """Close the port and send GOAWAY, but keep existing streams open until the block exits."""
+    async def refusing_connections(self) -> AsyncIterator[asyncio.Task[None]]:
+        """Close the port and send GOAWAY, but keep existing streams open until the block exits.
+
+        Yields:
+            A task that finishes once the clients have closed all streams.
+        """
         server = self._server
         assert server is not None
         self._server = None
         stopping = asyncio.create_task(server.stop(grace=60))
         try:
-            yield
+            yield stopping
         finally:
             await server.stop(None)
             await stopping

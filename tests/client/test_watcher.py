@@ -43,6 +43,16 @@ async def test_quickwit_node_does_not_inherit_the_state_of_its_predecessor() -> 
         assert backend.lag == 0
 
 
+async def test_health_stream_does_not_keep_a_quickwit_node_from_exiting() -> None:
+    async with (
+        FakeNode("quickwit", is_quickwit=True) as node,
+        MetastoreClient(primaries=node.address, options=OPTIONS),
+        node.refusing_connections() as stopping,
+    ):
+        await asyncio.wait({stopping}, timeout=10)
+        assert stopping.done()
+
+
 async def test_quickwit_node_recovers_while_its_old_health_stream_is_open() -> None:
     async with (
         FakeNode("quickwit", is_quickwit=True) as node,
