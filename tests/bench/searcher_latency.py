@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -26,7 +26,8 @@ from tests.bench.report import Report
 from tests.postgres.support import Network
 from tests.quickwit.workload import INDEX_CONFIG, INDEX_ID
 from tests.support.cluster import Cluster, cluster_with_postgres
-from tests.support.quickwit import QuickwitProcess
+from tests.support.quickwit import QuickwitError, QuickwitProcess
+from tests.support.waiting import until
 
 SMALL_INDEX_SPLITS: Final = 10
 LARGE_INDEX_SPLITS: Final = (10_000, 100_000)
@@ -124,10 +125,19 @@ async def _running(
         await node.kill()
 
 
+async def _can_search(searcher: QuickwitProcess, path: str) -> bool:
+    """A searcher is ready slightly before it has discovered itself."""
+    with suppress(QuickwitError):
+        return bool(await searcher.request("GET", f"/api/v1/{path}"))
+    return False
+
+
 async def _median_latencies_ms(
     searchers: Sequence[QuickwitProcess], path: str, rounds: int
 ) -> list[float]:
     """Alternate between the searchers, and check that they all find the same hits or splits."""
+    for searcher in searchers:
+        await until(partial(_can_search, searcher, path), searcher.log_tail)
     samples: list[list[float]] = [[] for _ in searchers]
     result_sizes = set()
     for _ in range(WARM_UP_SEARCHES + rounds * SEARCHES_PER_ROUND):
