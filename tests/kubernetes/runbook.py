@@ -28,9 +28,7 @@ class Runbook:
     def save_caches(self) -> list[Path]:
         """Follow step 1, and return the files. The newest is also available as `backup.sqlite`."""
         # The pods are listed in alphabetical order.
-        times = re.findall(
-            r"^Saved .* \((.+) UTC\)\.$", self._run(_block("cache save")), re.MULTILINE
-        )
+        times = re.findall(r"^Saved .* \((.+) UTC\)", self._run(_block("cache save")), re.MULTILINE)
         files = sorted(self.directory.glob("caches-*/*.sqlite"))
         _, newest = max(zip(times, files, strict=True))
         (self.directory / "backup.sqlite").symlink_to(newest)
