@@ -72,7 +72,7 @@ def test_release_publishes_image_chart_and_notes(tmp_path: Path) -> None:
     assert f"--sbom=true --provenance=mode=max --tag {image} --push" in calls
     assert f"helm push metastore-proxy-{__version__}.tgz oci://ghcr.io/acme/charts\n" in calls
     (chart,) = checkout.glob("*.tgz")
-    deployment = find_manifest(render(chart=chart), "Deployment")
+    deployment = find_manifest(render(chart=chart), "Deployment", "read-replica")
     assert main_container(deployment)["image"] == image
     notes = (checkout / "notes.md").read_text()
     assert notes.startswith("\n### Before you upgrade\n")
