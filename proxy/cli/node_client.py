@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any, Final
 
 import grpc
@@ -73,8 +73,9 @@ class NodeClient:
                 timeout=timeout or rpc.default_timeout,
                 metadata=[(consistency.FORWARDED, "client")],
             )
-            async for message in call:
-                on_message(message)
+            async with aclosing(aiter(call)) as messages:
+                async for message in messages:
+                    on_message(message)
             trailers = dict(tuple(await call.trailing_metadata()))
         is_estimate = trailers.get(consistency.LAG_SOURCE) == LagSource.ESTIMATE
         return describe_origin(*_origin(trailers, self._address), is_estimate=is_estimate)

@@ -91,8 +91,9 @@ class BackendChannel:
         )
         for service in _HEALTH_SERVICES:
             watch = method(HealthCheckRequest(service=service), wait_for_ready=wait_for_ready)
+            responses = aiter(watch)
             try:
-                async for response in watch:
+                async for response in responses:
                     # grpcio yields None for a message that it cannot parse.
                     status = None if response is None else response.status
                     if service and status == HealthCheckResponse.SERVICE_UNKNOWN:
@@ -110,6 +111,8 @@ class BackendChannel:
                     raise
             finally:
                 watch.cancel()
+                # Otherwise it is left to the garbage collector, which can outlast the event loop.
+                await responses.aclose()
 
 
 def create_channel(

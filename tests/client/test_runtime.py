@@ -6,8 +6,13 @@ import asyncio
 import os
 import sys
 from asyncio.subprocess import PIPE
+from typing import Any
 
+import pytest
+
+from proxy.client import MetastoreClient
 from tests.client.conftest import Nodes
+from tests.client.fake_node import FakeNode
 
 PROGRAM = """
 import asyncio, multiprocessing, sys
@@ -71,3 +76,21 @@ async def test_threads_and_forks_work_or_fail_clearly(nodes: Nodes) -> None:
     assert "use the `spawn` or `forkserver` start method" in opened
     assert "create one client for each thread or process" in shared
     assert threads == ["thread: ok"] * 8
+
+
+@pytest.mark.parametrize("is_quickwit", [False, True])
+async def test_closed_client_leaves_no_stream_to_the_garbage_collector(is_quickwit: bool) -> None:
+    """Python warns if it collects an unfinished generator while its event loop is closing."""
+    generators: list[Any] = []
+    hooks = sys.get_asyncgen_hooks()
+    async with FakeNode("primary", is_quickwit=is_quickwit) as node:
+        sys.set_asyncgen_hooks(firstiter=generators.append)
+        try:
+            async with MetastoreClient(primaries=node.address) as client:
+                await client.wait_until(lambda backends: backends[0].is_serving)
+        finally:
+            sys.set_asyncgen_hooks(*hooks)
+
+    streams = [item for item in generators if "grpc/aio" in item.ag_code.co_filename]
+    assert streams
+    assert [stream for stream in streams if stream.ag_frame is not None] == []
