@@ -14,7 +14,7 @@ import asyncpg
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing import consistency
-from tests.bench import corpus, publish_rate
+from tests.bench import corpus
 from tests.bench.cache_sync import at_rate
 from tests.bench.caller import Caller
 from tests.bench.corpus import LARGE_INDEX
@@ -48,7 +48,7 @@ class ListResult(NamedTuple):
 
 
 async def run(environment: Environment, report: Report) -> None:
-    """Size a replica node, stress it with the most expensive searches, and compare publishing."""
+    """Size a replica node, and stress it with the most expensive searches."""
     settings = environment.settings
     async with environment.deploy_custom("large", partial(_fill, settings)) as deployment:
         primary = await deployment.start_node(Role.METASTORE)
@@ -63,9 +63,6 @@ async def run(environment: Environment, report: Report) -> None:
             await _measure_patterns(uncached, "SQL", report)
             await _measure_restarts(deployment, replica, report)
             publisher.cancel()
-        for node in (primary, uncached, replica):
-            node.kill()
-        await publish_rate.measure(deployment, settings, report)
 
 
 async def _fill(settings: Settings, connection: asyncpg.Connection) -> None:

@@ -14,8 +14,9 @@ import asyncpg
 import grpc
 
 from proxy.roles import Role
+from tests.bench import corpus
 from tests.bench.caller import CHANNEL_OPTIONS
-from tests.bench.environment import STANDALONE_SETTINGS, Deployment, Settings
+from tests.bench.environment import STANDALONE_SETTINGS, Deployment, Environment, Settings
 from tests.bench.report import Report
 from tests.postgres.support import Network
 from tests.support.documents import ULID_TEXT, delta, offset, source_config
@@ -35,8 +36,18 @@ SLOW_COMMITS: Final = {
 _index_numbers = count()
 
 
-async def measure(deployment: Deployment, settings: Settings, report: Report) -> None:
+async def run(environment: Environment, report: Report) -> None:
     """Compare our primary node with Quickwit's, in alternating rounds."""
+
+    async def fill(connection: asyncpg.Connection) -> None:
+        await corpus.insert_indexes(connection, corpus.INDEX_UIDS)
+        await corpus.insert_splits(connection, corpus.SMALL_INDEXES, corpus.SMALL_INDEX_SPLITS)
+
+    async with environment.deploy_custom("publishes", fill) as deployment:
+        await _measure(deployment, environment.settings, report)
+
+
+async def _measure(deployment: Deployment, settings: Settings, report: Report) -> None:
     uri = deployment.postgres.uri(deployment.database)
     async with (
         _slow_commits(deployment),
