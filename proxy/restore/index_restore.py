@@ -304,7 +304,8 @@ class IndexRestore:
         if self._index.split_count == 0 and has_positions(saved):
             plan.notes.append(
                 "the file has no splits for it, but its sources resume from the file's positions: "
-                "if it had metrics or deleted rows, reset their checkpoints to index them again"
+                "to index metrics or deleted rows again, recreate the sources, and rewind their "
+                "consumer groups"
             )
         rewound = merged.rewound_sources
         if self._target is not None and stored is not None:

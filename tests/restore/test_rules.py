@@ -250,7 +250,7 @@ async def test_plan_names_every_changed_setting(scenario: Scenario, *, is_redact
     assert "hunter2" not in out
 
 
-async def test_only_selected_indexes_are_judged_and_restored(scenario: Scenario) -> None:
+async def test_only_selected_indexes_are_compared_and_restored(scenario: Scenario) -> None:
     original = scenario.original
     busy = await original.create_index("busy")
     await scenario.load_old_dump()
