@@ -36,7 +36,7 @@ class Runbook:
 
     def restore(self) -> str:
         """Follow step 5, with the Service `new-server` as the target, and return the output."""
-        return self._run(_block("metastore-proxy restore"))
+        return self._run(_block("run restore")) + self._run(_block("restore - --yes"))
 
     @contextmanager
     def quickwit_stopped(self, *, has_kafka: bool) -> Iterator[None]:
