@@ -210,11 +210,25 @@ class CallExecutor:
 class BackendCall:
     """The `PeerCall` of one call. Its results decide on ejection, demotion and throttling."""
 
-    def __init__(self, executor: CallExecutor, call: ClientCall, *, connect_timeout: float) -> None:
+    def __init__(
+        self,
+        executor: CallExecutor,
+        call: ClientCall,
+        *,
+        connect_timeout: float,
+        min_timeout: float = _MIN_TIMEOUT_SECONDS,
+    ) -> None:
+        """Prepare the call.
+
+        Args:
+            connect_timeout: Seconds to wait for a backend to connect.
+            min_timeout: Seconds that a read must have waited to count toward a demotion.
+        """
         self.connect_deadline = min(call.started_at + connect_timeout, call.deadline)
         self.busy_timeout = min(executor.options.busy_timeout, call.timeout)
         self._executor = executor
         self._call = call
+        self._min_timeout = min_timeout
         self._may_retry = executor.throttle.try_acquire(call.started_at)
         self._failures: dict[str, AttemptError] = {}
         self._has_response = False
@@ -279,7 +293,7 @@ class BackendCall:
         """Report to a backend's `SlowReadDetector` whether the block gets a timely response."""
         rpc = self._call.rpc
         timeout = min(SLOW_READ_SECONDS, self._call.deadline - started_at)
-        if not rpc.is_read or timeout < _MIN_TIMEOUT_SECONDS:
+        if not rpc.is_read or timeout < self._min_timeout:
             yield
             return
         peers = self._executor.peers()
@@ -306,7 +320,7 @@ class BackendCall:
                 record(is_timely=failed.failure is Failure.REQUEST)
             raise
         except asyncio.CancelledError:
-            if time.monotonic() - started_at >= _MIN_TIMEOUT_SECONDS:
+            if time.monotonic() - started_at >= self._min_timeout:
                 record(is_timely=False)
             raise
         finally:

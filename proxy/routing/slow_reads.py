@@ -22,7 +22,7 @@ class SlowReadDetector:
 
     def __init__(self) -> None:
         self._consecutive_timeouts = 0
-        self._last_answered_start = -math.inf
+        self._last_served_start = -math.inf
         self._backoff = 0.0
         self._next_probe_at: float | None = None
 
@@ -37,14 +37,14 @@ class SlowReadDetector:
 
     def record_response(self, started_at: float) -> None:
         """Record a timely response, which ends the demotion."""
-        self._last_answered_start = max(self._last_answered_start, started_at)
+        self._last_served_start = max(self._last_served_start, started_at)
         self._consecutive_timeouts = 0
         self._backoff = 0.0
         self._next_probe_at = None
 
     def record_timeout(self, started_at: float, now: float) -> bool:
         """Record an unanswered read, and return whether it demoted the backend."""
-        if started_at < self._last_answered_start:
+        if started_at < self._last_served_start:
             # A later read has overtaken this one, so the query is slow rather than the backend.
             return False
         self._consecutive_timeouts += 1

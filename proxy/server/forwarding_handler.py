@@ -12,6 +12,7 @@ from proxy.client.attempt import Attempt
 from proxy.client.client_call import ClientCall
 from proxy.client.executor import BackendCall
 from proxy.config import NodeConfig
+from proxy.dispatch import SLOW_READ_SECONDS
 from proxy.roles import Role
 from proxy.routing import consistency
 from proxy.routing.backends import BackendRole
@@ -28,6 +29,10 @@ MAX_HOPS: Final = 4
 MAX_TIMEOUT_SECONDS: Final = 86_400.0
 
 _ORIGIN_KEYS: Final = (consistency.SERVED_BY, consistency.ROLE, consistency.ROUTE, consistency.LAG)
+
+# On a replica node, demoting a peer moves other callers' reads to a stale cache, so a caller that
+# gives up early must not count. `Dispatch` starts its clock slightly before the attempt does.
+MIN_TIMEOUT_SECONDS: Final = 0.9 * SLOW_READ_SECONDS
 
 
 class ForwardingHandler:
@@ -68,7 +73,9 @@ class ForwardingHandler:
             timeout=_timeout(call),
             metadata=self._outgoing_metadata(call),
         )
-        return BackendCall(self._client.executor, outgoing, connect_timeout=0.0)
+        return BackendCall(
+            self._client.executor, outgoing, connect_timeout=0.0, min_timeout=MIN_TIMEOUT_SECONDS
+        )
 
     async def relay(self, call: ServerCall, attempt: Attempt) -> ResponseMessages:
         """Yield the messages of another node's response, and pass on its metadata."""

@@ -23,6 +23,8 @@ from proxy.problems import ProblemCode
 from proxy.roles import Role
 from proxy.routing import consistency
 from proxy.routing.freshness import Freshness, LagSource
+from proxy.routing.slow_reads import TIMEOUT_THRESHOLD
+from proxy.server import forwarding_handler
 from proxy.state.upstream_report import UpstreamReport
 from tests.server.support import SplitListing, create_splits, search, wait_until_cached
 from tests.support.local import address, local_config, running
@@ -54,6 +56,9 @@ class SlowCluster:
 
     async def search(self, node: Node, **filters: object) -> SplitListing:
         return await search(address(node), self.index_uid, **filters)
+
+    async def uses_primary(self) -> bool:
+        return (await self.search(self.replica)).metadata[consistency.SERVED_BY] == "primary"
 
     def reports_slowness(self) -> bool:
         diagnostics = self.replica.status.read().diagnostics
@@ -164,12 +169,9 @@ async def test_reads_skip_a_database_for_as_long_as_the_monitor_finds_it_slow(
     assert not cluster.reports_slowness()
 
 
-async def test_reads_skip_a_primary_node_that_keeps_timing_out(
-    cluster: SlowCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def uses_primary() -> bool:
-        return (await cluster.search(cluster.replica)).metadata[consistency.SERVED_BY] == "primary"
-
+@pytest.fixture
+async def unknown_standby_lag(cluster: SlowCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes the replica node forward its reads to the primary node."""
     (upstream,) = cluster.replica.components.upstreams
     report = upstream.report
 
@@ -179,14 +181,34 @@ async def test_reads_skip_a_primary_node_that_keeps_timing_out(
         return dataclasses.replace(current, database=database)
 
     monkeypatch.setattr(upstream, "report", report_unknown_lag)
-    await until(uses_primary)
+    await until(cluster.uses_primary)
+
+
+@pytest.mark.usefixtures("unknown_standby_lag")
+async def test_reads_skip_a_primary_node_that_keeps_timing_out(
+    cluster: SlowCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forwarding_handler, "MIN_TIMEOUT_SECONDS", SLOW_READ_SECONDS / 3)
     async with cluster.slow_standby():
         calls_before = cluster.primary.service.calls_started
         for _ in range(12):
             assert (await cluster.search(cluster.replica, **EXPENSIVE)).is_stale
         # On a busy machine, a probe may be due.
         assert cluster.primary.service.calls_started - calls_before in (3, 4)
-    await until(uses_primary)
+    await until(cluster.uses_primary)
+
+
+@pytest.mark.usefixtures("unknown_standby_lag")
+async def test_canceled_reads_move_no_other_read_to_a_stale_cache(
+    cluster: SlowCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatch, "SLOW_READ_SECONDS", 60)
+    async with cluster.slow_standby():
+        # A cancellation takes a moment to arrive, so the last one may come too late to count.
+        for _ in range(TIMEOUT_THRESHOLD + 1):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(cluster.search(cluster.replica, **EXPENSIVE), 0.25)
+        assert await cluster.uses_primary()
 
 
 async def assert_read_waits(cluster: SlowCluster, node: Node, **filters: object) -> None:
