@@ -34,18 +34,13 @@ _EXPLANATIONS: Final = {
     "CERTIFICATE_VERIFY_FAILED": "the node's certificate is not signed by a CA in `ca_path`",
     "Hostname Verification": "the node's certificate is for another name; check `expected_name`",
 }
-# Transport-level codes for which another backend might succeed. Others would recur on all of them.
+# Transport-level codes for which another backend might succeed.
 _TRANSPORT_CODES: Final = frozenset(
-    {
-        Code.ABORTED,
-        Code.DATA_LOSS,
-        Code.INTERNAL,
-        Code.PERMISSION_DENIED,
-        Code.RESOURCE_EXHAUSTED,
-        Code.UNAUTHENTICATED,
-        Code.UNIMPLEMENTED,
-        Code.UNKNOWN,
-    }
+    {Code.ABORTED, Code.DATA_LOSS, Code.INTERNAL, Code.UNIMPLEMENTED, Code.UNKNOWN}
+)
+# A sidecar's deliberate rejections. Every backend may send them, so their retries are limited.
+_REJECTION_CODES: Final = frozenset(
+    {Code.PERMISSION_DENIED, Code.RESOURCE_EXHAUSTED, Code.UNAUTHENTICATED}
 )
 
 
@@ -87,6 +82,7 @@ def classify_failure(
         return AttemptError(Failure.CONNECTION, errors.Timeout(message))
     if code is Code.UNAVAILABLE:
         return AttemptError(Failure.CONNECTION, errors.Unavailable(message))
-    is_transport_error = code in _TRANSPORT_CODES and _OVERSIZED not in message
-    failure = Failure.CONNECTION if is_transport_error else Failure.REQUEST
+    if code in _REJECTION_CODES and _OVERSIZED not in message:
+        return AttemptError(Failure.BACKEND, errors.Internal(message))
+    failure = Failure.CONNECTION if code in _TRANSPORT_CODES else Failure.REQUEST
     return AttemptError(failure, errors.Internal(message))

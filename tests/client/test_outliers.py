@@ -13,7 +13,7 @@ import pytest
 from proxy import errors
 from proxy.client import MetastoreClient, executor
 from proxy.proto.quickwit import metastore_pb2 as pb
-from proxy.routing import slow_reads
+from proxy.routing import retries, slow_reads
 from proxy.routing.slow_reads import TIMEOUT_THRESHOLD
 from tests.client.conftest import Nodes
 from tests.client.fake_node import Gate, aborting, empty_response, hang
@@ -56,16 +56,19 @@ async def test_hanging_node_is_demoted_only_for_the_rpc_that_hangs(nodes: Nodes)
 async def test_reads_demote_a_node_long_before_their_deadline(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(executor, "SLOW_READ_SECONDS", TIMEOUT_SECONDS)
+    monkeypatch.setattr(executor, "SLOW_READ_SECONDS", 1.0)
     gate = Gate()
     nodes.fresh.unary = gate
     async with nodes.client() as client:
         reads = asyncio.gather(*(client.rpc.index_metadata(REQUEST, timeout=60) for _ in range(10)))
         await until(lambda: "backend demoted" in caplog.text)
+        # The remaining reads must also be overdue before they get a response.
+        await asyncio.sleep(1.0)
         gate.is_open.set()
         await reads
         # Late responses do not end the demotion.
-        assert "fresh" not in [await read(client) for _ in range(20)]
+        for _ in range(20):
+            assert (await client.rpc.index_metadata(REQUEST)).served_by == "lagging"
 
 
 @pytest.mark.usefixtures("no_probes")
@@ -126,6 +129,21 @@ async def test_transport_errors_eject_a_node(nodes: Nodes, code: str) -> None:
             assert (await client.rpc.index_metadata(REQUEST)).served_by == "lagging"
     assert nodes.observer.ejected.call_count >= 1
     assert nodes.fresh.calls.total() < 10
+
+
+@pytest.mark.parametrize("code", ["PERMISSION_DENIED", "RESOURCE_EXHAUSTED", "UNAUTHENTICATED"])
+async def test_rejections_by_every_node_do_not_multiply_the_load(
+    nodes: Nodes, code: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retries, "THROTTLED_RETRY_INTERVAL_SECONDS", 600)
+    for node in nodes.all:
+        node.unary = aborting(grpc.StatusCode[code])
+    async with nodes.client() as client:
+        for _ in range(20):
+            with pytest.raises(errors.Internal):
+                await client.rpc.index_metadata(REQUEST)
+    # Only the first read is retried, on the two other nodes.
+    assert sum(node.calls.total() for node in nodes.all) == 22
 
 
 async def test_response_that_imitates_a_connection_failure_is_not_resent(nodes: Nodes) -> None:
