@@ -18,6 +18,8 @@ from proxy.errors import InvalidArgument
 from proxy.metastore.index_patterns import IndexPatterns
 
 MAX_CPU_SECONDS: Final = 2.0
+# Concurrent lists must be rejected before Quickwit times out after 10 s, and sends them again.
+MAX_ELAPSED_SECONDS: Final = 6.0
 # Requests take turns, so the delay that they add to other reads does not grow with their number.
 _TURN: Final = asyncio.Lock()
 _TURN_SECONDS: Final = 0.001
@@ -32,7 +34,7 @@ async def simplify(patterns: IndexPatterns, list_ids: ListIds) -> IndexPatterns:
     """Return the patterns if a query can evaluate them cheaply, or else the IDs that they match.
 
     Raises:
-        InvalidArgument: Matching takes more than `MAX_CPU_SECONDS`.
+        InvalidArgument: Matching takes more than `MAX_CPU_SECONDS` or `MAX_ELAPSED_SECONDS`.
     """
     if patterns.is_cheap:
         return patterns
@@ -104,7 +106,8 @@ def _collect_matches(
 
 async def _run_in_turns(steps: Iterator[None]) -> None:
     cpu_seconds = 0.0
-    while cpu_seconds < MAX_CPU_SECONDS:
+    started_at = time.monotonic()
+    while cpu_seconds < MAX_CPU_SECONDS and time.monotonic() - started_at < MAX_ELAPSED_SECONDS:
         async with _TURN:
             await asyncio.sleep(0)
             cpu_before = time.thread_time()
@@ -117,5 +120,6 @@ async def _run_in_turns(steps: Iterator[None]) -> None:
             cpu_seconds += time.thread_time() - cpu_before
     raise InvalidArgument(
         f"field `index_id_patterns` exceeds the limit of {MAX_CPU_SECONDS:g} s of CPU time for "
-        "matching: use fewer patterns, or list exact index IDs"
+        f"matching, or {MAX_ELAPSED_SECONDS:g} s in total: use fewer patterns, or list exact "
+        "index IDs"
     )

@@ -140,16 +140,18 @@ async def test_year_of_daily_patterns(harness: CacheHarness) -> None:
             assert sorted(item.index_uid.index_id for item in stats.index_stats) == expected
 
 
+@pytest.mark.parametrize("limit", ["MAX_CPU_SECONDS", "MAX_ELAPSED_SECONDS"])
 async def test_pathological_lists_are_rejected_and_let_other_reads_pass(
-    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    monkeypatch.setattr(pattern_matching, "MAX_CPU_SECONDS", 0.1)
     await create_indexes(harness, ["logs-web-2026.01.01", *(f"{'a' * 200}{n}" for n in range(500))])
     # These occur everywhere in the IDs, and fail to match only at the end.
     patterns = [f"{'*a' * stars}{'_' * gap}a" for stars in range(1, 40) for gap in range(20)]
     month = [f"logs-*-{day}" for day in days_of_year(2026)[:31]]
     async with harness.synced_cache() as cache:
         for source in (cache, harness.standby):
+            monkeypatch.setattr(pattern_matching, "MAX_CPU_SECONDS", 600)
+            monkeypatch.setattr(pattern_matching, "MAX_ELAPSED_SECONDS", 600)
             slow_reads = [
                 asyncio.create_task(
                     response(source, "ListIndexesMetadata", index_id_patterns=patterns)
@@ -160,5 +162,6 @@ async def test_pathological_lists_are_rejected_and_let_other_reads_pass(
             for other in (["logs-*"], month):
                 assert await matches(source, other) == ["logs-web-2026.01.01"]
             assert not any(read.done() for read in slow_reads)
-            for _, message in await asyncio.gather(*slow_reads):
+            monkeypatch.setattr(pattern_matching, limit, 0.1)
+            for _, message in await asyncio.wait_for(asyncio.gather(*slow_reads), 60):
                 assert message.startswith("invalid argument: field `index_id_patterns` exceeds")
