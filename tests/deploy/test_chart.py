@@ -161,7 +161,7 @@ def is_fallback(manifest: Manifest) -> bool:
 
 
 def test_fallback_router_rejects_writes_and_does_not_block_a_drain() -> None:
-    tls = {**TLS, "ca_path": "/ca", "verify_client_cert": True}
+    tls = {**TLS, "ca_path": "/ca", "expected_name": "quickwit", "verify_client_cert": True}
     proxy = {"allowed_writers": ["indexer"], "router": {"advertise_as": "metastore"}}
     values = AUTOSCALED | {
         "config": {"grpc": {"tls": tls}, "proxy": proxy},
@@ -215,6 +215,7 @@ def test_fallback_router_runs_where_replica_pods_may_but_prefers_another_host() 
         {"config": {"proxy": {"gossip": False}}},
         {"config": {"proxy": {"discovery": "static"}}},
         {"config": {"grpc": {"tls": TLS}}},
+        {"config": {"grpc": {"tls": {**TLS, "ca_path": "/ca"}}}},
         {"extraEnv": [{"name": "QW_PROXY_SEARCH_ONLY", "value": "true"}]},
     ],
 )

@@ -153,7 +153,7 @@ config:
     # allowed_writers: [quickwit.example.org, metastore.example.org]
     # Send searches to the primary while no replica node is ready. Without `metastore.enabled` or
     # `router.enabled`, this adds one read-only router, with the limits and placement of `readReplica`.
-    # With `grpc.tls`, that requires `ca_path`.
+    # With `grpc.tls`, that requires `ca_path` and `expected_name`.
     searcher_fallback: true
     # Keep serving after SIGTERM until the pod has been removed from all Services.
     shutdown_delay: 5s

@@ -380,7 +380,8 @@ limits from the replica nodes, so that it is admitted and scheduled wherever the
 {{- $isRedundant := or .Values.metastore.enabled .Values.router.enabled }}
 {{- $isSearchOnly := or $proxy.search_only $replica.databases }}
 {{- $findsPrimary := and (ne (toString $proxy.gossip) "false") (or $proxy.primary (ne (toString $proxy.discovery) "static")) }}
-{{- $verifiesPrimary := or (not $tls) ($tls).ca_path }}
+{{- /* Gossip yields pod IP addresses, which a certificate from a Secret cannot list. */}}
+{{- $verifiesPrimary := or (not $tls) (and ($tls).ca_path (or ($tls).expected_name $proxy.primary)) }}
 {{- $isOverridden := regexMatch `"QW_(PROXY_(SEARCH_ONLY|GOSSIP|DISCOVERY)|GRPC_TLS_CERT_PATH)"` (toJson .Values.extraEnv) }}
 {{- if and $isWanted (not $isRedundant) (not $isSearchOnly) $findsPrimary $verifiesPrimary (not $isOverridden) }}
 {{- $resources := include "metastore-proxy.resources" $replica | fromYaml }}
