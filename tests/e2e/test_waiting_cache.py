@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 from collections.abc import AsyncIterator
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 from proxy.cache import Cache
 from proxy.cache.sync.inventory import Inventory
 from proxy.config import parse_postgres_uri
+from proxy.gossip.searcher_fallback import DEBOUNCE_SECONDS
 from proxy.roles import Role
 from proxy.routing.consistency import SERVED_BY
 from tests.cache.replacement import copy_directory, dump, restore
@@ -112,6 +114,8 @@ async def test_searches_fail_if_the_waiting_cache_may_not_serve(cluster: Cluster
         with pytest.raises(grpc.aio.AioRpcError, match=r"proxy\.max_lag"):
             await search(node.address, index_uid)
     assert (await read_status(replica))["is_ready"]
+    # A fallback would start only after the debounce interval.
+    await asyncio.sleep(DEBOUNCE_SECONDS + 1)
     await wait_for_text(router, "/metrics", "metastore_proxy_searcher_fallback 0.0")
 
 

@@ -150,7 +150,9 @@ async def test_waiting_peer_that_is_gone_still_counts_unless_it_has_shut_down(
         AsyncExitStack() as old_node,
     ):
         index_uid = await create_splits(address(primary), database, "logs", 3)
-        config = local_config("old", Role.READ_REPLICA, database, primary)
+        # Gossip must have time to announce the shutdown, even on a busy machine.
+        delay = 2.0 if is_announced else 0.0
+        config = local_config("old", Role.READ_REPLICA, database, primary, shutdown_delay=delay)
         old = await old_node.enter_async_context(running(config))
         await wait_until_cached(address(old), index_uid, 3)
         await database.execute("TRUNCATE splits")

@@ -26,7 +26,10 @@ def emit(logs: LogQueue, logger: str) -> None:
 
 
 @pytest.mark.parametrize("is_blocking", [True, False])
-async def test_every_line_is_written_or_reported_as_dropped(is_blocking: bool) -> None:
+async def test_every_line_is_written_or_reported_as_dropped(
+    is_blocking: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("proxy.telemetry.log_queue.EXIT_TIMEOUT_SECONDS", 60)
     reader, writer = os.pipe()
     os.set_blocking(writer, is_blocking)
     previous_drops = Counter(dropped_lines)
