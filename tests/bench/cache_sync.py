@@ -21,7 +21,6 @@ from tests.bench.report import Report, console
 from tests.support.cluster import create_index_request
 from tests.support.endpoints import read_metric
 from tests.support.processes import NodeProcess
-from tests.support.unary import call_unary
 from tests.support.waiting import until
 
 PUBLISHES_PER_SECOND: Final = 20
@@ -69,9 +68,8 @@ class Writer:
 
     async def _create_index(self) -> None:
         index_id = f"new-{next(self._numbers)}"
-        await call_unary(
-            self._primary, corpus.Request.encode("CreateIndex", create_index_request(index_id))
-        )
+        request = corpus.Request.encode("CreateIndex", create_index_request(index_id))
+        await self._primary.unary(request)
         await self._record_delay(corpus.index_metadata(index_id), index_id, self.index_delays)
 
     async def _record_delay(self, request: corpus.Request, text: str, delays: list[float]) -> None:
