@@ -19,6 +19,13 @@ BUILD_INPUTS: Final = ("docker-compose.yml", "pyproject.toml", "README.md", "LIC
 TIMEOUT_SECONDS: Final = 1200
 
 
+def documented_script(page: str, text: str) -> str:
+    """Join the code blocks of a page that contain a text."""
+    scripts = [block.text for block in blocks(ROOT / "docs" / page) if text in block.text]
+    assert scripts, f"{page} has no block with {text!r}"
+    return "".join(scripts)
+
+
 class Stack:
     """A Compose project with its own name, ports and files, which leaves the user's alone."""
 
@@ -60,9 +67,7 @@ class Stack:
 
     def follow(self, page: str, text: str) -> str:
         """Run the code blocks of a page that contain a text, in one shell."""
-        scripts = [block.text for block in blocks(ROOT / "docs" / page) if text in block.text]
-        assert scripts, f"{page} has no block with {text!r}"
-        return self.run("".join(scripts))
+        return self.run(documented_script(page, text))
 
     def ingest(self, message: str, commit: str = "force") -> None:
         """Add a document to the walkthrough's index."""

@@ -8,7 +8,7 @@ from typing import Final
 import pytest
 from ruamel.yaml import YAML
 
-from tests.compose.stack import Stack
+from tests.compose.stack import Stack, documented_script
 from tests.support.waiting import eventually
 
 # Quickwit restarts a failed indexing pipeline with backoff.
@@ -90,7 +90,8 @@ async def test_recovery(stack: Stack, lost: str) -> None:
     await wait_for_messages(stack, *messages, during, after)
 
     async def accepts_documents() -> None:
-        lines = stack.follow("recovery.md", "-d probe").splitlines()
+        script = documented_script("recovery.md", "-d probe").replace(":7280", ":7290")
+        lines = stack.run(script).splitlines()
         assert {line.split()[1] for line in lines} == {"200"}
 
     await eventually(accepts_documents, timeout=TIMEOUT_SECONDS)
