@@ -43,7 +43,8 @@ from tests.support.postgres import create_schema
 from tests.support.processes import PostgresServer
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+# The caches must serve most reads, for which their lag must stay under two seconds.
+pytestmark = pytest.mark.timing
 
 SEED = int(os.environ.get("METASTORE_PROXY_TEST_SEED", "1"))
 DURATION_SECONDS = float(os.environ.get("METASTORE_PROXY_FAULT_SECONDS", "0"))
