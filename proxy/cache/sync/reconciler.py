@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
 
-from proxy.cache.records import SplitRange, SplitVersion, batch_by_size, next_split_id
+from proxy.cache.records import SplitKey, SplitRange, SplitVersion, batch_by_size, next_split_id
 from proxy.cache.sync.source import SyncSource
 from proxy.cache.sync.store import Store
 
@@ -43,9 +43,10 @@ class Reconciler:
         }
 
     async def find_cleared(self, index_uids: Sequence[str]) -> set[str]:
-        """Return the indexes whose first cached split is gone, even if they have new ones."""
+        """Return the indexes whose first cached splits are gone, even if they have new ones."""
         splits = await self._source.split_versions(await self._store.first_split_keys(index_uids))
-        return {split.key.index_uid for split in splits if split.version is None}
+        candidates = [split.key.index_uid for split in splits if split.version is None]
+        return {index_uid for index_uid in candidates if await self._confirm_cleared(index_uid)}
 
     async def compare_range(self, split_range: SplitRange) -> set[str]:
         """Return the indexes that differ within a range."""
@@ -133,6 +134,15 @@ class Reconciler:
             yield versions
         if unlisted:
             yield await self._source.split_versions(unlisted)
+
+    async def _confirm_cleared(self, index_uid: str) -> bool:
+        """Require a large index to lack a second split, because its repair is never throttled."""
+        split_id = await self._store.range_end(index_uid, "", self._range_size)
+        # Near the end of an index, that split could have been published since it was cleared.
+        if split_id is None or self._store.digest(index_uid).row_count < 2 * self._range_size:
+            return True
+        (split,) = await self._source.split_versions([SplitKey(index_uid, split_id)])
+        return split.version is None
 
     async def _repair_range(self, split_range: SplitRange) -> None:
         if split_range.is_partial and await self._has_equal_digest(split_range):

@@ -204,20 +204,25 @@ async def test_overdue_reconciliation_is_reported(
         await until(lambda: cache.status.problem is None)
 
 
-@pytest.mark.parametrize("remaining", [set(), {"new"}])
-async def test_cleared_index_is_noticed_without_a_reconciliation(
-    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch, remaining: set[str]
-) -> None:
-    # As on a large database, reconciliation makes no progress and polls do not count splits.
+@pytest.fixture
+def exhausted_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As on a large database, reconciliation makes no progress and polls do not count splits."""
     monkeypatch.setattr(
         CpuBudget, "is_exhausted", lambda budget: budget.share == RECONCILE_CPU_SHARE
     )
     monkeypatch.setattr(poller, "MAX_CHEAP_RECOUNT_SPLITS", 0)
+
+
+@pytest.mark.usefixtures("exhausted_budget")
+@pytest.mark.parametrize(("remaining", "range_size"), [(set(), 7), ({"new"}, 7), ({"new"}, 20)])
+async def test_cleared_index_is_noticed_without_a_reconciliation(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch, remaining: set[str], range_size: int
+) -> None:
     monkeypatch.setattr(session, "CLEAR_CHECK_INDEXES", 2)
     for number in range(5):
         uid = await harness.create_index(f"logs-{number}")
         await harness.publish_copies(uid, 20)
-    async with harness.synced_cache(reconcile_interval=0.2, range_size=7) as cache:
+    async with harness.synced_cache(reconcile_interval=0.2, range_size=range_size) as cache:
         for split_id in remaining:
             await harness.publish(uid, split_id)
         await harness.execute(
@@ -225,6 +230,26 @@ async def test_cleared_index_is_noticed_without_a_reconciliation(
         )
         await until_listed(cache, uid, remaining)
         assert cache.status.split_count == 80 + len(remaining)
+
+
+@pytest.mark.usefixtures("exhausted_budget")
+async def test_deleting_one_split_does_not_repair_a_large_index_over_budget(
+    harness: CacheHarness,
+) -> None:
+    trimmed = await harness.create_index("trimmed")
+    await harness.publish_copies(trimmed, 20)
+    # Every repair also recounts the indexes that were written recently.
+    await harness.execute("UPDATE splits SET update_timestamp = '2020-01-01'")
+    cleared = await harness.create_index("cleared")
+    await harness.publish_copies(cleared, 20)
+    async with harness.synced_cache(reconcile_interval=0.2, range_size=7) as cache:
+        await harness.execute(
+            "DELETE FROM splits WHERE index_uid LIKE 'cleared:%' OR split_id = $1",
+            min(await listed(cache, trimmed)),
+        )
+        # One check covers both indexes.
+        await until_listed(cache, cleared, set())
+        assert cache.status.split_count == 20
 
 
 async def test_database_restart_restore_and_failover(tmp_path: Path) -> None:
