@@ -25,15 +25,15 @@ SECONDS_PER_UNIT: Final = {"m": 60, "h": 3600, "d": 86400}
 TARGET_LABELS: Final = {"role": "backend", "version": "v1", "service": "search", "kind": "pod"}
 
 
-def speed_up(rules: str) -> str:
-    """Divide the durations and lag thresholds in a rule file by `SPEEDUP`."""
+def speed_up(rules: str, speedup: int) -> str:
+    """Divide the durations and lag thresholds in a rule file by `speedup`."""
 
     def shorten_duration(match: re.Match[str]) -> str:
         seconds = int(match["count"]) * SECONDS_PER_UNIT[match["unit"]]
-        return f"{seconds // SPEEDUP}s"
+        return f"{seconds // speedup}s"
 
     rules = re.sub(r"\b(?P<count>\d+)(?P<unit>[mhd])\b", shorten_duration, rules)
-    return re.sub(r"_lag_seconds(\[\w+\]\))? > \d+", rf"\g<0> / {SPEEDUP}", rules)
+    return re.sub(r"_lag_seconds(\[\w+\]\))? > \d+", rf"\g<0> / {speedup}", rules)
 
 
 @dataclass(frozen=True)
@@ -47,10 +47,13 @@ class Sample:
 class PrometheusServer(ChildProcess):
     """Scrapes the given nodes for the duration of an `async with` block."""
 
-    def __init__(self, directory: Path, nodes: Sequence[NodeProcess]) -> None:
+    def __init__(
+        self, directory: Path, nodes: Sequence[NodeProcess], *, speedup: int = SPEEDUP
+    ) -> None:
         super().__init__("prometheus", directory)
         self._directory = directory
         self._nodes = nodes
+        self._speedup = speedup
         self._address = f"{HOST}:{free_port()}"
 
     async def __aenter__(self) -> Self:
@@ -105,7 +108,7 @@ class PrometheusServer(ChildProcess):
 
     def _write_config(self) -> Path:
         for path in RULE_FILES:
-            (self._directory / path.name).write_text(speed_up(path.read_text()))
+            (self._directory / path.name).write_text(speed_up(path.read_text(), self._speedup))
         targets = [f"{HOST}:{node.rest_port}" for node in self._nodes]
         config = {
             "global": {"scrape_interval": "1s", "evaluation_interval": "500ms"},

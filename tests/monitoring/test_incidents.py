@@ -154,7 +154,8 @@ async def test_fallback_to_a_router_warns_and_pages_only_without_a_database(tmp_
         router = cluster.add_router()
         replica = cluster.add_replica()
         await cluster.start()
-        async with PrometheusServer(tmp_path, [router, replica]) as prometheus:
+        # The router takes over after two or three seconds, so a minute must last longer than that.
+        async with PrometheusServer(tmp_path, [router, replica], speedup=10) as prometheus:
             await prometheus.wait_for_alerts()
             await replica.terminate()
             await prometheus.wait_for_alerts(
