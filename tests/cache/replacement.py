@@ -19,8 +19,9 @@ async def dump(server: PostgresServer, database: str) -> Path:
 
 
 async def restore(server: PostgresServer, database: str, path: Path, *options: str) -> None:
-    """Run `pg_restore` into an existing database."""
-    await server.run("pg_restore", f"--dbname={server.uri(database)}", *options, path)
+    """Run `pg_restore` into an existing database, and raise its first error."""
+    uri = server.uri(database)
+    await server.run("pg_restore", "--exit-on-error", f"--dbname={uri}", *options, path)
 
 
 async def recover(server: PostgresServer, wal_directory: Path, restore_point: str) -> None:

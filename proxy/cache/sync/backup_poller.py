@@ -21,7 +21,7 @@ from proxy.cache.sync.store import Store
 from proxy.postgres.errors import describe
 
 CPU_SHARE: Final = 0.02
-# Every attempt to read a table adds an error to the server's log, or waits for a lock.
+# Every failed attempt to read a table adds an error to the server's log.
 RETRY_INTERVAL_SECONDS: Final = 5.0
 # How many transaction IDs a poll looks back to find writes that committed out of order.
 OVERLAP_TRANSACTIONS: Final = 100
@@ -91,8 +91,11 @@ class BackupPoller:
     ) -> str | None:
         """Sync some tables, and return the server's error if it rejected a statement."""
         connection = self._source.connection
-        await connection.execute("SAVEPOINT backup")
+        # The snapshot has already locked `indexes`. A migration or `pg_restore` that holds one of
+        # these tables may be waiting for that, and a deadlock could abort it instead of sync.
+        lock = f"LOCK {', '.join(tables)} IN ACCESS SHARE MODE NOWAIT"
         try:
+            await connection.execute(f"SAVEPOINT backup; {lock}")
             await self._sync(tables, snapshot)
         except asyncpg.PostgresError as error:
             await connection.execute("ROLLBACK TO backup")

@@ -171,6 +171,37 @@ async def test_unreadable_table_is_reported_while_sync_continues(
             await until_equal(harness, BackupTable.SHARDS)
 
 
+@pytest.mark.parametrize("table", [BackupTable.SHARDS, BackupTable.DELETE_TASKS])
+async def test_sync_does_not_deadlock_with_a_schema_change(
+    migrated_database: ScratchDatabase, tmp_path: Path, table: BackupTable
+) -> None:
+    """`pg_restore --clean` drops each foreign key, which locks its table and then `indexes`."""
+    pair = migrated_database.pair
+    name = migrated_database.name
+    async with (
+        CacheHarness(pair, name, tmp_path, migrated_database.primary_uri) as harness,
+        harness.synced_cache() as cache,
+        pair.primary.connection(name) as administrator,
+    ):
+
+        async def has_sync_reached_the_lock() -> bool:
+            sql = """
+                SELECT EXISTS (
+                    SELECT FROM pg_locks
+                    WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))
+                )
+            """
+            return cache.status.problem is not None or await administrator.fetchval(sql)
+
+        # In a long poll, even a short wait can coincide with the server's check for a deadlock.
+        await administrator.execute(f"SET deadlock_timeout = '1ms'; BEGIN; LOCK {table}")
+        await harness.create_index()
+        await until(has_sync_reached_the_lock)
+        await administrator.execute(f"ALTER TABLE {table} DROP CONSTRAINT {table}_index_uid_fkey")
+        await administrator.execute("ROLLBACK")
+        await harness.sync(cache)
+
+
 async def test_restore_triggers_reconciliation(harness: CacheHarness) -> None:
     uid = await harness.create_index()
     await harness.stage(uid, "restored")
