@@ -117,7 +117,10 @@ async def apply(
 
 
 async def apply_deferred(
-    database: Database, *, on_progress: ProgressCallback | None = None
+    database: Database,
+    *,
+    unless_restoring: bool = False,
+    on_progress: ProgressCallback | None = None,
 ) -> DeferredOutcome:
     """Build missing or invalid indexes and apply the deferred migrations. Call it after `apply`.
 
@@ -126,6 +129,8 @@ async def apply_deferred(
 
     Args:
         database: The primary database. Its pool need not be open.
+        unless_restoring: Return `ELSEWHERE` if a dump appears to be partly restored. `pg_restore`
+            fails on an index that already exists, and can deadlock with a concurrent build.
         on_progress: Called when an index build starts, and periodically with the blocks or tuples
             that its current phase has processed.
     """
@@ -133,6 +138,12 @@ async def apply_deferred(
         # A concurrent build cannot run in a transaction, so a second connection holds the lock.
         async with _connect(database) as connection, _migration_transaction(database) as guard:
             if not await guard.fetchval(schema_query("try_deferred_lock"), *DEFERRED_LOCK_KEYS):
+                return DeferredOutcome.ELSEWHERE
+            if unless_restoring and not await guard.fetchval(schema_query("has_foreign_key")):
+                log.warning(
+                    "postponing index builds, because `splits` lacks its foreign key: "
+                    "finish restoring the database, or add the key"
+                )
                 return DeferredOutcome.ELSEWHERE
             # Release the snapshot of the previous query, or the build would wait for it forever.
             await guard.execute("SELECT 1")

@@ -53,7 +53,7 @@ class Migrator:
     async def _apply_deferred_with_retries(self) -> None:
         backoff = 0.0
         while True:
-            outcome = await migrations.apply_deferred(self._database)
+            outcome = await migrations.apply_deferred(self._database, unless_restoring=True)
             if outcome in (DeferredOutcome.APPLIED, DeferredOutcome.FAILED):
                 self._metrics.deferred_migrations(succeeded=outcome is DeferredOutcome.APPLIED)
             if outcome in (DeferredOutcome.APPLIED, DeferredOutcome.UP_TO_DATE):

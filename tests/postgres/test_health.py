@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import logging
+from contextlib import AsyncExitStack
+from functools import partial
+
 import pytest
 
 from proxy.postgres import QueryRunner
 from proxy.postgres.schema import SYNC_INDEXES
 from proxy.problems import ProblemCode
 from proxy.roles import Role
+from tests.cache.replacement import dump, restore
 from tests.postgres.support import terminate_sessions
 from tests.replication.support import (
     assert_stays_usable,
@@ -106,3 +111,40 @@ async def test_missing_index_is_reported_and_an_interrupted_build_is_retried(
             await writer.execute("COMMIT")
             await wait_until_cleared(replica, code)
             await wait_until_cleared(primary, code)
+
+
+async def drop_index_and_wait_for_rebuild(database: ScratchDatabase) -> None:
+    *_, index = SYNC_INDEXES
+    await database.execute(f"DROP INDEX {index}")
+    async with database.pair.primary.connection(database.name) as connection:
+        sql = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass($1)"
+        await until(partial(connection.fetchval, sql, index))
+
+
+@pytest.mark.parametrize("is_running", [True, False], ids=["running", "starting"])
+async def test_primary_node_builds_no_index_while_a_dump_is_being_restored(
+    migrated_database: ScratchDatabase,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    is_running: bool,
+) -> None:
+    monkeypatch.setattr("proxy.postgres.health.SCHEMA_CHECK_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr("proxy.postgres.health.SCHEMA_RECHECK_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr("proxy.postgres.migrator.INITIAL_BACKOFF_SECONDS", 0.1)
+    caplog.set_level(logging.INFO, "proxy.postgres.migrations")
+    server = migrated_database.pair.primary
+    name = migrated_database.name
+    path = await dump(server, name)
+    node = monitoring(Role.METASTORE, migrated_database.primary_uri)
+    async with AsyncExitStack() as stack:
+        if is_running:
+            await stack.enter_async_context(node)
+            await drop_index_and_wait_for_rebuild(migrated_database)
+            caplog.clear()
+        await migrated_database.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        await restore(server, name, path, "--section=pre-data", "--section=data")
+        if not is_running:
+            await stack.enter_async_context(node)
+        await until(lambda: "building index" in caplog.text or "postponing" in caplog.text)
+        await restore(server, name, path, "--section=post-data")
+        await drop_index_and_wait_for_rebuild(migrated_database)
