@@ -6,6 +6,7 @@ import signal
 import sys
 import threading
 from collections import Counter
+from contextlib import aclosing
 from pathlib import Path
 from typing import Final
 
@@ -42,18 +43,19 @@ async def verify_cache(node: Target | None, config_file: str | None, database: s
     checked_rows: dict[str, int] = {}
     differences = Counter[str]()
     with ProgressDisplay() as display:
-        async for event in NodeClient(address, config).verify_cache(database):
-            prefix = f"{event.database}: " if event.database else ""
-            if event.HasField("difference"):
-                differences[prefix] += 1
-                checked_rows.setdefault(prefix, 0)
-                display.print(prefix + _format_difference(event.difference))
-            else:
-                progress = event.progress
-                checked_rows[prefix] = progress.checked_rows
-                display.update(
-                    f"{prefix}comparing rows", progress.checked_rows, progress.total_rows
-                )
+        async with aclosing(NodeClient(address, config).verify_cache(database)) as events:
+            async for event in events:
+                prefix = f"{event.database}: " if event.database else ""
+                if event.HasField("difference"):
+                    differences[prefix] += 1
+                    checked_rows.setdefault(prefix, 0)
+                    display.print(prefix + _format_difference(event.difference))
+                else:
+                    progress = event.progress
+                    checked_rows[prefix] = progress.checked_rows
+                    display.update(
+                        f"{prefix}comparing rows", progress.checked_rows, progress.total_rows
+                    )
 
     for prefix, row_count in (checked_rows or {"": 0}).items():
         outcome = f"{differences[prefix]:,} repaired" if differences[prefix] else "no differences"

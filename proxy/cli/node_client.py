@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any, Final
 
@@ -80,16 +80,20 @@ class NodeClient:
         is_estimate = trailers.get(consistency.LAG_SOURCE) == LagSource.ESTIMATE
         return describe_origin(*_origin(trailers, self._address), is_estimate=is_estimate)
 
-    async def verify_cache(self, database: str = "") -> AsyncIterator[pb.VerifyCacheResponse]:
+    async def verify_cache(
+        self, database: str = ""
+    ) -> AsyncGenerator[pb.VerifyCacheResponse, None]:
         """Verify one database's cache, or all by default, and yield the events."""
         async with self._connect() as channel:
-            method = channel.unary_stream(
+            method: Any = channel.unary_stream(
                 f"/{PROXY_SERVICE}/VerifyCache",
                 request_serializer=pb.VerifyCacheRequest.SerializeToString,
                 response_deserializer=pb.VerifyCacheResponse.FromString,
             )
-            async for event in method(pb.VerifyCacheRequest(database=database)):
-                yield event
+            call = method(pb.VerifyCacheRequest(database=database))
+            async with aclosing(aiter(call)) as events:
+                async for event in events:
+                    yield event
 
     @asynccontextmanager
     async def _connect(self) -> AsyncIterator[grpc.aio.Channel]:
