@@ -7,8 +7,10 @@ unreadable or too expensive to scan, because that can at worst duplicate documen
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 import asyncpg
@@ -21,8 +23,10 @@ from proxy.cache.sync.store import Store
 from proxy.postgres.errors import describe
 
 CPU_SHARE: Final = 0.02
-# Every failed attempt to read a table adds an error to the server's log.
+# Every attempt to read a table adds an error to the server's log, or waits for a lock.
 RETRY_INTERVAL_SECONDS: Final = 5.0
+# A brief lock, such as autovacuum's, must not make a table count as unreadable.
+LOCK_RETRY_DELAYS_SECONDS: Final = (0.1, 0.2, 0.4)
 # How many transaction IDs a poll looks back to find writes that committed out of order.
 OVERLAP_TRANSACTIONS: Final = 100
 FETCH_ROWS: Final = 500
@@ -91,16 +95,30 @@ class BackupPoller:
     ) -> str | None:
         """Sync some tables, and return the server's error if it rejected a statement."""
         connection = self._source.connection
-        # The snapshot has already locked `indexes`. A migration or `pg_restore` that holds one of
-        # these tables may be waiting for that, and a deadlock could abort it instead of sync.
-        lock = f"LOCK {', '.join(tables)} IN ACCESS SHARE MODE NOWAIT"
+        await connection.execute("SAVEPOINT backup")
         try:
-            await connection.execute(f"SAVEPOINT backup; {lock}")
+            await self._lock(tables)
             await self._sync(tables, snapshot)
         except asyncpg.PostgresError as error:
             await connection.execute("ROLLBACK TO backup")
             return describe(error)
         return None
+
+    async def _lock(self, tables: Sequence[BackupTable]) -> None:
+        """Lock tables without waiting in the server.
+
+        The snapshot has already locked `indexes`. A migration or `pg_restore` that holds one of
+        these tables may be waiting for that, and a deadlock could abort it instead of sync.
+        """
+        connection = self._source.connection
+        sql = f"LOCK {', '.join(tables)} IN ACCESS SHARE MODE NOWAIT"
+        for delay in LOCK_RETRY_DELAYS_SECONDS:
+            with suppress(asyncpg.LockNotAvailableError):
+                await connection.execute(sql)
+                return
+            await connection.execute("ROLLBACK TO backup")
+            await asyncio.sleep(delay)
+        await connection.execute(sql)
 
     async def _sync(self, tables: Sequence[BackupTable], snapshot: DatabaseSnapshot) -> None:
         polled_xmax = self._polled_snapshot.xmax if self._polled_snapshot else 0

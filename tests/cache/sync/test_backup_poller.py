@@ -202,6 +202,26 @@ async def test_sync_does_not_deadlock_with_a_schema_change(
         await harness.sync(cache)
 
 
+async def test_brief_lock_does_not_make_the_backup_incomplete(
+    migrated_database: ScratchDatabase, tmp_path: Path
+) -> None:
+    """Autovacuum takes such a lock to truncate a table."""
+    pair = migrated_database.pair
+    name = migrated_database.name
+    async with (
+        CacheHarness(pair, name, tmp_path, migrated_database.primary_uri) as harness,
+        harness.synced_cache() as cache,
+    ):
+        uid = await harness.create_index()
+        log_path = pair.primary.log_path
+        log_size = log_path.stat().st_size
+        async with harness.uncommitted("LOCK shards"):
+            await harness.publish(uid, "a")
+            await until(lambda: b"could not obtain lock" in log_path.read_bytes()[log_size:])
+        await harness.sync(cache)
+        assert cache.status.problem is None
+
+
 async def test_restore_triggers_reconciliation(harness: CacheHarness) -> None:
     uid = await harness.create_index()
     await harness.stage(uid, "restored")
