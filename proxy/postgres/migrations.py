@@ -139,24 +139,24 @@ async def apply_deferred(
         async with _connect(database) as connection, _migration_transaction(database) as guard:
             if not await guard.fetchval(schema_query("try_deferred_lock"), *DEFERRED_LOCK_KEYS):
                 return DeferredOutcome.ELSEWHERE
-            if unless_restoring and not await guard.fetchval(schema_query("has_foreign_key")):
-                log.warning(
-                    "postponing index builds, because `splits` lacks its foreign key: "
-                    "finish restoring the database, or add the key"
-                )
-                return DeferredOutcome.ELSEWHERE
             # Release the snapshot of the previous query, or the build would wait for it forever.
             await guard.execute("SELECT 1")
             if not database.uri.is_pooled:
                 await _disable_timeouts(connection, is_local=False)
-            return await _run_deferred(database, connection, on_progress)
+            return await _run_deferred(
+                database, connection, on_progress, unless_restoring=unless_restoring
+            )
     except errors.MetastoreError as error:
         log.warning("deferred migrations failed", extra={"reason": str(error)})
         return DeferredOutcome.FAILED
 
 
 async def _run_deferred(
-    database: Database, connection: Connection, on_progress: ProgressCallback | None
+    database: Database,
+    connection: Connection,
+    on_progress: ProgressCallback | None,
+    *,
+    unless_restoring: bool,
 ) -> DeferredOutcome:
     deferred = known_migrations(deferred=True)
     pending = await _find_pending(connection, deferred, from_0_8=True)
@@ -171,6 +171,12 @@ async def _run_deferred(
         if state is IndexState.VALID:
             continue
         if state is IndexState.BUILDING:
+            return DeferredOutcome.ELSEWHERE
+        if unless_restoring and not await connection.fetchval(schema_query("has_foreign_key")):
+            log.warning(
+                "postponing index builds, because `splits` lacks its foreign key: "
+                "finish restoring the database, or run `metastore-proxy migrate`"
+            )
             return DeferredOutcome.ELSEWHERE
         async with _report_build_progress(database, name, on_progress):
             if state is IndexState.INVALID:

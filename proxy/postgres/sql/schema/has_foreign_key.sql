@@ -1,2 +1,2 @@
--- Whether `splits` has its foreign key. Restoring a dump drops it first, and adds it after the indexes.
+-- Whether `splits` has its foreign key. A serial pg_restore drops it first, and adds it last.
 SELECT EXISTS (SELECT FROM pg_constraint WHERE conrelid = to_regclass('splits') AND contype = 'f')
