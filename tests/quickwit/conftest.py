@@ -13,6 +13,7 @@ from proxy.cli.demo.processes import scratch_directory
 from tests.support.cluster import DATABASE, Cluster, cluster_with_postgres
 from tests.support.pairs import TemplatePair
 from tests.support.quickwit import MISSING_BINARY_MESSAGE, QuickwitProcess, find_quickwit
+from tests.support.waiting import until
 
 Reporter = Callable[[str], None]
 
@@ -31,6 +32,10 @@ class QuickwitLauncher:
         self.nodes.append(node)
         node.start()
         await node.wait_ready()
+        if "searcher" in services:
+            # A searcher is ready shortly before it finds itself in gossip. Until then, it can fail.
+            joined = f"adding node `{node_id}` to searcher pool"
+            await until(lambda: joined in node.log_path.read_text(), node.log_tail)
         return node
 
     async def start_indexer(self, cluster: Cluster, **config: Any) -> QuickwitProcess:

@@ -68,7 +68,6 @@ async def test_search_cluster_over_two_indexing_clusters(
                 await stop_database(clusters, "platform", replicas)
                 await restart_in_turn(replicas, payments)
                 new_searcher = await quickwit.start(search_cluster, "searcher")
-                # A searcher is ready shortly before it finds itself in gossip.
                 await payments.wait_for_searches(5)
                 result = await search_numbers(new_searcher)
                 payments.check_result(result)

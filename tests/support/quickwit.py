@@ -77,7 +77,13 @@ class QuickwitProcess(ChildProcess):
 
     def start(self) -> None:
         """Start the process without waiting for it."""
-        self.launch(self._command, {"QW_DISABLE_TELEMETRY": "1", "NO_COLOR": "true"})
+        variables = {
+            "QW_DISABLE_TELEMETRY": "1",
+            "NO_COLOR": "true",
+            # Quickwit's default. Tests read the log, so the caller's filter must not apply.
+            "RUST_LOG": "quickwit=info,tantivy=warn",
+        }
+        self.launch(self._command, variables)
 
     async def kill(self) -> None:
         """Kill the process and wait for it to exit."""
