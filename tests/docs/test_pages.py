@@ -17,6 +17,7 @@ from proxy.telemetry.metrics import SERIES
 from tests.docs import configuration
 from tests.docs.pages import PAGES, ROOT, anchors, links
 
+INDEX = ROOT / "docs" / "README.md"
 CHANGELOG = ROOT / "CHANGELOG.md"
 RUNBOOK = ROOT / "config" / "prometheus" / "RUNBOOK.md"
 CONFIG_KEYS = list(leaf_keys())
@@ -43,7 +44,9 @@ VALID_NAMES: dict[str, Collection[str]] = {
 }
 
 
-@pytest.mark.parametrize("page", [*PAGES, CHANGELOG, RUNBOOK], ids=lambda page: page.name)
+@pytest.mark.parametrize(
+    "page", [*PAGES, CHANGELOG, RUNBOOK], ids=lambda page: page.relative_to(ROOT).as_posix()
+)
 def test_relative_links_resolve(page: Path) -> None:
     for link in links(page):
         path, _, anchor = link.partition("#")
@@ -53,10 +56,11 @@ def test_relative_links_resolve(page: Path) -> None:
             assert not anchor or anchor in anchors(target), link
 
 
-def test_readme_links_to_every_page() -> None:
+def test_index_links_to_every_page() -> None:
     readme, *other_pages = PAGES
-    targets = {link.partition("#")[0] for link in links(readme)}
-    assert {f"docs/{page.name}" for page in other_pages} <= targets
+    assert "docs/README.md" in links(readme)
+    targets = {INDEX.parent / link.partition("#")[0] for link in links(INDEX)}
+    assert set(other_pages) - {INDEX} <= targets, "add the page to docs/README.md"
 
 
 def test_deployment_guide_creates_the_same_indexes_as_migrate() -> None:
