@@ -40,7 +40,7 @@ class Runbook:
 
     @contextmanager
     def quickwit_stopped(self, *, has_kafka: bool) -> Iterator[None]:
-        """Follow steps 3, 4 and 8. The block restores the database, and moves the address."""
+        """Follow steps 4 and 8. The block restores the database, and moves the address."""
         self._run(_block("--replicas=0"))
         if has_kafka:
             restarts = self._indexer_restarts()
