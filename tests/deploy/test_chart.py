@@ -862,12 +862,20 @@ def test_password_can_come_from_separate_secret() -> None:
     assert {"name": "PGPASSWORD", "valueFrom": {"secretKeyRef": secret}} in environment
 
 
-def test_readme_installs_what_it_says() -> None:
-    (block,) = (block for block in blocks(ROOT / "README.md") if "helm install" in block.text)
-    (secret,) = re.findall(r"generic (\S+) \\\s+--from-literal=([\w-]+)=", block.text)
-    ((release, chart),) = re.findall(r"helm install (\S+) (\S+)", block.text)
-    router, replica = workloads(render(release=release, chart=ROOT / chart))
+@pytest.mark.parametrize(
+    "page", ["README.md", "docs/kubernetes.md", "config/helm/metastore-proxy/README.md"]
+)
+def test_first_documented_installation_is_the_same_everywhere(page: str) -> None:
+    script = next(block.text for block in blocks(ROOT / page) if "helm install" in block.text)
+    (secret,) = re.findall(r"create secret generic (\S+)", script)
+    keys = re.findall(r"--from-literal=([\w-]+)=", script)
+    (values,) = re.findall(r"echo '(.+)' >> values.yaml", script)
+    ((release, source),) = re.findall(r"helm install (\S+) (\S+) .*-f values.yaml", script)
+    chart = CHART if source.startswith("oci://") else ROOT / source
+    manifests = render(YAML(typ="safe").load(values), release=release, chart=chart)
+    heartbeat, router, replica = workloads(manifests)
     assert is_fallback(router)
-    assert replica["spec"]["replicas"] == 2
-    source = {"secretKeyRef": dict(zip(("name", "key"), secret, strict=True))}
-    assert source in [entry.get("valueFrom") for entry in main_container(replica)["env"]]
+    for workload, key in zip((replica, heartbeat), keys, strict=True):
+        assert workload["spec"]["replicas"] == 2
+        reference = {"secretKeyRef": {"name": secret, "key": key}}
+        assert reference in [entry.get("valueFrom") for entry in main_container(workload)["env"]]
