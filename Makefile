@@ -44,7 +44,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Otherwise gRPC logs every connection that a test closes.
 export GRPC_VERBOSITY := NONE
 
-.PHONY: help demo bench coverage lint format proto check-proto lock clean
+.PHONY: help demo bench bench-smoke coverage lint format proto check-proto lock clean
 .PHONY: test test-all test-compose test-faults test-kubernetes test-prometheus test-quickwit
 .PHONY: test-newest-python test-scale test-upgrade
 
@@ -99,6 +99,9 @@ coverage: $(INSTALLED) ## Measure branch coverage into build/coverage (COVERAGE_
 
 bench: $(VENV)/.bench ## Run the benchmarks (BENCH_ARGS=--help for options)
 	@$(BIN)/python -m tests.bench $(BENCH_ARGS)
+
+bench-smoke: $(VENV)/.bench ## Check that the default benchmarks run, at a tiny size and without limits
+	@METASTORE_PROXY_BENCH_SMOKE=1 $(BIN)/python -m tests.bench $(BENCH_ARGS)
 
 # Static checks and generated files
 

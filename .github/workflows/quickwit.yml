@@ -40,3 +40,5 @@ jobs:
           docker cp "$container:/opt/kafka" "$RUNNER_TEMP/kafka"
           echo "KAFKA_HOME=$RUNNER_TEMP/kafka" >> "$GITHUB_ENV"
       - run: make test-quickwit
+      # These suites do nothing without Quickwit, so `.ci/run` does not cover them.
+      - run: make bench-smoke BENCH_ARGS="read-throughput searcher-latency"

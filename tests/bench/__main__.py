@@ -28,10 +28,12 @@ from tests.bench import (
     several_databases,
     sql_path,
 )
-from tests.bench.environment import Settings, open_environment
+from tests.bench.environment import STANDARD_SPLITS, Settings, open_environment
 from tests.bench.report import Report, console
+from tests.bench.sizes import IS_SMOKE_RUN, sized
 from tests.support.quickwit import MISSING_BINARY_MESSAGE, find_quickwit
 
+# CI runs these at a tiny size, so each must take its sizes and durations from `sized`.
 DEFAULT_SUITES: Final = {
     "sql-path": sql_path.run,
     "cache-serving": cache_serving.run,
@@ -55,11 +57,13 @@ SUITES: Final = DEFAULT_SUITES | {
 
 @click.command(context_settings={"show_default": True})
 @click.argument("suites", nargs=-1, type=click.Choice(list(SUITES)))
-@click.option("--rounds", type=click.IntRange(min=1), default=8, help="Rounds per comparison.")
+@click.option(
+    "--rounds", type=click.IntRange(min=1), default=sized(8, smoke=1), help="Rounds per comparison."
+)
 @click.option(
     "--splits",
-    type=click.IntRange(min=200_000),
-    default=1_000_000,
+    type=click.IntRange(min=2 * STANDARD_SPLITS),
+    default=sized(1_000_000, smoke=2000),
     help="Splits in the largest database.",
 )
 @click.option(
@@ -77,7 +81,7 @@ SUITES: Final = DEFAULT_SUITES | {
 @click.option(
     "--output",
     type=click.Path(file_okay=False, path_type=Path),
-    default="docs/benchmarks",
+    default=sized("docs/benchmarks", smoke="build/bench-smoke"),
     help="Directory for results and charts.",
 )
 def main(suites: Sequence[str], output: Path, **sizes: int) -> None:
@@ -93,6 +97,9 @@ def main(suites: Sequence[str], output: Path, **sizes: int) -> None:
         console.print(f"{MISSING_BINARY_MESSAGE}. Continuing without it.")
     output.mkdir(parents=True, exist_ok=True)
     exceeded = asyncio.run(run_suites(suites or list(DEFAULT_SUITES), settings, output))
+    if IS_SMOKE_RUN:
+        console.print("\nNo suite failed. The figures of a smoke run are not measurements.")
+        return
     console.print(f"\nResults are in {output}. Exceeded limits: {'; '.join(exceeded) or 'none'}")
     sys.exit(1 if exceeded else 0)
 

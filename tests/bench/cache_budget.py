@@ -12,11 +12,12 @@ from tests.bench.cache_sync import Writer
 from tests.bench.caller import Caller
 from tests.bench.environment import Environment
 from tests.bench.report import Report, console
+from tests.bench.sizes import sized
 
 # No other suite uses a corpus of this size, so this one can modify it.
-SPLITS: Final = 150_000
-FUTURE_SPLITS: Final = 30_000
-DURATION_SECONDS: Final = 90
+SPLITS: Final = sized(150_000, smoke=1500)
+FUTURE_SPLITS: Final = sized(30_000, smoke=300)
+DURATION_SECONDS: Final = sized(90, smoke=2)
 DELETE_INTERVAL_SECONDS: Final = 2
 
 # Retention has marked most of the large index, and an import has dated the rest in the future.

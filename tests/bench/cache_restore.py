@@ -20,12 +20,13 @@ from tests.bench.caller import Caller
 from tests.bench.environment import Deployment, Environment, wait_until_fresh
 from tests.bench.measurement import MIB, cpu_seconds, peak_memory_mib
 from tests.bench.report import Report, console
+from tests.bench.sizes import sized
 from tests.support.processes import NodeProcess
 
-SHARDS: Final = 10_000
+SHARDS: Final = sized(10_000, smoke=200)
 # No other suite uses a corpus of this size, so this one can modify it.
-SHARD_CORPUS_SPLITS: Final = 50_000
-SYNC_SECONDS: Final = 45
+SHARD_CORPUS_SPLITS: Final = sized(50_000, smoke=500)
+SYNC_SECONDS: Final = sized(45, smoke=1)
 SAMPLE_INTERVAL_SECONDS: Final = 0.05
 
 _INSERT_SHARDS: Final = """

@@ -17,6 +17,7 @@ from tests.bench.environment import STANDARD_SPLITS, Environment
 from tests.bench.load_generator import Replay
 from tests.bench.measurement import Contender, compare_cpu_ms, cpu_seconds, peak_memory_mib
 from tests.bench.report import Report
+from tests.bench.sizes import sized
 from tests.support.endpoints import read_metric
 from tests.support.processes import NodeProcess
 
@@ -30,6 +31,11 @@ class Case:
     count: int
     limit: float
     concurrency: int = 16
+
+    @property
+    def requests(self) -> int:
+        """The number of requests in one round."""
+        return sized(self.count, smoke=self.concurrency)
 
 
 TEN_SPLITS: Final = corpus.list_splits(SMALL_INDEX)
@@ -54,7 +60,8 @@ SQL_CASES: Final = (
     ),
 )
 LARGE_LISTS: Final = 8
-CONCURRENT_SEARCHES: Final = 180
+LATENCY_SAMPLES: Final = sized(200, smoke=5)
+CONCURRENT_SEARCHES: Final = sized(180, smoke=10)
 SEARCH_INTERVAL_SECONDS: Final = 0.01
 MISSES_METRIC: Final = "metastore_proxy_cache_misses_total"
 
@@ -72,7 +79,7 @@ async def run(environment: Environment, report: Report) -> None:
                 await _contender(case, node, node.address),
                 other,
                 rounds=environment.settings.rounds,
-                requests=case.count,
+                requests=case.requests,
             )
             name = f"Node CPU, cached vs. {other_name}: {case.name}"
             report.add_ratio(name, *costs, "ms", limit=case.limit)
@@ -96,7 +103,7 @@ async def run(environment: Environment, report: Report) -> None:
 
 async def _contender(case: Case, server: ChildProcess, address: str) -> Contender:
     replay = await Replay.prepare(address, case.request)
-    work = partial(replay.run, case.count, case.concurrency)
+    work = partial(replay.run, case.requests, case.concurrency)
     return Contender(work, partial(cpu_seconds, server.pid))
 
 
@@ -110,8 +117,8 @@ async def _measure_latency_under_load(node: NodeProcess, report: Report) -> None
         return 1000 * (time.perf_counter() - started)
 
     async with Caller(node.address) as caller:
-        idle = [await time_search() for _ in range(200)]
+        idle = [await time_search() for _ in range(LATENCY_SAMPLES)]
         async with large_list.in_background(LARGE_LISTS):
-            loaded = [await time_search() for _ in range(200)]
+            loaded = [await time_search() for _ in range(LATENCY_SAMPLES)]
     name = "Median latency of 10 splits, beside eight large lists vs. idle"
     report.add_ratio(name, median(loaded), median(idle), "ms", limit=3)

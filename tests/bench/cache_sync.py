@@ -18,6 +18,7 @@ from tests.bench.caller import Caller
 from tests.bench.environment import LOAD_TIMEOUT_SECONDS, Deployment, Environment, wait_until_fresh
 from tests.bench.measurement import cpu_seconds, disk_mib, peak_memory_mib
 from tests.bench.report import Report, console
+from tests.bench.sizes import sized
 from tests.support.cluster import create_index_request
 from tests.support.endpoints import read_metric
 from tests.support.processes import NodeProcess
@@ -25,10 +26,10 @@ from tests.support.waiting import until
 
 PUBLISHES_PER_SECOND: Final = 20
 INDEX_CHANGES_PER_SECOND: Final = 0.3
-BULK_MARK_SPLITS: Final = 33_000
+BULK_MARK_SPLITS: Final = sized(33_000, smoke=330)
 VISIBILITY_CHECK_INTERVAL_SECONDS: Final = 0.02
 SAMPLE_INTERVAL_SECONDS: Final = 0.1
-STARTUP_SAMPLES: Final = 3
+STARTUP_SAMPLES: Final = sized(3, smoke=1)
 COPY_SAMPLES: Final = 2
 
 

@@ -18,15 +18,16 @@ from rich.progress import track
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
 from tests.bench.report import console
+from tests.bench.sizes import sized
 from tests.support.documents import Document, compact, split_metadata, split_query
 
-INDEX_COUNT: Final = 10_000
+INDEX_COUNT: Final = sized(10_000, smoke=200)
 INDEX_UIDS: Final = [f"logs-{number}:{number:026}" for number in range(INDEX_COUNT)]
 LARGE_INDEX: Final = INDEX_UIDS[0]
-SMALL_INDEXES: Final = INDEX_UIDS[1:1001]
+SMALL_INDEXES: Final = INDEX_UIDS[1 : 1 + INDEX_COUNT // 10]
 SMALL_INDEX: Final = SMALL_INDEXES[0]
 SMALL_INDEX_SPLITS: Final = 10
-EMPTY_INDEXES: Final = INDEX_UIDS[1001:]
+EMPTY_INDEXES: Final = INDEX_UIDS[1 + len(SMALL_INDEXES) :]
 TEMPLATE_INDEX_ID: Final = "template"
 
 TAGS_PER_SPLIT: Final = 20

@@ -17,11 +17,13 @@ from tests.bench.caller import Caller
 from tests.bench.environment import Environment
 from tests.bench.measurement import Contender, compare_cpu_ms, cpu_seconds
 from tests.bench.report import Report
+from tests.bench.sizes import sized
 from tests.support.documents import ULID_TEXT, days_of_year
 
+# A smoke run needs all these indexes too, or the pathological lists would be within the limit.
 SERVICES: Final = 20
 YEARS: Final = range(2020, 2027)
-PATHOLOGICAL_CALLS: Final = 10
+PATHOLOGICAL_CALLS: Final = sized(10, smoke=1)
 
 
 async def run(environment: Environment, report: Report) -> None:

@@ -22,6 +22,7 @@ from proxy.roles import Role
 from tests.bench import corpus
 from tests.bench.caller import Caller
 from tests.bench.measurement import cpu_seconds, reaped_cpu_seconds
+from tests.bench.sizes import sized
 from tests.support.cluster import Cluster, cluster_with_postgres, create_index_request
 from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.quickwit import QuickwitProcess
@@ -36,7 +37,7 @@ POSTGRES_SETTINGS: Final = {
 }
 # The intervals are the defaults, which `Cluster` shortens for tests.
 STANDALONE_SETTINGS: Final = {"gossip": False, "heartbeat_interval": "1s", "probe_interval": "1s"}
-STANDARD_SPLITS: Final = 100_000
+STANDARD_SPLITS: Final = sized(100_000, smoke=1000)
 LOAD_TIMEOUT_SECONDS: Final = 1800
 SYNC_INDEXES: Final = (
     "metastore_proxy_splits_update_timestamp_idx",

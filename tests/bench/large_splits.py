@@ -11,11 +11,12 @@ from tests.bench.caller import Caller
 from tests.bench.environment import Environment, wait_until_fresh
 from tests.bench.measurement import MIB, disk_mib, peak_memory_mib
 from tests.bench.report import Report
+from tests.bench.sizes import sized
 
-SPLITS: Final = 19_000
+SPLITS: Final = sized(19_000, smoke=190)
 TAGS_PER_SPLIT: Final = 300
 CONCURRENT_LISTS: Final = 20
-SPLITS_PER_LIST: Final = 5000
+SPLITS_PER_LIST: Final = sized(5000, smoke=50)
 
 _JSON_BYTES: Final = """
 SELECT (SELECT sum(octet_length(split_metadata_json)) FROM splits)

@@ -21,14 +21,15 @@ from tests.bench.caller import Caller
 from tests.bench.environment import Deployment, Environment, wait_until_fresh
 from tests.bench.measurement import peak_memory_mib
 from tests.bench.report import Report
+from tests.bench.sizes import sized
 from tests.support.documents import uid_message
 from tests.support.processes import NodeProcess
 
 # By number of shards. Quickwit keeps 100,000 by default.
-MEMORY_LIMITS_MIB: Final = {100_000: 150, 200_000: 220}
+MEMORY_LIMITS_MIB: Final = sized({100_000: 150, 200_000: 220}, smoke={1000: 150})
 NEW_SHARDS_PER_SECOND: Final = 28
-PRUNE_INTERVAL_SECONDS: Final = 20
-PRUNES: Final = 3
+PRUNE_INTERVAL_SECONDS: Final = sized(20, smoke=1)
+PRUNES: Final = sized(3, smoke=1)
 
 _INSERT_SHARDS: Final = """
 INSERT INTO shards (

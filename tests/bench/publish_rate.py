@@ -18,13 +18,14 @@ from tests.bench import corpus
 from tests.bench.caller import CHANNEL_OPTIONS
 from tests.bench.environment import STANDALONE_SETTINGS, Deployment, Environment, Settings
 from tests.bench.report import Report
+from tests.bench.sizes import sized
 from tests.postgres.support import Network
 from tests.support.documents import ULID_TEXT, delta, offset, source_config
 from tests.support.metastore import MetastoreDriver
 
 KINDS: Final = ("merges", "shard-tracked source", "checkpoint in the index")
 PIPELINES: Final = 8
-PUBLISHES_PER_PIPELINE: Final = 20
+PUBLISHES_PER_PIPELINE: Final = sized(20, smoke=2)
 ONE_WAY_DELAY_SECONDS: Final = 0.0005
 SLOW_COMMITS: Final = {
     "fsync": "on",

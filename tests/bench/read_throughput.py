@@ -11,6 +11,7 @@ from tests.bench.cache_serving import ALL_SPLITS, ONE_HOUR, TEN_SPLITS
 from tests.bench.environment import Environment
 from tests.bench.load_generator import Replay
 from tests.bench.report import Report
+from tests.bench.sizes import sized
 
 
 class Case(NamedTuple):
@@ -55,6 +56,7 @@ async def run(environment: Environment, report: Report) -> None:
 
 
 async def _requests_per_second(replay: Replay, case: Case) -> float:
+    requests = sized(case.requests, smoke=case.concurrency)
     started = time.perf_counter()
-    await replay.run(case.requests, case.concurrency)
-    return case.requests / (time.perf_counter() - started)
+    await replay.run(requests, case.concurrency)
+    return requests / (time.perf_counter() - started)

@@ -12,6 +12,7 @@ import msgspec
 from rich.console import Console
 
 from proxy import __version__
+from tests.bench.sizes import IS_SMOKE_RUN
 
 console = Console(highlight=False, markup=False, soft_wrap=True)
 
@@ -59,7 +60,9 @@ class Report:
     def add(
         self, name: str, value: float, unit: str, *, limit: float | None = None, detail: str = ""
     ) -> None:
-        """Record an absolute figure."""
+        """Record an absolute figure. A smoke run ignores the limit, which assumes the full size."""
+        if IS_SMOKE_RUN:
+            limit = None
         result = Result(name, round(value, 3), unit, limit, detail)
         self.results.append(result)
         limit_text = "" if limit is None else f"<= {limit:g}"

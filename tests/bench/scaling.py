@@ -14,15 +14,17 @@ from tests.bench.environment import STANDARD_SPLITS, Deployment, Environment
 from tests.bench.load_generator import Replay
 from tests.bench.measurement import Contender, compare_cpu_ms, cpu_seconds, peak_memory_mib
 from tests.bench.report import Report, SearchCost
+from tests.bench.sizes import sized
 from tests.support.processes import NodeProcess
 from tests.support.quickwit import QuickwitProcess
 
-SMALLEST_SPLITS: Final = 10_000
+SMALLEST_SPLITS: Final = sized(10_000, smoke=600)
 CONCURRENCY: Final = 4
-BATCH_REQUESTS: Final = 40
+BATCH_REQUESTS: Final = sized(40, smoke=4)
+COMPARED_REQUESTS: Final = sized(200, smoke=4)
 # PostgreSQL settles on a plan after five executions, on each of up to ten connections.
-WARM_UP_REQUESTS: Final = 80
-SECONDS_PER_ROUND: Final = 0.5
+WARM_UP_REQUESTS: Final = sized(80, smoke=4)
+SECONDS_PER_ROUND: Final = sized(0.5, smoke=0.1)
 
 
 async def run(environment: Environment, report: Report) -> None:
@@ -46,9 +48,11 @@ async def run(environment: Environment, report: Report) -> None:
             for splits in (settings.splits, STANDARD_SPLITS):
                 node = cached_nodes[splits]
                 replay = await _prepare_hour(node.address, round(splits * position))
-                work = partial(replay.run, 200, CONCURRENCY)
+                work = partial(replay.run, COMPARED_REQUESTS, CONCURRENCY)
                 contenders.append(Contender(work, partial(cpu_seconds, node.pid)))
-            costs = await compare_cpu_ms(*contenders, rounds=settings.rounds, requests=200)
+            costs = await compare_cpu_ms(
+                *contenders, rounds=settings.rounds, requests=COMPARED_REQUESTS
+            )
             name = f"Node CPU, {window} hour of {settings.splits:,} vs. 100,000 cached splits"
             report.add_ratio(name, *costs, "ms", limit=1.35)
 

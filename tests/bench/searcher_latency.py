@@ -23,19 +23,20 @@ from tests.bench import corpus
 from tests.bench.environment import Deployment, Environment, wait_until_fresh
 from tests.bench.publish_rate import round_trip_ms
 from tests.bench.report import Report
+from tests.bench.sizes import sized
 from tests.postgres.support import Network
 from tests.quickwit.workload import INDEX_CONFIG, INDEX_ID
 from tests.support.cluster import Cluster, cluster_with_postgres
 from tests.support.quickwit import QuickwitError, QuickwitProcess
 from tests.support.waiting import until
 
-SMALL_INDEX_SPLITS: Final = 10
-LARGE_INDEX_SPLITS: Final = (10_000, 100_000)
+SMALL_INDEX_SPLITS: Final = sized(10, smoke=4)
+LARGE_INDEX_SPLITS: Final = sized((10_000, 100_000), smoke=(600,))
 ADDED_ROUND_TRIP_SECONDS: Final = 0.001
-SEARCHES_PER_ROUND: Final = 25
+SEARCHES_PER_ROUND: Final = sized(25, smoke=2)
 # PostgreSQL settles on a plan after five executions, on each of up to ten connections.
-WARM_UP_SEARCHES: Final = 80
-GOSSIP_INTERVAL_MS: Final = 1000
+WARM_UP_SEARCHES: Final = sized(80, smoke=1)
+GOSSIP_INTERVAL_MS: Final = sized(1000, smoke=200)
 
 
 async def run(environment: Environment, report: Report) -> None:

@@ -21,15 +21,16 @@ from tests.bench.environment import Deployment, Environment, wait_until_fresh
 from tests.bench.load_generator import Replay
 from tests.bench.measurement import Contender, compare_cpu_ms, cpu_seconds, peak_memory_mib
 from tests.bench.report import Report, console
+from tests.bench.sizes import sized
 from tests.support.endpoints import read_metric
 from tests.support.processes import NodeProcess
 
-DATABASE_COUNT: Final = 10
+DATABASE_COUNT: Final = sized(10, smoke=2)
 # Each database has one of these, and a tenth of the empty indexes.
 LARGE_INDEXES: Final = corpus.INDEX_UIDS[:DATABASE_COUNT]
-BATCH_REQUESTS: Final = 300
+BATCH_REQUESTS: Final = sized(300, smoke=20)
 CONCURRENCY: Final = 16
-IDLE_SECONDS: Final = 30
+IDLE_SECONDS: Final = sized(30, smoke=1)
 MISSES_METRIC: Final = "metastore_proxy_cache_misses_total"
 # A wildcard makes the response report the highest lag of all caches.
 LAG_REQUEST: Final = corpus.list_indexes("missing-*")

@@ -21,11 +21,13 @@ from tests.bench.corpus import LARGE_INDEX, SMALL_INDEX
 from tests.bench.environment import STANDARD_SPLITS, SYNC_INDEXES, Deployment, Environment
 from tests.bench.measurement import Contender, compare_cpu_ms, tree_cpu_seconds
 from tests.bench.report import Report
+from tests.bench.sizes import sized
 from tests.support.processes import NodeProcess
 
 Operation = Callable[[], Awaitable[object]]
 
-WAL_SAMPLE_SPLITS: Final = 1000
+WAL_SAMPLE_SPLITS: Final = sized(1000, smoke=10)
+BATCH_REQUESTS: Final = sized(1000, smoke=20)
 SESSIONS: Final = 4
 
 _COPY_SPLITS: Final = """
@@ -87,7 +89,9 @@ async def _measure_total_cpu(
     ten_splits = corpus.list_splits(SMALL_INDEX)
     all_splits = corpus.list_splits(LARGE_INDEX)
 
-    async def compare(name: str, *operations: Operation, limit: float, count: int = 1000) -> None:
+    async def compare(
+        name: str, *operations: Operation, limit: float, count: int = BATCH_REQUESTS
+    ) -> None:
         clock = partial(tree_cpu_seconds, os.getpid())
         contenders = [
             Contender(partial(repeat, operation, count, concurrency=16), clock)
@@ -155,6 +159,7 @@ async def _measure_total_cpu(
 async def _measure_database_cpu(
     deployment: Deployment, node: Caller, case: ListCase, rounds: int, report: Report
 ) -> None:
+    requests = sized(case.requests, smoke=1)
     statement = _QUICKWIT_LIST
     arguments: list[object] = [case.index_uid, "Published"]
     if case.hour is not None:
@@ -175,10 +180,10 @@ async def _measure_database_cpu(
         )
         clock = partial(tree_cpu_seconds, deployment.postgres.pid)
         contenders = [
-            Contender(partial(repeat, operation, case.requests, SESSIONS), clock)
+            Contender(partial(repeat, operation, requests, SESSIONS), clock)
             for operation in operations
         ]
-        costs = await compare_cpu_ms(*contenders, rounds=rounds, requests=case.requests)
+        costs = await compare_cpu_ms(*contenders, rounds=rounds, requests=requests)
     name = f"Database CPU, our SQL vs. Quickwit's: {case.name}"
     report.add_ratio(name, *costs, "ms", limit=case.limit)
 
