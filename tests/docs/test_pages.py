@@ -14,7 +14,7 @@ from proxy.config.keys import leaf_keys
 from proxy.postgres.schema import SYNC_INDEXES
 from proxy.routing import consistency
 from proxy.telemetry.metrics import SERIES
-from tests.docs import configuration
+from tests.docs import configuration, metrics
 from tests.docs.pages import PAGES, ROOT, anchors, links
 
 INDEX = ROOT / "docs" / "README.md"
@@ -107,6 +107,11 @@ def test_documented_layers_match_import_contract() -> None:
     layers = " > ".join(settings["contracts"][0]["layers"])
     page = (ROOT / "docs" / "architecture.md").read_text("utf-8")
     assert layers in " ".join(page.split())
+
+
+def test_metric_tables_are_up_to_date() -> None:
+    text = metrics.PAGE.read_text("utf-8")
+    assert text == metrics.generate_page(), "run python -m tests.docs.metrics"
 
 
 def test_configuration_tables_are_up_to_date() -> None:
