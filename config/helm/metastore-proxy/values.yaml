@@ -4,7 +4,8 @@
 #   kubectl create secret generic metastore-proxy \
 #     --from-literal=replica-uri='postgresql://quickwit_ro:password@postgres-replica:5432/quickwit'
 #
-# See README.md for an overview, and docs/kubernetes.md in the repository for procedures.
+# The recommended installation also enables `heartbeat`. See README.md for its commands, and
+# docs/kubernetes.md in the repository for other procedures. docs/concepts.md defines the terms used here.
 
 # The Quickwit cluster that the nodes join.
 cluster:
@@ -36,8 +37,9 @@ serviceAccount:
   annotations: {}
   name: ""
 
-# Replica nodes. Searchers use them when Quickwit's config sets `searcher.use_metastore_read_replica:
-# true`. The URI may be that of a standby, a reader endpoint or the primary database.
+# Replica nodes, which serve metadata from a cache. Searchers use them when Quickwit's config sets
+# `searcher.use_metastore_read_replica: true`. The database can be a standby, a load-balanced reader
+# endpoint or the primary database.
 readReplica:
   enabled: true
   replicaCount: 2
@@ -58,7 +60,7 @@ readReplica:
   #    indexes: ["logs-*", "-logs-audit"]
   cache:
     # Size of each pod's cache volume. `proxy.cache.max_size` is set to 90% of it, so a node whose cache
-    # does not fit falls back to SQL instead of being evicted.
+    # does not fit queries PostgreSQL directly, instead of filling the volume and having its pod evicted.
     size: 4Gi
     # Run a StatefulSet with persistent volumes, so that the cache survives pod replacement. If disabled,
     # the cache is in an emptyDir, and each pod requests `size` of ephemeral storage.
@@ -75,7 +77,8 @@ readReplica:
 
 # Heartbeat writers, which let replica nodes measure their lag. Enable them if you keep Quickwit's own
 # metastore nodes. They connect to the primary database, and need SELECT, INSERT and UPDATE on `kv`.
-# If you remove them for good, delete the heartbeat row too, or the lag keeps growing.
+# If you remove them for good, delete the heartbeat row too, or the measured lag keeps growing.
+# See "The heartbeat" in docs/operate.md.
 heartbeat:
   enabled: false
   replicaCount: 2
@@ -118,13 +121,15 @@ metastore:
     podLabels: {}
     podAnnotations: {}
 
-# Routers, for gRPC clients that are not cluster members. They replace the fallback router.
+# Routers, which give gRPC clients outside the Quickwit cluster one address for the metastore. They also do
+# the job of the fallback router (see `config.proxy.searcher_fallback`), which is then not installed.
 router:
   enabled: false
   replicaCount: 2
   # Deny all writes at the routers, regardless of `config.proxy.allowed_writers`. Works without TLS.
   readOnly: false
-  # The other roles have headless Services, because their clients need each pod's address.
+  # The routers' Service. The other roles' Services are always headless, because their clients need each
+  # pod's address.
   service:
     # ClusterIP, NodePort or LoadBalancer. Restrict writes before you expose a router.
     type: ClusterIP
@@ -151,9 +156,10 @@ config:
     # Client certificate identities that may write, enforced by primary nodes and routers. Include the
     # routers' own identity. If unset, every client may write; an empty list denies all writes.
     # allowed_writers: [quickwit.example.org, metastore.example.org]
-    # Send searches to the primary while no replica node is ready. Without `metastore.enabled` or
-    # `router.enabled`, this adds one read-only router, with the limits and placement of `readReplica`.
-    # With `grpc.tls`, that requires `ca_path` and `expected_name`.
+    # Send searchers' reads to a primary node while no replica node is ready. Unless `metastore.enabled` or
+    # `router.enabled` is set, the chart adds one read-only "fallback router" for this, with the resource
+    # limits and placement of `readReplica`. With `grpc.tls`, the fallback router needs `ca_path` and
+    # `expected_name` to verify the primary node.
     searcher_fallback: true
     # Keep serving after SIGTERM until the pod has been removed from all Services.
     shutdown_delay: 5s
