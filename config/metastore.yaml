@@ -26,9 +26,9 @@ cluster_id: quickwit-default-cluster
 # Routers prefer replica nodes in their own zone.
 # availability_zone: zone-a
 
-# Existing cluster members to contact when joining. The port defaults to `gossip_listen_port`. A
-# Quickwit node uses this node only if it does not run the `metastore` service itself, which it does by
-# default.
+# Existing cluster members to contact when joining. The port defaults to `gossip_listen_port`.
+# Quickwit nodes run their own `metastore` service by default, and then ignore this node. Remove that
+# service from their `enabled_services` to make them use this node.
 # peer_seeds: [metastore-1, "quickwit-searcher-0:7280"]
 
 # URI of the primary database. Percent-encode special characters in the user name and password, or
@@ -85,7 +85,7 @@ metastore:
     min_connections: 0
     max_connections: 10
     acquire_connection_timeout: 10s
-    # Set either of these to "0" to disable it.
+    # "0" disables either of the next two limits.
     idle_connection_timeout: 10min
     max_connection_lifetime: 30min
 
@@ -101,7 +101,7 @@ proxy:
   # Time between database health checks.
   probe_interval: 1s
   # Time between heartbeat writes, which let replica nodes measure lag and detect misconfiguration.
-  # Keep it at or below a third of their `max_lag`.
+  # Keep it at or below a third of the replica nodes' `max_lag`.
   heartbeat_interval: 1s
   # Minimum time to keep serving after SIGTERM while reporting not ready. Use 5s on Kubernetes, so that
   # Services have time to stop sending new connections.

@@ -32,6 +32,7 @@ grpc:
   # For TLS, see metastore.yaml. Routers require `ca_path` to verify their backends.
 
 proxy:
+  # How to find backends, the nodes that the router sends calls to.
   # `static` uses only the backends listed below. `gossip` adds the cluster's replica nodes and,
   # unless `primary` is set, its primary nodes.
   discovery: gossip
@@ -59,7 +60,8 @@ proxy:
   # Reject all writes. Set this if the router is only a fallback for searchers.
   # allowed_writers: []
 
-  # The service that the router always advertises to Quickwit. With `metastore_read_replica`, it takes a
-  # share of all searches. With `metastore`, it receives requests from all nodes. Also accepts both.
+  # The services that the router always advertises to Quickwit. With `metastore_read_replica`, searchers
+  # use the router like a replica node. With `metastore`, all Quickwit nodes use it like a primary node.
+  # You can list both. With `none`, Quickwit uses the router only for `searcher_fallback`.
   router:
     advertise_as: none

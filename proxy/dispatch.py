@@ -7,7 +7,7 @@
 A replica node's gRPC handler (`proxy.upstream.replica_handler`) runs it over the node's own data
 and its peers, and a router or client (`proxy.client.executor`) over its backends. The candidates
 and their ranking come from two pure functions, `list_candidates` and `best_candidates`. See "The
-routing rule" in `docs/routing.md`.
+routing rule" in `docs/internals/routing.md`.
 """
 
 from __future__ import annotations

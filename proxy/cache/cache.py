@@ -70,7 +70,7 @@ log = logging.getLogger(__name__)
 class Cache:
     """A durable local cache of one database's indexes and published splits.
 
-    See `docs/cache.md` for the algorithm and its guarantees.
+    See `docs/cache.md` for its guarantees, and `docs/internals/cache.md` for the algorithm.
     """
 
     def __init__(

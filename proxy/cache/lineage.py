@@ -1,7 +1,7 @@
 """Decides whether a cache may follow the database that it finds. This module performs no I/O.
 
-A cache is saved before it follows a database that has lost data. See "The replacement rule" in
-`docs/routing.md`.
+A cache is saved before it follows a database that has lost data. See "Detecting a replaced
+database" in `docs/internals/cache.md`.
 """
 
 from __future__ import annotations

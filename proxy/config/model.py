@@ -166,7 +166,8 @@ class PostgresFlags(Struct, frozen=True):
             date.
         skip_migration_locking: Migrate without the advisory lock that excludes other nodes. Also
             skips deferred migrations.
-        skip_deferred_migrations: Apply only the required migrations.
+        skip_deferred_migrations: Apply only the required migrations, and skip the deferred ones,
+            which a node can serve without.
     """
 
     read_only: bool = False
@@ -184,7 +185,7 @@ class TlsSection(tls.TlsSettings, frozen=True):
         ca_path: PEM file with the CA certificates used to verify peers.
         expected_name: Name to expect in other nodes' certificates, instead of their address.
         verify_client_cert: Require a client certificate signed by a CA in `ca_path` (mTLS).
-        cert_poll_interval: How often to reload the files.
+        cert_poll_interval: How often to reload the certificate, key and CA files.
     """
 
     cert_poll_interval: PositiveDuration = 300.0
@@ -224,8 +225,9 @@ class RouterSettings(Struct, frozen=True):
     """Settings that apply only to routers.
 
     Attributes:
-        advertise_as: Services that a router always advertises to Quickwit:
-            `metastore_read_replica`, `metastore`, both, or `none`.
+        advertise_as: Services that a router always advertises to Quickwit. With
+            `metastore_read_replica`, searchers use the router like a replica node. With
+            `metastore`, Quickwit uses it like a primary node. Also accepts both, or `none`.
     """
 
     advertise_as: AdvertisedServices = ()
@@ -248,16 +250,18 @@ class ProxySettings(Struct, frozen=True):
     """The `proxy` section, which Quickwit does not have.
 
     Attributes:
-        discovery: `static` uses only `proxy.primary` and `proxy.replicas` as backends. `gossip`
-            adds the cluster's replica nodes and, unless `proxy.primary` is set, its primary nodes.
+        discovery: How the node finds the nodes that it sends calls to. `static` uses only
+            `proxy.primary` and `proxy.replicas`. `gossip` adds the cluster's replica nodes and,
+            unless `proxy.primary` is set, its primary nodes.
         primary: Primary nodes to route to, as `host:port` or `dns:///name:port`.
-        replicas: Replica nodes to route to, in the same format.
+        replicas: Replica nodes to route to, as `host:port` or `dns:///name:port`.
         gossip: Join the Quickwit cluster through gossip.
         probe_interval: Time between database health checks.
         heartbeat_interval: How often a primary node, or `metastore-proxy heartbeat`, writes the
             heartbeat that lag is measured from. `none` disables it.
         drain_timeout: Maximum duration of a graceful shutdown.
-        shutdown_delay: Minimum time to keep serving after SIGTERM.
+        shutdown_delay: Minimum time to keep serving after SIGTERM, so that load balancers can stop
+            sending new connections.
         stalled_stream_timeout: Close a response stream if the client stops reading for this long.
             `none` disables the timeout.
         slow_query_threshold: Log requests that take longer than this. `none` disables the log.
@@ -266,12 +270,16 @@ class ProxySettings(Struct, frozen=True):
             ready.
         allowed_writers: Client certificate identities (DNS or URI SANs) that may call write RPCs.
             An empty list denies all writes.
-        search_only: Run in a cluster that has no primary node and only serves searches. Source
-            credentials are redacted.
+        search_only: Run a replica node in a cluster that has no primary node and only serves
+            searches. The node removes source credentials, such as Kafka passwords, from index
+            metadata.
         databases: The databases that a search-only node searches together, by name.
-        max_lag: Data with more lag than this is stale. `none` removes the limit.
-        serve_stale: Serve data older than `proxy.max_lag` when nothing fresher is available.
-        fallback_concurrency: Maximum number of concurrent reads that fall back to a primary node.
+        max_lag: Data that is older than this is stale, and reads move to fresher data if there is
+            any. `none` removes the limit.
+        serve_stale: Serve data older than `proxy.max_lag` when nothing fresher is available. If
+            false, such reads fail.
+        fallback_concurrency: Maximum number of concurrent reads that this node sends to primary
+            nodes because no replica node can serve them.
         freshness_interval: How often a router polls each backend for its lag. Replica nodes poll
             their peers less often.
         log_format: `console` or `json`.
@@ -335,9 +343,11 @@ class NodeConfig(Struct, frozen=True):
         grpc_listen_port: Port of the metastore gRPC service.
         gossip_listen_port: UDP port for gossip.
         health_listen_port: Additional port that serves only health checks, always without TLS.
-        gossip_interval: Time between gossip rounds. A replica node also sends each searcher eight
-            heartbeats per interval, up to eight per second.
-        gossip_protocol_version: 0, or 1 if every node in the cluster supports it.
+        gossip_interval: Time between gossip rounds. So that searchers detect a crash quickly, a
+            replica node also sends each of them eight gossip heartbeats per interval, up to eight
+            per second.
+        gossip_protocol_version: Gossip message format, 0 or 1. Version 1 compresses the member
+            list. Use it only if every node in the cluster supports it.
         peer_seeds: Gossip addresses of nodes to contact when joining the cluster.
         metastore_uri: URI of the primary database. Required on primary nodes.
         metastore_read_replica_uri: URI of the database to read from, usually a standby. Required

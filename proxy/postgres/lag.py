@@ -2,7 +2,7 @@
 
 Lag belongs to a connection rather than to a URI, because one address can lead to several servers.
 A heartbeat never expires, so the lag keeps growing if replication or the heartbeat stops. See
-"The lag rule" in `docs/routing.md`.
+"The lag rule" in `docs/internals/routing.md`.
 """
 
 from __future__ import annotations

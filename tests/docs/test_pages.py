@@ -102,6 +102,14 @@ def test_documented_paths_exist() -> None:
             assert (ROOT / path).exists(), f"{page.name}: {path}"
 
 
+def test_pages_and_sections_cited_in_code_exist() -> None:
+    for module in (ROOT / "proxy").rglob("*.py"):
+        text = " ".join(module.read_text("utf-8").split())
+        for heading, path in re.findall(r'(?:"([\w ]+)" in )?`(docs/[\w/-]+\.md)`', text):
+            page = (ROOT / path).read_text("utf-8")
+            assert not heading or f"# {heading}\n" in page, f"{module}: {heading}"
+
+
 def test_documented_layers_match_import_contract() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
     layers = " > ".join(settings["contracts"][0]["layers"])
