@@ -49,7 +49,7 @@ export GRPC_VERBOSITY := NONE
 .PHONY: test-newest-python test-scale test-upgrade
 
 help: ## Show this help
-	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-20s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: $(or $(wildcard $(INSTALLED)),$(VENV)/.demo) ## Run a guided demo on embedded PostgreSQL (DEMO_ARGS=--exit to exit afterward)
 	@$(BIN)/metastore-proxy demo $(DEMO_ARGS)

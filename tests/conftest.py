@@ -16,6 +16,8 @@ from __future__ import annotations
 
 import gc
 import os
+import resource
+import sys
 from collections.abc import AsyncIterator, Generator, Iterator
 
 import asyncpg
@@ -39,6 +41,8 @@ pytest.register_assert_rewrite("tests.support.model")
 
 # These need other software, and run only when they are named. Each has its own make target.
 collect_ignore = ["compose", "kubernetes", "monitoring/test_incidents.py", "quickwit", "upgrade"]
+
+MIN_OPEN_FILES = 4096
 
 # Fixtures that start nodes or servers shared by several tests.
 SHARED_NODES = {
@@ -65,6 +69,13 @@ def pytest_configure(config: pytest.Config) -> None:
         number = int(worker["workerid"].removeprefix("gw"))
         size = len(processes.PORTS) // worker["workercount"]
         processes.PORTS = processes.PORTS[number * size : (number + 1) * size]
+
+
+def pytest_sessionstart() -> None:
+    """Raise the limit on open files, which is only 256 on macOS."""
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft_limit < MIN_OPEN_FILES:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(MIN_OPEN_FILES, hard_limit), hard_limit))
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -112,10 +123,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def fork_server() -> Iterator[None]:
-    """Start nodes by forking, unless coverage must trace each of them from its start."""
+    """Start nodes by forking, where that is possible.
+
+    Coverage must trace each node from its start, and the system libraries of macOS can crash in a
+    forked process.
+    """
+    if "COVERAGE_PROCESS_CONFIG" in os.environ or sys.platform == "darwin":
+        yield
+        return
     with ForkServer() as server:
-        if "COVERAGE_PROCESS_CONFIG" not in os.environ:
-            NodeProcess.fork_server = server
+        NodeProcess.fork_server = server
         yield
 
 

@@ -1,5 +1,5 @@
 # Runs all tests on the oldest and newest supported versions of Python and PostgreSQL, and the main
-# tests on the Python versions in between.
+# tests on the Python versions in between and on macOS.
 name: Tests
 on:
   push:
@@ -55,6 +55,16 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make demo test DEMO_ARGS=--exit
         working-directory: path with spaces
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+      - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
+        with:
+          python-version: "3.11"
+      - run: make demo test DEMO_ARGS=--exit
 
   monitoring:
     name: Alerts, dashboards and status page

@@ -24,6 +24,9 @@ from proxy import errors
 _POLLER_CALLBACK: Final = "PollerCompletionQueue._handle_events"
 _THREAD_NAME_PREFIXES: Final = ("event_engine", "grpc_", "lifeguard")
 _SHUTDOWN_TIMEOUT_SECONDS: Final = 2.0
+# Only Linux reveals the names of native threads. On other systems, a fork waits for a fixed time.
+_THREADS_DIRECTORY: Final = Path("/proc/self/task")
+_ASSUMED_SHUTDOWN_SECONDS: Final = 0.5
 
 _channels: Final[WeakSet[grpc.aio.Channel]] = WeakSet()
 _may_have_threads: Final = threading.Event()
@@ -53,14 +56,21 @@ def _before_fork() -> None:
     if not _channels and _may_have_threads.is_set():
         # A child that inherits an unfinished shutdown can never connect.
         _may_have_threads.clear()
-        deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_SECONDS
-        while _has_grpc_threads() and time.monotonic() < deadline:
-            time.sleep(0.001)
+        _wait_for_shutdown()
+
+
+def _wait_for_shutdown() -> None:
+    if not _THREADS_DIRECTORY.exists():
+        time.sleep(_ASSUMED_SHUTDOWN_SECONDS)
+        return
+    deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_SECONDS
+    while _has_grpc_threads() and time.monotonic() < deadline:
+        time.sleep(0.001)
 
 
 def _has_grpc_threads() -> bool:
-    """Return whether gRPC's native threads are running. Only Linux reveals this."""
-    for thread in Path("/proc/self/task").glob("*"):
+    """Return whether gRPC's native threads are running."""
+    for thread in _THREADS_DIRECTORY.glob("*"):
         with suppress(OSError):
             if (thread / "comm").read_text().startswith(_THREAD_NAME_PREFIXES):
                 return True

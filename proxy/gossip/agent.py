@@ -77,7 +77,8 @@ class _HeartbeatSockets:
     def get(self, searcher: Endpoint) -> socket.socket:
         """Return the socket for a searcher, or raise `OSError` if it cannot be opened."""
         if searcher not in self._sockets:
-            self._sockets[searcher] = _open_socket(self._listen, 0, receive_buffer_bytes=0)
+            # This requests the smallest possible buffer. macOS rejects a size of zero.
+            self._sockets[searcher] = _open_socket(self._listen, 0, receive_buffer_bytes=1)
         return self._sockets[searcher]
 
     def retain(self, searchers: Collection[Endpoint]) -> None:
@@ -149,6 +150,7 @@ class GossipAgent:
         # Calls for the gossip thread, which is woken by writing a byte to the socket pair.
         self._pending_calls: deque[Callable[[], None]] = deque()
         self._wakeup_writer, self._wakeup_reader = socket.socketpair()
+        self._wakeup_writer.setblocking(False)
         self._thread = threading.Thread(target=self._run, name=f"gossip {node_id}", daemon=True)
         self._last_received = -math.inf
         self._last_tick = -math.inf
@@ -278,7 +280,7 @@ class GossipAgent:
         self._pending_calls.append(function)
         # If the buffer is full, a wakeup is already pending.
         with suppress(BlockingIOError):
-            self._wakeup_writer.send(b"\0", socket.MSG_DONTWAIT)
+            self._wakeup_writer.send(b"\0")
         return True
 
     # The remaining methods run in the gossip thread.
@@ -446,6 +448,9 @@ def _open_socket(ip: IpAddress, port: int, *, receive_buffer_bytes: int) -> sock
         if family == socket.AF_INET6:
             udp_socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         udp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer_bytes)
+        # macOS rejects a datagram that exceeds the send buffer, which is 9 KiB by default.
+        if udp_socket.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) < MAX_DATAGRAM_BYTES:
+            udp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MAX_DATAGRAM_BYTES)
         udp_socket.setblocking(False)
         udp_socket.bind((str(ip), port))
     except OSError:

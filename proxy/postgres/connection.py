@@ -20,6 +20,7 @@ UnsupportedQueries: TypeAlias = set[tuple[str, str]]
 # With these options, the kernel closes a connection about 8 s after the peer stops responding.
 _TCP_OPTIONS: Final = {
     "TCP_KEEPIDLE": 2,
+    "TCP_KEEPALIVE": 2,  # the name of TCP_KEEPIDLE on macOS
     "TCP_KEEPINTVL": 2,
     "TCP_KEEPCNT": 3,
     "TCP_USER_TIMEOUT": 8000,

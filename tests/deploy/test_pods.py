@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,7 +20,10 @@ from tests.support.plain import PlainClient
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="gives each pod its own loopback address"),
+]
 
 VALUES = {
     "metastore": {"enabled": True, "migration": {"enabled": True}},

@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -38,6 +39,7 @@ def test_actions_are_pinned() -> None:
         assert re.fullmatch(r"[\w/-]+@[0-9a-f]{40} # v[\d.]+", action)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="the workflow needs GNU sed and Bash 4")
 def test_release_publishes_image_chart_and_notes(tmp_path: Path) -> None:
     """Runs the release job's shell steps, with stubs for the commands that contact GitHub."""
     checkout = tmp_path / "checkout"

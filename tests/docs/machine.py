@@ -100,7 +100,8 @@ class Machine:
             "PGPASSWORD": self._pair.password,
         }
         process = ChildProcess(file.name, self._directory)
-        process.launch(["env", "-C", self._checkout, *command, file], environment)
+        in_checkout = ["sh", "-c", 'cd "$0" && exec "$@"', self._checkout]
+        process.launch([*in_checkout, *command, file], environment)
         status = await process.wait(_TIMEOUT_SECONDS)
         assert status == 0, f"{file.read_text()}\n{process.log_tail()}"
 

@@ -7,6 +7,7 @@ import logging
 import socket
 import threading
 import time
+from random import Random
 from typing import Any
 
 import pytest
@@ -44,6 +45,13 @@ async def test_key_changes_reach_the_event_loop_promptly() -> None:
         await until(lambda: "NOT_READY" in seen, timeout=interval / 3)
         b.set_keys({"readiness": "READY"})
         await until(lambda: "READY" in seen, timeout=interval / 3)
+
+
+async def test_state_that_needs_a_large_datagram_is_sent() -> None:
+    """Even when compressed, the padding exceeds the default limit of macOS. Keys go in order."""
+    keys = {"padding": Random(0).randbytes(15_000).hex(), "readiness": "READY"}
+    async with running("a") as a, running("b", a, keys=keys):
+        await until(lambda: (member := a.view.get("b")) and "readiness" in member.keys)
 
 
 async def test_fixed_keys_cannot_change() -> None:

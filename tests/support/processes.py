@@ -8,12 +8,12 @@ import signal
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from pathlib import Path
 from typing import Any, Final, Literal
 from urllib.parse import quote
 
 import aiohttp
 import asyncpg
+import psutil
 
 from proxy.cli.demo import postgres, processes
 from proxy.cli.demo.postgres import SUPERUSER
@@ -61,7 +61,7 @@ class PostgresServer(postgres.PostgresServer):
         await self.stop("immediate")
 
     def pause(self) -> None:
-        """Freeze the server, leaving its connections open but unresponsive. Linux only."""
+        """Freeze the server, leaving its connections open but unresponsive."""
         self._signal(signal.SIGSTOP, signal.SIGSTOP)
 
     def resume(self) -> None:
@@ -69,16 +69,19 @@ class PostgresServer(postgres.PostgresServer):
         self._signal(signal.SIGCONT, signal.SIGCONT)
 
     def _signal(self, postmaster_signal: signal.Signals, child_signal: signal.Signals) -> None:
+        if (pid := self.pid) is None:
+            return
         # Signal the postmaster first, so that it cannot fork new backends.
         self.send_signal(postmaster_signal)
-        with suppress(OSError):
-            if postmaster_signal is signal.SIGSTOP and (pid := self.pid) is not None:
+        with suppress(psutil.NoSuchProcess):
+            postmaster = psutil.Process(pid)
+            if postmaster_signal is signal.SIGSTOP:
                 # The list of children is stable only after the postmaster has stopped.
-                os.waitid(os.P_PID, pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-            children = Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text()
-            for child in children.split():
-                with suppress(ProcessLookupError):
-                    os.kill(int(child), child_signal)
+                while postmaster.status() not in (psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE):
+                    time.sleep(0.001)
+            for child in postmaster.children():
+                with suppress(psutil.NoSuchProcess):
+                    child.send_signal(child_signal)
 
     @asynccontextmanager
     async def connection(
