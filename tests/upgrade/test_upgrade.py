@@ -141,7 +141,8 @@ async def test_no_call_fails_during_upgrade_and_rollback(cluster: Cluster) -> No
     replicas = [cluster.add_replica() for _ in range(2)]
     routers = [cluster.add_router() for _ in range(2)]
     order = [*replicas, *primaries, *routers]
-    searcher_addresses = {node.address for node in (*replicas, *routers)}
+    # Searchers use a router only while no replica node is ready.
+    searcher_addresses = {node.address for node in replicas}
     # The routers that a load balancer would use.
     balanced = list(routers)
 
@@ -168,11 +169,6 @@ async def test_no_call_fails_during_upgrade_and_rollback(cluster: Cluster) -> No
                 assert await node.terminate() == 0
                 await release.start(node)
                 await check_cluster(cluster, workload)
-                # Since 0.7, searchers use a router only while no replica node is ready.
-                if node in routers and release is CURRENT:
-                    searcher_addresses.remove(node.address)
-                elif node in routers:
-                    searcher_addresses.add(node.address)
                 await until(lambda: pool.addresses == searcher_addresses, lambda: pool.changes)
                 balanced[:] = routers
                 await asyncio.gather(reads.wait_for_more_calls(20), writes.wait_for_more_calls(20))
@@ -212,7 +208,7 @@ async def test_each_release_serves_the_cache_of_the_other_in_an_outage(cluster: 
 async def test_frozen_cache_of_the_other_release_stalls_a_rollout_only_after_a_loss(
     cluster: Cluster, is_rollback: bool, has_lost_split: bool
 ) -> None:
-    """The latest change is a staged split, which 0.6 reports although no cache contains it."""
+    """The latest change is a staged split, which must not count, because no cache contains it."""
     previous = install(PREVIOUS_VERSION)
     old_release, new_release = (CURRENT, previous) if is_rollback else (previous, CURRENT)
     primary = cluster.add_metastore()
