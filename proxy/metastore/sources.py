@@ -40,7 +40,8 @@ _SOURCE_TYPES: Final = frozenset(
 )
 # A new pipeline of these types starts its first delta at the stored position, even if that record
 # no longer exists. Pub/Sub and the ingest API discard what they have delivered or published.
-_REPLAYABLE_TYPES: Final = frozenset({"file", "kafka", "kinesis", "pulsar"})
+# File sources are either shard-tracked or never scheduled, so the rule cannot protect them.
+_REPLAYABLE_TYPES: Final = frozenset({"kafka", "kinesis", "pulsar"})
 
 
 class _SourceConfig(msgspec.Struct):

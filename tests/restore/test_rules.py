@@ -160,7 +160,7 @@ async def test_skipped_positions_are_logged(
     harness: MetastoreWriter, caplog: pytest.LogCaptureFixture
 ) -> None:
     uid = await create_index(harness)
-    types = ("pubsub", "ingest-api", "ingest-cli", "vec", "void", "unknown")
+    types = ("file", "pubsub", "ingest-api", "ingest-cli", "vec", "void", "unknown")
     source_ids = [await add_source(harness, uid, source_type) for source_type in types]
     for source_id in ("ingest", *source_ids):
         caplog.clear()
@@ -173,7 +173,7 @@ async def test_skipped_positions_are_logged(
 
 async def test_replayable_sources_cannot_skip_positions(harness: MetastoreWriter) -> None:
     uid = await harness.create_index()
-    for source_type in ("kafka", "kinesis", "pulsar", "file"):
+    for source_type in ("kafka", "kinesis", "pulsar"):
         source_id = await add_source(harness, uid, source_type)
         await publish_range(harness, uid, source_id, "10", "20")
         with pytest.raises(errors.FailedPrecondition, match=r"skips positions \(20, 25\]"):
