@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from contextlib import AsyncExitStack, nullcontext
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,7 @@ from proxy.problems import ProblemCode
 from proxy.roles import Role
 from tests.cache.replacement import dump, restore
 from tests.cache.support import MIB, CacheHarness, run_sql
+from tests.cache.sync.test_future_rows import publish_in_future
 from tests.cache.test_recovery import hold, outage
 from tests.restore.conftest import Scenario, clean_process, harness, run, scenario
 from tests.server.support import create_splits, search, wait_until_cached
@@ -231,15 +233,18 @@ async def test_rollout_to_a_restored_database_finishes_without_its_staged_split(
             await assert_passes_gate(old, scenario.target_database.primary_uri)
 
 
+@pytest.mark.parametrize("has_future_row", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("has_moved", [False, True], ids=["same URI", "new URI"])
 async def test_rollout_to_an_old_dump_stalls(
-    scenario: Scenario, migrated_database: ScratchDatabase, has_moved: bool
+    scenario: Scenario, migrated_database: ScratchDatabase, has_moved: bool, has_future_row: bool
 ) -> None:
     """The dump lacks only the publish that immediately follows it."""
     original = scenario.original
     server = original.pair.primary
     uid = await original.create_index()
     await original.publish(uid, "kept")
+    if has_future_row:
+        await publish_in_future(original, uid, timedelta(hours=1), "future")
     await original.stage(uid, "lost")
     path = await dump(server, migrated_database.name)
     await original.write("PublishSplits", index_uid=uid, staged_split_ids=["lost"])
@@ -254,4 +259,4 @@ async def test_rollout_to_an_old_dump_stalls(
             async with running(config, is_ready=False) as new:
                 await wait_for_problem(new, ProblemCode.PEER_CACHE_WAITING)
                 assert not new.state.is_ready
-                await wait_until_cached(address(old), uid_text(uid), 2)
+                await wait_until_cached(address(old), uid_text(uid), 3 if has_future_row else 2)

@@ -18,6 +18,7 @@ from proxy.cache.file import CacheFile, FileHeader
 from proxy.cache.lineage import Action, Decision, Lineage, decide_by_contents, decide_by_lineage
 from proxy.cache.serving.reader import CacheReader
 from proxy.cache.size_limit import SizeLimit
+from proxy.cache.sync.cursor import MAX_CLOCK_SKEW
 from proxy.cache.sync.inventory import Inventory
 from proxy.cache.sync.source import SyncSource
 from proxy.cache.sync.store import Store
@@ -181,8 +182,9 @@ class CacheContents:
 
     async def _scan_for_newest_split(self) -> None:
         with closing(Inventory(self._file.path)) as inventory, suppress(errors.Unavailable):
-            # An import can date rows in the future.
-            self.newest_split = min(await inventory.find_newest_split(), self.latest_change)
+            # Any later split is dated in the future.
+            until = self.latest_change + MAX_CLOCK_SKEW.total_seconds()
+            self.newest_split = min(await inventory.find_newest_split(until), self.latest_change)
 
     def _forget_newest_split(self) -> None:
         if self._scan is not None:

@@ -18,8 +18,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from datetime import datetime
-from typing import TypeAlias
+from datetime import datetime, timedelta
+from typing import Final, TypeAlias
+
+# Rows are dated by the primary database's clock, which may be this far ahead of a standby's. A
+# later date comes from an import or a wrong clock, and is no evidence of how new a database is.
+MAX_CLOCK_SKEW: Final = timedelta(minutes=1)
 
 # The number of staged splits by `update_timestamp`, which in effect is by staging transaction.
 StagedCounts: TypeAlias = Mapping[datetime, int]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import sqlite3
 from collections.abc import Collection
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -48,14 +50,14 @@ class Inventory:
                 return None
             raise
 
-    async def find_newest_split(self) -> float:
-        """Scan the file for the Unix time of its most recently written split, or return 0."""
-        return await self._pool.run_in_thread(_read_newest_timestamp)
+    async def find_newest_split(self, until: float) -> float:
+        """Scan the file for the Unix time of its last split written before `until`, or return 0."""
+        return await self._pool.run_in_thread(partial(_read_newest_timestamp, until))
 
     async def compare(self, source: SyncSource, header: FileHeader) -> Comparison:
         """Look up each index and its newest splits. Only the first call reads the whole file."""
         latest_change = header.latest_change
-        newest_splits = await self._load_newest_splits()
+        newest_splits = await self._load_newest_splits(latest_change)
         newest_keys = [key for keys in newest_splits.values() for key in keys]
         async with source.snapshot() as snapshot:
             if await source.is_being_restored():
@@ -64,7 +66,10 @@ class Inventory:
             missing_splits = await source.missing_splits(newest_keys)
             staged_splits = await source.staged_splits(latest_change)
             write_times = [await source.first_write_after(latest_change)]
-        write_times += [created_at[uid] for uid in created_at.keys() - newest_splits.keys()]
+        for index_uid in created_at.keys() - newest_splits.keys():
+            # An index that is dated in the future can be of any age.
+            if created_at[index_uid] <= snapshot.started_at:
+                write_times.append(created_at[index_uid])
         ages = [snapshot.started_at - at for at in write_times if at and at > latest_change]
         unpublished: Collection[SplitKey] = ()
         if not self._pool.has_found_damage:
@@ -91,10 +96,11 @@ class Inventory:
             last_key = keys[-1]
         return DataLoss(len(comparison.missing_indexes), split_count, document_count)
 
-    async def _load_newest_splits(self) -> dict[str, list[SplitKey]]:
+    async def _load_newest_splits(self, latest_change: datetime) -> dict[str, list[SplitKey]]:
         if self._newest_splits is None:
+            read = partial(_read_newest_splits, latest_change.replace(tzinfo=UTC).timestamp())
             try:
-                self._newest_splits = await self._pool.run_in_thread(_read_newest_splits)
+                self._newest_splits = await self._pool.run_in_thread(read)
             except errors.Unavailable:
                 if not self._pool.has_found_damage:
                     raise
@@ -111,24 +117,41 @@ def _read_header(connection: sqlite3.Connection) -> FileHeader | None:
     return None if row is None else msgspec.json.decode(row[0], type=FileHeader)
 
 
-def _read_newest_splits(connection: sqlite3.Connection) -> dict[str, list[SplitKey]]:
+def _read_newest_splits(
+    latest_change: float, connection: sqlite3.Connection
+) -> dict[str, list[SplitKey]]:
     """Return every index UID, with the splits that were published in its latest second."""
-    sql = read_query(__package__, "inventory/newest_splits")
     newest_splits = {}
     for (index_uid,) in connection.execute("SELECT index_uid FROM indexes").fetchall():
-        parameters = {"index_uid": index_uid, "limit": MAX_NEWEST_SPLITS}
-        published_at = dict(connection.execute(sql, parameters))
-        latest = max(published_at.values(), default=0)
-        newest_splits[index_uid] = [
-            SplitKey(index_uid, split_id)
-            for split_id, seconds in published_at.items()
-            if seconds == latest
-        ]
+        published_at, keys = _read_last_published(index_uid, math.inf, connection)
+        if published_at > latest_change:
+            # Even an old backup can have splits that are dated in the future.
+            _, earlier_keys = _read_last_published(index_uid, latest_change, connection)
+            keys += earlier_keys
+        newest_splits[index_uid] = keys
     return newest_splits
 
 
-def _read_newest_timestamp(connection: sqlite3.Connection) -> float:
-    (packed,) = connection.execute(read_query(__package__, "inventory/newest_timestamp")).fetchone()
+def _read_last_published(
+    index_uid: str, until: float, connection: sqlite3.Connection
+) -> tuple[int, list[SplitKey]]:
+    """Return the last second up to a Unix time in which an index published, and those splits."""
+    sql = read_query(__package__, "inventory/newest_splits")
+    parameters = {"index_uid": index_uid, "until": until, "limit": MAX_NEWEST_SPLITS}
+    published_at = dict(connection.execute(sql, parameters))
+    latest = max(published_at.values(), default=0)
+    keys = [
+        SplitKey(index_uid, split_id)
+        for split_id, seconds in published_at.items()
+        if seconds == latest
+    ]
+    return latest, keys
+
+
+def _read_newest_timestamp(until: float, connection: sqlite3.Connection) -> float:
+    microseconds = max(0, round(until * 1_000_000) - _POSTGRES_EPOCH_MICROSECONDS)
+    sql = read_query(__package__, "inventory/newest_timestamp")
+    (packed,) = connection.execute(sql, {"until": microseconds.to_bytes(8)}).fetchone()
     if packed is None:
         return 0.0
     # A single division rounds like `datetime.timestamp`, so that equal times compare as equal.

@@ -7,7 +7,7 @@ from typing import Final
 
 from proxy.cache.clock import Clock
 from proxy.cache.records import RowDigest, SplitChange, batch_by_size
-from proxy.cache.sync.cursor import PollCursor
+from proxy.cache.sync.cursor import MAX_CLOCK_SKEW, PollCursor
 from proxy.cache.sync.reconciler import Reconciler
 from proxy.cache.sync.source import DatabaseSnapshot, ReconciliationNeededError, SyncSource
 from proxy.cache.sync.store import Store
@@ -27,7 +27,8 @@ class SplitPoller:
     """Applies the split changes that a `PollCursor` finds.
 
     Attributes:
-        latest_change: The latest `update_timestamp` that has been seen, in UTC.
+        latest_change: The latest `update_timestamp` that has been seen, in UTC, ignoring rows that
+            are dated in the future.
     """
 
     def __init__(
@@ -63,7 +64,7 @@ class SplitPoller:
         """The latest split timestamp as of the cursor's last advance."""
         return self._cursor.watermark
 
-    async def poll(self, *, recount_all: bool = False) -> set[str]:
+    async def poll(self, snapshot: DatabaseSnapshot, *, recount_all: bool = False) -> set[str]:
         """Write the changes up to the source's open snapshot, without committing them.
 
         Args:
@@ -101,16 +102,17 @@ class SplitPoller:
                 if recount_all or (is_new and is_worth_counting):
                     to_recount.add(index_uid)
                 if is_ahead:
-                    self._record_applied(change)
+                    self._record_applied(change, snapshot)
 
         self._cursor = self._cursor.after_poll(still_staged)
         await self._advance()
         return to_recount
 
-    def _record_applied(self, change: SplitChange) -> None:
+    def _record_applied(self, change: SplitChange, snapshot: DatabaseSnapshot) -> None:
         latest = self._applied_transactions.get(change.transaction_id, change.updated_at)
         self._applied_transactions[change.transaction_id] = max(latest, change.updated_at)
-        self.latest_change = max(self.latest_change, change.updated_at)
+        if change.updated_at <= snapshot.started_at + MAX_CLOCK_SKEW:
+            self.latest_change = max(self.latest_change, change.updated_at)
 
     async def _advance(self) -> None:
         # Advancing on every poll would be costly: to list staged splits, a standby has to visit the

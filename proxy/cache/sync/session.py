@@ -23,7 +23,7 @@ from proxy.cache.records import BackupState
 from proxy.cache.sync.backup_poller import BackupPoller
 from proxy.cache.sync.contents import CacheContents
 from proxy.cache.sync.cpu_budget import CpuBudget
-from proxy.cache.sync.cursor import PollCursor
+from proxy.cache.sync.cursor import MAX_CLOCK_SKEW, PollCursor
 from proxy.cache.sync.poller import IndexPoller, SplitPoller
 from proxy.cache.sync.range_scan import RangeScan
 from proxy.cache.sync.reconciler import Reconciler
@@ -208,7 +208,7 @@ class SyncSession:
 
     async def _verification_step(self, verifier: Verifier) -> None:
         async with self._poll_snapshot() as snapshot:
-            await self._poll_splits()
+            await self._poll_splits(snapshot)
             await self._poll_indexes(snapshot)
             await self._poll_backup(snapshot)
             with self._counting_repairs():
@@ -228,7 +228,7 @@ class SyncSession:
             await self._reconciler.repair(split_counts)
         async with self._poll_snapshot() as snapshot:
             # The repair may have stored a merged split whose inputs have since been deleted.
-            await self._poll_splits(recount_all=True)
+            await self._poll_splits(snapshot, recount_all=True)
             await self._poll_indexes(snapshot)
             await self._poll_backup(snapshot)
         await self._publish()
@@ -269,9 +269,15 @@ class SyncSession:
         self._lag = await self._source.read_lag()
         async with self._source.snapshot() as snapshot:
             yield snapshot
-        latest_change = max(self._latest_change, self._split_poller.latest_change)
-        # An import can date rows in the future.
-        self._latest_change = min(latest_change, snapshot.started_at)
+        self._update_latest_change(snapshot.started_at)
+
+    def _update_latest_change(self, now: datetime) -> None:
+        latest_change = self._split_poller.watermark
+        for seen in (self._latest_change, self._split_poller.latest_change):
+            # The database's clock may have been corrected since this change was seen.
+            if seen <= now + MAX_CLOCK_SKEW:
+                latest_change = max(latest_change, seen)
+        self._latest_change = min(latest_change, now)
 
     async def _poll_within_budget(self, snapshot: DatabaseSnapshot) -> bool:
         """Poll the splits, and the indexes if they are due. Return False if over budget."""
@@ -281,7 +287,7 @@ class SyncSession:
         if self._poll_budget.is_exhausted():
             return False
         with self._charging(self._poll_budget):
-            await self._poll_splits()
+            await self._poll_splits(snapshot)
         index_interval = min(
             len(self._store.index_versions) * INDEX_POLL_SECONDS_PER_INDEX,
             MAX_INDEX_POLL_INTERVAL_SECONDS,
@@ -292,8 +298,8 @@ class SyncSession:
                 await self._poll_indexes(snapshot)
         return True
 
-    async def _poll_splits(self, *, recount_all: bool = False) -> None:
-        to_recount = await self._split_poller.poll(recount_all=recount_all)
+    async def _poll_splits(self, snapshot: DatabaseSnapshot, *, recount_all: bool = False) -> None:
+        to_recount = await self._split_poller.poll(snapshot, recount_all=recount_all)
         with self._counting_repairs():
             await self._reconciler.repair(await self._reconciler.compare_counts(to_recount))
 
