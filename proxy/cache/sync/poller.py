@@ -19,6 +19,9 @@ MAX_FETCHED_SPLITS: Final = 20_000
 # that is cheap, or if the change is old enough for garbage collection to have followed it.
 MAX_CHEAP_RECOUNT_SPLITS: Final = 5000
 RECOUNT_AFTER: Final = timedelta(seconds=30)
+# How far `catch_up` looks behind a cache's latest change, for writes that committed out of order.
+CATCH_UP_OVERLAP: Final = timedelta(minutes=1)
+CATCH_UP_OVERLAP_SPLITS: Final = 2000
 # How many transaction IDs an index poll looks back to find writes that committed out of order.
 INDEX_OVERLAP_TRANSACTIONS: Final = 100
 
@@ -63,6 +66,24 @@ class SplitPoller:
     def watermark(self) -> datetime:
         """The latest split timestamp as of the cursor's last advance."""
         return self._cursor.watermark
+
+    async def catch_up(self, snapshot: DatabaseSnapshot, since: datetime) -> None:
+        """Write the changes that a cache has probably missed, without committing them.
+
+        This only saves work for the comparison that must follow in the same snapshot. Repairing an
+        index scans all of its splits, even if just one differs.
+
+        Args:
+            since: The latest change that the cache saw in an earlier session.
+        """
+        until = snapshot.started_at + MAX_CLOCK_SKEW
+        missed = await self._source.latest_versions(since, until, MAX_FETCHED_SPLITS + 1)
+        if len(missed) > MAX_FETCHED_SPLITS:
+            return
+        missed += await self._source.latest_versions(
+            since - CATCH_UP_OVERLAP, since, CATCH_UP_OVERLAP_SPLITS
+        )
+        await self._reconciler.transfer(await self._store.outdated_splits(missed))
 
     async def poll(self, snapshot: DatabaseSnapshot, *, recount_all: bool = False) -> set[str]:
         """Write the changes up to the source's open snapshot, without committing them.

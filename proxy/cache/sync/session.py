@@ -151,6 +151,9 @@ class SyncSession:
         contains.
         """
         async with self._poll_snapshot() as snapshot:
+            if self._store.header is not None:
+                with self._counting_repairs():
+                    await self._split_poller.catch_up(snapshot, self._store.header.latest_change)
             differing = await self._reconciler.compare_all()
             # Later polls can then tell whether a restore has invalidated this comparison.
             await self._poll_backup(snapshot)

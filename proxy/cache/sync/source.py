@@ -371,6 +371,13 @@ class SyncSource:
                 return
             rows = await cursor.fetch(CHANGE_PAGE_ROWS)
 
+    async def latest_versions(
+        self, since: datetime, until: datetime, limit: int
+    ) -> list[SplitVersion]:
+        """Return the last splits that changed after `since` and up to `until`, in any state."""
+        rows = await self._fetch(_sql("latest_versions"), since, until, limit)
+        return [_split_version(row) for row in rows]
+
     # Digests and versions of published splits
 
     async def all_digests(self) -> dict[str, RowDigest]:
