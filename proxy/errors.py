@@ -49,6 +49,9 @@ _INVALID_REQUEST_MESSAGES: Final = frozenset(
         "invalid request: neither `index_id` nor `index_uid` is set",
     }
 )
+_FOREIGN_KEY_VIOLATION: Final = "23503"
+# `lc_messages` translates PostgreSQL's message, but not the constraint's name within it.
+_FOREIGN_KEY_FRAGMENTS: Final = ("violates foreign key constraint", "_index_uid_fkey")
 
 # gRPC drops trailing metadata above 8 KiB, so long strings and ID lists are truncated. Each error
 # is sent twice: as base64-encoded JSON and as a percent-encoded status message.
@@ -262,14 +265,22 @@ class Connection(_MessageError, _UnknownOutcome):
 
 
 class Db(_MessageError, _UnknownOutcome):
-    """The database returned an error that has no more specific variant."""
+    """The database returned an error that has no more specific variant.
+
+    Attributes:
+        sqlstate: PostgreSQL's error code. Quickwit's wire format has no field for it, so it is None
+            except on the node that ran the statement.
+    """
 
     code = Code.INTERNAL
     template = "database error: {message}"
+    sqlstate: str | None = None
 
     def _is_invalid_request(self) -> bool:
         # For example, opening a shard of an index that has been deleted.
-        return "violates foreign key constraint" in self.message
+        if self.sqlstate is not None:
+            return self.sqlstate == _FOREIGN_KEY_VIOLATION
+        return any(fragment in self.message for fragment in _FOREIGN_KEY_FRAGMENTS)
 
 
 class Forbidden(_MessageError):

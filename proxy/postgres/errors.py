@@ -69,15 +69,25 @@ _BROKEN_BY_POOLING: Final = (
     asyncpg.InvalidSQLStatementNameError,
     asyncpg.DuplicatePreparedStatementError,
 )
-# Keyed by a fragment of the server's or driver's message, because these errors share SQLSTATEs.
+# `lc_messages` translates PostgreSQL's messages. Errors that share a SQLSTATE are therefore told
+# apart by the server function that raised them.
+_INDEX_ENTRY_FUNCTIONS: Final = (
+    "_bt_check_third_page",
+    "GinFormTuple",
+    "index_form_tuple",
+    "index_form_tuple_context",
+)
+_ROW_SECURITY_FUNCTIONS: Final = ("check_enable_rls", "ExecWithCheckOptions")
+_PASSWORD_HINT: Final = "check the user and password in the URI or the password file"  # noqa: S105
+# Keyed by a fragment of a message from the driver or PgBouncer. These are always in English, and
+# have no specific SQLSTATE.
 _HINTS: Final = {
     "rejected SSL upgrade": "the server does not support TLS, but `sslmode` in the URI requires it",
-    "no encryption": "`pg_hba.conf` may require TLS; set `sslmode=require` in the URI",
     "CERTIFICATE_VERIFY_FAILED": "set `sslrootcert` in the URI to the server's CA certificate",
-    "password authentication": "check the user and password in the URI or the password file",
-    "row-level security": ROW_SECURITY_HINT,
+    "password authentication": _PASSWORD_HINT,
     "unsupported startup parameter": POOLER_HINT,
 }
+# Only the message names the object, so a GRANT is suggested only if that is in English.
 _PERMISSION_DENIED: Final = re.compile(
     r"permission denied for (table|sequence|schema|function|database) (\S+)"
 )
@@ -92,8 +102,7 @@ def to_metastore_error(error: BaseException, index_id: str | None = None) -> err
             means that this index does not exist.
     """
     message = describe(error)
-    # An oversized index entry shares its SQLSTATE with server-wide limits.
-    if isinstance(error, _INVALID_VALUE) or message.startswith("index row "):
+    if isinstance(error, _INVALID_VALUE) or _is_oversized_index_entry(error):
         return errors.InvalidArgument(
             f"the database cannot store a value in the request: {message}"
         )
@@ -101,10 +110,20 @@ def to_metastore_error(error: BaseException, index_id: str | None = None) -> err
         # Nothing was written, so the request is safe to retry.
         return errors.Unavailable(f"{READ_ONLY_MESSAGE} ({message})")
     if index_id is None and isinstance(error, asyncpg.PostgresError):
-        return errors.Db(f"{DATABASE_ERROR_PREFIX}{message}")
+        message = f"{DATABASE_ERROR_PREFIX}{message}"
     if index_id is not None and isinstance(error, asyncpg.ForeignKeyViolationError):
         return errors.NotFound(errors.index(index_id))
-    return errors.Db(message)
+    database_error = errors.Db(message)
+    database_error.sqlstate = getattr(error, "sqlstate", None)
+    return database_error
+
+
+def _is_oversized_index_entry(error: BaseException) -> bool:
+    # Server-wide limits, such as transaction ID wraparound, have the same SQLSTATE.
+    return (
+        isinstance(error, asyncpg.ProgramLimitExceededError)
+        and error.server_source_function in _INDEX_ENTRY_FUNCTIONS
+    )
 
 
 def describe(error: BaseException) -> str:
@@ -129,13 +148,25 @@ def explain(error: BaseException, user: str | None = None, *, read_only: bool = 
         read_only: Whether that role needs only read access.
     """
     message = describe(error)
-    for fragment, hint in _HINTS.items():
-        if fragment in message:
-            return f"{message}: {hint}"
+    if hint := _find_hint(error, message):
+        return f"{message}: {hint}"
     denied = _PERMISSION_DENIED.match(message)
     if denied is None or not isinstance(error, asyncpg.InsufficientPrivilegeError):
         return message
     return f"{message}: {suggest_grant(denied[1], denied[2], user, read_only=read_only)}"
+
+
+def _find_hint(error: BaseException, message: str) -> str | None:
+    if isinstance(error, asyncpg.InvalidPasswordError):
+        return _PASSWORD_HINT
+    if isinstance(error, asyncpg.InsufficientPrivilegeError):
+        is_row_security = error.server_source_function in _ROW_SECURITY_FUNCTIONS
+        return ROW_SECURITY_HINT if is_row_security else None
+    # Translations keep both names. The message mentions SSL if the connection uses it.
+    is_rejected = isinstance(error, asyncpg.InvalidAuthorizationSpecificationError)
+    if is_rejected and "pg_hba.conf" in message and "SSL" not in message:
+        return "`pg_hba.conf` may require TLS; set `sslmode=require` in the URI"
+    return next((hint for fragment, hint in _HINTS.items() if fragment in message), None)
 
 
 def suggest_grant(object_type: str, name: str, user: str | None, *, read_only: bool) -> str:
