@@ -23,6 +23,7 @@ from tests.bench import (
     many_shards,
     publish_rate,
     read_throughput,
+    router_streams,
     scaling,
     searcher_latency,
     several_databases,
@@ -52,6 +53,7 @@ DEFAULT_SUITES: Final = {
 SUITES: Final = DEFAULT_SUITES | {
     "large-deployment": large_deployment.run,
     "crash-detection": crash_detection.run,
+    "router-streams": router_streams.run,
 }
 
 
@@ -87,7 +89,7 @@ SUITES: Final = DEFAULT_SUITES | {
 def main(suites: Sequence[str], output: Path, **sizes: int) -> None:
     """Run the given benchmark suites, and fail if a result exceeds its limit.
 
-    By default, all suites run except for large-deployment and crash-detection.
+    By default, all suites run except for large-deployment, crash-detection and router-streams.
 
     Requires Linux and an otherwise idle machine. Quickwit's own node is included if QUICKWIT_BIN
     is set or `quickwit` is on PATH.
