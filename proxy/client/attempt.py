@@ -44,6 +44,7 @@ class Attempt:
         route: Why it was selected.
         is_committed: Whether the response has been handed to the caller, which rules out a retry.
         is_complete: Whether the entire response has arrived.
+        buffered_bytes: How much of a stream was buffered before committing to it.
         info: The origin of the response. Available once committed, and final once complete.
     """
 
@@ -65,6 +66,7 @@ class Attempt:
         self.route = route
         self.is_committed = False
         self.is_complete = False
+        self.buffered_bytes = 0
         self._channel = channel
         self._observer = observer
         self._is_abandoned = False
@@ -78,6 +80,8 @@ class Attempt:
         metadata = inject(self._span, _request_metadata(call, candidate, backend, requirements))
         timeout = max(0.0, call.deadline - self._started_at)
         self._grpc_call = channel.send(call.rpc, call.request, timeout, metadata)
+        if call.on_attempt is not None:
+            call.on_attempt(channel)
 
     async def wait_for_response(self, buffer_size: int) -> None:
         """Buffer the response, or the first `buffer_size` bytes of a stream, and commit to it.
@@ -90,6 +94,9 @@ class Attempt:
             while size <= buffer_size and (message := await self._receive()) is not None:
                 self._buffer.append(message)
                 size += len(message)
+                self.buffered_bytes = size
+                if self.call.on_buffered is not None:
+                    self.call.on_buffered(size)
             if not self.is_complete:
                 self.info = self._response_info(await self._grpc_call.initial_metadata(), ())
         else:

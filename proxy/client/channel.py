@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator
 from functools import cache
 from typing import Any, Final
@@ -69,6 +70,23 @@ class BackendChannel:
         """Fetch the node's role and lag."""
         method = self._unary_method(f"/{PROXY_SERVICE}/GetReplication")
         return pb.GetReplicationResponse.FromString(await method(b"", timeout=timeout))
+
+    async def is_responsive(self, timeout: float) -> bool:
+        """Return whether the node responds to a call that does not use its database."""
+        if self.is_closed:
+            return False
+        try:
+            await self.get_replication(timeout)
+        except grpc.aio.AioRpcError as error:
+            # This is how Quickwit's nodes respond.
+            return error.code() is grpc.StatusCode.UNIMPLEMENTED
+        except asyncio.CancelledError:
+            # grpcio also raises this when the channel is closed.
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise
+            return False
+        return True
 
     async def get_cluster_info(self, timeout: float) -> pb.GetClusterInfoResponse:
         """Fetch the members of the node's cluster, even if it has no primary."""
@@ -147,6 +165,10 @@ def create_channel(
         # Connect directly, even if the environment configures an HTTP proxy.
         ("grpc.enable_http_proxy", 0),
     ]
+    if options.receive_window is not None:
+        # Bandwidth probing would grow the window of every stream to many megabytes.
+        arguments.append(("grpc.http2.bdp_probe", 0))
+        arguments.append(("grpc.http2.lookahead_bytes", options.receive_window))
     if authority is not None:
         arguments.append(("grpc.default_authority", authority))
     if tls is None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 from proxy import errors
+from proxy.client.channel import BackendChannel
 from proxy.routing.requirements import Requirements
 from proxy.rpcs import Metadata, Rpc
 
@@ -15,6 +17,8 @@ class ClientCall:
     Attributes:
         requirements: The conditions that a backend must meet.
         attempted: The backend address of each attempt so far.
+        on_attempt: Called with the channel of each attempt.
+        on_buffered: Called with the size of a stream's buffer as it grows. Raising ends the call.
     """
 
     def __init__(
@@ -35,6 +39,8 @@ class ClientCall:
         self.started_at = time.monotonic()
         self.deadline = self.started_at + self.timeout
         self.attempted: list[str] = []
+        self.on_attempt: Callable[[BackendChannel], None] | None = None
+        self.on_buffered: Callable[[int], None] | None = None
 
     def timeout_error(self) -> errors.Timeout:
         """Return the error to raise when the deadline has expired."""

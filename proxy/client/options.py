@@ -12,6 +12,9 @@ from proxy.routing.consistency import Consistency
 from proxy.rpcs import Metadata
 
 _MIB: Final = 1024 * 1024
+# A node must know how much each forwarded stream can hold, to count it toward its response budget.
+# A stream transfers at most this much per round trip.
+NODE_RECEIVE_WINDOW_BYTES: Final = 2 * _MIB
 # Replica nodes rarely forward calls, and each of them monitors all the others. To keep that
 # traffic low, they poll and ping less often than routers do.
 _PEER_POLL_INTERVAL_SECONDS: Final = 1.0
@@ -35,6 +38,8 @@ class ClientOptions:
         max_message_size: Maximum size of a request or response message, in bytes.
         stream_buffer_size: How many bytes of a stream to buffer before returning the first message.
             Up to that point, a failed stream can be retried transparently.
+        receive_window: Set by nodes, to limit how many bytes of a stream gRPC receives ahead of its
+            reader. If None, gRPC adapts the window to the network.
         connect_timeout: How long a call waits for a backend to become available.
         busy_timeout: How long a read is retried while all backends are overloaded.
         settle_timeout: How long `open` waits for the backends' first responses.
@@ -51,6 +56,7 @@ class ClientOptions:
     availability_zone: str | None = None
     max_message_size: int = 20 * _MIB
     stream_buffer_size: int = _MIB
+    receive_window: int | None = None
     connect_timeout: DurationField[float] = DurationField(5.0)
     busy_timeout: DurationField[float] = DurationField(2.0)
     settle_timeout: DurationField[float] = DurationField(0.5)
@@ -84,6 +90,7 @@ class ClientOptions:
             ping_interval=ping_interval,
             availability_zone=config.availability_zone,
             max_message_size=config.grpc.max_message_size,
+            receive_window=NODE_RECEIVE_WINDOW_BYTES,
             database_set=config.database_set if config.role.is_read_only else None,
         )
 

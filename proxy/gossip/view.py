@@ -41,6 +41,8 @@ FORGET_AFTER_SECONDS: Final = 30.0
 # Limits the cost of parsing a forged service list.
 _MAX_SERVICES: Final = 16
 
+_WRITING_SERVICES: Final = frozenset({"compactor", "control-plane", "indexer", "janitor"})
+
 # Quickwit reads these once per generation, so they must not change.
 FIXED_KEYS: Final = (ENABLED_SERVICES, GRPC_ADVERTISE_ADDR)
 
@@ -168,6 +170,11 @@ class MemberView:
         """Whether the member is a replica node."""
         return self.offers_replica and self.role is not Role.ROUTER and not self.is_primary
 
+    @property
+    def is_search_only(self) -> bool:
+        """Whether the member is a replica node with `proxy.search_only`."""
+        return self.role is Role.READ_REPLICA and Role.METASTORE.value in self.services
+
     def is_expired(self, now: float) -> bool:
         """Return whether the member has been down for too long to be listed."""
         return not self.is_live and now - self.since > FORGET_AFTER_SECONDS
@@ -203,6 +210,13 @@ class ClusterView:
     def is_alone(self) -> bool:
         """Whether no other member is live."""
         return not any(member.is_live and not member.is_self for member in self.members)
+
+    @property
+    def has_writers(self) -> bool:
+        """Whether any member is a primary node, or runs a service that needs one."""
+        return any(
+            member.is_primary or member.services & _WRITING_SERVICES for member in self.members
+        )
 
     @property
     def lacks_fallback(self) -> bool:

@@ -77,7 +77,9 @@ def _create_handler(
     config: NodeConfig, components: Components, tracker: StateTracker
 ) -> CallHandler:
     """Return the handler for the node's role."""
-    forwarding = None if components.client is None else ForwardingHandler(config, components.client)
+    forwarding = None
+    if components.client is not None:
+        forwarding = ForwardingHandler(config, components.client, components.membership)
     if forwarding is not None and config.role is Role.ROUTER:
         return forwarding
     if config.role is Role.METASTORE:

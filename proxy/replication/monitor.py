@@ -108,6 +108,7 @@ class DatabaseMonitor:
         self._was_standby = False
         self._writes_heartbeat = False
         self._logged_stale = False
+        self._ping_requests: asyncio.Queue[asyncio.Future[bool]] = asyncio.Queue()
         self.report = DatabaseReport(problem=self._problem, is_schema_ready=False)
         if database.uri.skips_certificate_verification:
             self._set_warning(ProblemCode.DATABASE_CERTIFICATE_UNVERIFIED, _CERTIFICATE_UNVERIFIED)
@@ -132,6 +133,7 @@ class DatabaseMonitor:
         with closing(self._connection):
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._probe_loop())
+                tasks.create_task(self._ping_loop())
                 tasks.create_task(self._database.connector.follow_uri(self._record_login))
                 if self._database.needs_primary and config.proxy.heartbeat_interval is not None:
                     tasks.create_task(self._heartbeat_loop(writer, config.proxy.heartbeat_interval))
@@ -141,6 +143,31 @@ class DatabaseMonitor:
     def measure_speed(self) -> None:
         """Make each probe time a sample of `splits`, until one finds that the database is fast."""
         self._may_be_slow = True
+
+    async def is_responsive(self) -> bool:
+        """Return whether the database responds now. Concurrent calls share one query."""
+        if self.report.problem is not None:
+            return False
+        result: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._ping_requests.put_nowait(result)
+        return await result
+
+    async def _ping_loop(self) -> None:
+        """Run the pings in the monitor's own task, where a canceled call cannot interrupt them."""
+        while True:
+            results = [await self._ping_requests.get()]
+            is_responsive = True
+            try:
+                async with self._connection.acquire() as connection:
+                    await connection.execute("SELECT 1")
+            except errors.MetastoreError:
+                is_responsive = False
+                self._schema.invalidate()
+            while not self._ping_requests.empty():
+                results.append(self._ping_requests.get_nowait())
+            for result in results:
+                if not result.done():
+                    result.set_result(is_responsive)
 
     async def _retry_until_connected(self, operation: Callable[[], Awaitable[None]]) -> None:
         while True:

@@ -36,11 +36,12 @@ class ByteBudget:
         return bool(self._waiters)
 
     def has_room(self, reservation: Reservation, size: int) -> bool:
-        """Return whether an empty reservation may take `size` bytes now."""
-        held = self._used_by_connection[reservation.connection]
+        """Return whether a reservation may take `size` bytes now, in place of what it has."""
+        used = self.used - reservation.size
+        held = self._used_by_connection[reservation.connection] - reservation.size
         if held and reservation.connection is not None:
-            return self.used + size + _HEADROOM_FACTOR * held <= self.capacity // 2
-        return self.used + min(size, self.capacity) <= self.capacity
+            return used + size + _HEADROOM_FACTOR * held <= self.capacity // 2
+        return used + min(size, self.capacity) <= self.capacity
 
     async def acquire(self, reservation: Reservation, size: int, timeout: float) -> None:
         """Wait for room, then reserve `size` bytes. Smaller sizes may overtake larger ones.
@@ -70,9 +71,9 @@ class ByteBudget:
         if not self._used_by_connection[reservation.connection]:
             del self._used_by_connection[reservation.connection]
 
-    def release(self, reservation: Reservation) -> None:
-        """Empty a reservation, and pass its bytes on to waiting calls. Idempotent."""
-        self.resize(reservation, 0)
+    def release(self, reservation: Reservation, *, keep: int = 0) -> None:
+        """Pass all but `keep` bytes of a reservation on to waiting calls. Idempotent."""
+        self.resize(reservation, min(keep, reservation.size))
         for waiter, (size, granted) in self._waiters.items():
             if not granted.is_set() and self.has_room(waiter, size):
                 self.resize(waiter, size)

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from contextlib import aclosing
+from functools import partial
 from secrets import token_hex
 from typing import Final
 
 from proxy import errors
 from proxy.client import MetastoreClient, ResponseInfo
 from proxy.client.attempt import Attempt
+from proxy.client.channel import BackendChannel
 from proxy.client.client_call import ClientCall
 from proxy.client.executor import BackendCall
+from proxy.client.options import NODE_RECEIVE_WINDOW_BYTES
+from proxy.client.watcher import POLL_TIMEOUT_SECONDS
 from proxy.config import NodeConfig
 from proxy.dispatch import SLOW_READ_SECONDS
+from proxy.gossip import Membership
 from proxy.roles import Role
 from proxy.routing import consistency
 from proxy.routing.backends import BackendRole
@@ -42,7 +47,9 @@ class ForwardingHandler:
     already carry that name.
     """
 
-    def __init__(self, config: NodeConfig, client: MetastoreClient) -> None:
+    def __init__(self, config: NodeConfig, client: MetastoreClient, membership: Membership) -> None:
+        self._membership = membership
+        self._can_find_primary = config.discovers_backends or bool(config.proxy.primary)
         self._client = client
         self._node_id = config.node_id
         # The suffix keeps the name unique even if two nodes share an ID by mistake.
@@ -59,6 +66,7 @@ class ForwardingHandler:
             timeout=_timeout(call),
             metadata=self._outgoing_metadata(call),
         )
+        self._link(call, outgoing)
         attempt = await self._client.executor.execute(outgoing)
         async with aclosing(self.relay(call, attempt)) as messages:
             async for message in messages:
@@ -73,6 +81,7 @@ class ForwardingHandler:
             timeout=_timeout(call),
             metadata=self._outgoing_metadata(call),
         )
+        self._link(call, outgoing)
         return BackendCall(
             self._client.executor, outgoing, connect_timeout=0.0, min_timeout=MIN_TIMEOUT_SECONDS
         )
@@ -81,11 +90,27 @@ class ForwardingHandler:
         """Yield the messages of another node's response, and pass on its metadata."""
         _relay_origin(call, attempt.info)
         was_complete = attempt.is_complete
+        unread_bytes = attempt.buffered_bytes
         async with aclosing(self._client.executor.read(attempt)) as messages:
             async for message in messages:
+                unread_bytes = max(0, unread_bytes - len(message))
+                call.buffered_bytes = unread_bytes
+                if not attempt.is_complete:
+                    call.buffered_bytes += NODE_RECEIVE_WINDOW_BYTES
                 yield message
         if not was_complete:
             _relay_origin(call, attempt.info)
+
+    def _link(self, call: ServerCall, outgoing: ClientCall) -> None:
+        """Keep a list informed of the node that it is waiting for, and of the memory it takes."""
+        if not call.method.is_streaming:
+            return
+
+        def on_attempt(channel: BackendChannel) -> None:
+            call.is_source_responsive = partial(channel.is_responsive, POLL_TIMEOUT_SECONDS)
+
+        outgoing.on_attempt = on_attempt
+        outgoing.on_buffered = call.reserve_buffer
 
     def _outgoing_metadata(self, call: ServerCall) -> Metadata:
         """Return the metadata for the next node, or raise `Unavailable` on a forwarding loop."""
@@ -117,7 +142,16 @@ class ForwardingHandler:
             return False
         if any(key.startswith("x-metastore-") for key, _ in call.metadata):
             return False
-        return any(backend.role is BackendRole.PRIMARY for backend in self._client.backends())
+        return not self._is_cluster_search_only()
+
+    def _is_cluster_search_only(self) -> bool:
+        """Return whether the cluster is meant to have no primary node, rather than missing one."""
+        if any(backend.role is BackendRole.PRIMARY for backend in self._client.backends()):
+            return False
+        view = self._membership.view
+        if view is None or view.has_writers:
+            return False
+        return not self._can_find_primary or any(member.is_search_only for member in view.members)
 
 
 def _timeout(call: ServerCall) -> float:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import time
@@ -21,6 +22,7 @@ from proxy.server.access import WriteGuard
 from proxy.server.byte_budget import ByteBudget, Reservation
 from proxy.server.caller import CallerInfo
 from proxy.server.cluster_info import ClusterInfo
+from proxy.server.early_headers import EarlyHeaderQuota, ResponseHeaders
 from proxy.server.large_requests import LargeRequestAdmission
 from proxy.server.request_limits import is_small
 from proxy.server.request_summary import summarize_request, target_index
@@ -45,6 +47,8 @@ _DEADLINE_TOLERANCE_SECONDS: Final = 0.1
 
 # For response messages that callers have not read yet. Each takes about three times its size.
 RESPONSE_BUDGET_BYTES: Final = 96 * 1024 * 1024
+# Buffered data has not been copied for sending yet, so it counts for a third of its size.
+_COPIES_PER_MESSAGE: Final = 3
 # A message of this size takes about as much memory as the call itself, and is not counted.
 SMALL_RESPONSE_BYTES: Final = 16 * 1024
 # An open stream also holds the rows for its next messages. Beyond this much of the response
@@ -52,13 +56,23 @@ SMALL_RESPONSE_BYTES: Final = 16 * 1024
 _UNCONTENDED_RESPONSE_BYTES: Final = RESPONSE_BUDGET_BYTES // 16
 # This leaves the caller time to try another node.
 _BUDGET_TIMEOUT_SECONDS: Final = QUICKWIT_TIMEOUT_SECONDS / 2
+# About what a forwarded stream counts for once its buffer is full.
+_FORWARDED_STREAM_BYTES: Final = 1024 * 1024
+# Few forwarded streams fit in the budget, and each can take seconds. A search times out after 30.
+_FORWARDED_BUDGET_TIMEOUT_SECONDS: Final = 30.0
 
 
 class _OverBudgetError(Exception):
-    """The first response message, of `size` bytes, does not fit in the budget."""
+    """The start of a response does not fit in the budget.
 
-    def __init__(self, size: int) -> None:
+    Attributes:
+        size: The bytes to wait for.
+        timeout: How many seconds to wait.
+    """
+
+    def __init__(self, size: int, timeout: float) -> None:
         self.size = size
+        self.timeout = timeout
 
 
 class MetastoreService:
@@ -83,6 +97,7 @@ class MetastoreService:
         self._slow_threshold = config.proxy.slow_query_threshold or math.inf
         self._stall_timer = StallTimer(config.proxy.stalled_stream_timeout)
         self._response_budget = ByteBudget(RESPONSE_BUDGET_BYTES)
+        self._early_header_quota = EarlyHeaderQuota.from_config(config)
 
     def method_handlers(self) -> MethodHandlers:
         """Return the service's method handlers, which receive and send raw bytes."""
@@ -108,6 +123,8 @@ class MetastoreService:
         try:
             return await self._respond_and_record(call, context, writer)
         except errors.MetastoreError as error:
+            if writer.is_stalled and call.reservation is not None:
+                self._response_budget.release(call.reservation, keep=writer.last_message_size)
             # This waits for the caller to read what was sent, but the call's resources are free.
             await writer.flush()
             with ReleaseOnAbort():
@@ -147,7 +164,9 @@ class MetastoreService:
         finally:
             self.in_flight -= 1
             seconds = time.monotonic() - started
-            if code is Code.CANCELLED and _has_timed_out(call, seconds):
+            # A caller that does not read has probably been waiting for its own unread responses.
+            is_self_inflicted = call.has_waited_for_budget and writer.is_stalled
+            if code is Code.CANCELLED and not is_self_inflicted and _has_timed_out(call, seconds):
                 code = Code.DEADLINE_EXCEEDED
                 _log_failure(call, errors.Timeout(f"the caller gave up after {seconds:.1f} s"))
             self._record(call, context, code, seconds)
@@ -160,42 +179,64 @@ class MetastoreService:
     async def _authorize_and_respond(
         self, call: ServerCall, context: Context, writer: ResponseWriter
     ) -> bytes | None:
-        if call.method.is_read:
-            return await self._respond_within_budget(call, context, writer)
-        with self._write_guard.authorize(call, CallerInfo.from_context(context)):
-            return await self._respond(call, context, writer)
+        headers = ResponseHeaders(context, call, self._early_header_quota)
+        if not call.method.is_read:
+            with self._write_guard.authorize(call, CallerInfo.from_context(context)):
+                return await self._respond(call, context, writer, headers)
+        call.reserve_buffer = partial(self._reserve_buffer, call, context)
+        try:
+            return await self._respond_within_budget(call, context, writer, headers)
+        finally:
+            await headers.close()
 
     async def _respond_within_budget(
-        self, call: ServerCall, context: Context, writer: ResponseWriter
+        self, call: ServerCall, context: Context, writer: ResponseWriter, headers: ResponseHeaders
     ) -> bytes | None:
         """Serve a read. If its response does not fit, wait for room and run the read again.
 
         The size of a response is not known in advance, and a call must not wait while holding one.
         """
         try:
-            return await self._respond(call, context, writer)
+            return await self._respond_with_retries(call, context, writer, headers)
         except _OverBudgetError as error:
             size = error.size
+            timeout = error.timeout
         reservation = self._reservation(call, context)
+        self._response_budget.release(reservation)
         try:
-            await self._response_budget.acquire(reservation, size, _BUDGET_TIMEOUT_SECONDS)
+            await self._response_budget.acquire(reservation, size, timeout)
         except errors.TooManyRequests:
             self._metrics.request_shed(call.method)
             raise
-        return await self._respond(call, context, writer)
+        call.has_waited_for_budget = True
+        return await self._respond_with_retries(call, context, writer, headers)
+
+    async def _respond_with_retries(
+        self, call: ServerCall, context: Context, writer: ResponseWriter, headers: ResponseHeaders
+    ) -> bytes | None:
+        """Serve a read, and retry the failures that early headers keep its caller from avoiding."""
+        while True:
+            try:
+                return await self._respond(call, context, writer, headers)
+            except errors.MetastoreError as error:
+                backoff = headers.next_backoff(error)
+                if backoff is None:
+                    raise
+            await asyncio.sleep(backoff)
 
     async def _respond(
-        self, call: ServerCall, context: Context, writer: ResponseWriter
+        self, call: ServerCall, context: Context, writer: ResponseWriter, headers: ResponseHeaders
     ) -> bytes | None:
         """Write the messages of a streaming response, or return a unary response."""
         response = None
         # `aclosing` makes a canceled call release its database connection immediately.
         async with aclosing(self._handler.handle(call)) as messages:
             async for message in messages:
-                if (size := len(message) + call.queued_bytes) > SMALL_RESPONSE_BYTES:
+                size = len(message) + call.queued_bytes + call.buffered_bytes // _COPIES_PER_MESSAGE
+                if size > SMALL_RESPONSE_BYTES:
                     self._reserve(call, context, size)
-                if call.messages == 0 and call.initial_metadata:
-                    await context.send_initial_metadata(call.initial_metadata)
+                if call.messages == 0:
+                    await headers.send()
                 if call.method.is_streaming:
                     await writer.write(message)
                 else:
@@ -207,8 +248,15 @@ class MetastoreService:
                 f"`grpc.max_message_size` ({self._max_message_size})",
                 "request less data, or raise the limit on this node and its clients",
             )
-        context.set_trailing_metadata(call.trailing_metadata)
+        headers.set_trailers()
         return response
+
+    def _reserve_buffer(self, call: ServerCall, context: Context, buffered_bytes: int) -> None:
+        """Count a forwarded stream that has not started yet. The errors are those of `_reserve`."""
+        call.buffered_bytes = buffered_bytes
+        size = buffered_bytes // _COPIES_PER_MESSAGE
+        if size > SMALL_RESPONSE_BYTES and not call.has_waited_for_budget:
+            self._reserve(call, context, size)
 
     def _reserve(self, call: ServerCall, context: Context, size: int) -> None:
         """Count a message toward the response budget, in place of the call's previous one.
@@ -217,9 +265,12 @@ class MetastoreService:
             _OverBudgetError: There is no room. Writes and streams that have started always proceed.
         """
         reservation = self._reservation(call, context)
-        can_restart = call.method.is_read and call.messages == 0 and reservation.size == 0
+        can_restart = call.method.is_read and call.messages == 0 and not call.has_waited_for_budget
         if can_restart and not self._response_budget.has_room(reservation, size):
-            raise _OverBudgetError(size)
+            if call.buffered_bytes:
+                size = max(size, _FORWARDED_STREAM_BYTES)
+                raise _OverBudgetError(size, _FORWARDED_BUDGET_TIMEOUT_SECONDS)
+            raise _OverBudgetError(size, _BUDGET_TIMEOUT_SECONDS)
         self._response_budget.resize(reservation, size)
 
     def _reservation(self, call: ServerCall, context: Context) -> Reservation:

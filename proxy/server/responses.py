@@ -65,9 +65,13 @@ class ResponseWriter:
 
     A stalled write is left pending rather than canceled. The first write carries the initial
     metadata, and if it is canceled, grpcio sends that metadata again with the status, which fails.
+
+    Attributes:
+        last_message_size: The size of the latest message, which a stalled write keeps in memory.
     """
 
     def __init__(self, context: Context, call: ServerCall, stall_timer: StallTimer) -> None:
+        self.last_message_size = 0
         self._context = context
         self._call = call
         self._stall_timer = stall_timer
@@ -87,6 +91,7 @@ class ResponseWriter:
         """
         started = time.monotonic()
         loop = asyncio.get_running_loop()
+        self.last_message_size = len(message)
         self._write = loop.create_task(self._send(message))
         try:
             while not self._write.done():

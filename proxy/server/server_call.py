@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Final, Generic, Protocol, TypeAlias, TypeVar
@@ -65,8 +65,15 @@ class ServerCall(CallRecord):
         contention_checks: For each limited resource that the call holds, a function that returns
             whether others are waiting for it. If so, a stalled stream is closed early.
         reservation: The call's part of the response budget, once it has a large message to send.
+        has_waited_for_budget: Whether the read is being run again, now that there is room for it.
         queued_bytes: The size of the messages that the handler holds for later, which count toward
             the reservation too.
+        buffered_bytes: The memory that a forwarded stream can take for messages that it has
+            received but not relayed yet, including gRPC's receive window.
+        reserve_buffer: Counts the memory, in bytes, that a forwarded stream takes before its first
+            message. If there is no room, it raises an exception that the handler must not catch.
+        is_source_responsive: Checks whether the cache, database or node that the call is waiting
+            for responds at all. None until the call has selected one.
         initial_metadata: Sent before the first response message.
         trailing_metadata: Sent with the status.
     """
@@ -78,7 +85,11 @@ class ServerCall(CallRecord):
     request: Message | None = None
     contention_checks: list[Callable[[], bool]] = field(default_factory=list)
     reservation: Reservation | None = None
+    has_waited_for_budget: bool = False
     queued_bytes: int = 0
+    buffered_bytes: int = 0
+    reserve_buffer: Callable[[int], None] | None = None
+    is_source_responsive: Callable[[], Awaitable[bool]] | None = None
     initial_metadata: Metadata = ()
     trailing_metadata: Metadata = ()
 
@@ -91,6 +102,11 @@ class ServerCall(CallRecord):
     def is_forwarded(self) -> bool:
         """Whether the sender is another node, or a client that selects replicas itself."""
         return consistency.FORWARDED in dict(self.metadata)
+
+    @property
+    def may_be_from_quickwit(self) -> bool:
+        """Whether the sender, like Quickwit, sets no deadline or uses tonic. Ours does neither."""
+        return self.deadline == math.inf or "tonic" in str(dict(self.metadata).get("user-agent"))
 
     def decode_request(self) -> Message:
         """Return the request message, decoding it on first use.
@@ -123,12 +139,15 @@ class ServerCall(CallRecord):
         """Drop all forms of the request, which can be large, once the call has finished."""
         self.payload = b""
         self.request = None
+        self.reserve_buffer = None
+        self.is_source_responsive = None
 
     def reset_response(self) -> None:
         """Discard the origin of a response that did not fit in the budget, and was not sent."""
         self.served_by = ""
         self.route = ""
         self.queued_bytes = 0
+        self.buffered_bytes = 0
         self.initial_metadata = ()
         self.trailing_metadata = ()
 

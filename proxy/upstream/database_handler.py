@@ -96,6 +96,7 @@ class DatabaseHandler:
         Raises:
             AttemptError: Another candidate may be able to serve the call.
         """
+        call.is_source_responsive = self._monitor.is_responsive
         origin = Origin()
 
         def accept(freshness: Freshness | None) -> None:

@@ -120,11 +120,17 @@ class UpstreamRead:
         requirements = self.requirements
         if part.is_cache and upstream.cache_handler and operation.cache_read:
             self._tried_caches.add(upstream.name)
+            self._call.is_source_responsive = _is_cache_responsive
             is_stale = not requirements.limits.is_fresh(part.lag)
             return await upstream.cache_handler.start(operation.cache_read, is_stale=is_stale)
         requirements = replace(requirements, limits=requirements.ranking_limits.for_attempt(part))
         handler = upstream.database_handler
         return await handler.start(self._call, operation.query, requirements, fail_fast)
+
+
+async def _is_cache_responsive() -> bool:
+    """A cache is part of this node, so it cannot be unreachable."""
+    return True
 
 
 def can_serve(upstream: Upstream, requirements: Requirements) -> bool:

@@ -15,7 +15,12 @@ from proxy.cli.demo.processes import scratch_directory
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.e2e.searcher import INDEX_REQUEST, service_pool
-from tests.support.cluster import Cluster, cluster_with_postgres, create_index_request
+from tests.support.cluster import (
+    Cluster,
+    cluster_with_postgres,
+    create_index_request,
+    dedicated_cluster,
+)
 from tests.support.endpoints import read_text, wait_for_text
 from tests.support.plain import PlainClient
 from tests.support.waiting import until
@@ -83,3 +88,37 @@ async def test_router_advertised_as_metastore_reads_from_primary(cluster: Cluste
         await cluster.pair.resume_replay()
         router.kill()
         cluster.nodes.remove(router)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_seen_primary", [True, False])
+async def test_router_advertised_as_metastore_fails_reads_without_a_primary(
+    has_seen_primary: bool,
+) -> None:
+    async with dedicated_cluster() as cluster:
+        replica = cluster.add_replica()
+        router = cluster.add_router({"router": {"advertise_as": "metastore"}})
+        primaries = [cluster.add_metastore()] if has_seen_primary else []
+        await cluster.start()
+        async with PlainClient(router.address) as client:
+            for primary in primaries:
+                await client.call("CreateIndex", create_index_request("logs"))
+                await primary.terminate()
+            with pytest.raises(grpc.aio.AioRpcError) as caught:
+                await client.call("IndexMetadata", INDEX_REQUEST)
+            assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+            _, trailers = await client.call(
+                "IndexesMetadata", b"", x_metastore_consistency="eventual"
+            )
+            assert trailers["x-metastore-served-by"] == replica.node_id
+
+
+@pytest.mark.slow
+async def test_router_advertised_as_metastore_serves_a_search_only_cluster() -> None:
+    async with dedicated_cluster() as cluster:
+        replica = cluster.add_replica(proxy={"search_only": True})
+        router = cluster.add_router({"router": {"advertise_as": "metastore"}})
+        await cluster.start()
+        async with PlainClient(router.address) as client:
+            _, trailers = await client.call("IndexesMetadata", b"")
+        assert trailers["x-metastore-served-by"] == replica.node_id

@@ -113,7 +113,11 @@ async def wait_until_cached(address: str, index_uid: str, count: int) -> None:
 @asynccontextmanager
 async def unbuffered_channel(address: str) -> AsyncIterator[grpc.aio.Channel]:
     """Open a channel whose flow control window is so small that an unread first message stalls."""
-    options = [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1024)]
+    options = [
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", 1024),
+        ("grpc.use_local_subchannel_pool", 1),
+    ]
     async with grpc.aio.insecure_channel(address, options=options) as channel:
         yield channel
 
