@@ -50,7 +50,7 @@ def build_request(rpc: Rpc, request_json: str, index: str | None, splits: SplitO
     """
     descriptor = rpc.request_type.DESCRIPTOR
     fields = descriptor.fields_by_name
-    if index:
+    if index is not None:
         _validate_index(rpc, index)
     if splits != SplitOptions() and "query_json" not in fields:
         raise click.UsageError(f"{rpc.name} does not support split filters")
@@ -74,6 +74,8 @@ def _validate_index(rpc: Rpc, index: str) -> None:
     fields = set(rpc.request_type.DESCRIPTOR.fields_by_name)
     if fields.isdisjoint({"index_id_patterns", "index_uid", "query_json"}):
         raise click.UsageError(f"{rpc.name} does not support --index: pass the request as JSON")
+    if not index:
+        raise click.UsageError("--index is empty: pass an index ID, or omit the option")
     if not index.isprintable():
         raise click.UsageError("--index must contain only printable characters")
     validate = index_patterns if "index_id_patterns" in fields else index_key
@@ -90,9 +92,9 @@ def _build_query(rpc: Rpc, splits: SplitOptions, overrides: object) -> JsonObjec
     if not isinstance(overrides, dict):
         raise ValueError("field `query_json` must be an object")
     query = split_query(
-        states=splits.states,
+        states=splits.states or None,
         time_range=(splits.since, splits.until),
-        tags=splits.tags,
+        tags=splits.tags or None,
         limit=splits.limit,
     )
     if rpc.name != "ListSplits":

@@ -8,13 +8,14 @@ from __future__ import annotations
 import math
 import re
 import reprlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Final, Literal, TypeAlias, get_args
 
 from proxy import ids
 from proxy.client.models import Index, SplitState
 from proxy.errors import InvalidArgument
+from proxy.rpcs import Metadata
 
 Timestamp: TypeAlias = int | datetime
 SortBy: TypeAlias = Literal["IndexUid", "Staleness", "MaturityTimestamp"]
@@ -26,6 +27,11 @@ _UNBOUNDED_RANGE: Final = {"start": "Unbounded", "end": "Unbounded"}
 _MAX_INTEGER: Final = 2**63 - 1
 # PostgreSQL cannot store a NUL, and UTF-8 cannot encode a surrogate.
 _UNSENDABLE_CHARACTER: Final = re.compile(r"[\x00\ud800-\udfff]")
+# Quickwit rejects an empty list of patterns, so these stand in for one.
+_NO_INDEXES: Final = ("none", "-none")
+# From the definition of custom metadata in gRPC's PROTOCOL-HTTP2.md.
+_METADATA_KEY: Final = re.compile(r"[0-9A-Za-z_.-]+")
+_METADATA_TEXT: Final = re.compile(r"[ -~]*")
 
 
 def string_list(*arguments: OneOrMore) -> list[str]:
@@ -50,7 +56,12 @@ def index_key(index: IndexLike) -> str:
 
 
 def index_patterns(*arguments: IndexLike | Iterable[IndexLike]) -> list[str]:
-    """Return the patterns for a `ListIndexesMetadata` request. Without any, all indexes match."""
+    """Return the patterns for a `ListIndexesMetadata` request.
+
+    All indexes match if there are no arguments, and none match an empty collection.
+    """
+    if not arguments:
+        return ["*"]
     patterns = [
         item.id if isinstance(item, Index) else _text("patterns", item)
         for argument in arguments
@@ -61,7 +72,39 @@ def index_patterns(*arguments: IndexLike | Iterable[IndexLike]) -> list[str]:
             raise InvalidArgument(problem)
     if patterns and all(pattern.startswith("-") for pattern in patterns):
         raise InvalidArgument("`patterns` has only exclusions: add `*` to list all other indexes")
-    return patterns or ["*"]
+    return patterns or list(_NO_INDEXES)
+
+
+def request_metadata(metadata: object) -> Metadata:
+    """Return gRPC metadata with lowercase keys, given pairs, a mapping or None."""
+    if metadata is None:
+        return ()
+    pairs = metadata.items() if isinstance(metadata, Mapping) else metadata
+    # Values can be credentials, so no error shows them.
+    if not isinstance(pairs, Collection) or not all(map(_is_pair, pairs)):
+        raise InvalidArgument("option `metadata` must be a list of (key, value) pairs, or a dict")
+    return [_metadata_pair(key, value) for key, value in pairs]
+
+
+def _is_pair(item: object) -> bool:
+    return isinstance(item, tuple | list) and len(item) == 2
+
+
+def _metadata_pair(key: object, value: object) -> tuple[str, str | bytes]:
+    if not isinstance(key, str) or not _METADATA_KEY.fullmatch(key):
+        raise _invalid("metadata", "keyed by ASCII letters, digits, `-`, `_` and `.`", key)
+    key = key.lower()
+    if key.endswith("-bin"):
+        if not isinstance(value, bytes):
+            raise InvalidArgument(f"metadata `{key}` must be bytes, because it ends with `-bin`")
+        return key, value
+    text = value.decode("latin-1") if isinstance(value, bytes) else value
+    if not isinstance(text, str) or not _METADATA_TEXT.fullmatch(text):
+        raise InvalidArgument(
+            f"metadata `{key}` must be a printable ASCII string: convert it, or send it as bytes "
+            f"with the key `{key}-bin`"
+        )
+    return key, text
 
 
 def unsigned(name: str, value: object) -> int:
@@ -72,9 +115,9 @@ def unsigned(name: str, value: object) -> int:
 
 
 def split_query(
-    states: OneOrMore = (),
+    states: OneOrMore | None = None,
     time_range: Sequence[Timestamp | None] = (None, None),
-    tags: OneOrMore = (),
+    tags: OneOrMore | None = None,
     *,
     node_id: str | None = None,
     limit: int | None = None,
@@ -83,7 +126,9 @@ def split_query(
     """Build the JSON query of a `ListSplits` request. See `MetastoreClient.list_splits`."""
     # Quickwit's nodes require these keys even if they filter nothing.
     query: dict[str, object] = {
-        "split_states": [_choice("states", state, SplitState) for state in _items(states)],
+        "split_states": [
+            _choice("states", state, SplitState) for state in _filter("states", states)
+        ],
         "time_range": _time_bounds(time_range),
         "delete_opstamp": _UNBOUNDED_RANGE,
         "update_timestamp": _UNBOUNDED_RANGE,
@@ -91,7 +136,7 @@ def split_query(
         "mature": "Unbounded",
         "sort_by": "None" if sort_by is None else _choice("sort_by", sort_by, SortBy),
     }
-    if required_tags := [_text("tags", tag) for tag in _items(tags)]:
+    if required_tags := [_text("tags", tag) for tag in _filter("tags", tags)]:
         query["tags"] = {
             "And": [{"Tag": {"is_present": True, "tag": tag}} for tag in required_tags]
         }
@@ -107,6 +152,15 @@ def _items(argument: object) -> list[object]:
     if isinstance(argument, Iterable) and not isinstance(argument, str | bytes | Mapping):
         return list(argument)
     return [argument]
+
+
+def _filter(name: str, argument: object) -> list[object]:
+    """Return the values of an optional filter. To Quickwit, an empty one matches every split."""
+    if argument is None:
+        return []
+    if not (items := _items(argument)):
+        raise InvalidArgument(f"`{name}` is empty: pass at least one value, or None for no filter")
+    return items
 
 
 def _text(name: str, value: object) -> str:
@@ -126,6 +180,8 @@ def _time_bounds(time_range: Sequence[Timestamp | None]) -> dict[str, object]:
     """Return the half-open range, widened to whole seconds."""
     try:
         start, end = time_range
+        if start is not None and end is not None and _seconds(start) > _seconds(end):
+            raise _invalid("time_range", "a pair whose start is not after its end", time_range)
         return {
             "start": "Unbounded" if start is None else {"Included": math.floor(_seconds(start))},
             "end": "Unbounded" if end is None else {"Excluded": math.ceil(_seconds(end))},

@@ -173,6 +173,9 @@ class MetastoreClient:
 
         In a pattern, `*` matches any text. A leading `-` excludes the matching indexes.
 
+        An empty collection matches no index. Pass a computed selection as `list_indexes(ids)`,
+        because `list_indexes(*ids)` has no arguments if `ids` is empty, and lists all indexes.
+
         Example:
             await metastore.list_indexes("logs-*", "-logs-test-*", max_lag=5.0)
         """
@@ -205,9 +208,9 @@ class MetastoreClient:
         self,
         index: IndexLike | None = None,
         *,
-        states: SplitState | Iterable[SplitState] = (),
+        states: SplitState | Iterable[SplitState] | None = None,
         time_range: tuple[Timestamp | None, Timestamp | None] = (None, None),
-        tags: OneOrMore = (),
+        tags: OneOrMore | None = None,
         node_id: str | None = None,
         limit: int | None = None,
         sort_by: SortBy | None = None,
@@ -227,6 +230,7 @@ class MetastoreClient:
             **options: See `CallOptions`.
 
         Raises:
+            InvalidArgument: `states` or `tags` is an empty collection.
             NotFound: During iteration, if `index` is an ID that does not exist.
 
         Example:

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from typing import Final
 
 from proxy import errors
 from proxy.client.channel import BackendChannel
 from proxy.routing.requirements import Requirements
 from proxy.rpcs import Metadata, Rpc
+
+# One year. grpcio treats a deadline that overflows, such as infinity, as having expired.
+_MAX_TIMEOUT_SECONDS: Final = 365 * 86_400.0
 
 
 class ClientCall:
@@ -35,7 +39,9 @@ class ClientCall:
         self.request = request
         self.requirements = requirements
         self.metadata = metadata
-        self.timeout = rpc.default_timeout if timeout is None else timeout
+        self.timeout = (
+            rpc.default_timeout if timeout is None else min(timeout, _MAX_TIMEOUT_SECONDS)
+        )
         self.started_at = time.monotonic()
         self.deadline = self.started_at + self.timeout
         self.attempted: list[str] = []

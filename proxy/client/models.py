@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Any, Literal, TypeAlias, TypeVar
+from typing import Any, Literal, Self, TypeAlias, TypeVar
 
 import msgspec
 import zstandard
@@ -31,7 +31,18 @@ class Listing(list[T]):
 
 
 class Document(msgspec.Struct, frozen=True, dict=True):
-    """A metastore document. Common fields are attributes, and the rest are available in `json`."""
+    """A metastore document. Common fields are attributes, and the rest are available in `json`.
+
+    Documents can be copied and pickled. Two documents are equal if their fields are, whichever node
+    served them. Two versions of an `Index` are therefore equal: compare `json` to detect a change.
+    """
+
+    def __reduce__(self) -> tuple[object, ...]:
+        # msgspec would keep only the struct fields. `copy.deepcopy` also uses this method.
+        return parse_document, (type(self), self.text, self.info)
+
+    def __copy__(self) -> Self:
+        return parse_document(type(self), self.text, self.info)
 
     @property
     def text(self) -> bytes:

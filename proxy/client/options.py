@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, Self, TypedDict
 
@@ -102,9 +103,10 @@ class CallOptions(TypedDict, total=False):
     """Keyword arguments accepted by every call. Durations are seconds or a `timedelta`.
 
     Attributes:
-        timeout: Time limit for all attempts together. The default depends on the RPC.
-        metadata: gRPC metadata as (key, value) pairs. A consistency level set here overrides
-            `consistency`.
+        timeout: Time limit for all attempts together. The default is 60 seconds for a list of
+            splits, and 10 seconds for any other call. `math.inf` removes the limit.
+        metadata: gRPC metadata as (key, value) pairs or a mapping. Keys are converted to lowercase.
+            A consistency level set here overrides `consistency`.
         consistency: Overrides the client's consistency level.
         max_lag: Fail rather than return data that lags by more than this.
         allow_replica: Let a replica serve a read that normally requires the primary: index
@@ -112,7 +114,7 @@ class CallOptions(TypedDict, total=False):
     """
 
     timeout: Duration | None
-    metadata: Metadata
+    metadata: Metadata | Mapping[str, str | bytes] | None
     consistency: Consistency | None
     max_lag: Duration | None
     allow_replica: bool

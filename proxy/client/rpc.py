@@ -7,11 +7,12 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
-from typing import Final, Generic, Protocol, TypeVar, Unpack, cast
+from typing import Any, Final, Generic, Protocol, TypeVar, Unpack, cast
 
 from google.protobuf.message import DecodeError, Message
 
 from proxy import errors
+from proxy.client.arguments import request_metadata
 from proxy.client.client_call import ClientCall
 from proxy.client.durations import Duration, to_seconds
 from proxy.client.executor import CallExecutor
@@ -142,7 +143,7 @@ class RpcClient:
             TypeError: `request` has the wrong type for the RPC.
         """
         rpc = _find_rpc(rpc_name, request, is_streaming=False)
-        call = self.new_call(rpc, request.SerializeToString(), **options)
+        call = self._new_checked_call(rpc, request.SerializeToString(), options)
         try:
             attempt = await self._executor.execute(call)
             message = _parse_message(await attempt.read() or b"", rpc, attempt.info)
@@ -180,8 +181,6 @@ class RpcClient:
             raise errors.Forbidden(
                 f"{rpc.name} is a write; create the client with `allow_writes=True`"
             )
-        if any(isinstance(item, str) for item in metadata):
-            raise errors.InvalidArgument("option `metadata` must be a list of (key, value) pairs")
         if timeout is not None:
             timeout = to_seconds("timeout", timeout)
         if max_lag is not None:
@@ -198,6 +197,11 @@ class RpcClient:
         requirements = resolve_requirements(rpc, headers, self._limits)
         return ClientCall(rpc, request, requirements, metadata=metadata, timeout=timeout)
 
+    def _new_checked_call(self, rpc: Rpc, request: bytes, options: CallOptions) -> ClientCall:
+        """Like `new_call`, for metadata that comes from an application rather than from gRPC."""
+        checked: dict[str, Any] = {**options, "metadata": request_metadata(options.get("metadata"))}
+        return self.new_call(rpc, request, **checked)
+
     def _with_level(self, headers: RequestHeaders, level: Consistency) -> RequestHeaders:
         if level is not Consistency.READ_YOUR_WRITES:
             return replace(headers, consistency=level)
@@ -210,7 +214,7 @@ class RpcClient:
         self, rpc: Rpc, request: bytes, options: CallOptions
     ) -> AsyncGenerator[tuple[Message | None, ResponseInfo], None]:
         # The call is created here so that its timeout starts with the first read.
-        attempt = await self._executor.execute(self.new_call(rpc, request, **options))
+        attempt = await self._executor.execute(self._new_checked_call(rpc, request, options))
         async with aclosing(self._executor.read(attempt)) as messages:
             async for message in messages:
                 yield _parse_message(message, rpc, attempt.info), attempt.info

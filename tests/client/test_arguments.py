@@ -6,9 +6,11 @@ import math
 from datetime import timedelta
 from typing import Any
 
+import grpc
 import pytest
 
 from proxy.client import InvalidArgument, MetastoreClient
+from tests.client.conftest import Nodes
 
 
 @pytest.mark.parametrize(
@@ -26,6 +28,19 @@ from proxy.client import InvalidArgument, MetastoreClient
         ("list_splits", [], {"time_range": timedelta(hours=1)}, "`time_range`"),
         ("list_splits", [], {"time_range": (0, math.inf)}, "`time_range`"),
         ("list_splits", [], {"time_range": (math.nan, None)}, "`time_range`"),
+        ("list_splits", [], {"time_range": (2, 1)}, "start is not after its end"),
+        ("list_splits", [], {"states": []}, "`states` is empty"),
+        ("list_splits", [], {"states": ()}, "`states` is empty"),
+        ("list_splits", [], {"tags": set()}, "`tags` is empty"),
+        ("list_splits", [[]], {}, "`index` must be"),
+        ("list_splits", [""], {}, "index ID `` is invalid"),
+        ("list_indexes", [""], {}, "pattern `` is invalid"),
+        ("list_indexes", [], {"metadata": 7}, "pairs, or a dict"),
+        ("list_indexes", [], {"metadata": [("a", "b", "c")]}, "pairs, or a dict"),
+        ("list_indexes", [], {"metadata": {"request id": "1"}}, "keyed by ASCII letters"),
+        ("list_indexes", [], {"metadata": {"x-user": "Zoë"}}, "with the key `x-user-bin`"),
+        ("list_indexes", [], {"metadata": {"x-user": 7}}, "printable ASCII string"),
+        ("list_indexes", [], {"metadata": {"x-user-bin": "a"}}, "must be bytes"),
         ("list_splits", ["logs-*"], {}, "index ID `logs-.` is invalid"),
         ("list_indexes", ["logs-**"], {}, "must not contain"),
         ("list_indexes", ["*", "-a b"], {}, "pattern `a b` is invalid"),
@@ -46,3 +61,20 @@ async def test_invalid_argument_is_rejected_before_sending(
     client = MetastoreClient("metastore:7281")
     with pytest.raises(InvalidArgument, match=expected):
         await getattr(client, method)(*positional, **keywords)
+
+
+async def test_timeout_can_be_unlimited(nodes: Nodes) -> None:
+    async with nodes.client() as client:
+        for timeout in (math.inf, 1e30, 10**400, timedelta.max):
+            assert await client.list_indexes(timeout=timeout) == []
+            assert [split async for split in client.list_splits(timeout=timeout)] == []
+        await client.close(math.inf)
+
+
+async def test_metadata_keys_are_case_insensitive(nodes: Nodes) -> None:
+    pairs = [("X-Request-ID", "Ab"), ("X-Metastore-Consistency", "primary"), ("A-Bin", b"\xff")]
+    async with nodes.client() as client:
+        for metadata in (pairs, dict(pairs), grpc.aio.Metadata(*pairs)):
+            await client.list_indexes(metadata=metadata)
+            received = nodes.primary.metadata.pop()
+            assert (received["x-request-id"], received["a-bin"]) == ("Ab", b"\xff")

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import inspect
+import pickle
 from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime
@@ -71,6 +73,38 @@ async def metastore(cluster: LocalCluster) -> AsyncIterator[MetastoreClient]:
 
 
 # Documents
+
+
+def unpickled(value: Any) -> Any:
+    return pickle.loads(pickle.dumps(value))
+
+
+async def test_results_and_errors_can_be_copied_and_pickled(metastore: MetastoreClient) -> None:
+    indexes = await metastore.list_indexes("hdfs-logs")
+    splits = [split async for split in metastore.list_splits("hdfs-logs")]
+    response = await metastore.rpc.index_metadata(pb.IndexMetadataRequest(index_id="hdfs-logs"))
+    with pytest.raises(NotFound) as raised:
+        await metastore.get_index("missing")
+
+    for duplicate in (copy.copy, copy.deepcopy, unpickled):
+        for document in (indexes[0], splits[0], *indexes[0].sources):
+            twin = duplicate(document)
+            assert {twin} == {document}
+            assert (twin.json, twin.info) == (document.json, document.info)
+        assert duplicate(indexes).info == indexes.info
+        assert duplicate(indexes)[0].uri == indexes[0].uri
+        assert duplicate(response) == response
+        error = duplicate(raised.value)
+        assert (str(error), error.served_by) == (str(raised.value), raised.value.served_by)
+
+
+async def test_empty_selection_selects_nothing(metastore: MetastoreClient) -> None:
+    assert await metastore.list_indexes()
+    for consistency in ("eventual", "primary"):
+        for selection in ([], (), set(), iter([])):
+            assert await metastore.list_indexes(selection, consistency=consistency) == []
+    for filters in ({"limit": 0}, {"node_id": ""}, {"tags": ""}):
+        assert [split async for split in metastore.list_splits(**filters)] == []
 
 
 async def test_documents_expose_typed_fields_and_full_json(
