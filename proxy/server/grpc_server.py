@@ -134,7 +134,7 @@ class GrpcServer:
         if server is None:
             return
         self._server = None
-        self.health.close_watches()
+        await self.health.close_watches()
         stopping = asyncio.create_task(server.stop(timeout), name="grpc-stop")
         forced = asyncio.create_task(force.wait(), name="grpc-force")
         await asyncio.wait({stopping, forced}, return_when=asyncio.FIRST_COMPLETED)

@@ -24,6 +24,8 @@ READ_FRESH: Final = "read.fresh"
 READ_STALE: Final = "read.stale"
 WRITE: Final = "write"
 
+_LAST_CALLS_SECONDS: Final = 0.1
+
 _SERVING: Final = health_pb2.HealthCheckResponse.SERVING
 _NOT_SERVING: Final = health_pb2.HealthCheckResponse.NOT_SERVING
 _SERVICE_UNKNOWN: Final = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
@@ -40,6 +42,7 @@ class HealthService:
     def __init__(self) -> None:
         self._statuses: Mapping[str, int] = {"": _NOT_SERVING}
         self._is_closed = False
+        self._watcher_count = 0
         self._changed = asyncio.Event()
 
     def method_handlers(self) -> MethodHandlers:
@@ -58,10 +61,16 @@ class HealthService:
             self._statuses = statuses
             self._notify_watchers()
 
-    def close_watches(self) -> None:
-        """Close current and future `Watch` streams with UNAVAILABLE."""
+    async def close_watches(self) -> None:
+        """Close current and future `Watch` streams, and let their clients' last calls arrive.
+
+        gRPC cancels a call that arrives while the server is stopping, and a canceled write cannot
+        be resent. A routing client whose stream has closed holds new calls until it reconnects.
+        """
         self._is_closed = True
         self._notify_watchers()
+        if self._watcher_count > 0:
+            await asyncio.sleep(_LAST_CALLS_SECONDS)
 
     def _notify_watchers(self) -> None:
         self._changed.set()
@@ -75,13 +84,22 @@ class HealthService:
         return health_pb2.HealthCheckResponse(status=self._statuses[request.service])
 
     async def _watch(self, request: health_pb2.HealthCheckRequest, context: Context) -> None:
+        if not self._is_closed:
+            self._watcher_count += 1
+            try:
+                await self._send_changes(request.service, context)
+            finally:
+                self._watcher_count -= 1
+        await context.abort(grpc.StatusCode.UNAVAILABLE, "the node is shutting down")
+
+    async def _send_changes(self, service: str, context: Context) -> None:
         last_sent = None
         while True:
-            status = self._statuses.get(request.service, _SERVICE_UNKNOWN)
+            status = self._statuses.get(service, _SERVICE_UNKNOWN)
             if status != last_sent:
                 await send_message(context, health_pb2.HealthCheckResponse(status=status))
                 last_sent = status
             elif self._is_closed:
-                await context.abort(grpc.StatusCode.UNAVAILABLE, "the node is shutting down")
+                return
             else:
                 await self._changed.wait()

@@ -59,5 +59,5 @@ async def test_stalled_watcher_does_not_block_status_changes() -> None:
         with closing(await start_stalled_watch(server.port)):
             server.health.publish({"": False})
             assert (await watch.read()).status == pb.HealthCheckResponse.NOT_SERVING
-            server.health.close_watches()
+            await server.health.close_watches()
             assert await watch.code() is grpc.StatusCode.UNAVAILABLE
