@@ -33,7 +33,7 @@ from proxy.routing.ranking import (
 from proxy.routing.requirements import Requirements, is_cacheable
 from proxy.routing.retries import AttemptError, Failure
 from proxy.rpcs import Rpc
-from proxy.state.candidates import is_stalled, list_candidates
+from proxy.state.candidates import is_stalled, list_candidates, list_relays
 from proxy.state.upstream_report import UpstreamReport
 
 # After this long without a response, a read moves to this node's cache, and counts as a timeout of
@@ -43,6 +43,8 @@ SLOW_READ_SECONDS: Final = 3.0
 MEASURE_SPEED_AFTER_SECONDS: Final = 0.5
 # A request that causes errors must not run on every node of a large cluster.
 MAX_ERRORS_PER_KIND: Final = 3
+# A removed node is no longer polled, and an application's pings take a minute to time out.
+_REMOVED_NODE_TIMEOUT_SECONDS: Final = 1.5
 _CHECK_INTERVAL_SECONDS: Final = 0.1
 # The backoff is random, so that calls that were rejected together do not return together.
 _BACKOFF_RANGE_SECONDS: Final = (0.05, 0.2)
@@ -141,6 +143,7 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         # The lags that candidates have reported when they rejected the call as stale.
         self._rejected_lags: dict[CandidateKey, float | None] = {}
         self._was_slow = False
+        self._has_reconnected = False
         self._local_error = local_error
         self._peer_error: errors.MetastoreError | None = None
         self._busy_deadline: float | None = None
@@ -199,6 +202,8 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             best = best_candidates(candidates, self._limits, self._databases)
             if not (best and best[0].is_usable) and await self._wait(candidates, best):
                 continue
+            if not best and peers.is_application and self._forget_lost_connections():
+                continue
             if not best:
                 raise self._explain()
             if best[0].is_local:
@@ -222,6 +227,8 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         upstreams = () if self._local is None else self._local.reports()
         now = time.monotonic()
         candidates = list_candidates(self._requirements, upstreams, peers, now)
+        if peers.is_application and self._rpc.is_read:
+            candidates += list_relays(self._requirements, peers)
         for candidate in candidates:
             if not candidate.is_local:
                 slow_reads = peers.traffic[candidate.name].slow_reads[self._rpc.name]
@@ -267,11 +274,28 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
                 del self._failures[key]
             return True
 
-        has_failed = bool(self._failures or self._rejected_lags)
+        failed = (*self._failures, *self._rejected_lags)
+        has_failed = any(kind is not CandidateKind.RELAY for kind, _ in failed)
         may_improve = best[0].condition is Condition.NOT_READY if best else not has_failed
         if not may_improve or now >= self._remote.connect_deadline:
             return False
         await asyncio.sleep(min(backoff, self._remote.connect_deadline - now))
+        return True
+
+    def _forget_lost_connections(self) -> bool:
+        """If the connection to a single address has failed, give that address a second chance.
+
+        Behind a load balancer, a new connection to the same address leads to another node.
+
+        Returns:
+            Whether the address is a candidate again.
+        """
+        lost = [key for key, failure in self._failures.items() if failure is Failure.CONNECTION]
+        if self._has_reconnected or len({address for _, address in lost}) != 1:
+            return False
+        self._has_reconnected = True
+        for key in lost:
+            del self._failures[key]
         return True
 
     def _explain(self) -> errors.MetastoreError:
@@ -303,8 +327,7 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             may_be_slow = candidate.is_local and elapsed >= MEASURE_SPEED_AFTER_SECONDS
             if self._local is not None and may_be_slow and self._own_cache() is not None:
                 self._local.measure_speed()
-            is_slow = elapsed >= SLOW_READ_SECONDS
-            reason = self._reason_to_abandon(self._part_of(candidate), is_slow=is_slow)
+            reason = self._reason_to_abandon(self._part_of(candidate), elapsed)
             if reason is None:
                 timer = loop.call_later(_CHECK_INTERVAL_SECONDS, check)
             else:
@@ -321,8 +344,8 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         finally:
             timer.cancel()
 
-    def _reason_to_abandon(self, part: Candidate, *, is_slow: bool) -> AttemptError | None:
-        """Decide whether to give up on an attempt that has not sent its first message."""
+    def _reason_to_abandon(self, part: Candidate, elapsed: float) -> AttemptError | None:
+        """Decide whether to give up on an attempt that has been running for `elapsed` seconds."""
         if part.is_cache:
             return None
         peers = self._peers()
@@ -334,16 +357,23 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             current = next((other for other in candidates if other.key == part.key), None)
             if current is None or (current.condition is Condition.FAILING and has_alternative):
                 return AttemptError(Failure.CONNECTION, self._local.explain())
-        elif has_alternative and is_stalled(peers.backends.get(part.name), self._requirements):
+        elif has_alternative and self._is_peer_stalled(part, peers, elapsed):
             message = f"{part.name} is unresponsive, or cannot use its database"
             return AttemptError(Failure.CONNECTION, errors.Unavailable(message))
 
+        is_slow = elapsed >= SLOW_READ_SECONDS
         cache = self._own_cache() if is_slow and not self._was_slow else None
         if cache is not None and all(other.key != part.key for other in cache.parts):
             subject = "the database" if part.is_local else part.name
             message = f"{subject} did not respond within {SLOW_READ_SECONDS:g} s"
             return AttemptError(Failure.SLOW, errors.Unavailable(message))
         return None
+
+    def _is_peer_stalled(self, peer: Candidate, peers: Peers, elapsed: float) -> bool:
+        backend = peers.backends.get(peer.name)
+        if backend is None and peers.is_application:
+            return elapsed >= _REMOVED_NODE_TIMEOUT_SECONDS
+        return is_stalled(backend, self._requirements)
 
     def _should_fail_fast(self) -> bool:
         """Return whether to fail the attempt instead of waiting for an unreachable database."""

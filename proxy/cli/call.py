@@ -137,7 +137,7 @@ async def send_request(
                 *await _seed_addresses(nodes, config),
                 allow_writes=not rpc.is_read,
                 options=replace(
-                    ClientOptions.from_config(config), connect_timeout=_CONNECT_TIMEOUT_SECONDS
+                    ClientOptions.for_command(config), connect_timeout=_CONNECT_TIMEOUT_SECONDS
                 ),
                 tls=config.grpc.tls,
             )

@@ -101,7 +101,7 @@ class NodeClient:
         if self._config.grpc.tls is not None:
             tls = TlsFiles(self._config.grpc.tls, "grpc.tls")
             tls.load()
-        options = ClientOptions.from_config(self._config)
+        options = ClientOptions.for_command(self._config)
         try:
             async with create_channel(self._address, options, tls=tls) as channel:
                 yield channel

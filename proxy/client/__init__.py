@@ -22,10 +22,13 @@ from proxy.client.models import (
 )
 from proxy.client.options import CallOptions, ClientOptions
 from proxy.client.responses import Response, ResponseInfo, ResponseStream
+from proxy.client.rpc import RpcClient
 from proxy.errors import (
     AlreadyExists,
+    FailedPrecondition,
     Forbidden,
     InvalidArgument,
+    Io,
     MetastoreError,
     NotFound,
     Timeout,
@@ -47,11 +50,13 @@ __all__ = [
     "Consistency",
     "DeleteTask",
     "Document",
+    "FailedPrecondition",
     "Forbidden",
     "Index",
     "IndexSource",
     "IndexTemplate",
     "InvalidArgument",
+    "Io",
     "Listing",
     "MetastoreClient",
     "MetastoreError",
@@ -59,6 +64,7 @@ __all__ = [
     "Response",
     "ResponseInfo",
     "ResponseStream",
+    "RpcClient",
     "Split",
     "Timeout",
     "TlsError",

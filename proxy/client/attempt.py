@@ -13,11 +13,12 @@ import grpc
 from proxy import errors
 from proxy.client.channel import BackendChannel
 from proxy.client.client_call import ClientCall
-from proxy.client.failures import classify_failure
+from proxy.client.failures import classify_failure, describe_missing_service
 from proxy.client.responses import ResponseInfo
+from proxy.client.spool import Spool
 from proxy.errors import Code
 from proxy.routing import consistency
-from proxy.routing.backends import Backend, BackendRole
+from proxy.routing.backends import Backend
 from proxy.routing.consistency import Consistency, Route
 from proxy.routing.freshness import NO_LAG, LagSource
 from proxy.routing.ranking import Candidate, CandidateKind
@@ -46,9 +47,11 @@ class Attempt:
         is_complete: Whether the entire response has arrived.
         buffered_bytes: How much of a stream was buffered before committing to it.
         info: The origin of the response. Available once committed, and final once complete.
+        spool: The whole response, after `receive_all`. Its reader must close it.
     """
 
     info: ResponseInfo
+    spool: Spool
 
     def __init__(
         self,
@@ -114,6 +117,21 @@ class Attempt:
             return self._buffer.popleft()
         return None if self.is_complete else await self._receive()
 
+    async def receive_all(self) -> None:
+        """Move the whole response to `spool`.
+
+        Raises:
+            AttemptError: The stream failed.
+            Io: The temporary file cannot be written.
+        """
+        self.spool = Spool()
+        try:
+            while (message := await self.read()) is not None:
+                await self.spool.append(message)
+        except BaseException:
+            self.spool.close()
+            raise
+
     def abandon(self) -> None:
         """Fail the attempt as if the connection had been lost."""
         self._is_abandoned = True
@@ -167,7 +185,10 @@ class Attempt:
         self._code = Code(grpc_error.code().value[0])
         trailers = grpc_error.trailing_metadata()
         encoded_error = dict(trailers or ()).get(errors.ERROR_METADATA_KEY)
-        result = classify_failure(self.call, self._code, grpc_error.details() or "", encoded_error)
+        details = grpc_error.details() or ""
+        if self._code is Code.UNIMPLEMENTED and not self.backend.has_proxy_service:
+            details = describe_missing_service(self.backend.address, self.call.rpc)
+        result = classify_failure(self.call, self._code, details, encoded_error)
         result.error.__cause__ = grpc_error
         if encoded_error is not None:
             if self._code is Code.INTERNAL:
@@ -227,11 +248,15 @@ def _request_metadata(
     Primaries receive the requirements too, because a configured primary may really be a router.
     """
     metadata = [(key, value) for key, value in call.metadata if key not in _DERIVED_HEADERS]
+    is_relay = candidate.kind is CandidateKind.RELAY
     if requirements.consistency is not Consistency.EVENTUAL:
         metadata.append((consistency.CONSISTENCY, requirements.consistency))
+    elif is_relay and not requirements.allows_replica:
+        # Otherwise, a replica node that cannot reach a primary node serves the read itself.
+        metadata.append((consistency.CONSISTENCY, Consistency.PRIMARY))
     limits = requirements.limits
     preferred_lag = limits.max_lag
-    if backend.freshness is not NO_LAG:
+    if backend.freshness is not NO_LAG and not is_relay:
         # The node checks this against the cache or connection that it actually reads from.
         preferred_lag = limits.for_attempt(candidate).hard_limit
     if preferred_lag is not None and preferred_lag != limits.hard_limit:
@@ -240,6 +265,7 @@ def _request_metadata(
         metadata.append((consistency.MAX_LAG, consistency.format_max_lag(limits.hard_limit)))
     # This replica was selected for its lag, so it must not forward the call to another.
     is_forwarded = any(key == consistency.FORWARDED for key, _ in metadata)
-    if backend.role is BackendRole.REPLICA and limits.max_lag is not None and not is_forwarded:
+    is_replica = candidate.kind is CandidateKind.REPLICA_NODE
+    if is_replica and limits.max_lag is not None and not is_forwarded:
         metadata.append((consistency.FORWARDED, "client"))
     return metadata

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 from functools import cache
 from typing import Any, Final
 
 import grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
-from proxy.client.options import ClientOptions
+from proxy.client.options import NODE_RECEIVE_WINDOW_BYTES, ClientOptions
 from proxy.client.runtime import track_channel
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.rpcs import MAX_GRPC_OPTION, PROXY_SERVICE, Metadata, Rpc
@@ -23,6 +24,15 @@ _HEALTH_SERVICES: Final = ("read.stale", "")
 _FRAMING_BYTES: Final = 64 * 1024
 # Quickwit does not truncate errors that list many splits.
 _MAX_METADATA_BYTES: Final = 64 * 1024
+
+_NODE_PING_TIMEOUT_MS: Final = 1000
+_NODE_CONNECT_TIMEOUT_MS: Final = 1500
+# An application gets gRPC's defaults. On a slow link, the response to a ping is queued behind
+# megabytes of data. Polls detect a frozen node sooner, and without closing the connection.
+_APPLICATION_PING_TIMEOUT_MS: Final = 60_000
+_APPLICATION_CONNECT_TIMEOUT_MS: Final = 20_000
+# A call then tries other nodes, while the connection attempt continues.
+_RECONNECT_WAIT_SECONDS: Final = 2.0
 
 
 class BackendChannel:
@@ -51,10 +61,12 @@ class BackendChannel:
         return self._channel.get_state() is grpc.ChannelConnectivity.READY
 
     async def reconnect(self) -> None:
-        """Wait for one connection attempt, unless the channel is connected or keeps failing."""
-        for pending in (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING):
-            if not self.is_closed and self._channel.get_state(try_to_connect=True) is pending:
-                await self._channel.wait_for_state_change(pending)
+        """Wait briefly for a connection, unless the channel is connected or keeps failing."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_RECONNECT_WAIT_SECONDS):
+                for state in (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING):
+                    if not self.is_closed and self._channel.get_state(try_to_connect=True) is state:
+                        await self._channel.wait_for_state_change(state)
 
     async def close(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for calls in flight, then cancel them."""
@@ -143,6 +155,12 @@ def create_channel(
     """Create a grpcio channel to `address`, which `authority`, if given, was resolved to."""
     max_message_bytes = min(options.max_message_size + _FRAMING_BYTES, MAX_GRPC_OPTION)
     ping_interval = max(options.ping_interval, options.freshness_interval)
+    if options.is_application:
+        ping_timeout_ms = _APPLICATION_PING_TIMEOUT_MS
+        connect_timeout_ms = _APPLICATION_CONNECT_TIMEOUT_MS
+    else:
+        ping_timeout_ms = _NODE_PING_TIMEOUT_MS
+        connect_timeout_ms = _NODE_CONNECT_TIMEOUT_MS
     arguments: list[tuple[str, int | str]] = [
         ("grpc.max_receive_message_length", max_message_bytes),
         ("grpc.max_send_message_length", max_message_bytes),
@@ -154,10 +172,10 @@ def create_channel(
         ("grpc.initial_reconnect_backoff_ms", 100),
         ("grpc.max_reconnect_backoff_ms", 1000),
         # Despite its name, this is the timeout of a single connection attempt.
-        ("grpc.min_reconnect_backoff_ms", 1500),
+        ("grpc.min_reconnect_backoff_ms", connect_timeout_ms),
         ("grpc.keepalive_time_ms", round(min(1000 * ping_interval, MAX_GRPC_OPTION))),
         # This detects a stopped peer. `grpc.keepalive_timeout_ms` has no effect.
-        ("grpc.http2.ping_timeout_ms", 1000),
+        ("grpc.http2.ping_timeout_ms", ping_timeout_ms),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
         # Clients in one process must not share a connection and its backoff state.
@@ -165,10 +183,10 @@ def create_channel(
         # Connect directly, even if the environment configures an HTTP proxy.
         ("grpc.enable_http_proxy", 0),
     ]
-    if options.receive_window is not None:
+    if not options.is_application:
         # Bandwidth probing would grow the window of every stream to many megabytes.
         arguments.append(("grpc.http2.bdp_probe", 0))
-        arguments.append(("grpc.http2.lookahead_bytes", options.receive_window))
+        arguments.append(("grpc.http2.lookahead_bytes", NODE_RECEIVE_WINDOW_BYTES))
     if authority is not None:
         arguments.append(("grpc.default_authority", authority))
     if tls is None:

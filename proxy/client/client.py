@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable
-from typing import Self, Unpack
+from contextlib import aclosing
+from typing import Final, Self, Unpack
 
 import msgspec
 
@@ -55,6 +57,11 @@ from proxy.routing.primary_database import PrimaryDatabase
 from proxy.telemetry.calls import ClientObserver
 from proxy.tls import TlsFiles, TlsSettings
 
+# A loop over splits whose body never awaits would otherwise block all other calls until it ends.
+_TIME_SLICE_SECONDS: Final = 0.02
+# Receiving one message takes about three iterations of the event loop.
+_ITERATIONS_BETWEEN_SLICES: Final = 32
+
 
 class MetastoreClient:
     """A Quickwit metastore client that reads from replicas where possible.
@@ -91,8 +98,9 @@ class MetastoreClient:
         An address is `host:port`, `[v6]:port`, or `dns:///name:port` for all addresses of a name.
 
         Args:
-            *nodes: Addresses of nodes in any role, from which the client discovers the rest of the
-                cluster. A router receives all calls. Quickwit's own nodes count as primaries.
+            *nodes: The seeds: gRPC addresses of metastore-proxy nodes in any role, from which the
+                client discovers the rest of the cluster. A router receives all calls. Nothing can
+                be discovered through Quickwit's own nodes.
             primaries: Addresses to use as primaries, without discovering other nodes.
             replicas: Addresses to use as replicas, without discovering other nodes.
             allow_writes: Whether write RPCs are allowed. By default they raise `Forbidden`.
@@ -176,8 +184,10 @@ class MetastoreClient:
         An empty collection matches no index. Pass a computed selection as `list_indexes(ids)`,
         because `list_indexes(*ids)` has no arguments if `ids` is empty, and lists all indexes.
 
-        Example:
+        Examples:
+            ```python
             await metastore.list_indexes("logs-*", "-logs-test-*", max_lag=5.0)
+            ```
         """
         request = pb.ListIndexesMetadataRequest(index_id_patterns=index_patterns(*patterns))
         response = await self.rpc.list_indexes_metadata(request, **options)
@@ -191,9 +201,11 @@ class MetastoreClient:
         Raises:
             NotFound: The index does not exist.
 
-        Example:
+        Examples:
+            ```python
             index = await metastore.get_index("hdfs-logs")
             print(index.uri, index.json["index_config"]["doc_mapping"])
+            ```
         """
         key = index_key(index)
         if _is_uid(key):
@@ -216,7 +228,11 @@ class MetastoreClient:
         sort_by: SortBy | None = None,
         **options: Unpack[CallOptions],
     ) -> ResponseStream[Split]:
-        """Stream the splits that match all filters, from a single snapshot.
+        """Iterate over the splits that match all filters, from a single snapshot.
+
+        The whole list is received before the first split is returned, so the timeout covers only
+        the transfer, and a failed transfer is retried without duplicates. A list of more than 4 MiB
+        is kept in a temporary file.
 
         Args:
             index: An `Index`, a UID or an ID, which costs an extra request. None lists all indexes.
@@ -225,17 +241,21 @@ class MetastoreClient:
                 or None for an open end. Splits without timestamps always match.
             tags: One or more tags, such as `tenant:7`, all of which must be present.
             node_id: Match splits created by this indexer.
+            limit: Return at most this many splits. Leaving the loop early still transfers them all.
             sort_by: `IndexUid` (then split ID), `Staleness` (lowest delete opstamp first) or
                 `MaturityTimestamp`. By default, the order is unspecified.
             **options: See `CallOptions`.
 
         Raises:
             InvalidArgument: `states` or `tags` is an empty collection.
+            Io: During iteration, if the temporary directory is full or not writable.
             NotFound: During iteration, if `index` is an ID that does not exist.
 
-        Example:
+        Examples:
+            ```python
             async for split in metastore.list_splits("hdfs-logs", states="Published", limit=10):
                 print(split.split_id, split.num_docs)
+            ```
         """
         query = split_query(states, time_range, tags, node_id=node_id, limit=limit, sort_by=sort_by)
         key = None if index is None else index_key(index)
@@ -247,13 +267,15 @@ class MetastoreClient:
         if index is not None:
             query["index_uids"] = [await self._resolve_uid(index, options)]
         request = pb.ListSplitsRequest(query_json=msgspec.json.encode(query).decode())
-        async with self.rpc.list_splits(request, **options) as batches:
-            async for batch in batches:
-                if info := batches.info:
-                    for split in parse_documents(Split, batch.splits_serialized_json, info):
-                        yield split, info
-            if info := batches.info:
-                yield None, info
+        yield_at = time.monotonic() + _TIME_SLICE_SECONDS
+        async with aclosing(self.rpc.spooled_splits(request, options)) as batches:
+            async for batch, info in batches:
+                for split in parse_documents(Split, batch, info):
+                    yield split, info
+                    if time.monotonic() > yield_at:
+                        await _let_other_calls_progress()
+                        yield_at = time.monotonic() + _TIME_SLICE_SECONDS
+        yield None, info
 
     async def list_sources(
         self, index: IndexLike, **options: Unpack[CallOptions]
@@ -263,9 +285,11 @@ class MetastoreClient:
         Raises:
             NotFound: The index does not exist.
 
-        Example:
+        Examples:
+            ```python
             for source in await metastore.list_sources("hdfs-logs"):
                 print(source.source_id, source.enabled)
+            ```
         """
         return (await self.get_index(index, **options)).sources
 
@@ -279,8 +303,10 @@ class MetastoreClient:
             after_opstamp: Return only tasks with a higher opstamp.
             **options: See `CallOptions`.
 
-        Example:
+        Examples:
+            ```python
             tasks = await metastore.list_delete_tasks("hdfs-logs", allow_replica=True)
+            ```
         """
         opstamp = unsigned("after_opstamp", after_opstamp)
         uid = index_uid_message(await self._resolve_uid(index_key(index), options))
@@ -292,8 +318,10 @@ class MetastoreClient:
     async def list_index_templates(self, **options: Unpack[CallOptions]) -> Listing[IndexTemplate]:
         """List all index templates, from the primary unless `allow_replica` is set.
 
-        Example:
+        Examples:
+            ```python
             templates = await metastore.list_index_templates()
+            ```
         """
         response = await self.rpc.list_index_templates(pb.ListIndexTemplatesRequest(), **options)
         templates = ",".join(response.message.index_templates_json)
@@ -310,9 +338,13 @@ class MetastoreClient:
         Raises:
             Unavailable: No primary was found within `timeout`.
 
-        Example:
+        Examples:
+            ```python
             print((await metastore.primary()).address)
+            ```
         """
+        with self._monitor.activity.in_use():
+            await self._monitor.refresh_primaries(to_seconds("timeout", timeout))
         while (primary := self._find_primary()) is None:
             await self.wait_until(lambda _: self._find_primary() is not None, timeout)
         return primary
@@ -356,7 +388,8 @@ class MetastoreClient:
             if time_left <= 0:
                 details = self.executor.describe_backends()
                 raise errors.Unavailable(f"not ready after {seconds:g} s: {details}")
-            await self._monitor.wait_for_update(time_left)
+            with self._monitor.activity.in_use():
+                await self._monitor.wait_for_update(time_left)
 
     @property
     def primary_database(self) -> PrimaryDatabase:
@@ -366,6 +399,11 @@ class MetastoreClient:
     def _on_topology_update(self, previous: Topology, current: Topology) -> None:
         if self._on_change is not None and _health(previous) != _health(current):
             self._on_change()
+
+
+async def _let_other_calls_progress() -> None:
+    for _ in range(_ITERATIONS_BETWEEN_SLICES):
+        await asyncio.sleep(0)
 
 
 def _health(topology: Topology) -> dict[str, object]:

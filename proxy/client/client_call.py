@@ -23,6 +23,7 @@ class ClientCall:
         attempted: The backend address of each attempt so far.
         on_attempt: Called with the channel of each attempt.
         on_buffered: Called with the size of a stream's buffer as it grows. Raising ends the call.
+        is_spooled: Whether an attempt succeeds only once its whole stream is in `Attempt.spool`.
     """
 
     def __init__(
@@ -47,6 +48,7 @@ class ClientCall:
         self.attempted: list[str] = []
         self.on_attempt: Callable[[BackendChannel], None] | None = None
         self.on_buffered: Callable[[int], None] | None = None
+        self.is_spooled = False
 
     def timeout_error(self) -> errors.Timeout:
         """Return the error to raise when the deadline has expired."""

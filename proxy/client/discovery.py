@@ -12,11 +12,11 @@ from typing import Final
 import grpc
 
 from proxy.addresses import Target, join_address, resolve_host
-from proxy.client.failures import describe_connection_error
+from proxy.client.failures import SEED_HINT, describe_connection_error
 from proxy.client.watcher import POLL_TIMEOUT_SECONDS, BackendWatcher
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.roles import Role
-from proxy.routing.backends import BackendRole, BackendSource, DiscoveredBackend
+from proxy.routing.backends import BackendRole, BackendSource, BackendState, DiscoveredBackend
 from proxy.telemetry.calls import ClientObserver
 
 log = logging.getLogger(__name__)
@@ -55,6 +55,7 @@ class Discovery:
         self._resolved: dict[Target, Sequence[str]] = {}
         self._members: Mapping[str, DiscoveredBackend] = {}
         self._cluster_problem: str | None = None
+        self._has_warned = False
         self._is_dns_pending = self.has_dns_targets
         self._is_query_pending = self.has_seeds
 
@@ -74,6 +75,7 @@ class Discovery:
             await self._source.close()
         self._members = {}
         self.behind_router = {}
+        self._is_query_pending = self.has_seeds
 
     @property
     def is_complete(self) -> bool:
@@ -146,25 +148,77 @@ class Discovery:
             self._resolved[target] = sorted({join_address(host, target.port) for host in hosts})
 
     async def query_cluster(self, watchers: Iterable[BackendWatcher]) -> None:
-        """Fetch the cluster's members from the first node that responds, preferring routers."""
-        nodes = [
-            watcher
-            for watcher in watchers
-            if watcher.backend.has_proxy_service and watcher.channel.is_connected
-        ]
+        """Fetch the cluster's members. While a router is ready, they are reached through it."""
+        connected = [watcher for watcher in watchers if watcher.channel.is_connected]
+        nodes = [watcher for watcher in connected if watcher.backend.has_proxy_service]
         routers = [node for node in nodes if node.backend.role is BackendRole.ROUTER]
-        for node in routers or nodes:
+        others = [node for node in nodes if node not in routers]
+        if not nodes:
+            self._warn_about_quickwit_seeds(connected)
+        elif not others or any(node.backend.state is BackendState.SERVING for node in routers):
+            if (members := await self._merge_views(routers)) is not None:
+                self._members = {}
+                self.behind_router = members
+        elif (members := await self._merge_views(others)) is not None:
+            if not _has_primary(members):
+                members = self._connected_primaries(connected) | members
+            self._members = members
+            self.behind_router = {}
+        self._is_query_pending = False
+
+    async def _merge_views(
+        self, nodes: Iterable[BackendWatcher]
+    ) -> dict[str, DiscoveredBackend] | None:
+        """Return the members that nodes report, or None if no node responds.
+
+        A node that is cut off from gossip knows only part of the cluster. Further nodes are queried
+        until a primary is known, and so is every seed that no response has listed.
+        """
+        members: dict[str, DiscoveredBackend] = {}
+        cluster_id = None
+        for node in sorted(nodes, key=lambda node: node.backend.problem is not None):
+            is_listed = any(member.node_id == node.backend.node_id for member in members.values())
+            if _has_primary(members) and (is_listed or not node.backend.is_seed):
+                continue
             try:
                 response = await node.channel.get_cluster_info(POLL_TIMEOUT_SECONDS)
             except grpc.aio.AioRpcError as error:
                 self._cluster_problem = describe_connection_error(error)
                 continue
-            self._cluster_problem = response.problem or None
-            members = _ready_members(response)
-            self._members = {} if routers else members
-            self.behind_router = members if routers else {}
-            break
-        self._is_query_pending = False
+            # A mistyped seed must not add the primaries of another cluster.
+            if cluster_id in (None, response.cluster_id):
+                cluster_id = response.cluster_id
+                self._cluster_problem = response.problem or None
+                members = _ready_members(response) | members
+        return None if cluster_id is None else members
+
+    def _connected_primaries(
+        self, connected: Iterable[BackendWatcher]
+    ) -> dict[str, DiscoveredBackend]:
+        addresses = {watcher.backend.address for watcher in connected}
+        return {
+            address: member
+            for address, member in self._members.items()
+            if member.role is BackendRole.PRIMARY and address in addresses
+        }
+
+    def _warn_about_quickwit_seeds(self, connected: Iterable[BackendWatcher]) -> None:
+        for watcher in connected:
+            is_seed = watcher.discovered.role is BackendRole.UNKNOWN
+            if is_seed and watcher.backend.role is BackendRole.PRIMARY and not self._has_warned:
+                self._has_warned = True
+                # An application's log format usually omits structured fields.
+                log.warning(
+                    "%s is not a metastore-proxy node, so the client cannot discover replica nodes "
+                    "through it: %s. To use Quickwit's metastore node on purpose, pass it as "
+                    "`primaries`",
+                    watcher.backend.address,
+                    SEED_HINT,
+                )
+
+
+def _has_primary(members: Mapping[str, DiscoveredBackend]) -> bool:
+    return any(member.role is BackendRole.PRIMARY for member in members.values())
 
 
 def _ready_members(response: pb.GetClusterInfoResponse) -> dict[str, DiscoveredBackend]:

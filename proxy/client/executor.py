@@ -67,7 +67,10 @@ class CallExecutor:
         remote = partial(BackendCall, self, call, connect_timeout=self.options.connect_timeout)
         dispatch: Dispatch[Attempt, Attempt]
         dispatch = Dispatch(call.rpc, call.request, call.requirements, prepare_remote=remote)
-        return await dispatch.run()
+        with self._monitor.activity.in_use():
+            if self.options.is_application and not call.requirements.allows_replica:
+                await self._monitor.refresh_primaries(call.timeout / 2)
+            return await dispatch.run()
 
     async def require_connection(self, address: str, timeout: float) -> None:
         """Check that a backend is connected, before a request is handed to gRPC.
@@ -121,6 +124,13 @@ class CallExecutor:
                 self._release(attempt)
         return attempt
 
+    async def receive_all(self, attempt: Attempt) -> None:
+        """Finish an attempt with `Attempt.receive_all`."""
+        try:
+            await attempt.receive_all()
+        finally:
+            self._release(attempt)
+
     async def read(self, attempt: Attempt) -> AsyncGenerator[bytes, None]:
         """Yield the messages of a response that has started. Closing this cancels the call.
 
@@ -169,6 +179,7 @@ class CallExecutor:
             self._traffic,
             zone=options.availability_zone,
             max_fallbacks=options.fallback_concurrency if topology.expects_replicas else None,
+            is_application=options.is_application,
         )
 
     def statuses(self) -> tuple[BackendStatus, ...]:
@@ -228,6 +239,7 @@ class BackendCall:
         self.busy_timeout = min(executor.options.busy_timeout, call.timeout)
         self._executor = executor
         self._call = call
+        self._connect_timeout = connect_timeout
         self._min_timeout = min_timeout
         self._may_retry = executor.throttle.try_acquire(call.started_at)
         self._failures: dict[str, AttemptError] = {}
@@ -254,7 +266,14 @@ class BackendCall:
         try:
             with self._time_read(candidate.name, now):
                 attempt = await self._executor.attempt(call, candidate, requirements)
+            if call.is_spooled:
+                await self._executor.receive_all(attempt)
         except AttemptError as failed:
+            may_reconnect = call.rpc.is_read and self._executor.options.is_application
+            if failed.failure is Failure.CONNECTION and may_reconnect:
+                self._executor.check_open()
+                # A long transfer has used up the time for connecting, and needs it again.
+                self.connect_deadline = min(time.monotonic() + self._connect_timeout, call.deadline)
             if failed.failure is Failure.REQUEST:
                 # An error such as NotFound is a valid response from a working backend.
                 self._record_response(breaker)

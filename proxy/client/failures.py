@@ -15,6 +15,11 @@ from proxy import errors
 from proxy.client.client_call import ClientCall
 from proxy.errors import Code
 from proxy.routing.retries import AttemptError, Failure
+from proxy.rpcs import Rpc
+
+SEED_HINT: Final = (
+    "pass the gRPC address of a metastore-proxy node (a router, replica node or primary node)"
+)
 
 _NOT_CONNECTED_PREFIX: Final = re.compile(
     r"^failed to connect to all addresses; last error: \w+: \S+ "
@@ -51,6 +56,14 @@ def describe_connection_error(error: grpc.aio.AioRpcError) -> str:
         if fragment in details:
             return explanation
     return _NOT_CONNECTED_PREFIX.sub("", details)
+
+
+def describe_missing_service(address: str, rpc: Rpc) -> str:
+    """Explain UNIMPLEMENTED from a server that is not one of our nodes."""
+    return (
+        f"{address} does not implement {rpc.name}. If it is not a metastore node, but for example "
+        f"a Quickwit searcher, {SEED_HINT}"
+    )
 
 
 def is_connection_recycled(error: grpc.aio.AioRpcError) -> bool:

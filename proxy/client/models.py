@@ -73,10 +73,18 @@ class Split(Document, frozen=True):
     """A split of an index.
 
     Attributes:
+        split_id: The ID, which also names the split's file.
+        index_uid: The UID of the index that it belongs to.
         state: `Staged`, `Published` or `MarkedForDeletion`.
-        time_range: The inclusive range of its documents' timestamps, if the index has any.
+        num_docs: The number of documents in it.
+        footer_offsets: The `start` and `end` of the file's footer, in bytes.
+        create_timestamp: When the indexer created it.
+        update_timestamp: When its metadata or state last changed.
+        publish_timestamp: When it became searchable, or None if it never did.
+        time_range: The inclusive `start` and `end` of its documents' timestamps, if they have any.
         tags: The values of the index's tag fields, as `field:value`.
         node_id: The indexer that created the split.
+        source_id: The source that its documents came from.
         delete_opstamp: The opstamp of the last delete task applied to it.
     """
 
@@ -101,7 +109,14 @@ class Split(Document, frozen=True):
 
 
 class IndexSource(Document, frozen=True):
-    """A source that feeds an index. Its `source_type` is, for example, `kafka` or `file`."""
+    """A source that feeds an index.
+
+    Attributes:
+        source_id: The name of the source, which is unique within its index.
+        source_type: For example, `kafka` or `file`.
+        enabled: Whether Quickwit indexes documents from it.
+        num_pipelines: How many indexing pipelines read from it.
+    """
 
     source_id: str
     source_type: str
@@ -110,7 +125,12 @@ class IndexSource(Document, frozen=True):
 
 
 class Index(Document, frozen=True):
-    """An index. Unlike its `id`, its `uid` is never reused."""
+    """An index.
+
+    Attributes:
+        uid: `<ID>:<ULID>`. Unlike the ID, it is not reused if the index is deleted and recreated.
+        create_timestamp: When the index was created.
+    """
 
     uid: str = msgspec.field(name="index_uid")
     create_timestamp: int
@@ -127,12 +147,19 @@ class Index(Document, frozen=True):
 
     @property
     def sources(self) -> Listing[IndexSource]:
-        """The sources in the document, which takes no further request."""
+        """The sources of the index. Reading them needs no further request."""
         return parse_documents(IndexSource, msgspec.json.encode(self.json["sources"]), self.info)
 
 
 class IndexTemplate(Document, frozen=True):
-    """A template for new indexes. If several match an index ID, the highest `priority` wins."""
+    """A template for new indexes.
+
+    Attributes:
+        template_id: The name of the template.
+        index_id_patterns: The IDs of the indexes that it applies to, such as `logs-*`.
+        priority: If several templates match an index ID, the highest priority wins.
+        description: Free text from the template's author.
+    """
 
     template_id: str
     index_id_patterns: tuple[str, ...]
@@ -145,6 +172,8 @@ class DeleteTask(Document, frozen=True):
 
     Attributes:
         opstamp: The task's sequence number. See `Split.delete_opstamp`.
+        index_uid: The UID of the index to delete from.
+        create_timestamp: When the task was created.
         query_ast: The query, as Quickwit's syntax tree.
         start_timestamp: Inclusive lower bound on the documents' timestamps.
         end_timestamp: Exclusive upper bound on the documents' timestamps.

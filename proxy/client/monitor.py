@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final, TypeAlias
 
+from proxy.client.activity import Activity, with_jitter
 from proxy.client.channel import BackendChannel
 from proxy.client.discovery import Discovery
 from proxy.client.options import ClientOptions
 from proxy.client.runtime import check_process
 from proxy.client.topology import Topology, update_topology
-from proxy.client.watcher import BackendWatcher, with_jitter
+from proxy.client.watcher import POLL_TIMEOUT_SECONDS, BackendWatcher
 from proxy.routing.backends import Backend, BackendRole, BackendState, DiscoveredBackend
 from proxy.tls import TlsFiles
 
@@ -35,6 +37,7 @@ class TopologyMonitor:
     Attributes:
         topology: The current topology. It is replaced, never modified.
         discovery: Determines which backends to watch.
+        activity: Whether the client is in use, which sets the rate of polling and discovery.
     """
 
     def __init__(self, discovery: Discovery, options: ClientOptions, tls: TlsFiles | None) -> None:
@@ -45,6 +48,7 @@ class TopologyMonitor:
             expects_replicas=discovery.has_replicas or is_replica_node,
         )
         self.discovery = discovery
+        self.activity = Activity(may_idle=options.is_application)
         self.is_open = False
         self._options = options
         self._tls = tls
@@ -62,6 +66,7 @@ class TopologyMonitor:
         if self.is_open:
             return
         self.is_open = True
+        self.activity = Activity(may_idle=self._options.is_application)
         if self._event_loop is not asyncio.get_running_loop():
             self._event_loop = asyncio.get_running_loop()
             self._updated = asyncio.Event()
@@ -132,6 +137,21 @@ class TopologyMonitor:
                 while not condition():
                     await self._updated.wait()
 
+    async def refresh_primaries(self, timeout: float) -> None:
+        """After an idle period, wait up to `timeout` seconds for polls of the writable backends.
+
+        A write is sent only once, so it must not go to a node that has frozen in the meantime, or
+        whose database has been superseded. With a single backend, there is nothing to choose.
+        """
+        now = time.monotonic()
+
+        def is_current() -> bool:
+            watchers = self._watchers.values()
+            choices = [node for node in watchers if node.backend.role is not BackendRole.REPLICA]
+            return len(choices) < 2 or not any(node.is_outdated(now) for node in choices)
+
+        await self.wait_until(is_current, min(timeout, 2 * POLL_TIMEOUT_SECONDS))
+
     async def wait_for_update(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for the next update."""
         current = self.topology
@@ -173,7 +193,8 @@ class TopologyMonitor:
             address,
             discovered,
             BackendChannel(address, discovered.authority, self._options, self._tls),
-            poll_interval=self._options.freshness_interval,
+            options=self._options,
+            activity=self.activity,
             on_update=self._publish,
             wait_for_primaries=self._wait_for_primaries,
         )
@@ -231,7 +252,12 @@ class TopologyMonitor:
             return {backend.address for backend in backends if backend.state is BackendState.DOWN}
 
         already_down = down_addresses()
-        await self.wait_until(lambda: bool(down_addresses() - already_down), with_jitter(interval))
+
+        def has_lost_backend() -> bool:
+            return bool(down_addresses() - already_down)
+
+        await self.wait_until(has_lost_backend, with_jitter(interval))
+        await self.activity.postpone_poll(is_urgent=has_lost_backend)
 
     async def _rotate_certificates(self, tls: TlsFiles) -> None:
         for watcher in list(self._watchers.values()):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Self, TypedDict
 
 from proxy.client.arguments import unsigned
@@ -16,6 +16,7 @@ _MIB: Final = 1024 * 1024
 # A node must know how much each forwarded stream can hold, to count it toward its response budget.
 # A stream transfers at most this much per round trip.
 NODE_RECEIVE_WINDOW_BYTES: Final = 2 * _MIB
+_ROUTER_PING_INTERVAL_SECONDS: Final = 1.0
 # Replica nodes rarely forward calls, and each of them monitors all the others. To keep that
 # traffic low, they poll and ping less often than routers do.
 _PEER_POLL_INTERVAL_SECONDS: Final = 1.0
@@ -25,7 +26,7 @@ _MIN_POLLS_PER_MAX_LAG: Final = 4
 
 @dataclass(frozen=True, kw_only=True)
 class ClientOptions:
-    """Client settings, whose defaults suit a single data center.
+    """Client settings, whose defaults suit an application.
 
     Durations are given in seconds or as a `timedelta`, and read as seconds.
 
@@ -34,13 +35,12 @@ class ClientOptions:
         serve_stale: Whether a replica over that limit may serve a read that no primary can. This
             never overrides a call's own `max_lag`, or `Consistency.READ_YOUR_WRITES`.
         fallback_concurrency: Maximum concurrent reads that primaries serve in place of replicas.
-        freshness_interval: How often each backend's lag is polled.
+        freshness_interval: How often each backend's lag is polled. An idle client polls healthy
+            backends only about every 10 seconds.
         availability_zone: Prefer replicas in this zone.
         max_message_size: Maximum size of a request or response message, in bytes.
-        stream_buffer_size: How many bytes of a stream to buffer before returning the first message.
-            Up to that point, a failed stream can be retried transparently.
-        receive_window: Set by nodes, to limit how many bytes of a stream gRPC receives ahead of its
-            reader. If None, gRPC adapts the window to the network.
+        stream_buffer_size: How many bytes `rpc.list_splits` buffers before it returns the first
+            message. Up to that point, a failed stream can be retried transparently.
         connect_timeout: How long a call waits for a backend to become available.
         busy_timeout: How long a read is retried while all backends are overloaded.
         settle_timeout: How long `open` waits for the backends' first responses.
@@ -48,6 +48,9 @@ class ClientOptions:
         resolve_interval: How often `dns:///` names are resolved.
         drain_timeout: How long calls may continue on a backend after it has been removed.
         database_set: Set by replica nodes, which forward only to peers that serve the same indexes.
+        is_application: Cleared by nodes, which can assume a fast network with one node behind each
+            address. Nodes drop a silent connection within seconds, poll even while idle, and limit
+            how much of a stream gRPC receives ahead of its reader.
     """
 
     max_lag: DurationField[float | None] = DurationField(None)
@@ -57,14 +60,14 @@ class ClientOptions:
     availability_zone: str | None = None
     max_message_size: int = 20 * _MIB
     stream_buffer_size: int = _MIB
-    receive_window: int | None = None
     connect_timeout: DurationField[float] = DurationField(5.0)
     busy_timeout: DurationField[float] = DurationField(2.0)
     settle_timeout: DurationField[float] = DurationField(0.5)
-    ping_interval: DurationField[float] = DurationField(1.0)
+    ping_interval: DurationField[float] = DurationField(30.0)
     resolve_interval: DurationField[float] = DurationField(5.0)
     drain_timeout: DurationField[float] = DurationField(30.0)
     database_set: str | None = None
+    is_application: bool = True
 
     def __post_init__(self) -> None:
         for name in ("fallback_concurrency", "max_message_size", "stream_buffer_size"):
@@ -75,7 +78,7 @@ class ClientOptions:
         """Return the options that a node uses to call other nodes."""
         proxy = config.proxy
         poll_interval = proxy.freshness_interval
-        ping_interval = cls.ping_interval
+        ping_interval = _ROUTER_PING_INTERVAL_SECONDS
         if config.role.has_database:
             peer_interval = _PEER_POLL_INTERVAL_SECONDS
             if proxy.max_lag is not None:
@@ -91,8 +94,15 @@ class ClientOptions:
             ping_interval=ping_interval,
             availability_zone=config.availability_zone,
             max_message_size=config.grpc.max_message_size,
-            receive_window=NODE_RECEIVE_WINDOW_BYTES,
             database_set=config.database_set if config.role.is_read_only else None,
+            is_application=False,
+        )
+
+    @classmethod
+    def for_command(cls, config: NodeConfig) -> Self:
+        """Return the options of a command, which has a node's config but may run far from it."""
+        return replace(
+            cls.from_config(config), ping_interval=cls.ping_interval, is_application=True
         )
 
 

@@ -19,11 +19,12 @@ class ResponseInfo:
         served_by: The node's ID. Quickwit's nodes do not report one, so their address is used.
         role: The role that the node reported, or else `primary` or `replica`.
         route: Why the node was selected: `replica`, `primary`, `fallback` or `stale`.
-        lag: The age of the data in seconds, or None if unknown. For a list of more than
-            `stream_buffer_size` bytes, it is known only after the last item.
+        lag: The age of the data in seconds, or None if unknown. If `rpc.list_splits` streams more
+            than `stream_buffer_size` bytes, it is known only after the last item.
         is_lag_estimate: Whether the true lag may be higher, because there is no heartbeat.
         backend: The address that the client called.
         initial_metadata: The gRPC response headers.
+        trailing_metadata: The gRPC response trailers.
     """
 
     served_by: str
@@ -52,9 +53,9 @@ class Response(ResponseInfo, Generic[T_co]):
 class ResponseStream(Generic[T_co]):
     """An async iterator over a streamed response.
 
-    The call starts when the first item is requested. All items come from one snapshot on one node,
-    so a stream that fails midway raises `Unavailable` and must be restarted by the caller. Closing
-    or discarding the stream cancels the call. Only one task may read from it at a time.
+    The call starts when the first item is requested. All items come from one snapshot on one node.
+    Closing or discarding the stream cancels the call, and deletes any temporary file. It can be
+    iterated only once, and by one task at a time.
 
     Attributes:
         info: The origin of the response, or None before the first read. Its `lag` and trailers are

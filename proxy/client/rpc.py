@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Generic, Protocol, TypeVar, Unpack, cast
@@ -54,11 +54,14 @@ class _Unary(Generic[Request_contra, Response_co]):
 class RpcClient:
     """One method per metastore RPC, using Quickwit's protobuf messages.
 
+    A method has the name of its RPC in snake case, such as `publish_splits` for `PublishSplits`.
     Every method accepts `CallOptions` and raises `MetastoreError` if the call fails.
 
-    Example:
+    Examples:
+        ```python
         response = await metastore.rpc.index_metadata(IndexMetadataRequest(index_id="hdfs-logs"))
         print(response.served_by, response.message.index_metadata_serialized_json)
+        ```
     """
 
     # Reads
@@ -129,7 +132,11 @@ class RpcClient:
     def list_splits(
         self, request: pb.ListSplitsRequest, **options: Unpack[CallOptions]
     ) -> ResponseStream[pb.ListSplitsResponse]:
-        """Stream the splits that match a query, in batches."""
+        """Stream the splits that match a query, in batches.
+
+        Unlike with `MetastoreClient.list_splits`, the timeout includes the time that you take to
+        read them, and a stream that fails after its first batch raises `Unavailable`.
+        """
         stream = self.stream("ListSplits", request, **options)
         return cast("ResponseStream[pb.ListSplitsResponse]", stream)
 
@@ -159,6 +166,20 @@ class RpcClient:
         """Call a streaming RPC by name. Arguments are validated as in `call`."""
         rpc = _find_rpc(rpc_name, request, is_streaming=True)
         return ResponseStream(self._execute_stream(rpc, request.SerializeToString(), options))
+
+    async def spooled_splits(
+        self, request: pb.ListSplitsRequest, options: CallOptions
+    ) -> AsyncGenerator[tuple[str, ResponseInfo], None]:
+        """Receive a whole list, then yield its batches as JSON arrays. There is at least one."""
+        call = self._new_checked_call(RPCS["ListSplits"], request.SerializeToString(), options)
+        call.is_spooled = True
+        attempt = await self._executor.execute(call)
+        with closing(attempt.spool):
+            async with aclosing(attempt.spool.read()) as messages:
+                async for message in messages:
+                    batch = _parse_message(message, call.rpc, attempt.info)
+                    yield cast("pb.ListSplitsResponse", batch).splits_serialized_json, attempt.info
+        yield "[]", attempt.info
 
     def new_call(
         self,

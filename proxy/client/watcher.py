@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
+import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
@@ -13,8 +13,10 @@ from typing import Final
 
 import grpc
 
+from proxy.client.activity import Activity, with_jitter
 from proxy.client.channel import BackendChannel
 from proxy.client.failures import describe_connection_error, is_connection_recycled
+from proxy.client.options import ClientOptions
 from proxy.client.quickwit_probe import can_read_tables
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.roles import Role
@@ -33,6 +35,10 @@ log = logging.getLogger(__name__)
 POLL_TIMEOUT_SECONDS: Final = 1.0
 # A timeout that fires this late suggests that this process was stalled, not the node.
 _LATE_TIMEOUT_SECONDS: Final = 1.5 * POLL_TIMEOUT_SECONDS
+# Over a slow link, an application would otherwise never see the response to a poll.
+_SLOW_LINK_POLL_TIMEOUT_SECONDS: Final = 20.0
+# An application adds at most this much of its last poll's age to the lag that a node has reported.
+_MAX_POLL_AGE_SECONDS: Final = 0.5
 # Each probe of a Quickwit node costs its database two queries.
 _PROBE_INTERVAL_SECONDS: Final = 1.0
 # Back off before reconnecting if the previous connection was shorter than this.
@@ -63,14 +69,15 @@ class BackendWatcher:
         discovered: DiscoveredBackend,
         channel: BackendChannel,
         *,
-        poll_interval: float,
+        options: ClientOptions,
+        activity: Activity,
         on_update: Callable[[], None],
         wait_for_primaries: Callable[[], Awaitable[object]],
     ) -> None:
         """Start watching.
 
         Args:
-            poll_interval: Seconds between polls.
+            activity: Postpones polls while the client is idle.
             on_update: Called after every poll and state change.
             wait_for_primaries: Awaited before a replica enters service. A replica of another
                 cluster can be recognized only after a primary has been polled.
@@ -78,7 +85,9 @@ class BackendWatcher:
         self.discovered = discovered
         self.channel = channel
         self.backend = Backend(address, discovered.role, discovered.node_id, discovered.zone)
-        self._poll_interval = poll_interval
+        self._options = options
+        self._activity = activity
+        self._poll_started_at = -math.inf
         self._on_update = on_update
         self._wait_for_primaries = wait_for_primaries
         # The state of the current connection.
@@ -86,6 +95,12 @@ class BackendWatcher:
         self._has_polled = False
         self._poll_problem: str | None = None
         self._task = asyncio.create_task(self._run(), name=f"metastore-client {address}")
+
+    def is_outdated(self, now: float) -> bool:
+        """Return whether the node seems to be serving, but polling has been paused since then."""
+        interval = max(self._options.freshness_interval, _PROBE_INTERVAL_SECONDS)
+        is_overdue = now - self._poll_started_at > interval + POLL_TIMEOUT_SECONDS
+        return is_overdue and self.backend.has_proxy_service and self.backend.problem is None
 
     async def close(self, timeout: float) -> None:
         """Stop watching, and close the channel after giving its calls `timeout` seconds."""
@@ -149,13 +164,21 @@ class BackendWatcher:
     async def _poll_periodically(self) -> None:
         while await self._poll():
             await self._publish_poll()
-            await asyncio.sleep(with_jitter(self._poll_interval))
+            await self._wait_for_next_poll(self._options.freshness_interval)
         while True:
             await self._probe_quickwit_node()
             if not self.backend.has_database and not self.channel.is_connected:
                 # After SIGTERM, Quickwit closes its port, and exits only once all streams end.
                 raise _DisconnectedError
-            await asyncio.sleep(with_jitter(_PROBE_INTERVAL_SECONDS))
+            await self._wait_for_next_poll(_PROBE_INTERVAL_SECONDS)
+
+    async def _wait_for_next_poll(self, interval: float) -> None:
+        def is_unhealthy() -> bool:
+            is_serving = self.backend.state is BackendState.SERVING and self.channel.is_connected
+            return not (is_serving and self.backend.has_database)
+
+        await asyncio.sleep(with_jitter(interval))
+        await self._activity.postpone_poll(is_urgent=is_unhealthy)
 
     async def _publish_poll(self) -> None:
         if not self._has_polled and self.backend.role is BackendRole.REPLICA:
@@ -170,7 +193,10 @@ class BackendWatcher:
         """Run one probe. It counts as failing for as long as it is overdue."""
         async with asyncio.TaskGroup() as tasks:
             probe = tasks.create_task(can_read_tables(self.channel))
+            started_at = time.monotonic()
             await asyncio.wait({probe}, timeout=POLL_TIMEOUT_SECONDS)
+            if time.monotonic() - started_at > _LATE_TIMEOUT_SECONDS:
+                await asyncio.wait({probe}, timeout=POLL_TIMEOUT_SECONDS)
             if not probe.done():
                 self.backend = replace(self.backend, has_database=False)
                 await self._publish_poll()
@@ -180,8 +206,11 @@ class BackendWatcher:
     async def _poll(self) -> bool:
         """Call `GetReplication` once. Return False if the node does not implement it."""
         requested_at = time.monotonic()
+        timeout = POLL_TIMEOUT_SECONDS
+        if self._options.is_application and (not self._has_polled or self._poll_problem):
+            timeout = _SLOW_LINK_POLL_TIMEOUT_SECONDS
         try:
-            response = await self.channel.get_replication(POLL_TIMEOUT_SECONDS)
+            response = await self.channel.get_replication(timeout)
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 self._record_quickwit_node()
@@ -197,6 +226,7 @@ class BackendWatcher:
                 self._poll_problem = f"no response for {POLL_TIMEOUT_SECONDS:g} s"
         else:
             self._record_response(response, requested_at)
+        self._poll_started_at = requested_at
         return True
 
     def _record_quickwit_node(self) -> None:
@@ -221,6 +251,7 @@ class BackendWatcher:
             node_id=response.node_id,
             zone=response.availability_zone,
             has_proxy_service=True,
+            is_seed=self.discovered.role is BackendRole.UNKNOWN,
             has_database=response.has_database,
             has_cache=response.has_cache,
             has_heartbeat=response.has_heartbeat,
@@ -232,17 +263,16 @@ class BackendWatcher:
             database_set=response.database_set,
             databases=[_parse_database(database, requested_at) for database in response.databases],
         )
+        if self._options.is_application:
+            # Polls pause along with the application. The node enforces each call's limit anyway.
+            lag_grows_until = requested_at + _MAX_POLL_AGE_SECONDS
+            self.backend = replace(self.backend, lag_grows_until=lag_grows_until)
         if response.role == Role.ROUTER.value:
             # A router applies the call's requirements to its own backends, which may have a cache.
             self.backend = replace(self.backend, has_cache=True, freshness=NO_LAG)
 
     def _role_or(self, default: BackendRole) -> BackendRole:
         return default if self.discovered.role is BackendRole.UNKNOWN else self.discovered.role
-
-
-def with_jitter(interval: float) -> float:
-    """Randomize an interval so that clients do not act in lockstep."""
-    return interval * random.uniform(0.8, 1.2)
 
 
 def _parse_database(state: pb.DatabaseState, requested_at: float) -> BackendDatabase:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -10,7 +11,8 @@ from enum import Enum, StrEnum, auto
 from typing import Final, Protocol, TypeAlias
 
 from proxy.routing.circuit_breaker import CircuitBreaker
-from proxy.routing.freshness import Freshness, is_stale, lag_seconds, oldest
+from proxy.routing.freshness import Freshness, lag_seconds, oldest
+from proxy.routing.ranking import LagLimits
 from proxy.routing.slow_reads import SlowReadDetector
 
 
@@ -138,10 +140,12 @@ class Backend:
         state: Connectivity and health.
         problem: Why the backend is unreachable or unresponsive, for display.
         has_proxy_service: Whether it implements `ProxyService`. Quickwit's nodes do not.
+        is_seed: Whether it is one of our nodes, whose address was configured without a role.
         has_database: Whether its latest database probe succeeded.
         has_cache: Whether it is a replica node whose cache is loaded.
         has_heartbeat: Whether it is a primary node that has written or seen a current heartbeat.
         freshness: The freshness of the data that it serves, if known.
+        lag_grows_until: The monotonic time after which a missing poll adds no more to its lag.
         in_recovery: Whether its database is a standby.
         identity: Identifies the primary database that its data comes from, or empty if unknown.
         timeline: The timeline of a primary node's database, or 0 if unknown.
@@ -157,10 +161,12 @@ class Backend:
     state: BackendState = BackendState.CONNECTING
     problem: str | None = None
     has_proxy_service: bool = False
+    is_seed: bool = False
     has_database: bool = False
     has_cache: bool = False
     has_heartbeat: bool = False
     freshness: Freshness | None = None
+    lag_grows_until: float = math.inf
     in_recovery: bool = False
     identity: str = ""
     timeline: int = 0
@@ -175,7 +181,7 @@ class Backend:
 
     def lag(self, now: float) -> float | None:
         """Return the lag in seconds, or None if it is unknown."""
-        return lag_seconds(self.freshness, now)
+        return lag_seconds(self.freshness, min(now, self.lag_grows_until))
 
     @property
     def waiting_caches(self) -> list[BackendDatabase]:
@@ -227,7 +233,9 @@ class BackendStatus:
     """A snapshot of a backend, for applications, health checks, metrics and the status page.
 
     Attributes:
-        state: Connectivity and health.
+        address: The gRPC address.
+        role: `PRIMARY`, `REPLICA` or `ROUTER`, or `UNKNOWN` before the node has responded.
+        state: `CONNECTING`, `SERVING`, `NOT_SERVING` or `DOWN`.
         eligibility: Whether it can serve reads under the client's `max_lag` and, if not, why.
         node_id: The node ID, or empty if unknown.
         zone: The availability zone, or empty if unknown.
@@ -267,12 +275,14 @@ class Peers:
         traffic: The client's traffic to each of them.
         zone: The client's availability zone, if any.
         max_fallbacks: Maximum concurrent fallback reads across all primaries, or None for no limit.
+        is_application: Whether the client runs in an application rather than in a node.
     """
 
     backends: Mapping[str, Backend] = field(default_factory=dict)
     traffic: Mapping[str, BackendTraffic] = field(default_factory=dict)
     zone: str | None = None
     max_fallbacks: int | None = None
+    is_application: bool = False
 
     @property
     def fallbacks(self) -> int:
@@ -349,6 +359,6 @@ def _eligibility(
         return Eligibility.STANDBY
     if not backend.has_database and not backend.has_cache:
         return Eligibility.NO_DATABASE
-    if backend.role is BackendRole.REPLICA and is_stale(backend.freshness, max_lag, now):
+    if backend.role is BackendRole.REPLICA and not LagLimits(max_lag).is_fresh(backend.lag(now)):
         return Eligibility.UNKNOWN_LAG if backend.freshness is None else Eligibility.TOO_OLD
     return Eligibility.ELIGIBLE if traffic.breaker.allows_call(now) else Eligibility.EJECTED

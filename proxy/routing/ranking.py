@@ -28,6 +28,8 @@ class CandidateKind(IntEnum):
     Attributes:
         CACHE: This node's cache.
         DATABASE: This node's database.
+        RELAY: A replica node that an application was given as a seed, and that routes the read
+            itself, as it would for a plain gRPC channel. It is only ever a last resort.
         ROUTER: A router, which ranks its own backends.
         REPLICA_NODE: Whichever of its cache and database a replica node prefers.
         PRIMARY_NODE: A primary node.
@@ -35,6 +37,7 @@ class CandidateKind(IntEnum):
 
     CACHE = auto()
     DATABASE = auto()
+    RELAY = auto()
     ROUTER = auto()
     REPLICA_NODE = auto()
     PRIMARY_NODE = auto()
@@ -45,18 +48,29 @@ class Condition(IntEnum):
 
     Attributes:
         USABLE: It is expected to serve the call.
+        RESPONDING: It responds and has data, but is a relay or fails its health check. A draining
+            node still serves, and its address may be the only way to reach the other nodes.
         EJECTED: Its circuit breaker is open.
         FAILING: Its background probe of `indexes` and `splits` fails, whatever the cause.
-        NOT_READY: It is a primary node that is unresponsive, or fails its health check.
+        NOT_READY: It is unresponsive, or fails its health check and has no database. It is tried
+            only after waiting for a better candidate.
         FULL: It is a primary node, and the fallback limit has been reached. It is never tried.
     """
 
     USABLE = auto()
+    RESPONDING = auto()
     EJECTED = auto()
     FAILING = auto()
     NOT_READY = auto()
     FULL = auto()
 
+
+_LAST_RESORTS: Final = (
+    Condition.RESPONDING,
+    Condition.EJECTED,
+    Condition.FAILING,
+    Condition.NOT_READY,
+)
 
 CandidateKey: TypeAlias = tuple[CandidateKind, str]
 
@@ -182,7 +196,7 @@ def best_candidates(
         newest = [candidate for candidate in stale if _age(candidate.lag) <= oldest_accepted]
         return _best_of_kind(newest, min(candidate.kind for candidate in newest))
 
-    for condition in (Condition.EJECTED, Condition.FAILING, Condition.NOT_READY):
+    for condition in _LAST_RESORTS:
         if unusable := [candidate for candidate in candidates if candidate.condition is condition]:
             return _best_of_kind(unusable, max(candidate.kind for candidate in unusable))
     return []

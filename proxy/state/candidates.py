@@ -38,6 +38,26 @@ def list_candidates(
     return candidates
 
 
+def list_relays(requirements: Requirements, peers: Peers) -> list[Candidate]:
+    """Return the replica nodes among an application's seeds, as last resorts for a read.
+
+    Through a tunnel or a load balancer, a seed may be the only node that the application can reach.
+    """
+    backends = [node for node in peers.backends.values() if not node.is_foreign]
+    has_primary = any(node.role is BackendRole.PRIMARY for node in backends)
+    if not requirements.allows_replica and not has_primary:
+        return []
+    backends = [node for node in backends if node.is_connected]
+    if requirements.allows_cache:
+        backends = _as_new_as_waiting_caches(backends, ())
+    relays = []
+    for node in backends:
+        if node.is_seed and node.role is BackendRole.REPLICA:
+            condition = Condition.RESPONDING if node.problem is None else Condition.FAILING
+            relays.append(Candidate(CandidateKind.RELAY, 0.0, condition, node.address))
+    return relays
+
+
 def is_stalled(backend: Backend | None, requirements: Requirements) -> bool:
     """Return whether a read that is running on a node is unlikely to finish.
 
@@ -88,13 +108,15 @@ def _current_backends(peers: Peers, requirements: Requirements) -> list[Backend]
     elif peers.max_fallbacks == 0:
         primaries = []
     timeline = max((primary.timeline for primary in primaries), default=0)
-    roles = [BackendRole.ROUTER]
-    if requirements.allows_replica:
-        roles.append(BackendRole.REPLICA)
     return [
-        *(node for node in backends if node.role in roles and node.state is BackendState.SERVING),
+        *(node for node in backends if node.role is BackendRole.ROUTER),
+        *(node for node in backends if requirements.allows_replica and _is_ready_replica(node)),
         *(primary for primary in primaries if primary.timeline in (0, timeline)),
     ]
+
+
+def _is_ready_replica(backend: Backend) -> bool:
+    return backend.role is BackendRole.REPLICA and backend.state is BackendState.SERVING
 
 
 def _as_new_as_waiting_caches(
@@ -121,7 +143,7 @@ def _peer_candidate(
 ) -> Candidate:
     address = backend.address
     condition = _peer_condition(backend, peers, requirements, now)
-    lag = requirements.lag_of(backend.freshness, now)
+    lag = _peer_lag(backend, requirements, now)
     if backend.role is BackendRole.ROUTER:
         return Candidate(CandidateKind.ROUTER, 0.0, condition, address)
     if backend.role is BackendRole.PRIMARY:
@@ -139,18 +161,37 @@ def _peer_condition(
     if is_fallback and peers.max_fallbacks is not None and peers.fallbacks >= peers.max_fallbacks:
         return Condition.FULL
     if backend.state is not BackendState.SERVING:
-        return Condition.NOT_READY
+        return _unready_condition(backend, peers, requirements)
     if not _has_data(backend, requirements):
         return Condition.FAILING
     if len(backend.databases) > 1 and requirements.databases is None:
         # The call may not need the node's worst database, so the node is still a last resort. It
         # enforces the limit itself.
-        lag = requirements.lag_of(backend.freshness, now)
+        lag = _peer_lag(backend, requirements, now)
         if not requirements.limits.admits(lag):
             return Condition.FAILING
     if not peers.traffic[backend.address].breaker.allows_call(now):
         return Condition.EJECTED
     return Condition.USABLE
+
+
+def _unready_condition(backend: Backend, peers: Peers, requirements: Requirements) -> Condition:
+    """Classify a router or primary node that is connected, but unhealthy or unresponsive."""
+    if backend.problem is not None:
+        # An application's link may merely be congested. A search moves on as soon as a better node
+        # appears, but a write cannot, so it waits unless there is no other node.
+        may_try = requirements.allows_replica or len(peers.backends) == 1
+        return Condition.FAILING if peers.is_application and may_try else Condition.NOT_READY
+    if backend.has_database:
+        return Condition.RESPONDING
+    if backend.role is BackendRole.ROUTER and requirements.allows_cache:
+        # It may be draining during a database outage, and still reach a cache.
+        return Condition.FAILING
+    return Condition.NOT_READY
+
+
+def _peer_lag(backend: Backend, requirements: Requirements, now: float) -> float | None:
+    return requirements.lag_of(backend.freshness, min(now, backend.lag_grows_until))
 
 
 def _has_data(backend: Backend, requirements: Requirements) -> bool:

@@ -124,6 +124,7 @@ class FakeNode:
         unary: Handles all unary metastore RPCs.
         stream: Handles `ListSplits`.
         replication: Handles `GetReplication`. If None, the RPC is unimplemented, as in Quickwit.
+        cluster_info: The response to `GetClusterInfo`.
         probe: Handles the client's background probe of Quickwit nodes, which `calls` omits.
         calls: The number of calls received, by RPC name.
         canceled: The number of calls that the client canceled.
@@ -147,6 +148,7 @@ class FakeNode:
         self.unary: UnaryHandler = empty_response
         self.stream: StreamHandler = empty_stream
         self.replication = replication
+        self.cluster_info = proxy_pb2.GetClusterInfoResponse()
         self.probe: UnaryHandler = empty_response
         self._tls = tls
         self.is_serving = True
@@ -174,10 +176,12 @@ class FakeNode:
             self._get_replication,
             response_serializer=proxy_pb2.GetReplicationResponse.SerializeToString,
         )
+        cluster_info: Any = grpc.unary_unary_rpc_method_handler(self._get_cluster_info)
         server.add_generic_rpc_handlers(
             (
                 grpc.method_handlers_generic_handler(
-                    "metastore.proxy.v1.ProxyService", {"GetReplication": replication}
+                    "metastore.proxy.v1.ProxyService",
+                    {"GetReplication": replication, "GetClusterInfo": cluster_info},
                 ),
             )
         )
@@ -236,6 +240,9 @@ class FakeNode:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "no such service")
         assert self.replication is not None
         return await self.replication()
+
+    async def _get_cluster_info(self, _request: bytes, _context: Context) -> bytes:
+        return self.cluster_info.SerializeToString()
 
     def _handler(self, name: str) -> Any:
         async def unary(request: bytes, context: Context) -> bytes:

@@ -143,7 +143,7 @@ async def test_invalid_calls_are_rejected_before_sending(nodes: Nodes) -> None:
         ):
             with pytest.raises((TypeError, ValueError), match=expected):
                 await client.rpc.call(name, request)
-        with pytest.raises((TypeError, ValueError)):
+        with pytest.raises(errors.InvalidArgument, match="`x-number` must be"):
             await client.rpc.index_metadata(REQUEST, metadata=[("x-number", 1)])  # type: ignore[list-item]
         assert sum(backend.in_flight for backend in client.backends()) == 0
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import copy
 import inspect
+import math
 import pickle
+import re
 from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime
@@ -14,6 +16,7 @@ from typing import Any, NamedTuple
 
 import grpc
 import pytest
+from aiohttp import test_utils
 from mypy import api as mypy
 
 from proxy.client import ClientOptions, InvalidArgument, MetastoreClient, NotFound, Unavailable
@@ -21,7 +24,7 @@ from proxy.node.lifecycle import Node
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import BackendRole, BackendStatus
-from tests.docs.pages import PAGES, blocks
+from tests.docs.pages import PAGES, ROOT, blocks
 from tests.support.documents import CREATED, compact, index_config
 from tests.support.local import address, create_sample_index, local_config, running
 from tests.support.plain import PlainClient
@@ -314,12 +317,46 @@ async def test_error_explains_wrong_port(cluster: LocalCluster) -> None:
 # Types
 
 
+def import_example(name: str, node: Node) -> Any:
+    """Return a function from the client guide, which then connects to `node`."""
+    examples = [block.text for block in blocks(ROOT / "docs" / "client.md")]
+    (text,) = (example for example in examples if f"def {name}(" in example)
+    namespace: dict[str, Any] = {"__name__": "example"}
+    exec(text.replace("localhost:7381", address(node)), namespace)
+    return namespace[name]
+
+
+@pytest.mark.slow
+async def test_documented_web_application(cluster: LocalCluster) -> None:
+    app = import_example("create_app", cluster.primary)([])
+    async with test_utils.TestClient(test_utils.TestServer(app)) as browser:
+        names = ["hdfs-logs", "missing", "not valid"] * 10
+        responses = await asyncio.gather(*(browser.get(f"/indexes/{name}") for name in names))
+        assert [response.status for response in responses] == [200, 404, 404] * 10
+        assert (await responses[0].json())["id"] == "hdfs-logs"
+
+
+@pytest.mark.slow
+async def test_documented_cleanup_job(cluster: LocalCluster) -> None:
+    async def states() -> list[str]:
+        return sorted([split.state async for split in client.list_splits("cleanup")])
+
+    clean_up = import_example("clean_up", cluster.replica)
+    await create_sample_index(cluster.primary, "cleanup")
+    async with MetastoreClient(primaries=address(cluster.primary)) as client:
+        await clean_up([], staged_before=math.inf)
+        await clean_up(["cleanup"], staged_before=0)
+        assert await states() == ["Published", "Published", "Staged"]
+        await clean_up(["cleanup"], staged_before=math.inf)
+        assert await states() == ["MarkedForDeletion", "Published", "Published"]
+
+
 @pytest.mark.slow
 def test_examples_pass_type_checking(tmp_path: Path) -> None:
     texts = [block.text for page in PAGES for block in blocks(page) if block.language == "python"]
     assert texts
     docstrings = {inspect.getdoc(method) or "" for method in vars(MetastoreClient).values()}
-    examples = [text.partition("Example:\n")[2] for text in docstrings if "Example:\n" in text]
+    examples = re.findall(r"```python\n(.*?) *```", "".join(docstrings), re.DOTALL)
     assert len(examples) == 7
     imports = "from proxy.client import MetastoreClient\n"
     texts += [

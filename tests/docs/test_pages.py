@@ -9,12 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from proxy import client
 from proxy.cli.commands import cli
 from proxy.config.keys import leaf_keys
 from proxy.postgres.schema import SYNC_INDEXES
 from proxy.routing import consistency
 from proxy.telemetry.metrics import SERIES
-from tests.docs import configuration, metrics
+from tests.docs import client_reference, configuration, metrics
 from tests.docs.pages import PAGES, ROOT, anchors, links
 
 INDEX = ROOT / "docs" / "README.md"
@@ -115,6 +116,14 @@ def test_documented_layers_match_import_contract() -> None:
     layers = " > ".join(settings["contracts"][0]["layers"])
     page = (ROOT / "docs" / "architecture.md").read_text("utf-8")
     assert layers in " ".join(page.split())
+
+
+@pytest.mark.slow
+def test_client_reference_is_complete_and_up_to_date() -> None:
+    documented = [name for names in client_reference.SECTIONS.values() for name in names]
+    assert sorted(documented) == sorted(client.__all__)
+    text = client_reference.PAGE.read_text("utf-8")
+    assert text == client_reference.generate_page(), "run python -m tests.docs.client_reference"
 
 
 def test_metric_tables_are_up_to_date() -> None:

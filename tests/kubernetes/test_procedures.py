@@ -9,9 +9,11 @@ import itertools
 import re
 import subprocess
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from tests.deploy.helm import Values
@@ -20,6 +22,7 @@ from tests.kubernetes.cluster import QUICKWIT_CHART, TIMEOUT_SECONDS, CommandErr
 from tests.kubernetes.installation import INDEX_ID, Installation, index_config, recipe
 from tests.kubernetes.postgres import Server
 from tests.kubernetes.runbook import Runbook
+from tests.support import client_load
 
 # Receives documents during the recovery, so that the load's expected result does not change.
 GROWING_INDEX_ID = "growing"
@@ -30,6 +33,8 @@ PRIMARY_NODES = {"metastore": {"enabled": True, "migration": {"enabled": True}}}
 STALLED_ROLLOUT_SECONDS = 45
 # Quickwit's failure detector takes several seconds to notice a member that has gone silent.
 MAX_FAILOVER_SECONDS = 20
+# A call that waits for a draining pod takes the whole `shutdown_delay` of 5 s.
+MAX_CALL_SECONDS = 4
 # SIGKILL from inside a container does not reach its first process, but a CPU limit does.
 KILL_MAIN_PROCESS = "import resource; resource.prlimit(1, resource.RLIMIT_CPU, (1, 1))"
 REVISIONS = itertools.count(1)
@@ -305,6 +310,34 @@ def test_replacing_quickwits_metastore(main: Installation) -> None:
     # Quickwit's pods no longer connect to the database, as its owner.
     sessions = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'quickwit_owner'"
     assert main.namespace.execute("primary", "psql", "-Atc", sessions).strip() == "0"
+
+
+def test_client_through_the_routers_service_during_a_rollout(main: Installation) -> None:
+    namespace = main.namespace
+    main.proxy.upgrade({"router": {"enabled": True}})
+    script = Path(client_load.__file__).read_text()
+    command = ("python", "-c", script, "metastore-proxy-router:7281", "created-later")
+
+    def applied_writes() -> list[int]:
+        query = "SELECT delete_query_json::json->>'end_timestamp' FROM delete_tasks"
+        rows = namespace.execute("primary", "psql", "--dbname=quickwit", "-Atc", query)
+        return sorted(map(int, rows.split()))
+
+    with ThreadPoolExecutor() as threads, main.phase("rolling out the routers under a client"):
+        output = threads.submit(namespace.execute, "client", *command)
+        try:
+            wait_until(lambda: output.done() or applied_writes(), "the client writes")
+            for _ in range(2):
+                namespace.kubectl("rollout", "restart", "deployment/metastore-proxy-router")
+                namespace.wait_for_rollouts()
+        finally:
+            namespace.execute("client", "touch", str(client_load.STOP_FILE))
+
+    calls = msgspec.json.Decoder(client_load.Outcome).decode_lines(output.result())
+    assert [call for call in calls if call.error or call.seconds > MAX_CALL_SECONDS] == []
+    assert applied_writes() == sorted(call.number for call in calls if call.is_write)
+    namespace.execute("primary", "psql", "--dbname=quickwit", "-c", "DELETE FROM delete_tasks")
+    main.proxy.upgrade({"router": {"enabled": False}})
 
 
 def test_database_outage_with_primary_nodes(main: Installation) -> None:

@@ -1,0 +1,98 @@
+"""Discovery through seeds that know only part of the cluster, or that are not our nodes."""
+
+from __future__ import annotations
+
+import grpc
+import pytest
+
+from proxy.client import ClientOptions, MetastoreClient, MetastoreError, discovery, monitor
+from proxy.proto.metastore_proxy.v1 import proxy_pb2
+from proxy.proto.quickwit import metastore_pb2 as pb
+from tests.client.conftest import Nodes
+from tests.client.fake_node import FakeNode, aborting, reporting, reporting_primary
+from tests.support.waiting import until
+
+REPLICA = "metastore_read_replica"
+WRITE = pb.DeleteIndexRequest()
+
+
+@pytest.fixture(autouse=True)
+def members(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make every node report the whole cluster."""
+    monkeypatch.setattr(monitor, "_CLUSTER_QUERY_INTERVAL_SECONDS", 0.02)
+    nodes.primary.replication = reporting_primary(node_id="primary")
+    for node in nodes.replicas:
+        node.replication = reporting(node_id=node.name, role=REPLICA)
+    for node in nodes.all:
+        node.cluster_info = view([nodes.primary], nodes.replicas)
+
+
+def view(primaries: list[FakeNode], replicas: list[FakeNode]) -> proxy_pb2.GetClusterInfoResponse:
+    response = proxy_pb2.GetClusterInfoResponse(cluster_id="ours")
+    for node in primaries:
+        response.primaries.add(node_id=node.name, grpc_address=node.address)
+    for node in replicas:
+        response.members.add(
+            node_id=node.name, grpc_address=node.address, ready=True, services=[REPLICA]
+        )
+    return response
+
+
+def seeded(*seeds: FakeNode) -> MetastoreClient:
+    options = ClientOptions(settle_timeout=10.0)
+    return MetastoreClient([seed.address for seed in seeds], allow_writes=True, options=options)
+
+
+@pytest.mark.parametrize("role", ["replica", "primary", "router"])
+async def test_order_of_seeds_does_not_matter_if_one_is_cut_off(nodes: Nodes, role: str) -> None:
+    isolated = nodes.primary if role == "primary" else nodes.lagging
+    isolated.cluster_info = view([isolated], []) if role == "primary" else view([], [isolated])
+    if role == "router":
+        isolated.replication = reporting(role="metastore_router", has_database=False)
+        await isolated.set_serving(False)
+    for seeds in ((isolated, nodes.fresh), (nodes.fresh, isolated)):
+        async with seeded(*seeds) as client:
+            await client.wait_until(lambda backends: len(backends) == 3)
+            assert (await client.rpc.delete_index(WRITE)).served_by == "primary"
+
+
+async def test_working_primary_stays_although_no_node_lists_it(nodes: Nodes) -> None:
+    nodes.primary.replication = None
+    async with seeded(nodes.fresh) as client:
+        await client.primary()
+        for node in nodes.replicas:
+            node.cluster_info = view([], [nodes.fresh])
+        await client.wait_until(lambda backends: len(backends) < 3)
+        assert (await client.rpc.delete_index(WRITE)).served_by == "primary"
+        await nodes.primary.stop()
+        await client.wait_until(lambda backends: len(backends) == 1)
+
+
+async def test_seed_relays_reads_if_no_other_node_is_reachable(nodes: Nodes) -> None:
+    await nodes.primary.stop()
+    await nodes.lagging.stop()
+    await nodes.fresh.set_serving(False)
+    async with seeded(nodes.fresh) as client:
+        await client.list_indexes(max_lag=5.0)
+        await client.list_index_templates()
+        with pytest.raises(MetastoreError):
+            await client.rpc.delete_index(WRITE, timeout=0.1)
+    search, primary_read = nodes.fresh.metadata
+    assert search["x-metastore-max-lag"] == "5"
+    assert "x-metastore-forwarded" not in search
+    assert primary_read["x-metastore-consistency"] == "primary"
+
+
+async def test_quickwit_seed_explains_what_to_pass(
+    nodes: Nodes, caplog: pytest.LogCaptureFixture
+) -> None:
+    hint = "pass the gRPC address of a metastore-proxy node"
+    quickwit = nodes.primary
+    quickwit.replication = None
+    async with seeded(quickwit) as client:
+        await client.list_indexes()
+        await until(lambda: hint in caplog.text)
+        quickwit.unary = aborting(grpc.StatusCode.UNIMPLEMENTED)
+        with pytest.raises(MetastoreError, match=f"{quickwit.address}.*searcher, {hint}"):
+            await client.list_indexes()
+    assert [record.name for record in caplog.records].count(discovery.__name__) == 1

@@ -1,0 +1,82 @@
+"""A TCP relay that stands in for a load balancer, a tunnel or a slow link."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from contextlib import suppress
+from typing import Self
+
+from proxy.addresses import parse_target
+
+
+class Relay:
+    """Assigns connections to `targets` in turn. As with a Service, they outlast their removal.
+
+    Args:
+        *targets: Addresses as `host:port`.
+        bytes_per_second: The speed of responses. The relay queues the excess, as a tunnel does.
+        delay: The latency of responses, in seconds.
+    """
+
+    def __init__(
+        self, *targets: str, bytes_per_second: float = math.inf, delay: float = 0.0
+    ) -> None:
+        self.targets = list(targets)
+        self._bytes_per_second = bytes_per_second
+        self._delay = delay
+        self._connections: list[asyncio.Task[None]] = []
+
+    async def __aenter__(self) -> Self:
+        self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
+        self.address = f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._server.close()
+        for connection in self._connections:
+            connection.cancel()
+        await asyncio.gather(*self._connections, return_exceptions=True)
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        target = self.targets[len(self._connections) % len(self.targets)]
+        connection = asyncio.create_task(self._connect(target, reader, writer))
+        connection.add_done_callback(lambda _: writer.close())
+        self._connections.append(connection)
+
+    async def _connect(
+        self, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        target = parse_target(address)
+        server_reader, server_writer = await asyncio.open_connection(target.host, target.port)
+        try:
+            await asyncio.gather(
+                _copy(reader, server_writer, math.inf, 0.0),
+                _copy(server_reader, writer, self._bytes_per_second, self._delay),
+            )
+        finally:
+            server_writer.close()
+
+
+async def _copy(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, speed: float, delay: float
+) -> None:
+    queue: asyncio.Queue[tuple[float, bytes] | None] = asyncio.Queue()
+
+    async def receive() -> None:
+        link_free_at = 0.0
+        with suppress(OSError):
+            while data := await reader.read(16384):
+                link_free_at = max(link_free_at, time.monotonic()) + len(data) / speed
+                queue.put_nowait((link_free_at + delay, data))
+        queue.put_nowait(None)
+
+    async def deliver() -> None:
+        while (packet := await queue.get()) and not writer.is_closing():
+            arrives_at, data = packet
+            await asyncio.sleep(arrives_at - time.monotonic())
+            writer.write(data)
+        writer.close()
+
+    await asyncio.gather(receive(), deliver())
