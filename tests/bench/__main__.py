@@ -16,6 +16,8 @@ from tests.bench import (
     cache_serving,
     cache_sync,
     charts,
+    client_failover,
+    client_lists,
     crash_detection,
     daily_indexes,
     large_deployment,
@@ -45,12 +47,14 @@ DEFAULT_SUITES: Final = {
     "read-throughput": read_throughput.run,
     "publish-rate": publish_rate.run,
     "searcher-latency": searcher_latency.run,
+    "client-lists": client_lists.run,
     "cache-sync": cache_sync.run,
     "cache-budget": cache_budget.run,
     "cache-restore": cache_restore.run,
     "several-databases": several_databases.run,
 }
 SUITES: Final = DEFAULT_SUITES | {
+    "client-failover": client_failover.run,
     "large-deployment": large_deployment.run,
     "crash-detection": crash_detection.run,
     "router-streams": router_streams.run,
