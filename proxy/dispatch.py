@@ -276,7 +276,7 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
 
         failed = (*self._failures, *self._rejected_lags)
         has_failed = any(kind is not CandidateKind.RELAY for kind, _ in failed)
-        may_improve = best[0].condition is Condition.NOT_READY if best else not has_failed
+        may_improve = best[0].condition is Condition.NOT_SERVING if best else not has_failed
         if not may_improve or now >= self._remote.connect_deadline:
             return False
         await asyncio.sleep(min(backoff, self._remote.connect_deadline - now))

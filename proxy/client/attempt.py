@@ -255,7 +255,7 @@ def _request_metadata(
         # Otherwise, a replica node that cannot reach a primary node serves the read itself.
         metadata.append((consistency.CONSISTENCY, Consistency.PRIMARY))
     limits = requirements.limits
-    preferred_lag = limits.max_lag
+    preferred_lag = limits.preferred_lag
     if backend.freshness is not NO_LAG and not is_relay:
         # The node checks this against the cache or connection that it actually reads from.
         preferred_lag = limits.for_attempt(candidate).hard_limit
@@ -266,6 +266,6 @@ def _request_metadata(
     # This replica was selected for its lag, so it must not forward the call to another.
     is_forwarded = any(key == consistency.FORWARDED for key, _ in metadata)
     is_replica = candidate.kind is CandidateKind.REPLICA_NODE
-    if is_replica and limits.max_lag is not None and not is_forwarded:
+    if is_replica and limits.preferred_lag is not None and not is_forwarded:
         metadata.append((consistency.FORWARDED, "client"))
     return metadata

@@ -210,7 +210,7 @@ class RpcClient:
             metadata = (*metadata, (ALLOW_REPLICA, "true"))
         headers = read_headers(rpc, metadata)
         if max_lag is not None:
-            headers = replace(headers, max_lag=lowest_limit(headers.max_lag, max_lag))
+            headers = replace(headers, hard_limit=lowest_limit(headers.hard_limit, max_lag))
         if headers.consistency is None:
             headers = self._with_level(
                 headers, _parse_consistency(consistency or self._consistency)
@@ -229,7 +229,9 @@ class RpcClient:
         if self._written_at is None:
             return headers
         limit = lag_limit_after_write(time.monotonic() - self._written_at)
-        return replace(headers, consistency=level, max_lag=lowest_limit(headers.max_lag, limit))
+        return replace(
+            headers, consistency=level, hard_limit=lowest_limit(headers.hard_limit, limit)
+        )
 
     async def _execute_stream(
         self, rpc: Rpc, request: bytes, options: CallOptions

@@ -66,14 +66,14 @@ class RequestHeaders:
     """The parsed `x-metastore-*` metadata of a request.
 
     Attributes:
-        max_lag: Maximum staleness of the response, in seconds. It is never exceeded.
+        hard_limit: The most lag in seconds, from `x-metastore-max-lag`. It is never exceeded.
         consistency: The requested level, if any.
         allow_replica: Whether a replica may serve a read that normally requires the primary.
         preferred_lag: Lowers `proxy.max_lag` for this call. It yields to `proxy.serve_stale`. On a
             forwarded call, it is `Requirements.expected_lag`.
     """
 
-    max_lag: float | None = None
+    hard_limit: float | None = None
     consistency: Consistency | None = None
     allow_replica: bool = False
     preferred_lag: float | None = None
@@ -133,7 +133,7 @@ class _HeaderFormat(NamedTuple):
 _FLAGS: Final = {"true": True, "false": False}
 _LEVELS: Final = {level.value: level for level in Consistency}
 _REQUEST_HEADERS: Final = {
-    MAX_LAG: _HeaderFormat("max_lag", parse_lag, "a number of seconds such as `0.5`"),
+    MAX_LAG: _HeaderFormat("hard_limit", parse_lag, "a number of seconds such as `0.5`"),
     PREFERRED_LAG: _HeaderFormat("preferred_lag", parse_lag, "a number of seconds such as `0.5`"),
     CONSISTENCY: _HeaderFormat(
         "consistency", _LEVELS.get, "`eventual`, `read_your_writes` or `primary`"

@@ -52,7 +52,7 @@ class Condition(IntEnum):
             node still serves, and its address may be the only way to reach the other nodes.
         EJECTED: Its circuit breaker is open.
         FAILING: Its background probe of `indexes` and `splits` fails, whatever the cause.
-        NOT_READY: It is unresponsive, or fails its health check and has no database. It is tried
+        NOT_SERVING: It is unresponsive, or fails its health check and has no database. It is tried
             only after waiting for a better candidate.
         FULL: It is a primary node, and the fallback limit has been reached. It is never tried.
     """
@@ -61,7 +61,7 @@ class Condition(IntEnum):
     RESPONDING = auto()
     EJECTED = auto()
     FAILING = auto()
-    NOT_READY = auto()
+    NOT_SERVING = auto()
     FULL = auto()
 
 
@@ -69,7 +69,7 @@ _LAST_RESORTS: Final = (
     Condition.RESPONDING,
     Condition.EJECTED,
     Condition.FAILING,
-    Condition.NOT_READY,
+    Condition.NOT_SERVING,
 )
 
 CandidateKey: TypeAlias = tuple[CandidateKind, str]
@@ -126,11 +126,11 @@ class LagLimits:
     """How much lag a read accepts, in seconds. None means no limit.
 
     Attributes:
-        max_lag: Data with more lag, or with unknown lag, is stale.
+        preferred_lag: Data with more lag, or with unknown lag, is stale.
         hard_limit: Data with more lag, or with unknown lag, is not served even as a last resort.
     """
 
-    max_lag: float | None = None
+    preferred_lag: float | None = None
     hard_limit: float | None = None
 
     @classmethod
@@ -143,12 +143,12 @@ class LagLimits:
         if hard_limit is None:
             return self
         return LagLimits(
-            lowest_limit(self.max_lag, hard_limit), lowest_limit(self.hard_limit, hard_limit)
+            lowest_limit(self.preferred_lag, hard_limit), lowest_limit(self.hard_limit, hard_limit)
         )
 
     def is_fresh(self, lag: float | None) -> bool:
         """Return whether a response with this lag needs no stale mark."""
-        return self.max_lag is None or _age(lag) <= self.max_lag
+        return self.preferred_lag is None or _age(lag) <= self.preferred_lag
 
     def admits(self, lag: float | None) -> bool:
         """Return whether data with this lag may be served at all."""
@@ -159,13 +159,13 @@ class LagLimits:
 
         The connection that a read is given can lag more than the one that was probed.
         """
-        if self.max_lag is None or candidate.has_rejected:
+        if self.preferred_lag is None or candidate.has_rejected:
             return self
         if not candidate.is_usable or self.is_fresh(candidate.lag):
-            return self.restricted_to(self.max_lag)
+            return self.restricted_to(self.preferred_lag)
         if candidate.lag is None:
             return self
-        return self.restricted_to(candidate.lag + self.max_lag)
+        return self.restricted_to(candidate.lag + self.preferred_lag)
 
 
 NO_LIMITS: Final = LagLimits()
@@ -192,7 +192,9 @@ def best_candidates(
     if stale := [candidate for candidate in usable if limits.admits(candidate.lag)]:
         stale = [candidate for candidate in stale if not _is_overtaken(candidate, stale)]
         # Without this tolerance, every node would forward to the cache that synced last.
-        oldest_accepted = min(_age(candidate.lag) for candidate in stale) + (limits.max_lag or 0.0)
+        oldest_accepted = min(_age(candidate.lag) for candidate in stale) + (
+            limits.preferred_lag or 0.0
+        )
         newest = [candidate for candidate in stale if _age(candidate.lag) <= oldest_accepted]
         return _best_of_kind(newest, min(candidate.kind for candidate in newest))
 

@@ -74,19 +74,21 @@ def resolve_requirements(rpc: Rpc, headers: RequestHeaders, limits: LagLimits) -
     if headers.consistency is Consistency.PRIMARY:
         return _PRIMARY_REQUESTED
     if headers.consistency is Consistency.READ_YOUR_WRITES:
-        if not headers.max_lag:
+        if not headers.hard_limit:
             return _PRIMARY_REQUESTED
         # The cache does not track deletes exactly.
         return Requirements(
             allows_cache=False,
-            limits=limits.restricted_to(lowest_limit(headers.max_lag, limits.max_lag)),
+            limits=limits.restricted_to(lowest_limit(headers.hard_limit, limits.preferred_lag)),
             consistency=Consistency.READ_YOUR_WRITES,
         )
     if headers.preferred_lag is not None:
-        limits = replace(limits, max_lag=lowest_limit(limits.max_lag, headers.preferred_lag))
+        limits = replace(
+            limits, preferred_lag=lowest_limit(limits.preferred_lag, headers.preferred_lag)
+        )
     return Requirements(
         allows_cache=rpc.is_cacheable,
-        limits=limits.restricted_to(headers.max_lag),
+        limits=limits.restricted_to(headers.hard_limit),
     )
 
 

@@ -181,13 +181,13 @@ def _unready_condition(backend: Backend, peers: Peers, requirements: Requirement
         # An application's link may merely be congested. A search moves on as soon as a better node
         # appears, but a write cannot, so it waits unless there is no other node.
         may_try = requirements.allows_replica or len(peers.backends) == 1
-        return Condition.FAILING if peers.is_application and may_try else Condition.NOT_READY
+        return Condition.FAILING if peers.is_application and may_try else Condition.NOT_SERVING
     if backend.has_database:
         return Condition.RESPONDING
     if backend.role is BackendRole.ROUTER and requirements.allows_cache:
         # It may be draining during a database outage, and still reach a cache.
         return Condition.FAILING
-    return Condition.NOT_READY
+    return Condition.NOT_SERVING
 
 
 def _peer_lag(backend: Backend, requirements: Requirements, now: float) -> float | None:

@@ -69,12 +69,14 @@ class UpstreamState:
 def evaluate_upstream(report: UpstreamReport, limits: LagLimits, now: float) -> UpstreamState:
     """Rank a database and its cache at monotonic time `now`."""
     candidates = list_candidates(Requirements(limits=limits), [report.debounced()], NO_PEERS, now)
-    freshness, _ = served_data(report, limits.max_lag, now)
+    freshness, _ = served_data(report, limits.preferred_lag, now)
     return UpstreamState(
         report=report,
         can_read=best_usable(candidates, limits) is not None,
         freshness=freshness,
-        staleness=describe_staleness(freshness, limits.max_lag, now) if report.has_data else None,
+        staleness=describe_staleness(freshness, limits.preferred_lag, now)
+        if report.has_data
+        else None,
     )
 
 

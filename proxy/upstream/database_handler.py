@@ -106,7 +106,9 @@ class DatabaseHandler:
                 raise self.explain_lag(lag, requirements)
             origin = Origin(freshness, is_stale=not requirements.limits.is_fresh(lag))
 
-        results = self._run(call, query, LagCheck(requirements.limits.max_lag, accept), fail_fast)
+        results = self._run(
+            call, query, LagCheck(requirements.limits.preferred_lag, accept), fail_fast
+        )
         try:
             first = await anext(results, None)
         except errors.MetastoreError as error:

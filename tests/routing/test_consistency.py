@@ -73,7 +73,7 @@ def test_conflicting_values_are_rejected() -> None:
     conflicting = [("x-metastore-max-lag", "1"), ("x-metastore-max-lag", "2")]
     with pytest.raises(InvalidArgument, match="conflicting values"):
         read_headers(READ, conflicting)
-    assert read_headers(READ, [conflicting[0], conflicting[0]]).max_lag == 1.0
+    assert read_headers(READ, [conflicting[0], conflicting[0]]).hard_limit == 1.0
 
 
 def test_lag_rounds_up_and_limit_rounds_down() -> None:
@@ -91,4 +91,4 @@ def test_parse_lag(text: str | None, lag: float | None) -> None:
 
 @pytest.mark.parametrize("max_lag", [1e15, float("inf")])
 def test_huge_lag_limit_is_capped_to_a_valid_value(max_lag: float) -> None:
-    assert read_headers(READ, [("x-metastore-max-lag", format_max_lag(max_lag))]).max_lag == 1e9
+    assert read_headers(READ, [("x-metastore-max-lag", format_max_lag(max_lag))]).hard_limit == 1e9

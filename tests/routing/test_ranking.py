@@ -58,14 +58,14 @@ def test_each_step_applies_only_if_the_previous_one_finds_nothing(
     candidates: list[Candidate], limits: LagLimits
 ) -> None:
     best = best_candidates(candidates, limits)
-    fresh = within(candidates, limits.max_lag)
+    fresh = within(candidates, limits.preferred_lag)
     stale = within(candidates, limits.hard_limit)
     never_tried = (Condition.USABLE, Condition.FULL)
     unusable = [candidate for candidate in candidates if candidate.condition not in never_tried]
     if fresh:
         assert best == first_of(fresh)
     elif stale:
-        assert best == first_of(within(stale, min(map(age, stale)) + limits.max_lag))
+        assert best == first_of(within(stale, min(map(age, stale)) + limits.preferred_lag))
     elif unusable:
         assert best
         assert all(candidate in unusable for candidate in best)

@@ -21,7 +21,7 @@ from proxy.rpcs import RPCS
 from tests.support.documents import compact, split_query, uid_text, unknown_uid
 
 READ = RPCS["ListSplits"]
-NODE_LIMITS = LagLimits(max_lag=10.0)
+NODE_LIMITS = LagLimits(preferred_lag=10.0)
 
 
 def read_your_writes(max_lag: float | None) -> Requirements:

@@ -127,7 +127,7 @@ def build_requirements(scenario: dict[str, Any]) -> Requirements:
     max_lag = scenario.get("max_lag")
     level = Consistency(scenario.get("consistency", "eventual"))
     headers = RequestHeaders(
-        max_lag=max_lag if level is Consistency.READ_YOUR_WRITES else None,
+        hard_limit=max_lag if level is Consistency.READ_YOUR_WRITES else None,
         consistency=level,
         allow_replica=scenario.get("allow_replica", False),
     )
