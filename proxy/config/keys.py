@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
+from functools import cache
 from types import NoneType
 from typing import Final, get_args, get_origin
 
@@ -35,6 +36,8 @@ _IRREGULAR_VARIABLES: Final = {
 }
 # Fields of `NodeConfig` that the loader computes.
 _COMPUTED_FIELDS: Final = ("role", "warnings", "secrets", "origins")
+# msgspec evaluates all annotations on each call, which would dominate the time to load a config.
+_cached_fields: Final = cache(fields)
 
 
 class ConfigKey(Struct, frozen=True):
@@ -79,7 +82,7 @@ class ConfigKey(Struct, frozen=True):
 
 def section_keys(section: type[Struct], prefix: str = "") -> Iterator[ConfigKey]:
     """Yield the direct children of a section, with `prefix` prepended to their paths."""
-    for field in fields(section):
+    for field in _cached_fields(section):
         if field.name in _COMPUTED_FIELDS:
             continue
         is_optional = NoneType in get_args(field.type)

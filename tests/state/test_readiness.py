@@ -27,6 +27,13 @@ MAX_LAG_SECONDS = 10.0
 LAGS = st.sampled_from([None, 0.0, 9.0, 11.0, 30.0])
 CHANGES = st.sampled_from([0.0, 100.0, 200.0])
 OUTAGE = Problem(ProblemCode.DATABASE_UNREACHABLE)
+# Building a strategy costs more than drawing from it, so these are not built for each example.
+PROBLEMS = st.sampled_from([None, OUTAGE])
+CACHE_STATES = st.sampled_from(CacheState)
+PEER_STATES = st.sampled_from(["eligible"] * 3 + ["down", "not_serving", "foreign"])
+PEER_NAMES = st.sets(st.sampled_from(["replica-1", "replica-2", "primary-1"]))
+MAX_LAGS = st.sampled_from([None, MAX_LAG_SECONDS])
+FALLBACK_LIMITS = st.sampled_from([0, 32])
 
 
 def lagging(lag: float | None) -> Freshness | None:
@@ -35,9 +42,9 @@ def lagging(lag: float | None) -> Freshness | None:
 
 @st.composite
 def upstreams(draw: st.DrawFn, name: str, *, may_wait: bool) -> UpstreamReport:
-    problem = draw(st.sampled_from([None, OUTAGE]))
+    problem = draw(PROBLEMS)
     database = DatabaseReport(problem=problem, freshness=lagging(draw(LAGS)))
-    state = draw(st.sampled_from(CacheState))
+    state = draw(CACHE_STATES)
     cache = CacheStatus(
         state,
         freshness=lagging(draw(LAGS)),
@@ -45,12 +52,12 @@ def upstreams(draw: st.DrawFn, name: str, *, may_wait: bool) -> UpstreamReport:
         is_waiting=may_wait and state is CacheState.AVAILABLE and draw(st.booleans()),
         latest_change=draw(CHANGES),
     )
-    return UpstreamReport(database, draw(st.sampled_from([cache, None])), name)
+    return UpstreamReport(database, None if draw(st.booleans()) else cache, name)
 
 
 @st.composite
 def peers(draw: st.DrawFn, name: str, database_names: Sequence[str], *, may_wait: bool) -> Peer:
-    state = draw(st.sampled_from(["eligible"] * 3 + ["down", "not_serving", "foreign"]))
+    state = draw(PEER_STATES)
     has_database = draw(st.booleans())
     if name.startswith("primary"):
         return backend(name, state, has_database=has_database)
@@ -75,14 +82,14 @@ def peers(draw: st.DrawFn, name: str, database_names: Sequence[str], *, may_wait
 
 @st.composite
 def reports(draw: st.DrawFn, database_names: Sequence[str], *, may_wait: bool = True) -> NodeReport:
-    names = draw(st.sets(st.sampled_from(["replica-1", "replica-2", "primary-1"])))
+    names = draw(PEER_NAMES)
     report = NodeReport(
         upstreams=[draw(upstreams(name, may_wait=may_wait)) for name in database_names],
-        max_lag=draw(st.sampled_from([None, MAX_LAG_SECONDS])),
+        max_lag=draw(MAX_LAGS),
         serve_stale=draw(st.booleans()),
     )
     backends = [draw(peers(name, database_names, may_wait=may_wait)) for name in sorted(names)]
-    return changed(report, backends=backends, fallback_limit=draw(st.sampled_from([0, 32])))
+    return changed(report, backends=backends, fallback_limit=draw(FALLBACK_LIMITS))
 
 
 def usable_candidate(report: NodeReport, failing: Sequence[str] = ()) -> Candidate | None:
