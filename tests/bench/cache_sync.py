@@ -156,6 +156,8 @@ async def _measure_steady_state(
         writer.observer = observer
         while await read_metric(replica, reconciled_metric) <= reconciled_at:  # noqa: ASYNC110
             await asyncio.sleep(1)
+        # The cycle of a small database can end before any index has been created.
+        await until(lambda: writer.index_delays and len(writer.publish_delays) > 1)
         # Include the writes that the reconciliation delayed.
         await wait_until_fresh(replica)
         writer.observer = None

@@ -7,7 +7,7 @@ import shutil
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -22,8 +22,9 @@ from proxy.roles import Role
 from tests.bench import corpus
 from tests.bench.caller import Caller
 from tests.bench.measurement import cpu_seconds, reaped_cpu_seconds
-from tests.bench.sizes import sized
+from tests.bench.sizes import IS_SMOKE_RUN, sized
 from tests.support.cluster import Cluster, cluster_with_postgres, create_index_request
+from tests.support.fork_server import ForkServer
 from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.quickwit import QuickwitProcess
 from tests.support.waiting import until
@@ -204,7 +205,10 @@ async def open_environment(settings: Settings) -> AsyncIterator[Environment]:
     """Start PostgreSQL without a standby, whose replay would compete for CPU."""
     pair = PostgresPair()
     pair.settings |= POSTGRES_SETTINGS
-    async with pair:
+    async with pair, AsyncExitStack() as stack:
+        if IS_SMOKE_RUN:
+            # Forked nodes start much faster, but would distort real measurements.
+            NodeProcess.fork_server = stack.enter_context(ForkServer())
         await pair.standby.stop("immediate")
         await pair.primary.wait_until("SELECT NOT active FROM pg_replication_slots")
         await pair.primary.value("SELECT pg_drop_replication_slot($1)", pair.standby.name)
