@@ -165,7 +165,7 @@ class PostgresFlags(Struct, frozen=True):
         skip_migrations: Do not migrate. Wait until another process has brought the schema up to
             date.
         skip_migration_locking: Migrate without the advisory lock that excludes other nodes. Also
-            skips deferred migrations.
+            skips the deferred migrations, which are those that a node can serve without.
         skip_deferred_migrations: Apply only the required migrations, and skip the deferred ones,
             which a node can serve without.
     """
@@ -344,8 +344,8 @@ class NodeConfig(Struct, frozen=True):
         gossip_listen_port: UDP port for gossip.
         health_listen_port: Additional port that serves only health checks, always without TLS.
         gossip_interval: Time between gossip rounds. So that searchers detect a crash quickly, a
-            replica node also sends each of them eight gossip heartbeats per interval, up to eight
-            per second.
+            replica node also sends each of them eight gossip heartbeats per interval, but never
+            more than eight per second.
         gossip_protocol_version: Gossip message format, 0 or 1. Version 1 compresses the member
             list. Use it only if every node in the cluster supports it.
         peer_seeds: Gossip addresses of nodes to contact when joining the cluster.
