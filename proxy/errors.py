@@ -165,15 +165,15 @@ class MetastoreError(Exception):
     `served_by`, `route` and `lag` on the errors that it receives.
 
     Attributes:
-        template: The format string for the error message.
-        is_newtype: Whether the JSON content is the only field's value, rather than an object.
         served_by: The responding node's ID or address. Empty if no node responded.
         route: Why that node was selected: `replica`, `primary`, `fallback` or `stale`.
         lag: An upper bound on that node's replication lag in seconds, if known.
     """
 
     code: ClassVar[Code]
+    # The format string for the error message.
     template: ClassVar[str]
+    # Whether the JSON content is the only field's value, rather than an object.
     is_newtype: ClassVar[bool] = False
     served_by = ""
     route = ""
@@ -200,7 +200,7 @@ class MetastoreError(Exception):
 
     @property
     def is_retryable(self) -> bool:
-        """Whether a retry may succeed."""
+        """Whether a retry may succeed. A write with such an error may already be committed."""
         return isinstance(self, _UnknownOutcome) and not self._is_invalid_request()
 
     def _is_invalid_request(self) -> bool:
@@ -236,7 +236,7 @@ class AlreadyExists(_EntityError):
 
 
 class NotFound(_EntityError):
-    """The entity, or the requested incarnation of it, does not exist."""
+    """The entity does not exist. An index may also have been recreated with another UID."""
 
     code = Code.NOT_FOUND
     template = "{entity} not found"
@@ -284,7 +284,7 @@ class Db(_MessageError, _UnknownOutcome):
 
 
 class Forbidden(_MessageError):
-    """The node is read-only, or the caller is not allowed to write."""
+    """The client or node is read-only, or the caller is not allowed to write."""
 
     code = Code.PERMISSION_DENIED
     template = "access forbidden: {message}"

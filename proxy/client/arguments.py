@@ -55,7 +55,7 @@ def index_key(index: IndexLike) -> str:
     return index
 
 
-def index_patterns(*arguments: IndexLike | Iterable[IndexLike]) -> list[str]:
+def index_patterns(*arguments: str | Index | Iterable[str | Index]) -> list[str]:
     """Return the patterns for a `ListIndexesMetadata` request.
 
     All indexes match if there are no arguments, and none match an empty collection.
@@ -164,7 +164,9 @@ def _filter(name: str, argument: object) -> list[object]:
 
 
 def _text(name: str, value: object) -> str:
-    if not isinstance(value, str) or _UNSENDABLE_CHARACTER.search(value):
+    if not isinstance(value, str):
+        raise _invalid(name, "given as strings", value)
+    if _UNSENDABLE_CHARACTER.search(value):
         raise _invalid(name, "Unicode text without NUL characters", value)
     return value
 

@@ -68,12 +68,12 @@ class MetastoreClient:
 
     Index and split reads go to a healthy, sufficiently fresh replica and fall back to the primary.
     All other calls go to the primary. A failed read is retried on other nodes within its deadline.
-    A write is resent only if it is certain that it never left this process.
+    A write is never sent twice.
 
     Failed calls raise `MetastoreError`, with the gRPC error, if any, as its `__cause__`. An invalid
-    argument raises `InvalidArgument` before anything is sent. Durations are seconds or a
+    value in a call raises `InvalidArgument` before anything is sent. Durations are seconds or a
     `timedelta`. Canceling the calling task cancels the call. An open client belongs to one event
-    loop, so each thread or process needs its own.
+    loop, and raises `RuntimeError` on any other.
 
     Attributes:
         rpc: All metastore RPCs, with protobuf requests and responses.
@@ -93,14 +93,14 @@ class MetastoreClient:
         observer: ClientObserver | None = None,
         on_change: Callable[[], None] | None = None,
     ) -> None:
-        """Create a client. It connects in `open` or on entering `async with`.
+        """The client does not connect until you call `open` or enter `async with`.
 
         An address is `host:port`, `[v6]:port`, or `dns:///name:port` for all addresses of a name.
 
         Args:
             *nodes: The seeds: gRPC addresses of metastore-proxy nodes in any role, from which the
-                client discovers the rest of the cluster. A router receives all calls. Nothing can
-                be discovered through Quickwit's own nodes.
+                client discovers the rest of the cluster. If a seed is a router, it receives all
+                calls. Nothing can be discovered through Quickwit's own nodes.
             primaries: Addresses to use as primaries, without discovering other nodes.
             replicas: Addresses to use as replicas, without discovering other nodes.
             allow_writes: Whether write RPCs are allowed. By default they raise `Forbidden`.
@@ -114,7 +114,12 @@ class MetastoreClient:
 
         Raises:
             ValueError: An address is malformed, or there is no address and no `backend_source`.
+            TypeError: `options` or `tls` has the wrong type.
         """
+        if not isinstance(options, ClientOptions):
+            raise TypeError("`options` must be a `ClientOptions`, such as ClientOptions(max_lag=5)")
+        if not isinstance(tls, TlsSettings | TlsFiles | None):
+            raise TypeError('`tls` must be a `TlsSettings`, such as TlsSettings(ca_path="ca.crt")')
         # If an address is listed more than once, the later role wins.
         addresses_by_role = {
             BackendRole.UNKNOWN: string_list(*nodes),
@@ -132,6 +137,7 @@ class MetastoreClient:
             tls = TlsFiles(tls, "tls")
         observer = observer or ClientObserver()
 
+        self._is_entered = False
         self._on_change = on_change
         self._monitor = TopologyMonitor(Discovery(targets, backend_source, observer), options, tls)
         self.executor = CallExecutor(self._monitor, options, observer)
@@ -167,22 +173,29 @@ class MetastoreClient:
 
     async def __aenter__(self) -> Self:
         await self.open()
+        if self._is_entered:
+            raise RuntimeError(
+                "the client is already in an `async with` block, and leaving another would close "
+                "it for both: enter it once, and share it without `async with`"
+            )
+        self._is_entered = True
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        self._is_entered = False
         await self.close()
 
     # Reads
 
     async def list_indexes(
-        self, *patterns: IndexLike | Iterable[IndexLike], **options: Unpack[CallOptions]
+        self, *patterns: str | Index | Iterable[str | Index], **options: Unpack[CallOptions]
     ) -> Listing[Index]:
         """List the indexes whose ID matches any of `patterns`, or all indexes by default.
 
         In a pattern, `*` matches any text. A leading `-` excludes the matching indexes.
 
-        An empty collection matches no index. Pass a computed selection as `list_indexes(ids)`,
-        because `list_indexes(*ids)` has no arguments if `ids` is empty, and lists all indexes.
+        An empty collection matches no index. If `ids` may be empty, call `list_indexes(ids)`,
+        because `list_indexes(*ids)` would then have no arguments, and list all indexes.
 
         Examples:
             ```python
@@ -235,7 +248,8 @@ class MetastoreClient:
         is kept in a temporary file.
 
         Args:
-            index: An `Index`, a UID or an ID, which costs an extra request. None lists all indexes.
+            index: An `Index`, a UID or an ID, or None for the splits of all indexes. An ID is
+                looked up first. A UID is not, so an unknown UID gives an empty list.
             states: One or more of `Staged`, `Published` and `MarkedForDeletion`. Defaults to all.
             time_range: Match splits that overlap `[start, end)`, given as Unix seconds, datetimes
                 or None for an open end. Splits without timestamps always match.

@@ -287,9 +287,9 @@ class BackendCall:
         """Return why no backend could be tried."""
         self._executor.check_open()
         call = self._call
-        if time.monotonic() >= call.deadline:
-            return call.timeout_error()
         details = self._executor.describe_backends()
+        if time.monotonic() >= call.deadline:
+            return errors.Timeout(f"{call.timeout_error().message}: {details}")
         return errors.Unavailable(f"no backend is available for {call.rpc.name}: {details}")
 
     def explain_overload(self) -> errors.MetastoreError:

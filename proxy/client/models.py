@@ -33,8 +33,8 @@ class Listing(list[T]):
 class Document(msgspec.Struct, frozen=True, dict=True):
     """A metastore document. Common fields are attributes, and the rest are available in `json`.
 
-    Documents can be copied and pickled. Two documents are equal if their fields are, whichever node
-    served them. Two versions of an `Index` are therefore equal: compare `json` to detect a change.
+    Documents can be copied and pickled. Equality compares the listed attributes, but not `json` or
+    `info`. An `Index` thus stays equal when its config changes: compare `json` to detect that.
     """
 
     def __reduce__(self) -> tuple[object, ...]:

@@ -109,7 +109,7 @@ class TopologyMonitor:
         if self.is_open and self._event_loop is not asyncio.get_running_loop():
             raise RuntimeError(
                 "the client is open on another event loop: create one client for each thread "
-                "or process"
+                "or process, and reuse it through one `asyncio.Runner` rather than `asyncio.run`"
             )
 
     async def wait_closed(self) -> None:
@@ -168,7 +168,7 @@ class TopologyMonitor:
             try:
                 listener(previous, self.topology)
             except Exception:
-                log.exception("topology listener failed")
+                log.exception("a callback for backend changes failed")
 
     # Watchers
 

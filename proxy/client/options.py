@@ -31,9 +31,9 @@ class ClientOptions:
     Durations are given in seconds or as a `timedelta`, and read as seconds.
 
     Attributes:
-        max_lag: Maximum replica lag for all reads. If None, only the nodes' own limit applies.
-        serve_stale: Whether a replica over that limit may serve a read that no primary can. This
-            never overrides a call's own `max_lag`, or `Consistency.READ_YOUR_WRITES`.
+        max_lag: Avoid replicas with more lag than this. If None, only the nodes' own limit applies.
+        serve_stale: Whether to accept data that exceeds `max_lag` when no node has fresher data.
+            This never overrides a call's own `max_lag`, or `Consistency.READ_YOUR_WRITES`.
         fallback_concurrency: Maximum concurrent reads that primaries serve in place of replicas.
         freshness_interval: How often each backend's lag is polled. An idle client polls healthy
             backends only about every 10 seconds.
@@ -44,13 +44,14 @@ class ClientOptions:
         connect_timeout: How long a call waits for a backend to become available.
         busy_timeout: How long a read is retried while all backends are overloaded.
         settle_timeout: How long `open` waits for the backends' first responses.
-        ping_interval: Idle time before a keepalive ping. At least `freshness_interval` is used.
+        ping_interval: Idle time before a keepalive ping. It is raised to `freshness_interval` if it
+            is shorter.
         resolve_interval: How often `dns:///` names are resolved.
         drain_timeout: How long calls may continue on a backend after it has been removed.
-        database_set: Set by replica nodes, which forward only to peers that serve the same indexes.
-        is_application: Cleared by nodes, which can assume a fast network with one node behind each
-            address. Nodes drop a silent connection within seconds, poll even while idle, and limit
-            how much of a stream gRPC receives ahead of its reader.
+        database_set: For nodes only. It restricts forwarding to peers that serve the same indexes.
+        is_application: For nodes only, which set it to false. They can assume a fast network, so
+            they drop a silent connection within seconds, poll even while idle, and limit how much
+            of a stream gRPC receives ahead of its reader.
     """
 
     max_lag: DurationField[float | None] = DurationField(None)

@@ -63,7 +63,7 @@ class ResponseStream(Generic[T_co]):
     """
 
     def __init__(self, items: AsyncGenerator[tuple[T_co | None, ResponseInfo], None]) -> None:
-        """Wrap a generator of (item, info) pairs that ends with (None, final info)."""
+        # The generator yields (item, info) pairs, and ends with (None, final info).
         self.info: ResponseInfo | None = None
         self._items = items
 

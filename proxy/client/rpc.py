@@ -55,7 +55,8 @@ class RpcClient:
     """One method per metastore RPC, using Quickwit's protobuf messages.
 
     A method has the name of its RPC in snake case, such as `publish_splits` for `PublishSplits`.
-    Every method accepts `CallOptions` and raises `MetastoreError` if the call fails.
+    Every method accepts `CallOptions` and raises `MetastoreError` if the call fails. To fill in a
+    request's `index_uid`, call `proxy.ids.index_uid_message(index.uid)`.
 
     Examples:
         ```python
@@ -135,7 +136,9 @@ class RpcClient:
         """Stream the splits that match a query, in batches.
 
         Unlike with `MetastoreClient.list_splits`, the timeout includes the time that you take to
-        read them, and a stream that fails after its first batch raises `Unavailable`.
+        read them, and a stream that fails after its first megabyte raises `Unavailable`. The
+        request has Quickwit's `ListSplitsQuery` as `query_json`, and each batch has a JSON array of
+        splits as `splits_serialized_json`.
         """
         stream = self.stream("ListSplits", request, **options)
         return cast("ResponseStream[pb.ListSplitsResponse]", stream)
@@ -220,6 +223,8 @@ class RpcClient:
 
     def _new_checked_call(self, rpc: Rpc, request: bytes, options: CallOptions) -> ClientCall:
         """Like `new_call`, for metadata that comes from an application rather than from gRPC."""
+        if unknown := options.keys() - CallOptions.__optional_keys__:
+            raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
         checked: dict[str, Any] = {**options, "metadata": request_metadata(options.get("metadata"))}
         return self.new_call(rpc, request, **checked)
 

@@ -30,6 +30,7 @@ _ASSUMED_SHUTDOWN_SECONDS: Final = 0.5
 
 _channels: Final[WeakSet[grpc.aio.Channel]] = WeakSet()
 _may_have_threads: Final = threading.Event()
+_is_in_use_at_fork: Final = threading.Event()
 _was_forked_while_open: Final = threading.Event()
 
 
@@ -44,12 +45,14 @@ def check_process() -> None:
     """Raise `Unavailable` if this process was forked while its parent was using gRPC."""
     if _was_forked_while_open.is_set():
         raise errors.Unavailable(
-            "gRPC cannot be used in a process that was forked while a client was open: close the "
-            "client before forking, or use the `spawn` or `forkserver` start method"
+            "gRPC cannot be used in a process that was forked while gRPC was running: use the "
+            "`spawn` or `forkserver` start method, or close the client and its event loop before "
+            "forking"
         )
 
 
 def _before_fork() -> None:
+    _is_in_use_at_fork.clear()
     if _channels:
         # Closed channels are part of reference cycles, and would keep the poller running.
         gc.collect()
@@ -57,6 +60,8 @@ def _before_fork() -> None:
         # A child that inherits an unfinished shutdown can never connect.
         _may_have_threads.clear()
         _wait_for_shutdown()
+        if _has_grpc_threads():
+            _is_in_use_at_fork.set()
 
 
 def _wait_for_shutdown() -> None:
@@ -78,7 +83,7 @@ def _has_grpc_threads() -> bool:
 
 
 def _after_fork_in_child() -> None:
-    if _channels:
+    if _channels or _is_in_use_at_fork.is_set():
         _was_forked_while_open.set()
 
 

@@ -51,8 +51,8 @@ class Consistency(StrEnum):
 
     Attributes:
         EVENTUAL: Any healthy replica may serve the read.
-        READ_YOUR_WRITES: The read reflects everything this client has written. In metadata, it
-            makes `x-metastore-max-lag` a limit on measured lag, and bypasses the cache.
+        READ_YOUR_WRITES: The read reflects everything this client has written. A replica node
+            serves it only from a database whose measured lag is less than the age of the write.
         PRIMARY: Only the primary may serve the read.
     """
 

@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
-from proxy.client import InvalidArgument, MetastoreClient
+from proxy.client import InvalidArgument, MetastoreClient, Timeout
 from tests.client.conftest import Nodes
 
 
@@ -78,3 +78,22 @@ async def test_metadata_keys_are_case_insensitive(nodes: Nodes) -> None:
             await client.list_indexes(metadata=metadata)
             received = nodes.primary.metadata.pop()
             assert (received["x-request-id"], received["a-bin"]) == ("Ab", b"\xff")
+
+
+async def test_common_mistakes_are_explained(nodes: Nodes) -> None:
+    for name, value in (("options", {"max_lag": 5}), ("tls", True)):
+        with pytest.raises(TypeError, match=f"`{name}` must be a"):
+            MetastoreClient("metastore:7281", **{name: value})
+    async with nodes.client() as client:
+        with pytest.raises(TypeError, match=r"^unexpected keyword argument 'state'"):
+            await anext(client.list_splits(state="Published"))
+        with pytest.raises(RuntimeError, match="enter it once"):
+            await client.__aenter__()
+        await client.list_indexes()
+
+
+async def test_short_timeout_reports_the_connection_error(nodes: Nodes) -> None:
+    await nodes.primary.stop()
+    async with nodes.client() as client:
+        with pytest.raises(Timeout, match="connection refused"):
+            await client.list_index_templates(timeout=0.05)

@@ -328,7 +328,7 @@ def import_example(name: str, node: Node) -> Any:
 
 @pytest.mark.slow
 async def test_documented_web_application(cluster: LocalCluster) -> None:
-    app = import_example("create_app", cluster.primary)([])
+    app = import_example("create_app", cluster.primary)()
     async with test_utils.TestClient(test_utils.TestServer(app)) as browser:
         names = ["hdfs-logs", "missing", "not valid"] * 10
         responses = await asyncio.gather(*(browser.get(f"/indexes/{name}") for name in names))

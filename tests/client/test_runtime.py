@@ -14,7 +14,7 @@ from proxy.client import MetastoreClient
 from tests.client.conftest import Nodes
 from tests.client.fake_node import FakeNode
 
-PROGRAM = """
+HELPERS = """
 import asyncio, multiprocessing, sys
 from concurrent.futures import ThreadPoolExecutor
 from proxy.client import ClientOptions, MetastoreClient
@@ -39,7 +39,8 @@ def run_forked(*args):
     child.start()
     child.join()
     assert child.exitcode == 0
-
+"""
+THREADS_AND_FORKS = """
 client = new_client()
 run("first", lambda: read(client))
 # Each fork races with gRPC's shutdown.
@@ -54,14 +55,21 @@ with asyncio.Runner() as runner, ThreadPoolExecutor(4) as pool:
     list(pool.map(lambda _: run("thread", lambda: read(new_client())), range(8)))
     runner.run(read(client))
 """
+FORK_INSIDE_EVENT_LOOP = """
+async def main():
+    await read(new_client())
+    run_forked("child", lambda: read(new_client()))
+
+asyncio.run(main())
+"""
 
 
-async def test_threads_and_forks_work_or_fail_clearly(nodes: Nodes) -> None:
+async def run_program(program: str, nodes: Nodes) -> list[str]:
     environment = {name: value for name, value in os.environ.items() if "GRPC_" not in name}
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-c",
-        PROGRAM,
+        HELPERS + program,
         nodes.primary.address,
         stdout=PIPE,
         stderr=PIPE,
@@ -69,7 +77,18 @@ async def test_threads_and_forks_work_or_fail_clearly(nodes: Nodes) -> None:
     )
     out, err = await asyncio.wait_for(process.communicate(), 60)
     assert (process.returncode, err.decode()) == (0, "")
-    lines = out.decode().splitlines()
+    return out.decode().splitlines()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reveals gRPC's threads")
+async def test_fork_just_after_closing_works_or_fails_clearly(nodes: Nodes) -> None:
+    (line,) = await run_program(FORK_INSIDE_EVENT_LOOP, nodes)
+    assert line == "child: ok" or "close the client and its event loop" in line
+
+
+async def test_threads_and_forks_work_or_fail_clearly(nodes: Nodes) -> None:
+    lines = await run_program(THREADS_AND_FORKS, nodes)
     expected = ["first: ok", *["reopened: ok", "forked while closed: ok"] * 10]
     assert lines[: len(expected)] == expected
     opened, shared, *threads = lines[len(expected) :]

@@ -60,7 +60,9 @@ SECTIONS: Final = {
     "Extension points": ["BackendSource", "ClientObserver", "TlsFiles"],
 }
 # Only nodes and the client itself use these members.
-_INTERNAL: Final = "from_config|for_command|new_call|spooled_splits|primary_database|effective_code"
+_INTERNAL: Final = (
+    "from_config|for_command|new_call|spooled_splits|primary_database|effective_code|to_json"
+)
 _CONFIG: Final[griffe2md.ConfigDict] = {
     "heading_level": 3,
     "members_order": "source",
@@ -96,6 +98,7 @@ def _render(member: griffe.Object) -> str:
     # griffe2md links every type, to anchors that do not exist on GitHub.
     text = re.sub(r"\[([^\[\]]+)\]\(#[^)]*\)", r"\1", text)
     text = re.sub(r"^(\w+)\((.{70,})\) -> ", _wrap_signature, text, flags=re.MULTILINE)
+    text = re.sub(r"Bases: <code>\\_.*", "Bases: <code>MetastoreError</code>", text)
     # The tests run `python` blocks, and these are only signatures and fragments.
     return text.replace("```python", "```py")
 
