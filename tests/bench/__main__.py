@@ -90,7 +90,12 @@ SUITES: Final = DEFAULT_SUITES | {
     default=sized("docs/benchmarks", smoke="build/bench-smoke"),
     help="Directory for results and charts.",
 )
-def main(suites: Sequence[str], output: Path, **sizes: int) -> None:
+@click.option(
+    "--baseline-python",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="An interpreter with another version of metastore-proxy installed, to compare with.",
+)
+def main(suites: Sequence[str], output: Path, baseline_python: Path | None, **sizes: int) -> None:
     """Run the given benchmark suites, and fail if a result exceeds its limit.
 
     By default, all suites run except for large-deployment, crash-detection and router-streams.
@@ -98,7 +103,7 @@ def main(suites: Sequence[str], output: Path, **sizes: int) -> None:
     Requires Linux and an otherwise idle machine. Quickwit's own node is included if QUICKWIT_BIN
     is set or `quickwit` is on PATH.
     """
-    settings = Settings(quickwit=find_quickwit(), **sizes)
+    settings = Settings(quickwit=find_quickwit(), baseline_python=baseline_python, **sizes)
     if settings.quickwit is None:
         console.print(f"{MISSING_BINARY_MESSAGE}. Continuing without it.")
     output.mkdir(parents=True, exist_ok=True)

@@ -62,6 +62,7 @@ class Settings:
     quickwit: Path | None
     large_splits: int
     large_indexes: int
+    baseline_python: Path | None
 
 
 class Deployment:

@@ -1,18 +1,20 @@
-"""The rate of publishes to one index, on a database with network and commit latency."""
+"""One index's publish rate and its effect on another index, with network and commit latency."""
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count
 from statistics import median
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import asyncpg
 import grpc
 
+from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.roles import Role
 from tests.bench import corpus
 from tests.bench.caller import CHANNEL_OPTIONS
@@ -22,10 +24,17 @@ from tests.bench.sizes import sized
 from tests.postgres.support import Network
 from tests.support.documents import ULID_TEXT, delta, offset, source_config
 from tests.support.metastore import MetastoreDriver
+from tests.upgrade import releases
 
 KINDS: Final = ("merges", "shard-tracked source", "checkpoint in the index")
 PIPELINES: Final = 8
 PUBLISHES_PER_PIPELINE: Final = sized(20, smoke=2)
+# More than the connections of a default pool, but too few for Quickwit's node to shed load.
+BUSY_PIPELINES: Final = 16
+PUBLISHES_PER_BUSY_PIPELINE: Final = sized(10, smoke=2)
+QUIET_INTERVAL_SECONDS: Final = 0.1
+IDLE_SAMPLES: Final = sized(10, smoke=2)
+OUR_NODE: Final = "our node"
 ONE_WAY_DELAY_SECONDS: Final = 0.0005
 SLOW_COMMITS: Final = {
     "fsync": "on",
@@ -34,11 +43,14 @@ SLOW_COMMITS: Final = {
     "commit_siblings": "0",
 }
 
+# Measurements by the name of the node.
+Samples: TypeAlias = dict[str, list[float]]
+
 _index_numbers = count()
 
 
 async def run(environment: Environment, report: Report) -> None:
-    """Compare our primary node with Quickwit's, in alternating rounds."""
+    """Compare our primary node with Quickwit's and with another version, in alternating rounds."""
 
     async def fill(connection: asyncpg.Connection) -> None:
         await corpus.insert_indexes(connection, corpus.INDEX_UIDS)
@@ -63,25 +75,93 @@ async def _measure(deployment: Deployment, settings: Settings, report: Report) -
         node.start()
         stack.callback(node.kill)
         await node.wait_ready()
-        addresses = [node.address]
+        addresses = {OUR_NODE: node.address}
         if settings.quickwit is not None:
             quickwit = await deployment.start_quickwit(settings.quickwit, network.uri)
             stack.push_async_callback(quickwit.kill)
-            addresses.append(quickwit.address)
-        drivers = []
-        for address in addresses:
+            addresses["Quickwit's node"] = quickwit.address
+        if settings.baseline_python is not None:
+            baseline = deployment.cluster.add(
+                "baseline", Role.METASTORE, network.uri, proxy=STANDALONE_SETTINGS
+            )
+            # Without `-I`, it would import the working directory's code.
+            command = [str(settings.baseline_python.absolute()), "-I", "-m", "proxy"]
+            version = releases.run(*command, "--version").split()[-1]
+            baseline.launch([*command, "run", "--service", "metastore"], baseline.variables)
+            stack.callback(baseline.kill)
+            await baseline.wait_ready()
+            addresses[f"version {version}"] = baseline.address
+        drivers = {}
+        for name, address in addresses.items():
             channel = grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
-            drivers.append(MetastoreDriver(await stack.enter_async_context(channel), connection))
+            drivers[name] = MetastoreDriver(await stack.enter_async_context(channel), connection)
 
         for kind in KINDS:
-            rounds = [
-                [await _publish_rate(driver, kind) for driver in drivers]
-                for _ in range(settings.rounds)
-            ]
-            ours, *others = map(median, zip(*rounds, strict=True))
-            report.add(f"Publishes to one index: {kind}", ours, "/s")
-            for theirs in others:
-                report.add_ratio(f"Publishes vs. Quickwit's node: {kind}", ours, theirs, "/s")
+            rates: Samples = defaultdict(list)
+            for _ in range(settings.rounds):
+                for name, driver in drivers.items():
+                    rates[name].append(await _publish_rate(driver, kind))
+            _report_rates(report, kind, rates)
+        await _measure_isolation(drivers, settings.rounds, report)
+
+
+def _report_rates(report: Report, kind: str, rates: Samples) -> None:
+    ours = median(rates[OUR_NODE])
+    report.add(f"Publishes to one index: {kind}", ours, "/s")
+    for name, theirs in rates.items():
+        if name != OUR_NODE:
+            report.add_ratio(f"Publishes vs. {name}: {kind}", ours, median(theirs), "/s")
+
+
+async def _measure_isolation(
+    drivers: dict[str, MetastoreDriver], rounds: int, report: Report
+) -> None:
+    """Report the latency of a quiet index, and the rate of a busy one that also stages splits."""
+    rates: Samples = defaultdict(list)
+    alone: Samples = defaultdict(list)
+    contended: Samples = defaultdict(list)
+    for _ in range(rounds):
+        for name, driver in drivers.items():
+            quiet_uid = await _create_index(driver, "void")
+            steps = count(1)
+            for _ in range(IDLE_SAMPLES):
+                alone[name].append(await _commit_split(driver, quiet_uid, "quiet", next(steps)))
+            busy = asyncio.create_task(_indexing_rate(driver, await _create_index(driver, "void")))
+            while not busy.done():
+                contended[name].append(await _commit_split(driver, quiet_uid, "quiet", next(steps)))
+                await asyncio.wait([busy], timeout=QUIET_INTERVAL_SECONDS)
+            rates[name].append(await busy)
+    _report_rates(report, f"{BUSY_PIPELINES} pipelines that also stage", rates)
+    for name in drivers:
+        report.add(f"Median publish to a quiet index, alone: {name}", median(alone[name]), "ms")
+        latency = median(contended[name])
+        report.add(f"Median publish to a quiet index, next to a busy one: {name}", latency, "ms")
+
+
+async def _indexing_rate(driver: MetastoreDriver, uid: IndexUid) -> float:
+    """Return the publishes per second of concurrent pipelines that stage each split first."""
+
+    async def commit_all(pipeline: str) -> None:
+        for step in range(1, PUBLISHES_PER_BUSY_PIPELINE + 1):
+            await _commit_split(driver, uid, pipeline, step)
+
+    started = time.perf_counter()
+    await asyncio.gather(*(commit_all(f"pipeline-{number}") for number in range(BUSY_PIPELINES)))
+    return BUSY_PIPELINES * PUBLISHES_PER_BUSY_PIPELINE / (time.perf_counter() - started)
+
+
+async def _commit_split(driver: MetastoreDriver, uid: IndexUid, pipeline: str, step: int) -> float:
+    """Stage and publish a pipeline's next split, and return the publish's latency in ms."""
+    await driver.stage(uid, f"{pipeline}-{step}")
+    checkpoint = delta("source", {pipeline: (offset(step - 1), offset(step))})
+    started = time.perf_counter()
+    await driver.publish(uid, f"{pipeline}-{step}", checkpoint=checkpoint)
+    return 1000 * (time.perf_counter() - started)
+
+
+async def _create_index(driver: MetastoreDriver, source_type: str) -> IndexUid:
+    source = source_config("source", source_type)
+    return await driver.create_index(f"publishes-{next(_index_numbers)}", source)
 
 
 @asynccontextmanager
@@ -111,8 +191,7 @@ async def round_trip_ms(uri: str) -> float:
 
 async def _publish_rate(driver: MetastoreDriver, kind: str) -> float:
     """Return the publishes per second of concurrent pipelines, whose splits are already staged."""
-    source = source_config("source", "ingest" if kind == "shard-tracked source" else "void")
-    uid = await driver.create_index(f"publishes-{next(_index_numbers)}", source)
+    uid = await _create_index(driver, "ingest" if kind == "shard-tracked source" else "void")
     pipelines = [f"pipeline-{number}" for number in range(PIPELINES)]
     steps = range(1, PUBLISHES_PER_PIPELINE + 1)
     await driver.stage_and_publish(uid, *(f"{pipeline}-0" for pipeline in pipelines))
