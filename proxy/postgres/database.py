@@ -18,6 +18,11 @@ from proxy.redaction import redact
 RESERVED_CONNECTIONS: Final = 2
 
 
+def connection_quota(settings: PoolSettings) -> int:
+    """Return how many pooled connections streams can hold, and likewise writes."""
+    return max(1, settings.max_connections - RESERVED_CONNECTIONS)
+
+
 class Database:
     """One PostgreSQL database. Use a `QueryRunner` to run statements on its pool.
 
@@ -53,7 +58,7 @@ class Database:
         # Behind a pooler, every transaction can reach another server, and is measured by itself.
         has_fixed_servers = read_only and not uri.is_pooled
         self.pool = ConnectionPool(self.connector, settings, meter if has_fixed_servers else None)
-        quota = max(1, settings.max_connections - RESERVED_CONNECTIONS)
+        quota = connection_quota(settings)
         self.stream_quota = asyncio.Semaphore(quota)
         self.write_quota = asyncio.Semaphore(quota)
 

@@ -55,12 +55,8 @@ class LargeRequestAdmission:
         """Return whether any request is waiting for its share of the budget."""
         return self._budget.has_waiters()
 
-    @asynccontextmanager
-    async def admit(self, rpc: Rpc, payload: bytes) -> AsyncIterator[bytes]:
-        """Check a request, and reserve its share of the budget until the block exits.
-
-        Yields:
-            The uncompressed request.
+    async def check(self, rpc: Rpc, payload: bytes) -> tuple[bytes, int]:
+        """Check a request, and return its uncompressed form and the weight to `reserve` for it.
 
         Raises:
             InvalidArgument: The request exceeds a limit.
@@ -71,10 +67,8 @@ class LargeRequestAdmission:
         if is_compressed(payload) and decompress(payload, SMALL_REQUEST_BYTES) is None:
             weight = _MAX_WEIGHT_BYTES
         loop = asyncio.get_running_loop()
-        async with self._reserve(weight, len(payload)):
-            request, weight = await loop.run_in_executor(self._executor, self._check, rpc, payload)
-        async with self._reserve(weight, len(request)):
-            yield request
+        async with self.reserve(weight, len(payload)):
+            return await loop.run_in_executor(self._executor, self._check, rpc, payload)
 
     def _check(self, rpc: Rpc, payload: bytes) -> tuple[bytes, int]:
         """Enforce all limits, and return the uncompressed request and its weight."""
@@ -86,7 +80,12 @@ class LargeRequestAdmission:
         return request, len(request) + _BYTES_PER_ELEMENT * check_structure(rpc, request)
 
     @asynccontextmanager
-    async def _reserve(self, weight: int, request_bytes: int) -> AsyncIterator[None]:
+    async def reserve(self, weight: int, request_bytes: int) -> AsyncIterator[None]:
+        """Hold a request's share of the budget until the block exits.
+
+        Raises:
+            TooManyRequests: The queue is full, or the budget did not become available in time.
+        """
         weight = min(weight, _MAX_WEIGHT_BYTES)
         reservation = Reservation()
         is_queue_full = self._queued_bytes + request_bytes > _MAX_QUEUED_BYTES

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 import time
-from contextlib import aclosing
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from functools import partial
 from typing import Final, NoReturn
 
@@ -15,6 +15,7 @@ import grpc
 from proxy import errors
 from proxy.config import NodeConfig
 from proxy.errors import Code
+from proxy.postgres.database import connection_quota
 from proxy.routing import consistency
 from proxy.routing.consistency import Route
 from proxy.rpcs import RPCS, Rpc
@@ -36,6 +37,7 @@ from proxy.server.responses import (
     abort_if_relayed,
 )
 from proxy.server.server_call import QUICKWIT_TIMEOUT_SECONDS, CallHandler, ServerCall
+from proxy.server.write_queues import WriteQueues
 from proxy.telemetry import traces
 from proxy.telemetry.calls import REQUEST_ID, current_call
 from proxy.telemetry.metrics import SERVER_ERRORS, Metrics
@@ -94,6 +96,8 @@ class MetastoreService:
         self._cluster_info = cluster_info
         self._max_message_size = config.grpc.max_message_size
         self._large_requests = LargeRequestAdmission(config.grpc.max_message_size)
+        connections = connection_quota(config.pool) if config.role.has_database else None
+        self._write_queues = WriteQueues(connections, config.pool.acquire_timeout, metrics)
         self._slow_threshold = config.proxy.slow_query_threshold or math.inf
         self._stall_timer = StallTimer(config.proxy.stalled_stream_timeout)
         self._response_budget = ByteBudget(RESPONSE_BUDGET_BYTES)
@@ -142,13 +146,7 @@ class MetastoreService:
         span = traces.start_server_span(call)
         code = Code.CANCELLED
         try:
-            if is_small(call.payload):
-                response = await self._authorize_and_respond(call, context, writer)
-            else:
-                async with self._large_requests.admit(call.method, call.payload) as payload:
-                    call.payload = payload
-                    call.contention_checks.append(self._large_requests.has_waiters)
-                    response = await self._authorize_and_respond(call, context, writer)
+            response = await self._admit_and_respond(call, context, writer)
             code = Code.OK
         except errors.MetastoreError as error:
             # A caller that has stopped reading has in effect canceled its call.
@@ -176,16 +174,25 @@ class MetastoreService:
             call.release_request()
         return response
 
-    async def _authorize_and_respond(
+    async def _admit_and_respond(
         self, call: ServerCall, context: Context, writer: ResponseWriter
     ) -> bytes | None:
+        weight = 0
+        request_budget: AbstractAsyncContextManager[None] = nullcontext()
+        if not is_small(call.payload):
+            call.payload, weight = await self._large_requests.check(call.method, call.payload)
+            call.contention_checks.append(self._large_requests.has_waiters)
+            request_budget = self._large_requests.reserve(weight, len(call.payload))
         headers = ResponseHeaders(context, call, self._early_header_quota)
         if not call.method.is_read:
             with self._write_guard.authorize(call, CallerInfo.from_context(context)):
-                return await self._respond(call, context, writer, headers)
+                # The queue comes first, so that a waiting write holds none of the shared budget.
+                async with self._write_queues.admit(call, weight), request_budget:
+                    return await self._respond(call, context, writer, headers)
         call.reserve_buffer = partial(self._reserve_buffer, call, context)
         try:
-            return await self._respond_within_budget(call, context, writer, headers)
+            async with request_budget:
+                return await self._respond_within_budget(call, context, writer, headers)
         finally:
             await headers.close()
 

@@ -152,8 +152,9 @@ async def test_index_change_waits_for_a_running_publish_and_is_not_starved(
 
 
 @pytest.mark.parametrize("kind", PUBLISHES)
+@pytest.mark.parametrize("rpc", ["OpenShards", "CreateDeleteTask"])
 async def test_inserts_that_reference_the_index_wait_for_a_running_publish(
-    metastores: list[MetastoreDriver], database_uri: str, uid: IndexUid, kind: str
+    metastores: list[MetastoreDriver], database_uri: str, uid: IndexUid, rpc: str, kind: str
 ) -> None:
     """Their foreign keys take a shared lock on the index row."""
     first, second = metastores
@@ -163,17 +164,19 @@ async def test_inserts_that_reference_the_index_wait_for_a_running_publish(
         "shard_id": shard_ids("b")[0],
         "doc_mapping_uid": DOC_MAPPING_UID,
     }
-    query_ast = compact({"type": "match_all"})
+    requests: dict[str, dict[str, Any]] = {
+        "OpenShards": {"subrequests": [shard]},
+        "CreateDeleteTask": {"index_uid": uid, "query_ast": compact({"type": "match_all"})},
+    }
     outcomes = await run_in_queue(
         first,
         database_uri,
         partial(first.publish, uid, "first", **PUBLISHES[kind]),
         partial(second.stage, uid, "first"),
-        partial(second.call, "OpenShards", subrequests=[shard]),
-        partial(second.call, "CreateDeleteTask", index_uid=uid, query_ast=query_ast),
+        partial(second.call, rpc, **requests[rpc]),
     )
     # Staging the split again must not undo its publish.
-    assert outcomes == [None, "FailedPrecondition", None, None]
+    assert outcomes == [None, "FailedPrecondition", None]
     assert (await first.states())["first"] == "Published"
 
 

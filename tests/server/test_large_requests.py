@@ -280,11 +280,12 @@ async def test_heavy_requests_take_turns_without_blocking_light_ones() -> None:
         return pb.GetIndexTemplateRequest(template_id="a" * size).SerializeToString()
 
     async def serve(payload: bytes) -> None:
-        async with admission.admit(rpc, payload):
+        request, weight = await admission.check(rpc, payload)
+        async with admission.reserve(weight, len(request)):
             pass
 
     heavy = request_of(19 * MIB)
-    async with admission.admit(rpc, heavy):
+    async with admission.reserve(len(heavy), len(heavy)):
         queued = [asyncio.create_task(serve(heavy)) for _ in range(3)]
         await serve(request_of(MIB))
         with pytest.raises(TooManyRequests):
