@@ -274,7 +274,10 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
                 del self._failures[key]
             return True
 
-        failed = (*self._failures, *self._rejected_lags)
+        # An application tries relays, and replicas that may be stale, only on the off chance.
+        failed = [*self._failures]
+        if not self._peers().is_application:
+            failed += self._rejected_lags
         has_failed = any(kind is not CandidateKind.RELAY for kind, _ in failed)
         may_improve = best[0].condition is Condition.NOT_SERVING if best else not has_failed
         if not may_improve or now >= self._remote.connect_deadline:

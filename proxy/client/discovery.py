@@ -16,7 +16,13 @@ from proxy.client.failures import SEED_HINT, describe_connection_error
 from proxy.client.watcher import POLL_TIMEOUT_SECONDS, BackendWatcher
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.roles import Role
-from proxy.routing.backends import BackendRole, BackendSource, BackendState, DiscoveredBackend
+from proxy.routing.backends import (
+    Backend,
+    BackendRole,
+    BackendSource,
+    BackendState,
+    DiscoveredBackend,
+)
 from proxy.telemetry.calls import ClientObserver
 
 log = logging.getLogger(__name__)
@@ -148,14 +154,14 @@ class Discovery:
             self._resolved[target] = sorted({join_address(host, target.port) for host in hosts})
 
     async def query_cluster(self, watchers: Iterable[BackendWatcher]) -> None:
-        """Fetch the cluster's members. While a router is ready, they are reached through it."""
+        """Fetch the cluster's members. If a router works, they are reached through it."""
         connected = [watcher for watcher in watchers if watcher.channel.is_connected]
         nodes = [watcher for watcher in connected if watcher.backend.has_proxy_service]
         routers = [node for node in nodes if node.backend.role is BackendRole.ROUTER]
         others = [node for node in nodes if node not in routers]
         if not nodes:
             self._warn_about_quickwit_seeds(connected)
-        elif not others or any(node.backend.state is BackendState.SERVING for node in routers):
+        elif not others or any(_routes_all_calls(node.backend) for node in routers):
             if (members := await self._merge_views(routers)) is not None:
                 self._members = {}
                 self.behind_router = members
@@ -176,9 +182,10 @@ class Discovery:
         """
         members: dict[str, DiscoveredBackend] = {}
         cluster_id = None
-        for node in sorted(nodes, key=lambda node: node.backend.problem is not None):
+        for node in sorted(nodes, key=lambda node: node.backend.is_unresponsive):
             is_listed = any(member.node_id == node.backend.node_id for member in members.values())
-            if _has_primary(members) and (is_listed or not node.backend.is_seed):
+            is_missing_seed = node.backend.is_seed and not is_listed
+            if _has_primary(members) and (node.backend.is_unresponsive or not is_missing_seed):
                 continue
             try:
                 response = await node.channel.get_cluster_info(POLL_TIMEOUT_SECONDS)
@@ -215,6 +222,10 @@ class Discovery:
                     watcher.backend.address,
                     SEED_HINT,
                 )
+
+
+def _routes_all_calls(router: Backend) -> bool:
+    return router.state is BackendState.SERVING and not router.lacks_primary
 
 
 def _has_primary(members: Mapping[str, DiscoveredBackend]) -> bool:

@@ -67,8 +67,11 @@ class CallExecutor:
         remote = partial(BackendCall, self, call, connect_timeout=self.options.connect_timeout)
         dispatch: Dispatch[Attempt, Attempt]
         dispatch = Dispatch(call.rpc, call.request, call.requirements, prepare_remote=remote)
+        requirements = call.requirements
+        has_hard_limit = requirements.limits.hard_limit is not None
+        needs_current_data = has_hard_limit or not requirements.allows_replica
         with self._monitor.activity.in_use():
-            if self.options.is_application and not call.requirements.allows_replica:
+            if self.options.is_application and needs_current_data:
                 await self._monitor.refresh_primaries(call.timeout / 2)
             return await dispatch.run()
 

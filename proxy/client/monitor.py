@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -53,6 +54,9 @@ class TopologyMonitor:
         self._options = options
         self._tls = tls
         self._owns_tls = False
+        # When DNS and the seeds would next be queried if the client were busy.
+        self._lookup_due_at = math.inf
+        self._query_due_at = math.inf
         self._watchers: dict[str, BackendWatcher] = {}
         self._listeners: list[TopologyListener] = [_log_changes]
         self._event_loop: asyncio.AbstractEventLoop | None = None
@@ -83,6 +87,8 @@ class TopologyMonitor:
             self._start_loop(self._resolve_names)
         if self.discovery.has_seeds:
             self._start_loop(self._query_cluster)
+        if self._options.is_application:
+            self._start_loop(self._replace_silent_connections)
         await self.wait_until(
             lambda: self.discovery.is_complete and not self.topology.is_connecting(),
             self._options.settle_timeout,
@@ -138,17 +144,25 @@ class TopologyMonitor:
                     await self._updated.wait()
 
     async def refresh_primaries(self, timeout: float) -> None:
-        """After an idle period, wait up to `timeout` seconds for polls of the writable backends.
+        """After an idle period, wait up to `timeout` seconds to learn which primary is current.
 
-        A write is sent only once, so it must not go to a node that has frozen in the meantime, or
-        whose database has been superseded. With a single backend, there is nothing to choose.
+        A write is sent only once, so it must not go to a node that has frozen in the meantime. A
+        node whose database has been superseded would also accept it, and would report no lag.
         """
+        roles = [backend.role for backend in self.topology.backends.values()]
+        if roles == [BackendRole.ROUTER]:
+            return
         now = time.monotonic()
 
         def is_current() -> bool:
-            watchers = self._watchers.values()
-            choices = [node for node in watchers if node.backend.role is not BackendRole.REPLICA]
-            return len(choices) < 2 or not any(node.is_outdated(now) for node in choices)
+            if now > min(self._lookup_due_at, self._query_due_at) + POLL_TIMEOUT_SECONDS:
+                return False
+            choices = [
+                watcher
+                for watcher in self._watchers.values()
+                if watcher.backend.role is not BackendRole.REPLICA
+            ]
+            return len(choices) < 2 or not any(watcher.is_outdated(now) for watcher in choices)
 
         await self.wait_until(is_current, min(timeout, 2 * POLL_TIMEOUT_SECONDS))
 
@@ -228,6 +242,7 @@ class TopologyMonitor:
 
     async def _resolve_names(self) -> None:
         await self.discovery.resolve_names()
+        self._lookup_due_at = time.monotonic() + self._options.resolve_interval
         self._sync_watchers()
         if self.discovery.dns_errors:
             await self._wait_for_rediscovery(_RETRY_INTERVAL_SECONDS)
@@ -241,6 +256,7 @@ class TopologyMonitor:
 
         await self.wait_until(can_query, timeout=None)
         await self.discovery.query_cluster(self._watchers.values())
+        self._query_due_at = time.monotonic() + _CLUSTER_QUERY_INTERVAL_SECONDS
         self._sync_watchers()
         await self._wait_for_rediscovery(_CLUSTER_QUERY_INTERVAL_SECONDS)
 
@@ -262,32 +278,60 @@ class TopologyMonitor:
     async def _rotate_certificates(self, tls: TlsFiles) -> None:
         for watcher in list(self._watchers.values()):
             if watcher.channel.tls_generation != tls.generation:
-                await self._reconnect(watcher)
+                await self._reconnect(watcher, _TLS_CONNECT_TIMEOUT_SECONDS, _works_with_new_files)
         await asyncio.sleep(with_jitter(_TLS_CHECK_INTERVAL_SECONDS))
 
-    async def _reconnect(self, old: BackendWatcher) -> None:
-        """Replace a backend's channel. Calls use the old one until the new one is connected."""
+    async def _replace_silent_connections(self) -> None:
+        """Try new connections to unresponsive routers and primaries, which may share an address."""
+
+        def find_silent() -> list[BackendWatcher]:
+            return [
+                watcher
+                for watcher in self._watchers.values()
+                if watcher.backend.is_unresponsive
+                and watcher.backend.role is not BackendRole.REPLICA
+            ]
+
+        def is_improvement(old: Backend, new: Backend) -> bool:
+            return old.is_unresponsive and new.state is BackendState.SERVING
+
+        await self.wait_until(lambda: bool(find_silent()), timeout=None)
+        for watcher in find_silent():
+            await self._reconnect(watcher, POLL_TIMEOUT_SECONDS, is_improvement)
+        await asyncio.sleep(with_jitter(_RETRY_INTERVAL_SECONDS))
+
+    async def _reconnect(
+        self, old: BackendWatcher, timeout: float, should_switch: Callable[[Backend, Backend], bool]
+    ) -> None:
+        """Open a second channel to a backend, and keep one of the two.
+
+        Args:
+            timeout: Seconds to wait for the new channel. Calls use the old one in the meantime.
+            should_switch: Receives the backend as seen through the old and the new channel.
+        """
         address = old.backend.address
         new = self._start_watcher(address, old.discovered)
         unused = new
         try:
-            await self.wait_until(
-                lambda: new.backend.state is not BackendState.CONNECTING,
-                _TLS_CONNECT_TIMEOUT_SECONDS,
-            )
-            if self._watchers.get(address) is not old:
-                return
-            if old.backend.is_connected and not new.backend.is_connected:
-                log.warning(
-                    "cannot connect with the new TLS files; keeping the existing connection",
-                    extra=log_fields(new.backend),
-                )
-                return
-            self._watchers[address] = new
-            unused = old
-            self._publish()
+            await self.wait_until(lambda: new.backend.state is not BackendState.CONNECTING, timeout)
+            if self._watchers.get(address) is old and should_switch(old.backend, new.backend):
+                self._watchers[address] = new
+                unused = old
+                self._publish()
         finally:
-            self._drain(unused, self._options.drain_timeout)
+            # On a slow link, the old channel can be delivering a long list.
+            is_application = self._options.is_application
+            self._drain(unused, math.inf if is_application else self._options.drain_timeout)
+
+
+def _works_with_new_files(old: Backend, new: Backend) -> bool:
+    if old.is_connected and not new.is_connected:
+        log.warning(
+            "cannot connect with the new TLS files; keeping the existing connection",
+            extra=log_fields(new),
+        )
+        return False
+    return True
 
 
 def log_fields(backend: Backend) -> dict[str, str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
@@ -87,7 +86,7 @@ class BackendWatcher:
         self.backend = Backend(address, discovered.role, discovered.node_id, discovered.zone)
         self._options = options
         self._activity = activity
-        self._poll_started_at = -math.inf
+        self._poll_started_at = time.monotonic()
         self._on_update = on_update
         self._wait_for_primaries = wait_for_primaries
         # The state of the current connection.
@@ -97,9 +96,12 @@ class BackendWatcher:
         self._task = asyncio.create_task(self._run(), name=f"metastore-client {address}")
 
     def is_outdated(self, now: float) -> bool:
-        """Return whether the node seems to be serving, but polling has been paused since then."""
+        """Return whether a poll is about to replace missing or old information about the node."""
+        age = now - self._poll_started_at
+        if self.backend.state is BackendState.CONNECTING:
+            return age < POLL_TIMEOUT_SECONDS
         interval = max(self._options.freshness_interval, _PROBE_INTERVAL_SECONDS)
-        is_overdue = now - self._poll_started_at > interval + POLL_TIMEOUT_SECONDS
+        is_overdue = age > interval + POLL_TIMEOUT_SECONDS
         return is_overdue and self.backend.has_proxy_service and self.backend.problem is None
 
     async def close(self, timeout: float) -> None:
@@ -254,6 +256,7 @@ class BackendWatcher:
             is_seed=self.discovered.role is BackendRole.UNKNOWN,
             has_database=response.has_database,
             has_cache=response.has_cache,
+            lacks_primary=response.lacks_primary,
             has_heartbeat=response.has_heartbeat,
             freshness=_parse_freshness(response, requested_at),
             in_recovery=response.in_recovery,

@@ -143,6 +143,7 @@ class Backend:
         is_seed: Whether it is one of our nodes, whose address was configured without a role.
         has_database: Whether its latest database probe succeeded.
         has_cache: Whether it is a replica node whose cache is loaded.
+        lacks_primary: Whether it is a router that cannot reach any primary node.
         has_heartbeat: Whether it is a primary node that has written or seen a current heartbeat.
         freshness: The freshness of the data that it serves, if known.
         lag_grows_until: The monotonic time after which a missing poll adds no more to its lag.
@@ -164,6 +165,7 @@ class Backend:
     is_seed: bool = False
     has_database: bool = False
     has_cache: bool = False
+    lacks_primary: bool = False
     has_heartbeat: bool = False
     freshness: Freshness | None = None
     lag_grows_until: float = math.inf
@@ -178,6 +180,11 @@ class Backend:
     def is_connected(self) -> bool:
         """Whether a connection is established, regardless of health."""
         return self.state in (BackendState.SERVING, BackendState.NOT_SERVING)
+
+    @property
+    def is_unresponsive(self) -> bool:
+        """Whether it is connected, but has responded to neither its latest poll nor any call."""
+        return self.is_connected and self.problem is not None
 
     def lag(self, now: float) -> float | None:
         """Return the lag in seconds, or None if it is unknown."""

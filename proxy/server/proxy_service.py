@@ -11,7 +11,7 @@ from proxy import errors
 from proxy.cache import Cache
 from proxy.config import NodeConfig
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
-from proxy.routing.backends import BackendStatus
+from proxy.routing.backends import BackendRole, BackendStatus
 from proxy.routing.freshness import Freshness, oldest
 from proxy.rpcs import PROXY_SERVICE, Rpc
 from proxy.server.access import WriteGuard
@@ -78,9 +78,9 @@ class ProxyService:
         )
         upstreams = self._get_upstreams()
         if not upstreams:
-            response.has_database = any(
-                backend.is_serving and backend.has_database for backend in self._get_backends()
-            )
+            serving = [backend for backend in self._get_backends() if backend.is_serving]
+            response.has_database = any(backend.has_database for backend in serving)
+            response.lacks_primary = all(backend.role is BackendRole.REPLICA for backend in serving)
             return response
         now = time.monotonic()
         served = []

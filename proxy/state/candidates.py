@@ -43,6 +43,8 @@ def list_relays(requirements: Requirements, peers: Peers) -> list[Candidate]:
 
     Through a tunnel or a load balancer, a seed may be the only node that the application can reach.
     """
+    if requirements.allows_replica and _is_fallback_full(peers):
+        return []
     backends = [node for node in peers.backends.values() if not node.is_foreign]
     has_primary = any(node.role is BackendRole.PRIMARY for node in backends)
     if not requirements.allows_replica and not has_primary:
@@ -53,7 +55,7 @@ def list_relays(requirements: Requirements, peers: Peers) -> list[Candidate]:
     relays = []
     for node in backends:
         if node.is_seed and node.role is BackendRole.REPLICA:
-            condition = Condition.RESPONDING if node.problem is None else Condition.FAILING
+            condition = Condition.FAILING if node.is_unresponsive else Condition.RESPONDING
             relays.append(Candidate(CandidateKind.RELAY, 0.0, condition, node.address))
     return relays
 
@@ -158,7 +160,7 @@ def _peer_condition(
     backend: Backend, peers: Peers, requirements: Requirements, now: float
 ) -> Condition:
     is_fallback = backend.role is BackendRole.PRIMARY and requirements.allows_replica
-    if is_fallback and peers.max_fallbacks is not None and peers.fallbacks >= peers.max_fallbacks:
+    if is_fallback and _is_fallback_full(peers):
         return Condition.FULL
     if backend.state is not BackendState.SERVING:
         return _unready_condition(backend, peers, requirements)
@@ -177,12 +179,15 @@ def _peer_condition(
 
 def _unready_condition(backend: Backend, peers: Peers, requirements: Requirements) -> Condition:
     """Classify a router or primary node that is connected, but unhealthy or unresponsive."""
-    if backend.problem is not None:
+    if backend.is_unresponsive:
         # An application's link may merely be congested. A search moves on as soon as a better node
         # appears, but a write cannot, so it waits unless there is no other node.
-        may_try = requirements.allows_replica or len(peers.backends) == 1
+        writable = [
+            node for node in peers.backends.values() if node.role is not BackendRole.REPLICA
+        ]
+        may_try = requirements.allows_replica or len(writable) == 1
         return Condition.FAILING if peers.is_application and may_try else Condition.NOT_SERVING
-    if backend.has_database:
+    if backend.has_database and _has_data(backend, requirements):
         return Condition.RESPONDING
     if backend.role is BackendRole.ROUTER and requirements.allows_cache:
         # It may be draining during a database outage, and still reach a cache.
@@ -190,10 +195,16 @@ def _unready_condition(backend: Backend, peers: Peers, requirements: Requirement
     return Condition.NOT_SERVING
 
 
+def _is_fallback_full(peers: Peers) -> bool:
+    return peers.max_fallbacks is not None and peers.fallbacks >= peers.max_fallbacks
+
+
 def _peer_lag(backend: Backend, requirements: Requirements, now: float) -> float | None:
     return requirements.lag_of(backend.freshness, min(now, backend.lag_grows_until))
 
 
 def _has_data(backend: Backend, requirements: Requirements) -> bool:
+    if backend.role is BackendRole.ROUTER:
+        return requirements.allows_replica or not backend.lacks_primary
     has_cache = backend.has_cache and requirements.allows_cache
-    return backend.has_database or has_cache or backend.role is BackendRole.ROUTER
+    return backend.has_database or has_cache

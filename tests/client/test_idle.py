@@ -13,6 +13,7 @@ from proxy.routing.backends import BackendRole, DiscoveredBackend
 from tests.client.conftest import Nodes
 from tests.client.fake_node import FakeNode, Gate, hang, reporting, reporting_primary
 from tests.client.test_discovery import FakeSource
+from tests.client.test_seeds import view
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -89,6 +90,23 @@ async def test_first_write_notices_what_happened_while_idle(fault: str) -> None:
             old.replication = hang
         await asyncio.gather(*(client.rpc.delete_index(pb.DeleteIndexRequest()) for _ in range(8)))
         assert (old.calls.total(), new.calls.total()) == (0, 8)
+
+
+@pytest.mark.parametrize("is_write", [True, False])
+async def test_first_call_discovers_a_promoted_primary(nodes: Nodes, is_write: bool) -> None:
+    old = nodes.primary
+    old.cluster_info = view([old], [])
+    async with (
+        FakeNode("new", replication=reporting_primary(timeline=2)) as new,
+        MetastoreClient(old.address, allow_writes=True) as client,
+    ):
+        await wait_until_idle(old, 2.5)
+        old.cluster_info = view([old, new], [])
+        if is_write:
+            await client.rpc.delete_index(pb.DeleteIndexRequest())
+        else:
+            await client.list_indexes(max_lag=0)
+        assert (old.calls.total(), new.calls.total()) == (0, 1)
 
 
 async def test_pauses_of_the_event_loop_do_not_make_a_replica_stale(nodes: Nodes) -> None:

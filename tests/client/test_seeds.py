@@ -38,18 +38,20 @@ def view(primaries: list[FakeNode], replicas: list[FakeNode]) -> proxy_pb2.GetCl
     return response
 
 
-def seeded(*seeds: FakeNode) -> MetastoreClient:
-    options = ClientOptions(settle_timeout=10.0)
+def seeded(*seeds: FakeNode, **settings: int) -> MetastoreClient:
+    options = ClientOptions(settle_timeout=10.0, **settings)
     return MetastoreClient([seed.address for seed in seeds], allow_writes=True, options=options)
 
 
-@pytest.mark.parametrize("role", ["replica", "primary", "router"])
+@pytest.mark.parametrize("role", ["replica", "primary", "router", "router with a replica"])
 async def test_order_of_seeds_does_not_matter_if_one_is_cut_off(nodes: Nodes, role: str) -> None:
     isolated = nodes.primary if role == "primary" else nodes.lagging
     isolated.cluster_info = view([isolated], []) if role == "primary" else view([], [isolated])
     if role == "router":
         isolated.replication = reporting(role="metastore_router", has_database=False)
         await isolated.set_serving(False)
+    elif role == "router with a replica":
+        isolated.replication = reporting(role="metastore_router", lacks_primary=True)
     for seeds in ((isolated, nodes.fresh), (nodes.fresh, isolated)):
         async with seeded(*seeds) as client:
             await client.wait_until(lambda backends: len(backends) == 3)
@@ -77,6 +79,9 @@ async def test_seed_relays_reads_if_no_other_node_is_reachable(nodes: Nodes) -> 
         await client.list_index_templates()
         with pytest.raises(MetastoreError):
             await client.rpc.delete_index(WRITE, timeout=0.1)
+    async with seeded(nodes.fresh, fallback_concurrency=0) as client:
+        with pytest.raises(MetastoreError):
+            await client.list_indexes(timeout=0.1)
     search, primary_read = nodes.fresh.metadata
     assert search["x-metastore-max-lag"] == "5"
     assert "x-metastore-forwarded" not in search

@@ -6,16 +6,19 @@ import asyncio
 import sys
 import time
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 import aiohttp
 import pytest
 
-from proxy.client import Consistency, MetastoreClient, activity
+from proxy.client import Consistency, MetastoreClient, Timeout, activity
+from proxy.proto.quickwit.metastore_pb2 import DeleteIndexTemplatesRequest
 from proxy.roles import Role
 from tests.bench import corpus
 from tests.support.client_load import Outcome, run_load
 from tests.support.cluster import DATABASE, Cluster, create_index_request, dedicated_cluster
 from tests.support.relay import Relay
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -76,6 +79,27 @@ async def test_nodes_behind_one_address_restart_in_turn(role: Role) -> None:
     assert max(outcome.seconds for outcome in outcomes) < SHUTDOWN_DELAY_SECONDS / 2
     assert sorted(applied) == sorted(outcome.number for outcome in outcomes if outcome.is_write)
     assert len(applied) > 25 * RESTARTS
+
+
+async def test_client_leaves_a_frozen_router_behind_a_load_balancer() -> None:
+    async def can_write() -> bool:
+        with suppress(Timeout):
+            return bool(await client.rpc.delete_index_templates(request, timeout=1.0))
+        return False
+
+    request = DeleteIndexTemplatesRequest(template_ids=["none"])
+    async with dedicated_cluster() as cluster:
+        cluster.add_metastore()
+        routers = [cluster.add_router() for _ in range(2)]
+        await cluster.start()
+        async with (
+            Relay(*(router.address for router in routers)) as balancer,
+            MetastoreClient(balancer.address, allow_writes=True) as client,
+        ):
+            await until(can_write)
+            routers[0].freeze()
+            await until(can_write)
+            assert client.backends()[0].node_id == routers[1].node_id
 
 
 @pytest.mark.timing
