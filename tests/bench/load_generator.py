@@ -21,6 +21,7 @@ from typing import Final, Self
 
 from tests.bench.caller import Caller
 from tests.bench.corpus import Request
+from tests.bench.sizes import sized
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 FRAME_HEADER: Final = struct.Struct(">3sBBI")
@@ -32,6 +33,9 @@ SETTING_INITIAL_WINDOW_SIZE: Final = 0x4
 WINDOW_BYTES: Final = 2**30
 READ_BUFFER_BYTES: Final = 2**20
 MAX_BACKGROUND_REQUESTS: Final = 2000
+# On an overloaded machine, a node can alternate between its cache and SQL, whose responses differ
+# by a few bytes. That would spoil a measurement, but not a smoke run.
+MIN_RESPONSE_FRACTION: Final = sized(1.0, smoke=0.999)
 
 
 class FrameType(IntEnum):
@@ -62,6 +66,7 @@ class Replay:
 
     async def run(self, count: int, concurrency: int) -> None:
         """Send the request `count` times over one connection, keeping `concurrency` in flight."""
+        min_bytes = MIN_RESPONSE_FRACTION * self.response_bytes
         host, port = self.address.split(":")
         reader, writer = await asyncio.open_connection(host, port, limit=READ_BUFFER_BYTES)
         connection = _Http2Connection(reader, writer, self.address, self.request)
@@ -70,7 +75,7 @@ class Replay:
                 connection.send_request()
             for completed in range(count):
                 size = await connection.read_response()
-                assert size >= self.response_bytes, f"{self.request.rpc} failed after {size} bytes"
+                assert size >= min_bytes, f"{self.request.rpc} failed after {size} bytes"
                 if completed + concurrency < count:
                     connection.send_request()
         finally:
