@@ -167,7 +167,7 @@ class MetastoreError(Exception):
     Attributes:
         served_by: The responding node's ID or address. Empty if no node responded.
         route: Why that node was selected: `replica`, `primary`, `fallback` or `stale`.
-        lag: An upper bound on that node's replication lag in seconds, if known.
+        lag: An upper bound on the age of that node's data in seconds, if known.
     """
 
     code: ClassVar[Code]

@@ -248,8 +248,9 @@ class MetastoreClient:
         is kept in a temporary file.
 
         Args:
-            index: An `Index`, a UID or an ID, or None for the splits of all indexes. An ID is
-                looked up first. A UID is not, so an unknown UID gives an empty list.
+            index: An `Index`, a UID or an ID, or None for the splits of all indexes. An unknown
+                ID raises `NotFound`, because the client first looks up its UID. An unknown UID
+                gives an empty list.
             states: One or more of `Staged`, `Published` and `MarkedForDeletion`. Defaults to all.
             time_range: Match splits that overlap `[start, end)`, given as Unix seconds, datetimes
                 or None for an open end. Splits without timestamps always match.

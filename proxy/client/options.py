@@ -28,7 +28,7 @@ _MIN_POLLS_PER_MAX_LAG: Final = 4
 class ClientOptions:
     """Client settings, whose defaults suit an application.
 
-    Durations are given in seconds or as a `timedelta`, and read as seconds.
+    Pass durations in seconds or as a `timedelta`. The attributes always return seconds.
 
     Attributes:
         max_lag: Avoid replicas with more lag than this. If None, only the nodes' own limit applies.
@@ -49,9 +49,9 @@ class ClientOptions:
         resolve_interval: How often `dns:///` names are resolved.
         drain_timeout: How long calls may continue on a backend after it has been removed.
         database_set: For nodes only. It restricts forwarding to peers that serve the same indexes.
-        is_application: For nodes only, which set it to false. They can assume a fast network, so
-            they drop a silent connection within seconds, poll even while idle, and limit how much
-            of a stream gRPC receives ahead of its reader.
+        is_application: Leave this true in an application. Nodes set it to false, because they can
+            assume a fast network. The client then drops an unresponsive connection within seconds,
+            polls even while idle, and limits how much unread data gRPC buffers for a stream.
     """
 
     max_lag: DurationField[float | None] = DurationField(None)

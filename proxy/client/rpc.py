@@ -56,7 +56,8 @@ class RpcClient:
 
     A method has the name of its RPC in snake case, such as `publish_splits` for `PublishSplits`.
     Every method accepts `CallOptions` and raises `MetastoreError` if the call fails. To fill in a
-    request's `index_uid`, call `proxy.ids.index_uid_message(index.uid)`.
+    request's `index_uid`, call `index_uid_message(index.uid)`, after
+    `from proxy.ids import index_uid_message`.
 
     Examples:
         ```python

@@ -343,9 +343,9 @@ class NodeConfig(Struct, frozen=True):
         grpc_listen_port: Port of the metastore gRPC service.
         gossip_listen_port: UDP port for gossip.
         health_listen_port: Additional port that serves only health checks, always without TLS.
-        gossip_interval: Time between gossip rounds. So that searchers detect a crash quickly, a
-            replica node also sends each of them eight gossip heartbeats per interval, but never
-            more than eight per second.
+        gossip_interval: Time between gossip rounds. A replica node also sends each searcher eight
+            gossip heartbeats per round, so that searchers detect a crash quickly. Those heartbeats
+            are at least 125 ms apart, even with a shorter interval.
         gossip_protocol_version: Gossip message format, 0 or 1. Version 1 compresses the member
             list. Use it only if every node in the cluster supports it.
         peer_seeds: Gossip addresses of nodes to contact when joining the cluster.
