@@ -28,6 +28,8 @@ HEADER_DELAY_SECONDS: Final = 0.1
 # The longest waits before Quickwit's two retries.
 RETRY_BACKOFFS_SECONDS: Final = (1.0, 2.0)
 _OVERLOAD_BACKOFF_SECONDS: Final = 0.25
+# Without early headers, a searcher would have made three attempts of 10 seconds each.
+_ALL_ATTEMPTS_SECONDS: Final = (1 + len(RETRY_BACKOFFS_SECONDS)) * QUICKWIT_TIMEOUT_SECONDS
 
 
 @dataclass(slots=True)
@@ -103,7 +105,8 @@ class ResponseHeaders:
         if isinstance(error, errors.TooManyRequests):
             # Quickwit does not retry this error. Without the early headers of other lists, the
             # read might still be queued in its searcher, so it waits here instead.
-            has_time = time.monotonic() - self._started_at < QUICKWIT_TIMEOUT_SECONDS
+            timeout = _ALL_ATTEMPTS_SECONDS if self._were_sent_early else QUICKWIT_TIMEOUT_SECONDS
+            has_time = time.monotonic() - self._started_at < timeout
             return _OVERLOAD_BACKOFF_SECONDS if self._quota.used and has_time else None
         if self._were_sent_early and error.is_retryable:
             return next(self._backoffs, None)

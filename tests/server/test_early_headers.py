@@ -39,13 +39,14 @@ class SlowPrimary(FakeNode):
         super().__init__("primary", role="metastore", replication=reporting_primary())
         self.gate = Gate()
         self.failures = 0
+        self.error: errors.MetastoreError = errors.Db("injected failure")
         self.stream = self._list
 
     async def _list(self, _request: bytes, context: Context) -> AsyncIterator[bytes]:
         await self.gate()
         if self.failures:
             self.failures -= 1
-            await abort_with(context, errors.Db("injected failure"))
+            await abort_with(context, self.error)
         await context.send_initial_metadata((("x-custom", "1"),))
         yield b""
 
@@ -181,3 +182,28 @@ async def test_canceled_lists_return_their_quota() -> None:
             stream = start_list(client)
             assert await has_headers(stream)
             stream.cancel()
+
+
+async def test_list_with_early_headers_outlasts_an_overload_of_one_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(early_headers, "QUICKWIT_TIMEOUT_SECONDS", 0)
+    async with routed() as (primary, client, _):
+        rejections = []
+        next_backoff = early_headers.ResponseHeaders.next_backoff
+
+        def end_overload(
+            headers: early_headers.ResponseHeaders, error: errors.MetastoreError
+        ) -> float | None:
+            rejections.append(error.variant)
+            primary.failures = 0
+            return next_backoff(headers, error)
+
+        monkeypatch.setattr(early_headers.ResponseHeaders, "next_backoff", end_overload)
+        primary.error = errors.TooManyRequests()
+        primary.failures = 1000
+        stream = start_list(client)
+        assert await has_headers(stream)
+        primary.gate.is_open.set()
+        assert await stream.read() == b""
+        assert rejections == ["TooManyRequests"]
