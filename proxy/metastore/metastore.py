@@ -96,7 +96,11 @@ class Metastore:
             )
         reject_unknown_fields(request)
         database = QueryRunner(
-            self.database, writes=not rpc.is_read, fail_fast=fail_fast, lag_check=lag_check
+            self.database,
+            writes=not rpc.is_read,
+            lists_splits=rpc.is_streaming,
+            fail_fast=fail_fast,
+            lag_check=lag_check,
         )
         if not rpc.is_streaming:
             return _run(rpc, partial(self._unary, rpc, database, request), request)

@@ -36,6 +36,7 @@ class Database:
         pool: Holds the connections that serve requests.
         stream_quota: Limits the pooled connections that streams can hold.
         write_quota: Limits the pooled connections that writes can hold.
+        list_quota: Limits those that `ListSplits` can hold on a primary node, streams included.
     """
 
     def __init__(
@@ -61,6 +62,8 @@ class Database:
         quota = connection_quota(settings)
         self.stream_quota = asyncio.Semaphore(quota)
         self.write_quota = asyncio.Semaphore(quota)
+        # Of the connections that streams leave free, one is for short lists and one for other RPCs.
+        self.list_quota = asyncio.Semaphore(quota + 1)
 
     def explain(self, error: BaseException) -> str:
         """Return a driver error's message, followed by the fix if one is known."""

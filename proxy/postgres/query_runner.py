@@ -45,6 +45,7 @@ class QueryRunner:
         database: Database,
         *,
         writes: bool = False,
+        lists_splits: bool = False,
         fail_fast: FailFast = never,
         lag_check: LagCheck | None = None,
     ) -> None:
@@ -54,11 +55,14 @@ class QueryRunner:
             database: Supplies the connections.
             writes: Whether the statements modify data. Writes check their connection first, and
                 cannot occupy the whole pool while they wait for locks or a synchronous standby.
+            lists_splits: Whether the request is a `ListSplits`. Slow searches cannot occupy the
+                whole of a pool that also serves writes.
             fail_fast: Returns whether the caller has an alternative to an unavailable server.
             lag_check: Receives the freshness of the data. Requires a read-only database.
         """
         self.database = database
         self._writes = writes
+        self._lists_splits = lists_splits
         self._fail_fast = fail_fast
         self._lag_check = lag_check
 
@@ -167,7 +171,9 @@ class QueryRunner:
 
     def _acquire(self) -> AbstractAsyncContextManager[TrackedConnection]:
         if self._writes:
-            return self._acquire_for_write()
+            return self._acquire_within(self.database.write_quota)
+        if self._lists_splits and not self.database.read_only:
+            return self._acquire_within(self.database.list_quota)
         return self.database.pool.acquire(writes=False, fail_fast=self._fail_fast)
 
     async def _check_lag(self, connection: TrackedConnection) -> None:
@@ -180,10 +186,11 @@ class QueryRunner:
         check.accept(freshness)
 
     @asynccontextmanager
-    async def _acquire_for_write(self) -> AsyncIterator[TrackedConnection]:
+    async def _acquire_within(self, quota: asyncio.Semaphore) -> AsyncIterator[TrackedConnection]:
+        pool = self.database.pool
         async with (
-            self.database.pool.reserve(self.database.write_quota),
-            self.database.pool.acquire(writes=True, fail_fast=self._fail_fast) as connection,
+            pool.reserve(quota),
+            pool.acquire(writes=self._writes, fail_fast=self._fail_fast) as connection,
         ):
             yield connection
 

@@ -205,6 +205,21 @@ async def test_draining_node_finishes_its_waiting_writes(writer: Writer) -> None
     assert len(await writer.states()) == 30
 
 
+@pytest.mark.slow
+async def test_slow_lists_leave_a_connection_for_other_calls(writer: Writer) -> None:
+    # With early headers, a single searcher can start this many.
+    lists = (writer.split_ids(limit=10) for _ in range(16))
+
+    async def are_lists_blocked() -> bool:
+        return await writer.count_lock_waiters() >= 9
+
+    async with writer.blocked(lists, "LOCK TABLE splits"):
+        await until(are_lists_blocked)
+        async with asyncio.timeout(10):
+            await writer.create_index("logs")
+            await writer.call("IndexMetadata", index_id="logs")
+
+
 def new_queues(timeout: float = 60) -> WriteQueues:
     """Return queues that each run one write at a time."""
     return WriteQueues(1, timeout, Metrics(Role.METASTORE, {}))
