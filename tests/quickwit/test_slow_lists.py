@@ -16,7 +16,8 @@ from tests.support.waiting import until
 # Listing the index `slow-N` takes N seconds, and finds nothing. The monitor's probes stay fast.
 SLOW_INDEXES: Final = """
 INSERT INTO splits (index_uid, split_id, split_state, node_id, tags, split_metadata_json)
-SELECT index_uid, index_id, 'Published', 'indexer', '{}', '{}'
+SELECT index_uid, index_id, 'Published', 'indexer', '{}',
+    '{"footer_offsets":{"start":0,"end":1}}'
 FROM indexes WHERE index_id LIKE 'slow-%';
 CREATE FUNCTION read_slowly(text) RETURNS boolean STABLE COST 1000 LANGUAGE plpgsql AS $$ BEGIN
     IF current_setting('application_name') NOT LIKE '%monitor' THEN

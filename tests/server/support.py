@@ -14,7 +14,7 @@ from proxy.config import NodeConfig
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing import consistency
-from proxy.rpcs import RPCS
+from proxy.rpcs import RPCS, Metadata
 from proxy.server.grpc_server import GrpcServer
 from tests.support.cluster import create_index_request
 from tests.support.documents import compact, split_metadata, split_query, uid_text
@@ -23,6 +23,9 @@ from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
 SplitStream = grpc.aio.UnaryStreamCall[bytes, bytes]
+
+# With this metadata, the arrival of the headers shows that a list has its first message.
+NO_EARLY_HEADERS = ((consistency.FORWARDED, "test"),)
 
 _INSERT_SPLITS = """
 INSERT INTO splits (
@@ -75,13 +78,15 @@ async def create_splits(
     return index_uid
 
 
-def start_search(channel: grpc.aio.Channel, index_uid: str, **filters: object) -> SplitStream:
+def start_search(
+    channel: grpc.aio.Channel, index_uid: str, *, metadata: Metadata = (), **filters: object
+) -> SplitStream:
     """Send the `ListSplits` request of a searcher without reading the response."""
     query = split_query(index_uids=[index_uid], split_states=["Published"], **filters)
     request = pb.ListSplitsRequest(query_json=compact(query))
     method: grpc.aio.UnaryStreamMultiCallable[bytes, bytes]
     method = channel.unary_stream(RPCS["ListSplits"].path)
-    return method(request.SerializeToString(), timeout=60)
+    return method(request.SerializeToString(), timeout=60, metadata=metadata)
 
 
 async def read_listing(stream: SplitStream) -> SplitListing:

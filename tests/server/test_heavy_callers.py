@@ -22,6 +22,7 @@ from proxy.roles import Role
 from proxy.rpcs import RPCS
 from proxy.server.metastore_service import RESPONSE_BUDGET_BYTES
 from tests.server.support import (
+    NO_EARLY_HEADERS,
     create_splits,
     read_listing,
     search,
@@ -114,7 +115,10 @@ async def test_memory_is_bounded_while_listing_large_splits(
 async def test_unread_lists_do_not_block_other_callers(deployment: ServingNodes, path: str) -> None:
     node = deployment.nodes[path]
     async with unbuffered_channel(node.address) as channel:
-        unread = [start_search(channel, deployment.large_index) for _ in range(20)]
+        unread = [
+            start_search(channel, deployment.large_index, metadata=NO_EARLY_HEADERS)
+            for _ in range(20)
+        ]
         started = [asyncio.create_task(stream.initial_metadata()) for stream in unread]
         await asyncio.wait(started, return_when=asyncio.FIRST_COMPLETED)
 
@@ -181,7 +185,7 @@ async def test_slow_list_keeps_its_snapshot_without_blocking_checkpoints(
     )
     await wait_until_cached(replica.address, index_uid, 300)
     async with unbuffered_channel(replica.address) as channel:
-        stream = start_search(channel, index_uid)
+        stream = start_search(channel, index_uid, metadata=NO_EARLY_HEADERS)
         await stream.initial_metadata()
         # The second change gives the writer an opportunity to purge what the first one removed.
         for remaining in (100, 0):
@@ -213,7 +217,9 @@ async def test_terms_query_is_served_from_the_cache(
     address = deployment.nodes["cached"].address
     async with unbuffered_channel(address) as channel:
         # The largest query takes most of the request memory budget, and must not keep it if unread.
-        unread = start_search(channel, deployment.large_index, tags={"Or": terms})
+        unread = start_search(
+            channel, deployment.large_index, metadata=NO_EARLY_HEADERS, tags={"Or": terms}
+        )
         await unread.initial_metadata()
         listing = await search(address, deployment.large_index, tags={"Or": terms})
     assert listing.is_cached

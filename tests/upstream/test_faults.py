@@ -22,7 +22,7 @@ from proxy.routing.backends import Eligibility
 from proxy.routing.consistency import ROUTE
 from proxy.routing.freshness import Freshness, LagSource
 from proxy.rpcs import RPCS
-from proxy.server import metastore_service
+from proxy.server import early_headers, metastore_service
 from proxy.state.cache_status import CacheState
 from proxy.upstream import Upstream
 from tests.server.support import SplitStream, create_splits, read_listing, unbuffered_channel
@@ -117,8 +117,9 @@ async def test_concurrent_and_canceled_lists_return_their_connections(
 
 
 async def test_database_that_fails_within_a_list_is_named(
-    indexing_clusters: Clusters, large_uids: list[str]
+    indexing_clusters: Clusters, large_uids: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(early_headers, "HEADER_DELAY_SECONDS", 60)
     config = union_config(indexing_clusters, BOTH, cache=NO_CACHE, stalled_stream_timeout=None)
     async with running_union(config) as (node, _), unbuffered_channel(address(node)) as channel:
         stream = start_list(channel, large_uids)
@@ -148,6 +149,7 @@ async def test_response_budget_covers_the_messages_of_later_databases(
     """The first database's message is too small to count, but the second one's is not."""
     monkeypatch.setattr(metastore_service, "RESPONSE_BUDGET_BYTES", 100_000)
     monkeypatch.setattr(metastore_service, "_BUDGET_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(early_headers, "HEADER_DELAY_SECONDS", 60)
     uids = [indexing_clusters["payments"].uids["orders"], large_uids[1]]
     config = union_config(indexing_clusters, BOTH, cache=NO_CACHE)
     async with running_union(config) as (node, _), unbuffered_channel(address(node)) as channel:
