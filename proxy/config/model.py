@@ -227,7 +227,8 @@ class RouterSettings(Struct, frozen=True):
     Attributes:
         advertise_as: Services that a router always advertises to Quickwit. With
             `metastore_read_replica`, searchers use the router like a replica node. With
-            `metastore`, Quickwit uses it like a primary node. Also accepts both, or `none`.
+            `metastore`, Quickwit uses it like a primary node. Also accepts `none`, or both, but
+            searches through the router then need a primary node too.
     """
 
     advertise_as: AdvertisedServices = ()
