@@ -1,4 +1,4 @@
-"""Holes in Kafka's offsets are not gaps in a checkpoint, so they never stall indexing."""
+"""Holes in Kafka's offsets never stall indexing, but records that are gone cannot be replayed."""
 
 from __future__ import annotations
 
@@ -9,8 +9,11 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
 
+import pytest
+
 from tests.quickwit.test_recovery_runbook import TIMEOUT_SECONDS
 from tests.quickwit.test_recovery_with_wrong_file import Feed, Incident, incident
+from tests.quickwit.workload import search_numbers
 from tests.support.kafka import Kafka, kafka_broker
 from tests.support.waiting import until
 
@@ -127,3 +130,47 @@ async def test_normal_indexing_is_never_rejected(incident: Incident) -> None:
         feeds = await asyncio.gather(*(event(incident, kafka) for event in events))
         await asyncio.gather(*(incident.check(feed, may_be_lost=set()) for feed in feeds))
     assert not incident.has_rejected_gap()
+
+
+async def send_until_published(incident: Incident, feed: Feed) -> None:
+    """Keep sending, because a pipeline that starts at the end of its topic skips what is there."""
+    last_sent = max(feed.acknowledged, default=-1)
+
+    async def is_published() -> bool:
+        return await incident.last_published(feed) > last_sent
+
+    async with feed.running():
+        await until(is_published, incident.indexer.log_tail, timeout=TIMEOUT_SECONDS)
+    await incident.publish_batch(feed)
+
+
+@pytest.mark.parametrize("offset_reset", ["earliest", None], ids=["earliest", "default"])
+async def test_replay_of_deleted_records_skips_the_rest_unless_it_resets_to_earliest(
+    incident: Incident, offset_reset: str | None
+) -> None:
+    async with kafka_broker(incident.cluster.directory) as kafka:
+        feed = await incident.kafka_feed(kafka, "expired", offset_reset=offset_reset)
+        await send_until_published(incident, feed)
+        await incident.cluster.wait_caught_up()
+        file = await incident.operator.save_caches()
+        feed.acknowledged.clear()
+
+        # Two batches are rolled back, and the broker still has the second.
+        await incident.publish_batch(feed)
+        deleted = set(feed.acknowledged)
+        await kafka.truncate(feed.index_id)
+        await incident.publish_batch(feed)
+        await incident.operator.value("DELETE FROM splits")
+        await incident.operator.restore_file(file, "--force")
+
+        # The third is rejected, which restarts the pipeline at an offset that no longer exists.
+        await feed.send_batch()
+        await until(incident.has_rejected_gap, timeout=TIMEOUT_SECONDS)
+        retained = feed.acknowledged - deleted
+        await send_until_published(incident, feed)
+        await incident.check(feed, may_be_lost=deleted if offset_reset else set(feed.acknowledged))
+        lost = feed.acknowledged - set(await search_numbers(incident.searcher, feed.index_id))
+    if offset_reset == "earliest":
+        assert lost == deleted
+    else:
+        assert lost >= deleted | retained

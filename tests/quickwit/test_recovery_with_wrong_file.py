@@ -88,16 +88,24 @@ class Incident:
         await request("POST", "/api/v1/indexes", json=INDEX_CONFIG | {"index_id": index_id})
         return Feed(index_id, lambda body: request("POST", f"/api/v1/{index_id}/ingest", data=body))
 
-    async def kafka_feed(self, kafka: Kafka, index_id: str, **topic_settings: str) -> Feed:
+    async def kafka_feed(
+        self,
+        kafka: Kafka,
+        index_id: str,
+        *,
+        offset_reset: str | None = "earliest",
+        **topic_settings: str,
+    ) -> Feed:
         """Create an index and a topic of that name, and feed the first of its two partitions."""
         await self.ingest_feed(index_id)
         await kafka.create_topic(index_id, partitions=2, **topic_settings)
         client_params = {
             "bootstrap.servers": kafka.address,
-            "auto.offset.reset": "earliest",
             # By default, a killed indexer keeps its partitions for 45 seconds.
             "session.timeout.ms": 10_000,
         }
+        if offset_reset is not None:
+            client_params["auto.offset.reset"] = offset_reset
         params = {"topic": index_id, "client_params": client_params}
         source = {"version": "0.9", "source_id": "kafka", "source_type": "kafka", "params": params}
         await self.indexer.request("POST", f"/api/v1/indexes/{index_id}/sources", json=source)
