@@ -27,7 +27,7 @@ _UNBOUNDED_RANGE: Final = {"start": "Unbounded", "end": "Unbounded"}
 _MAX_INTEGER: Final = 2**63 - 1
 # PostgreSQL cannot store a NUL, and UTF-8 cannot encode a surrogate.
 _UNSENDABLE_CHARACTER: Final = re.compile(r"[\x00\ud800-\udfff]")
-# Quickwit rejects an empty list of patterns, so these stand in for one.
+# Quickwit rejects an empty list of patterns, so an empty selection uses these.
 _NO_INDEXES: Final = ("none", "-none")
 # From the definition of custom metadata in gRPC's PROTOCOL-HTTP2.md.
 _METADATA_KEY: Final = re.compile(r"[0-9A-Za-z_.-]+")

@@ -1,4 +1,4 @@
-"""A TCP relay that stands in for a load balancer, a tunnel or a slow link."""
+"""A TCP relay that simulates a load balancer, a tunnel or a slow link."""
 
 from __future__ import annotations
 
