@@ -131,6 +131,11 @@ class CallExecutor:
         """Finish an attempt with `Attempt.receive_all`."""
         try:
             await attempt.receive_all()
+        except AttemptError as failed:
+            if failed.failure is Failure.BACKEND and attempt.backend.role is BackendRole.ROUTER:
+                # A router cannot retry a stream that has started, but may have other backends.
+                failed.failure = Failure.CONNECTION
+            raise
         finally:
             self._release(attempt)
 

@@ -15,7 +15,7 @@ import pytest
 
 from proxy.client import ClientOptions, Io, MetastoreClient, spool
 from tests.client.conftest import Nodes
-from tests.client.fake_node import hang
+from tests.client.fake_node import hang, reporting
 from tests.client.test_streams import database_error, sending, unavailable
 from tests.support.documents import CREATED, compact, split_metadata
 from tests.support.relay import Relay
@@ -89,6 +89,16 @@ async def test_failed_transfer_is_retried_at_the_only_address(
         await until(lambda: files)
         await nodes.fresh.stop()
         assert await listing == SPLIT_IDS
+
+
+async def test_transfer_is_retried_through_a_router_that_loses_its_backend(nodes: Nodes) -> None:
+    router = nodes.primary
+    router.replication = reporting(role="metastore_router")
+    handlers = iter([sending(*BATCHES[:10], then=database_error), sending(*BATCHES)])
+    router.stream = lambda *arguments: next(handlers)(*arguments)
+    options = ClientOptions(stream_buffer_size=0)
+    async with MetastoreClient(router.address, options=options) as client:
+        assert await list_ids(client) == SPLIT_IDS
 
 
 @pytest.mark.slow
