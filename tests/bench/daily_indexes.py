@@ -58,8 +58,16 @@ async def _latency_next_to_pathological_lists(caller: Caller) -> float:
     request = _list_indexes(
         [f"{'*_' * stars}{'_' * gap}s" for stars in range(1, 30) for gap in range(30)]
     )
-    calls = [caller.start(request) for _ in range(PATHOLOGICAL_CALLS)]
-    codes = asyncio.gather(*(call.code() for call in calls))
+
+    async def status() -> grpc.StatusCode:
+        # A successful call has no status until its response has been read.
+        try:
+            await caller.drain(request)
+        except grpc.aio.AioRpcError as error:
+            return error.code()
+        return grpc.StatusCode.OK
+
+    codes = asyncio.gather(*(status() for _ in range(PATHOLOGICAL_CALLS)))
     latencies = []
     while not codes.done():
         latencies.append(await caller.drain(corpus.list_indexes("logs-service1-2026.01.0*")))
