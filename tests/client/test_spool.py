@@ -95,7 +95,11 @@ async def test_transfer_is_retried_through_a_router_that_loses_its_backend(nodes
     router = nodes.primary
     router.replication = reporting(role="metastore_router")
     handlers = iter([sending(*BATCHES[:10], then=database_error), sending(*BATCHES)])
-    router.stream = lambda *arguments: next(handlers)(*arguments)
+
+    def fail_once(request: bytes, context: Any) -> AsyncIterator[bytes]:
+        return next(handlers)(request, context)
+
+    router.stream = fail_once
     options = ClientOptions(stream_buffer_size=0)
     async with MetastoreClient(router.address, options=options) as client:
         assert await list_ids(client) == SPLIT_IDS
