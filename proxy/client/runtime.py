@@ -52,7 +52,8 @@ def check_process() -> None:
 
 
 def _before_fork() -> None:
-    _is_in_use_at_fork.clear()
+    if _is_in_use_at_fork.is_set() and not _has_grpc_threads():
+        _is_in_use_at_fork.clear()
     if _channels:
         # Closed channels are part of reference cycles, and would keep the poller running.
         gc.collect()

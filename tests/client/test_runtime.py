@@ -62,6 +62,15 @@ async def main():
 
 asyncio.run(main())
 """
+FORKS_NEXT_TO_ANOTHER_CHANNEL = """
+import grpc
+
+asyncio.run(read(new_client()))
+with grpc.insecure_channel(sys.argv[1]) as channel:
+    grpc.channel_ready_future(channel).result()
+    for _ in range(3):
+        run_forked("child", lambda: read(new_client()))
+"""
 
 
 async def run_program(program: str, nodes: Nodes) -> list[str]:
@@ -85,6 +94,13 @@ async def run_program(program: str, nodes: Nodes) -> list[str]:
 async def test_fork_just_after_closing_works_or_fails_clearly(nodes: Nodes) -> None:
     (line,) = await run_program(FORK_INSIDE_EVENT_LOOP, nodes)
     assert line == "child: ok" or "close the client and its event loop" in line
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reveals gRPC's threads")
+async def test_every_child_of_a_process_that_still_uses_grpc_fails_clearly(nodes: Nodes) -> None:
+    lines = await run_program(FORKS_NEXT_TO_ANOTHER_CHANNEL, nodes)
+    assert ["forked while gRPC was running" in line for line in lines] == [True] * 3
 
 
 async def test_threads_and_forks_work_or_fail_clearly(nodes: Nodes) -> None:
