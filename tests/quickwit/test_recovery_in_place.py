@@ -116,10 +116,7 @@ async def test_every_index_ingests_after_quickwit_used_an_empty_database(
     if layout == "two indexers":
         # The searcher ignores an index UID that is older than one it has seen.
         assert statuses[LOGS_ID] != 200
-    # Quickwit takes a commit timeout to retire the restored shards, which no indexer has. A node
-    # that routes to one in the meantime keeps doing so, which is why the runbook waits.
-    are_retired = "SELECT count(*) = 0 FROM shards WHERE shard_id = ANY($1)"
-    await until(lambda: operator.value(are_retired, shard_ids), timeout=TIMEOUT_SECONDS)
+    await operator.wait_until_retired(shard_ids)
     for node in receivers:
         await stop(node)
         await start(node)

@@ -228,6 +228,15 @@ class Operator:
         await stop(indexer)
         await start(indexer)
 
+    async def wait_until_retired(self, shard_ids: object) -> None:
+        """Wait until Quickwit has retired restored shards that no indexer has.
+
+        That takes a commit timeout. A node that routes to such a shard in the meantime keeps doing
+        so, which is why the runbook waits before its last restart.
+        """
+        are_retired = "SELECT count(*) = 0 FROM shards WHERE shard_id = ANY($1)"
+        await until(lambda: self.value(are_retired, shard_ids), timeout=TIMEOUT_SECONDS)
+
     async def age_dump(self) -> None:
         """Wait until a restore can tell that the dump is older than a current cache."""
         old_at = self.dump.stat().st_mtime + COMMIT_MARGIN_MICROSECONDS / 1e6 + 5

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+import aiohttp
 import pytest
 
 from proxy.roles import Role
@@ -253,6 +254,39 @@ async def test_flushed_indexer_with_both_sources_loses_nothing(incident: Inciden
         await start(incident.control_plane)
         for feed in (queued, busy, quiet):
             await incident.check(feed, may_be_lost=set())
+
+
+async def test_recovery_continues_after_a_flush_that_gets_404(incident: Incident) -> None:
+    operator = incident.operator
+    feed = await incident.ingest_feed(INDEX_ID)
+    await incident.publish_batch(feed)
+    await incident.cluster.wait_caught_up()
+    await stop(incident.control_plane)
+    await operator.value("TRUNCATE indexes CASCADE")
+    published = set(feed.acknowledged)
+    assert await feed.send_batch()
+    await start(incident.control_plane)
+    file = await operator.save_caches()
+
+    async def gets_404() -> bool:
+        await asyncio.sleep(FLUSH_AFTER_SECONDS)
+        url = f"{incident.indexer.rest_url}/api/v1/{INDEX_ID}/ingest"
+        async with aiohttp.request("POST", url, data="probe") as response:
+            incident.report(f"the flush returned {response.status}")
+            return response.status == 404
+
+    # The indexer accepts documents until the control plane makes it discard its queue.
+    await until(gets_404, timeout=TIMEOUT_SECONDS)
+    await stop(incident.control_plane)
+    await incident.indexer.kill()
+    await operator.restore_file(file)
+    shard_ids = await operator.value("SELECT array_agg(shard_id) FROM shards")
+    await start(incident.control_plane)
+    await start(incident.indexer)
+    await operator.wait_until_retired(shard_ids)
+    await stop(incident.indexer)
+    await start(incident.indexer)
+    await incident.check(feed, may_be_lost=feed.acknowledged - published)
 
 
 async def test_ingest_api_loses_only_what_the_file_lacks(incident: Incident) -> None:
