@@ -50,8 +50,8 @@ class ClientOptions:
         drain_timeout: How long calls may continue on a backend after it has been removed.
         database_set: For nodes only. It restricts forwarding to peers that serve the same indexes.
         is_application: Leave this true in an application. Nodes set it to false, because they can
-            assume a fast network. The client then drops an unresponsive connection within seconds,
-            polls even while idle, and limits how much unread data gRPC buffers for a stream.
+            assume a fast network. If false, the client drops an unresponsive connection within
+            seconds, polls even while idle, and limits how much of a stream gRPC buffers.
     """
 
     max_lag: DurationField[float | None] = DurationField(None)
@@ -121,7 +121,7 @@ class CallOptions(TypedDict, total=False):
         consistency: Overrides the client's consistency level.
         max_lag: Fail rather than return data that lags by more than this.
         allow_replica: Let a replica serve a read that normally requires the primary: index
-            statistics, delete tasks, stale splits, shards and index templates.
+            statistics, delete tasks, splits with pending deletes, shards and index templates.
     """
 
     timeout: Duration | None

@@ -227,8 +227,8 @@ class RouterSettings(Struct, frozen=True):
     Attributes:
         advertise_as: Services that a router always advertises to Quickwit. With
             `metastore_read_replica`, searchers use the router like a replica node. With
-            `metastore`, Quickwit uses it like a primary node. Also accepts `none`, or both, but
-            searches through the router then need a primary node too.
+            `metastore`, Quickwit uses it like a primary node. `none` advertises neither. Avoid
+            listing both, because searches would then fail while there is no primary node.
     """
 
     advertise_as: AdvertisedServices = ()
