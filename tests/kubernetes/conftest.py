@@ -11,11 +11,23 @@ from typing import Final
 
 import pytest
 
-from tests.kubernetes.cluster import CONTEXT_VARIABLE, PROXY_IMAGE, CommandError, Namespace, run
+from tests.kubernetes.cluster import (
+    CONTEXT_VARIABLE,
+    PROXY_IMAGE,
+    CommandError,
+    Namespace,
+    run,
+    wait_until,
+)
 from tests.kubernetes.installation import STORAGE_MOUNTS, Installation, Phase, SharedStorage
 
 PHASES: Final[list[Phase]] = []
 NAMESPACES: Final[list[Namespace]] = []
+
+
+def untainted_nodes() -> list[str]:
+    nodes = json.loads(run("kubectl", "get", "nodes", "--output=json"))["items"]
+    return [node["metadata"]["name"] for node in nodes if not node["spec"].get("taints")]
 
 
 @pytest.fixture(scope="session")
@@ -34,8 +46,9 @@ def create_installation() -> Iterator[Callable[[str], Installation]]:
             namespace.kubectl("wait", "serviceaccount/default", "--for=create")
             return namespace
 
-        nodes = json.loads(run("kubectl", "get", "nodes", "--output=json"))["items"]
-        node = next(node["metadata"]["name"] for node in nodes if not node["spec"].get("taints"))
+        # A new node keeps its `not-ready` taint for a few seconds after it has become ready.
+        wait_until(untainted_nodes, "the cluster has a node without taints")
+        node = untainted_nodes()[0]
         storage = SharedStorage(node, f"/var/lib/{prefix}")
         owner = create_namespace("storage")
         container = {"image": PROXY_IMAGE, "command": ["sleep", "infinity"]}
