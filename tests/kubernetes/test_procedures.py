@@ -37,6 +37,8 @@ MAX_FAILOVER_SECONDS = 20
 MAX_CALL_SECONDS = 4
 # SIGKILL from inside a container does not reach its first process, but a CPU limit does.
 KILL_MAIN_PROCESS = "import resource; resource.prlimit(1, resource.RLIMIT_CPU, (1, 1))"
+# Prints the file's inode and creation time.
+DESCRIBE_CACHE_FILE = "stat -c '%i %W' /quickwit/qwdata/metastore-proxy-cache/*.sqlite"
 REVISIONS = itertools.count(1)
 
 
@@ -165,8 +167,25 @@ def test_scaling_the_replica_nodes_to_zero(main: Installation) -> None:
         wait_until_healthy(main)
 
 
+def test_restarted_container_keeps_its_cache(main: Installation) -> None:
+    """This is how docs/postgresql.md restarts a node after a point-in-time recovery."""
+    pod = next(iter(main.proxy.pods("read-replica")))
+    describe_cache = ("sh", "-c", DESCRIBE_CACHE_FILE)
+    cache = main.namespace.execute(pod, *describe_cache)
+
+    def has_restarted() -> bool:
+        (container,) = main.namespace.get("pod", pod)["status"]["containerStatuses"]
+        return container["restartCount"] > 0 and container["ready"]
+
+    assert not has_restarted()
+    with main.phase("restarted container"):
+        main.namespace.execute(pod, "sh", "-c", "kill 1")
+        wait_until(has_restarted, "the container has restarted")
+    assert main.namespace.execute(pod, *describe_cache) == cache
+
+
 def test_killed_pod(main: Installation) -> None:
-    victim = next(iter(main.proxy.pods("read-replica")))
+    *_, victim = main.proxy.pods("read-replica")
     with main.phase("killed pod", may_fail=True) as phase:
         # The command may die with its container.
         with suppress(CommandError):
