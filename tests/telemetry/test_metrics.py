@@ -70,7 +70,7 @@ async def test_accept_header_selects_the_format() -> None:
 async def test_sample_labels_override_constant_labels() -> None:
     metrics = Metrics(Role.METASTORE, [("region", "eu"), ("role", "custom")])
     assert await scrape(metrics, "metastore_proxy_build_info", region="eu", role="metastore") == 1
-    assert await scrape(metrics, "process_open_fds", region="eu", role="custom")
+    assert await scrape(metrics, "python_info", region="eu", role="custom")
 
 
 async def test_event_loop_stall_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
