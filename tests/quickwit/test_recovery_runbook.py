@@ -149,13 +149,13 @@ class Operator:
         for server in self._pair.servers:
             await asyncio.to_thread(shutil.rmtree, server.data)
 
-    async def save_caches(self) -> Path:
+    async def save_caches(self, *options: str) -> Path:
         """Save every replica node's cache, and return the latest file."""
         saved_at = {}
         for node in self._cluster.nodes_with_role(Role.READ_REPLICA):
             path = self._cluster.directory / f"{node.node_id}.sqlite"
             config = self._cluster.directory / f"{node.node_id}.json"
-            command = [*PROGRAM, "cache", "save", path, "--config", config]
+            command = [*PROGRAM, "cache", "save", path, "--config", config, *options]
             output = await self.run(command, QW_DATA_DIR=str(node.data_dir))
             saved_at[path] = output.rpartition("(")[2]
         return max(saved_at, key=saved_at.get)
@@ -199,6 +199,12 @@ class Operator:
             return index_id in (await self.run(["/bin/sh", "-ec", script])).split()
 
         await until(prints_offsets, timeout=TIMEOUT_SECONDS)
+
+    async def list_backlog(self, node: QuickwitProcess) -> list[list[str]]:
+        """Run the runbook's check, and return the shard IDs of each indexer that it reports."""
+        script = runbook_script("developer/debug").replace("localhost:7280", node.rest_url)
+        output = await self.run(["/bin/sh", "-ec", script], no_proxy="*")
+        return list(json.loads(output).values())
 
     async def check_ingestion(self, node: QuickwitProcess) -> dict[str, int]:
         """Run the runbook's last step against a node, and return each index's HTTP status."""

@@ -256,6 +256,30 @@ async def test_flushed_indexer_with_both_sources_loses_nothing(incident: Inciden
             await incident.check(feed, may_be_lost=set())
 
 
+async def test_backlog_check_reports_shards_until_they_are_published(incident: Incident) -> None:
+    operator = incident.operator
+    feed = await incident.ingest_feed(INDEX_ID)
+    await incident.publish_batch(feed)
+    shard_ids = await operator.value("SELECT array_agg(shard_id) FROM shards")
+
+    async def has_no_backlog() -> bool:
+        return await operator.list_backlog(incident.searcher) == [[]]
+
+    await until(has_no_backlog, timeout=TIMEOUT_SECONDS)
+    # The second round checks a queue that the indexer has reloaded from its disk.
+    for restarts_indexer in (False, True):
+        async with incident.cluster.pair.primary.connection(DATABASE) as connection:
+            await connection.execute("BEGIN; LOCK splits IN SHARE MODE")
+            await asyncio.sleep(FLUSH_AFTER_SECONDS)
+            assert await feed.send_batch()
+            if restarts_indexer:
+                await incident.indexer.kill()
+                await start(incident.indexer)
+            assert await until(lambda: operator.list_backlog(incident.indexer)) == [shard_ids]
+        await until(has_no_backlog, timeout=TIMEOUT_SECONDS)
+        assert await incident.last_published(feed) == max(feed.acknowledged)
+
+
 async def test_recovery_continues_after_a_flush_that_gets_404(incident: Incident) -> None:
     operator = incident.operator
     feed = await incident.ingest_feed(INDEX_ID)
@@ -324,6 +348,34 @@ async def test_empty_database_saves_splits_that_were_marked_by_mistake(incident:
     await start(incident.control_plane)
     await start(incident.indexer)
     await incident.check(feed, may_be_lost=set())
+
+
+async def test_two_files_undo_a_delete_task_and_keep_other_indexes(incident: Incident) -> None:
+    operator = incident.operator
+    affected = await incident.ingest_feed("affected")
+    other = await incident.ingest_feed("other")
+    await asyncio.gather(*map(incident.publish_batch, (affected, other)))
+    await incident.cluster.wait_caught_up()
+    old_file = (await operator.save_caches()).rename(incident.cluster.directory / "old.sqlite")
+    path = f"/api/v1/{affected.index_id}/delete-tasks"
+    await incident.indexer.request("POST", path, json={"query": "number:0"})
+    await incident.publish_batch(other)
+    await stop(incident.control_plane)
+    await incident.indexer.kill()
+    await incident.cluster.wait_caught_up()
+    current_file = await operator.save_caches("--live")
+    with pytest.raises(AssertionError, match="restore the file into an empty database"):
+        await operator.restore_file(old_file, "--index", affected.index_id, "--force", "--yes")
+
+    await operator.value("TRUNCATE indexes CASCADE")
+    await operator.restore_file(old_file)
+    await operator.restore_file(current_file, "--index", other.index_id)
+    assert await operator.value("SELECT count(*) FROM delete_tasks") == 0
+    assert await incident.last_published(other) == max(other.acknowledged)
+    await start(incident.control_plane)
+    await start(incident.indexer)
+    for feed in (affected, other):
+        await incident.check(feed, may_be_lost=set())
 
 
 async def test_forcing_a_cache_that_followed_a_delete_keeps_the_files(incident: Incident) -> None:
