@@ -192,9 +192,8 @@ def best_candidates(
     if stale := [candidate for candidate in usable if limits.admits(candidate.lag)]:
         stale = [candidate for candidate in stale if not _is_overtaken(candidate, stale)]
         # Without this tolerance, every node would forward to the cache that synced last.
-        oldest_accepted = min(_age(candidate.lag) for candidate in stale) + (
-            limits.preferred_lag or 0.0
-        )
+        tolerance = limits.preferred_lag or 0.0
+        oldest_accepted = min(_age(candidate.lag) for candidate in stale) + tolerance
         newest = [candidate for candidate in stale if _age(candidate.lag) <= oldest_accepted]
         return _best_of_kind(newest, min(candidate.kind for candidate in newest))
 

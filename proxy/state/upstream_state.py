@@ -74,9 +74,9 @@ def evaluate_upstream(report: UpstreamReport, limits: LagLimits, now: float) -> 
         report=report,
         can_read=best_usable(candidates, limits) is not None,
         freshness=freshness,
-        staleness=describe_staleness(freshness, limits.preferred_lag, now)
-        if report.has_data
-        else None,
+        staleness=(
+            describe_staleness(freshness, limits.preferred_lag, now) if report.has_data else None
+        ),
     )
 
 
