@@ -97,9 +97,7 @@ class Attempt:
             while size <= buffer_size and (message := await self._receive()) is not None:
                 self._buffer.append(message)
                 size += len(message)
-                self.buffered_bytes = size
-                if self.call.on_buffered is not None:
-                    self.call.on_buffered(size)
+            self.buffered_bytes = size
             if not self.is_complete:
                 self.info = self._response_info(await self._grpc_call.initial_metadata(), ())
         else:

@@ -22,7 +22,6 @@ class ClientCall:
         requirements: The conditions that a backend must meet.
         attempted: The backend address of each attempt so far.
         on_attempt: Called with the channel of each attempt.
-        on_buffered: Called with the size of a stream's buffer as it grows. Raising ends the call.
         is_spooled: Whether an attempt succeeds only once its whole stream is in `Attempt.spool`.
     """
 
@@ -47,7 +46,6 @@ class ClientCall:
         self.deadline = self.started_at + self.timeout
         self.attempted: list[str] = []
         self.on_attempt: Callable[[BackendChannel], None] | None = None
-        self.on_buffered: Callable[[int], None] | None = None
         self.is_spooled = False
 
     def timeout_error(self) -> errors.Timeout:

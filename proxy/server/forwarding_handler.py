@@ -102,7 +102,7 @@ class ForwardingHandler:
             _relay_origin(call, attempt.info)
 
     def _link(self, call: ServerCall, outgoing: ClientCall) -> None:
-        """Keep a list informed of the node that it is waiting for, and of the memory it takes."""
+        """Keep a list informed of the node that it is waiting for."""
         if not call.method.is_streaming:
             return
 
@@ -110,7 +110,6 @@ class ForwardingHandler:
             call.is_source_responsive = partial(channel.is_responsive, POLL_TIMEOUT_SECONDS)
 
         outgoing.on_attempt = on_attempt
-        outgoing.on_buffered = call.reserve_buffer
 
     def _outgoing_metadata(self, call: ServerCall) -> Metadata:
         """Return the metadata for the next node, or raise `Unavailable` on a forwarding loop."""

@@ -189,7 +189,6 @@ class MetastoreService:
                 # The queue comes first, so that a waiting write holds none of the shared budget.
                 async with self._write_queues.admit(call, weight), request_budget:
                     return await self._respond(call, context, writer, headers)
-        call.reserve_buffer = partial(self._reserve_buffer, call, context)
         try:
             async with request_budget:
                 return await self._respond_within_budget(call, context, writer, headers)
@@ -257,13 +256,6 @@ class MetastoreService:
             )
         headers.set_trailers()
         return response
-
-    def _reserve_buffer(self, call: ServerCall, context: Context, buffered_bytes: int) -> None:
-        """Count a forwarded stream that has not started yet. The errors are those of `_reserve`."""
-        call.buffered_bytes = buffered_bytes
-        size = buffered_bytes // _COPIES_PER_MESSAGE
-        if size > SMALL_RESPONSE_BYTES and not call.has_waited_for_budget:
-            self._reserve(call, context, size)
 
     def _reserve(self, call: ServerCall, context: Context, size: int) -> None:
         """Count a message toward the response budget, in place of the call's previous one.

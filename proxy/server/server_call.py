@@ -70,8 +70,6 @@ class ServerCall(CallRecord):
             the reservation too.
         buffered_bytes: The memory that a forwarded stream can take for messages that it has
             received but not relayed yet, including gRPC's receive window.
-        reserve_buffer: Counts the memory, in bytes, that a forwarded stream takes before its first
-            message. If there is no room, it raises an exception that the handler must not catch.
         is_source_responsive: Checks whether the cache, database or node that the call is waiting
             for responds at all. None until the call has selected one.
         initial_metadata: Sent before the first response message.
@@ -88,7 +86,6 @@ class ServerCall(CallRecord):
     has_waited_for_budget: bool = False
     queued_bytes: int = 0
     buffered_bytes: int = 0
-    reserve_buffer: Callable[[int], None] | None = None
     is_source_responsive: Callable[[], Awaitable[bool]] | None = None
     initial_metadata: Metadata = ()
     trailing_metadata: Metadata = ()
@@ -139,7 +136,6 @@ class ServerCall(CallRecord):
         """Drop all forms of the request, which can be large, once the call has finished."""
         self.payload = b""
         self.request = None
-        self.reserve_buffer = None
         self.is_source_responsive = None
 
     def reset_response(self) -> None:
