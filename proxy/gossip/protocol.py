@@ -101,7 +101,7 @@ class GossipProtocol:
         # When each warning last occurred, by kind and subject (an address or node ID).
         self._warnings: dict[tuple[_PeerWarning, str], float] = {}
         self._logged: set[tuple[str, str]] = set()
-        self._tried_seeds: set[Endpoint] = set()
+        self._tried_peers: set[Endpoint] = set()
         self.set_keys(keys)
 
     def add_member(self, node_id: str, keys: Mapping[str, str], now: float) -> None:
@@ -126,10 +126,12 @@ class GossipProtocol:
             was_stalled: Whether this process was recently unable to run. Failure detection is then
                 skipped, because the missing heartbeats may be waiting in the socket buffer.
         """
-        self._increment_heartbeats()
+        # Additional values would shorten the searchers' timeouts, until a short pause evicts us.
+        if not self._searcher_heartbeats.outpaces_gossip:
+            self._increment_heartbeats()
         for member in self.members:
             member.state.collect_garbage(now, self.settings.key_grace)
-        peers = list(dict.fromkeys([*self._choose_peers(seeds), *self._choose_new_seeds(seeds)]))
+        peers = list(dict.fromkeys([*self._choose_peers(seeds), *self._choose_new_peers(seeds)]))
         syns = {is_local: self._write_syn(is_local) for is_local in set(map(_is_local, peers))}
         if not was_stalled:
             self.members.update_liveness(now)
@@ -146,7 +148,7 @@ class GossipProtocol:
         return self._searcher_heartbeats.has_started
 
     def searcher_heartbeats(self) -> HeartbeatRound:
-        """Return a heartbeat for each searcher. Their replies can be ignored."""
+        """Return the next heartbeats for the searchers. Their replies can be ignored."""
         members = self._shared_members(is_local=self._me.is_loopback)
         heartbeats = self._searcher_heartbeats.next_round(members)
         self.counters["searcher_heartbeats"] += len(heartbeats.datagrams)
@@ -232,14 +234,18 @@ class GossipProtocol:
                 peers.append(rng.choice(other_seeds))
         return peers
 
-    def _choose_new_seeds(self, seeds: Collection[Endpoint]) -> list[Endpoint]:
-        """Choose a few untried seeds, so that a wrong cluster ID is rejected without delay."""
-        self._tried_seeds.intersection_update(seeds)
+    def _choose_new_peers(self, seeds: Collection[Endpoint]) -> list[Endpoint]:
+        """Choose a few untried seeds and searchers, which random gossip may take long to reach.
+
+        A wrong cluster ID is then rejected without delay, and searchers get heartbeats sooner.
+        """
+        peers = dict.fromkeys([*seeds, *self._searcher_heartbeats.searcher_endpoints(self.members)])
+        self._tried_peers.intersection_update(peers)
         untried = [
-            seed for seed in seeds if seed not in self._tried_seeds and seed != self._me.endpoint
+            peer for peer in peers if peer not in self._tried_peers and peer != self._me.endpoint
         ]
         chosen = self._rng.sample(untried, FANOUT) if len(untried) > FANOUT else untried
-        self._tried_seeds.update(chosen)
+        self._tried_peers.update(chosen)
         return chosen
 
     def _shared_members(self, is_local: bool) -> list[Member]:

@@ -21,8 +21,8 @@ from tests.support.waiting import until
 
 # Long enough to exceed `proxy.max_lag` and for Quickwit's own readiness checks to fail.
 OUTAGE_SECONDS: Final = 60
-# A searcher detects a crash more slowly until it has received this many heartbeats from the node.
-DETECTOR_WINDOW_SAMPLES: Final = 1000
+# A node sends its first heartbeats in bursts, and reaches this number after five seconds.
+YOUNG_NODE_HEARTBEATS: Final = 200
 
 
 async def test_replica_nodes_next_to_quickwit_metastore(
@@ -96,7 +96,7 @@ async def test_crash_of_one_replica_node_fails_no_search(
     failures = []
     for victim in islice(cycle(replicas), 5):
         async with searches_at_fixed_rate(searcher, per_second=10) as steady:
-            await wait_for_heartbeats(victim, DETECTOR_WINDOW_SAMPLES)
+            await wait_for_heartbeats(victim, YOUNG_NODE_HEARTBEATS)
             await wait_for_cache_hits(replicas)
         assert not steady.failures
         async with searches_at_fixed_rate(searcher, per_second=10) as phase:
@@ -124,7 +124,7 @@ async def test_pause_of_the_last_replica_node_fails_no_search(
     async with Workload(indexer, searcher, report).running():
         await wait_for_cache_hits([crashed, last])
     crashed.kill()
-    await wait_for_heartbeats(last, DETECTOR_WINDOW_SAMPLES // 2)
+    await wait_for_heartbeats(last, YOUNG_NODE_HEARTBEATS)
 
     async with searches_at_fixed_rate(searcher, per_second=10) as phase:
         last.freeze()
