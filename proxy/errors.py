@@ -5,24 +5,25 @@ error from the binary trailing metadata key `qw-error-bin`.
 
     MetastoreError
     ├── AlreadyExists(entity)                 ALREADY_EXISTS
-    ├── Connection(message)                   INTERNAL            retryable, outcome unknown
-    ├── Db(message)                           INTERNAL            retryable, outcome unknown
+    ├── Connection(message)                   INTERNAL            transient, outcome unknown
+    ├── Db(message)                           INTERNAL            transient, outcome unknown
     ├── FailedPrecondition(entity, message)   INVALID_ARGUMENT
     ├── Forbidden(message)                    PERMISSION_DENIED
-    ├── Internal(message, cause)              INTERNAL            retryable, outcome unknown
+    ├── Internal(message, cause)              INTERNAL            transient, outcome unknown
     ├── InvalidArgument(message)              INVALID_ARGUMENT
     │   └── Unsupported(message)              INVALID_ARGUMENT    a newer node may succeed
     ├── InvalidPublishToken(queue_id)         INVALID_ARGUMENT
-    ├── Io(message)                           INTERNAL            retryable, outcome unknown
+    ├── Io(message)                           INTERNAL            transient, outcome unknown
     ├── JsonDeserializeError(struct, message) INTERNAL
     ├── JsonSerializeError(struct, message)   INTERNAL
     ├── NotFound(entity)                      NOT_FOUND
-    ├── Timeout(message)                      DEADLINE_EXCEEDED   retryable, outcome unknown
+    ├── Timeout(message)                      DEADLINE_EXCEEDED   transient, outcome unknown
     ├── TooManyRequests()                     RESOURCE_EXHAUSTED
-    └── Unavailable(message)                  UNAVAILABLE         retryable, outcome unknown
+    └── Unavailable(message)                  UNAVAILABLE         transient, outcome unknown
 
-"Outcome unknown" means that a write may have been committed. Base retries on `is_retryable`, never
-on the message text. Quickwit reports some invalid requests as INTERNAL; see `effective_code`.
+Quickwit retries the transient errors. "Outcome unknown" means that the variant does not tell
+whether a write was committed. Nodes decide by `is_transient`, and applications by `is_retryable`,
+never by the message. Quickwit reports some invalid requests as INTERNAL; see `effective_code`.
 
 Source: `MetastoreError` in Quickwit's `quickwit-proto/src/metastore/mod.rs`.
 """
@@ -40,6 +41,7 @@ import msgspec
 
 ERROR_METADATA_KEY: Final = "qw-error-bin"
 UPGRADE_HINT: Final = "if it comes from a newer Quickwit, upgrade metastore-proxy"
+MAY_HAVE_COMMITTED_NOTE: Final = "the write may have been committed"
 _UNSUPPORTED_KEY: Final = "unsupported"
 # Quickwit's `Internal` messages for invalid requests. Its own nodes give no other indication.
 _INVALID_REQUEST_MESSAGES: Final = frozenset(
@@ -63,8 +65,9 @@ _PRINTABLE: Final = "".join(map(chr, range(0x20, 0x7F)))
 
 
 class Code(IntEnum):
-    """gRPC status codes, defined here so that I/O-free modules need not import grpc."""
+    """gRPC's status codes, with their standard names and numbers."""
 
+    # Defined here so that I/O-free modules need not import grpc.
     OK = 0
     CANCELLED = 1
     UNKNOWN = 2
@@ -162,9 +165,11 @@ class MetastoreError(Exception):
     """Base class of all errors that are returned to callers.
 
     Each subclass is a dataclass that mirrors one variant of Quickwit's error enum. The client sets
-    `served_by`, `route` and `lag` on the errors that it receives.
+    the attributes below on the errors that it raises.
 
     Attributes:
+        may_have_committed: Whether the call was a write that may have taken effect, in whole or in
+            part, or may still do so. If false, the call has changed nothing.
         served_by: The responding node's ID or address. Empty if no node responded.
         route: Why that node was selected: `replica`, `primary`, `fallback` or `stale`.
         lag: An upper bound on the age of that node's data in seconds, if known.
@@ -175,6 +180,7 @@ class MetastoreError(Exception):
     template: ClassVar[str]
     # Whether the JSON content is the only field's value, rather than an object.
     is_newtype: ClassVar[bool] = False
+    may_have_committed: bool = False
     served_by = ""
     route = ""
     lag: float | None = None
@@ -200,8 +206,20 @@ class MetastoreError(Exception):
 
     @property
     def is_retryable(self) -> bool:
-        """Whether a retry may succeed. A write with such an error may already be committed."""
-        return isinstance(self, _UnknownOutcome) and not self._is_invalid_request()
+        """Whether sending the same call again is safe, and may succeed after a backoff."""
+        if self.may_have_committed:
+            return False
+        return self.is_transient or isinstance(self, TooManyRequests)
+
+    @property
+    def is_transient(self) -> bool:
+        """Whether a node, database or connection failed. Base retries on `is_retryable`."""
+        return self.has_unknown_outcome and not self._is_invalid_request()
+
+    @property
+    def has_unknown_outcome(self) -> bool:
+        """Whether this variant can follow a commit. See `may_have_committed` for a given call."""
+        return isinstance(self, _UnknownOutcome)
 
     def _is_invalid_request(self) -> bool:
         """Return whether the request is at fault, although `code` indicates a server error."""
@@ -213,9 +231,10 @@ class MetastoreError(Exception):
         return msgspec.json.encode({self.variant: content} if self.args else self.variant)
 
     def __str__(self) -> str:
-        return self.template.format_map(
+        text = self.template.format_map(
             {key: _format_field(value) for key, value in self._content.items()}
         )
+        return f"{text}; {MAY_HAVE_COMMITTED_NOTE}" if self.may_have_committed else text
 
 
 class _UnknownOutcome(MetastoreError):
@@ -409,7 +428,7 @@ def decode(raw: bytes | str) -> MetastoreError:
     """Decode a `qw-error-bin` value.
 
     As in Quickwit's client, unrecognized values become `Internal`, so that errors from newer
-    servers remain retryable.
+    servers remain transient.
     """
     try:
         value = msgspec.json.decode(raw, type=str | dict[str, Any])

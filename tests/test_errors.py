@@ -70,10 +70,10 @@ def test_json_matches_quickwit(error: MetastoreError, text: str) -> None:
         b'{"Internal":{"message":"m"}}',
     ],
 )
-def test_unrecognized_error_is_retryable(raw: bytes) -> None:
+def test_unrecognized_error_is_transient(raw: bytes) -> None:
     decoded = errors.decode(raw)
     assert isinstance(decoded, errors.Internal)
-    assert decoded.is_retryable
+    assert decoded.is_transient
 
 
 @pytest.mark.parametrize("text", ["x" * 100_000, "é" * 50_000, "\x01" * 50_000, "s" * 30_000])

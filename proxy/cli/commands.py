@@ -196,7 +196,7 @@ def check_config(config_file: str | None, services: tuple[str, ...]) -> int:
     "states",
     multiple=True,
     type=click.Choice(["Staged", "Published", "MarkedForDeletion"]),
-    help="Only splits in this state. Can be repeated.",
+    help="Only splits in this state. Can be repeated. By default, all states are listed.",
 )
 @click.option(
     "--since",
@@ -257,7 +257,7 @@ def call(
       metastore-proxy call ListIndexesMetadata --index 'hdfs-*' --node replica-1:7281
       metastore-proxy call ListIndexTemplates --node replica-1:7281 --route
       metastore-proxy call ListSplits --index hdfs-logs --state Published --since 2h
-      metastore-proxy call ListSplits --index hdfs-logs | jq .num_docs
+      metastore-proxy call ListSplits --index hdfs-logs --state Published | jq .num_docs
       metastore-proxy call IndexMetadata --index hdfs-logs
       metastore-proxy call ListDeleteTasks --index hdfs-logs
 

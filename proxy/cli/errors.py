@@ -57,8 +57,11 @@ def describe_failure(error: Exception) -> CommandFailure | None:
         return CommandFailure(str(error), _EXIT_FAILURE)
     if not isinstance(error, errors.MetastoreError):
         return None
-    parts = [error.message if isinstance(error, errors.Unavailable) else str(error)]
+    parts = [str(error)]
+    if isinstance(error, errors.Unavailable) and not error.may_have_committed:
+        parts = [error.message]
     if error.served_by:
         parts.append(describe_origin(error.served_by, error.route, error.lag))
-    parts += [hint for error_type, hint in _HINTS.items() if isinstance(error, error_type)]
+    if not error.may_have_committed:
+        parts += [hint for error_type, hint in _HINTS.items() if isinstance(error, error_type)]
     return CommandFailure("; ".join(parts), _EXIT_FAILURE)

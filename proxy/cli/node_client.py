@@ -16,7 +16,7 @@ from proxy.cli.errors import describe_origin
 from proxy.cli.http_status import TIMEOUT_SECONDS, WRONG_NODE_HINT, decode_status, fetch_http_status
 from proxy.client import ClientOptions
 from proxy.client.channel import create_channel
-from proxy.client.failures import describe_connection_error
+from proxy.client.failures import describe_connection_error, is_connect_failure, may_have_committed
 from proxy.config import NodeConfig
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.routing import consistency
@@ -63,7 +63,7 @@ class NodeClient:
         Returns:
             A description of the response's origin.
         """
-        async with self._connect() as channel:
+        async with self._connect(rpc) as channel:
             # On the wire, a unary response is a stream of one message.
             method: Any = channel.unary_stream(
                 rpc.path, response_deserializer=rpc.response_type.FromString
@@ -96,7 +96,8 @@ class NodeClient:
                     yield event
 
     @asynccontextmanager
-    async def _connect(self) -> AsyncIterator[grpc.aio.Channel]:
+    async def _connect(self, rpc: Rpc | None = None) -> AsyncIterator[grpc.aio.Channel]:
+        """Open a channel for one call, and translate its errors. `rpc` is its metastore RPC."""
         tls = None
         if self._config.grpc.tls is not None:
             tls = TlsFiles(self._config.grpc.tls, "grpc.tls")
@@ -110,11 +111,15 @@ class NodeClient:
             if encoded_error := trailers.get(errors.ERROR_METADATA_KEY):
                 decoded = errors.decode(encoded_error)
                 decoded.served_by, decoded.route, decoded.lag = _origin(trailers, "")
-                raise decoded from None
+                decoded.__cause__ = error
+                decoded.may_have_committed = rpc is not None and may_have_committed(rpc, decoded)
+                raise decoded from error
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 reason = f"unknown method: {WRONG_NODE_HINT}"
             else:
                 reason = describe_connection_error(error)
+                if rpc is not None and not rpc.is_read and not is_connect_failure(error):
+                    reason += f"; {errors.MAY_HAVE_COMMITTED_NOTE}"
             raise ConnectionError(f"gRPC call to {self._address} failed: {reason}") from None
 
 

@@ -68,7 +68,8 @@ class MetastoreClient:
 
     Index and split reads go to a healthy, sufficiently fresh replica and fall back to the primary.
     All other calls go to the primary. A failed read is retried on other nodes within its deadline.
-    A write is never sent twice.
+    A write is never sent twice. If it fails, `MetastoreError.may_have_committed` says whether it
+    may have taken effect.
 
     Failed calls raise `MetastoreError`, with the gRPC error, if any, as its `__cause__`. An invalid
     value in a call raises `InvalidArgument` before anything is sent. Durations are seconds or a
@@ -86,7 +87,7 @@ class MetastoreClient:
         primaries: OneOrMore = (),
         replicas: OneOrMore = (),
         allow_writes: bool = False,
-        consistency: Consistency = Consistency.EVENTUAL,
+        consistency: Consistency | None = None,
         options: ClientOptions = DEFAULT_OPTIONS,
         tls: TlsSettings | TlsFiles | None = None,
         backend_source: BackendSource | None = None,
@@ -104,16 +105,16 @@ class MetastoreClient:
             primaries: Addresses to use as primaries, without discovering other nodes.
             replicas: Addresses to use as replicas, without discovering other nodes.
             allow_writes: Whether write RPCs are allowed. By default they raise `Forbidden`.
-            consistency: The default consistency level for reads.
+            consistency: The consistency level of reads. The default is `READ_YOUR_WRITES` if
+                `allow_writes` is set, and otherwise `EVENTUAL`.
             options: Timeouts, limits and routing preferences.
             tls: Enables TLS. When the files change, the client reconnects without failing calls.
-                If you pass `TlsFiles` that are already loaded, reloading them is up to you.
             backend_source: Supplies additional backends, for example from gossip.
             observer: Receives events for metrics.
             on_change: Called when a backend is added or removed, or its health changes.
 
         Raises:
-            ValueError: An address is malformed, or there is no address and no `backend_source`.
+            ValueError: An address is malformed, or there is nothing to connect to.
             TypeError: `options` or `tls` has the wrong type.
         """
         if not isinstance(options, ClientOptions):
@@ -136,6 +137,8 @@ class MetastoreClient:
         if isinstance(tls, TlsSettings):
             tls = TlsFiles(tls, "tls")
         observer = observer or ClientObserver()
+        if consistency is None:
+            consistency = Consistency.READ_YOUR_WRITES if allow_writes else Consistency.EVENTUAL
 
         self._is_entered = False
         self._on_change = on_change
@@ -233,7 +236,7 @@ class MetastoreClient:
         self,
         index: IndexLike | None = None,
         *,
-        states: SplitState | Iterable[SplitState] | None = None,
+        states: SplitState | Iterable[SplitState] | None = "Published",
         time_range: tuple[Timestamp | None, Timestamp | None] = (None, None),
         tags: OneOrMore | None = None,
         node_id: str | None = None,
@@ -241,17 +244,18 @@ class MetastoreClient:
         sort_by: SortBy | None = None,
         **options: Unpack[CallOptions],
     ) -> ResponseStream[Split]:
-        """Iterate over the splits that match all filters, from a single snapshot.
+        """Iterate over the splits that match all filters, by default only the published ones.
 
-        The whole list is received before the first split is returned, so the timeout covers only
-        the transfer, and a failed transfer is retried without duplicates. A list of more than 4 MiB
-        is kept in a temporary file.
+        All splits come from one snapshot. The whole list is received before the first split is
+        returned, so the timeout covers only the transfer, and a failed transfer is retried without
+        duplicates. A list of more than 4 MiB is kept in a temporary file.
 
         Args:
             index: An `Index`, a UID or an ID, or None for the splits of all indexes. An unknown
                 ID raises `NotFound`, because the client first looks up its UID. An unknown UID
                 gives an empty list.
-            states: One or more of `Staged`, `Published` and `MarkedForDeletion`. Defaults to all.
+            states: One or more of `Staged`, `Published` and `MarkedForDeletion`, or None for all
+                states. After a merge, several splits in different states hold the same documents.
             time_range: Match splits that overlap `[start, end)`, given as Unix seconds, datetimes
                 or None for an open end. Splits without timestamps always match.
             tags: One or more tags, such as `tenant:7`, all of which must be present.
@@ -268,7 +272,7 @@ class MetastoreClient:
 
         Examples:
             ```python
-            async for split in metastore.list_splits("hdfs-logs", states="Published", limit=10):
+            async for split in metastore.list_splits("hdfs-logs", limit=10):
                 print(split.split_id, split.num_docs)
             ```
         """

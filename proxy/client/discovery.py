@@ -146,7 +146,8 @@ class Discovery:
         except (OSError, UnicodeError) as error:  # UnicodeError: a label is too long
             reason = str(error) or "DNS lookup timed out"
             if target not in self.dns_errors:
-                log.warning("DNS lookup failed", extra={"dns_name": str(target), "reason": reason})
+                fields = {"dns_name": str(target), "reason": reason}
+                log.warning("DNS lookup failed: %s (%s)", target, reason, extra=fields)
             self.dns_errors[target] = reason
             self._observer.resolve_failed(str(target))
         else:

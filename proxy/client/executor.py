@@ -13,7 +13,7 @@ from typing import Final
 from proxy import errors
 from proxy.client.attempt import Attempt
 from proxy.client.client_call import ClientCall
-from proxy.client.monitor import TopologyMonitor, log_fields
+from proxy.client.monitor import TopologyMonitor, log_backend
 from proxy.client.options import ClientOptions
 from proxy.client.topology import Topology
 from proxy.dispatch import SLOW_READ_SECONDS, Dispatch
@@ -31,8 +31,6 @@ from proxy.routing.ranking import Candidate, CandidateKind
 from proxy.routing.requirements import Requirements
 from proxy.routing.retries import AttemptError, Failure, RetryThrottle
 from proxy.telemetry.calls import ClientObserver, current_call
-
-log = logging.getLogger(__name__)
 
 # A caller that gives up sooner than this says nothing about the backend.
 _MIN_TIMEOUT_SECONDS: Final = 0.09
@@ -103,6 +101,8 @@ class CallExecutor:
         """
         address = candidate.name
         call.attempted.append(address)
+        if record := current_call.get():
+            record.has_left_node = True
         attempt = Attempt(
             call,
             candidate,
@@ -334,8 +334,8 @@ class BackendCall:
             if is_timely:
                 detector.record_response(started_at)
             elif detector.record_timeout(started_at, time.monotonic()):
-                fields = {**log_fields(peers.backends[address]), "rpc": rpc.name}
-                log.warning("backend demoted after repeated timeouts", extra=fields)
+                event = "backend demoted after repeated timeouts"
+                log_backend(logging.WARNING, event, peers.backends[address], rpc=rpc.name)
 
         detector.record_start(started_at, timeout)
         timer = asyncio.get_running_loop().call_later(timeout, partial(record, is_timely=False))
@@ -365,5 +365,5 @@ class BackendCall:
             traffic = self._executor.peers().traffic.get(address)
             if traffic is not None and traffic.breaker.record_failure(time.monotonic()):
                 backend = self._executor.peers().backends[address]
-                log.warning("backend ejected after repeated failures", extra=log_fields(backend))
+                log_backend(logging.WARNING, "backend ejected after repeated failures", backend)
                 self._executor.observer.ejected(address, backend.role)

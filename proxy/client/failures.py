@@ -14,6 +14,7 @@ import grpc
 from proxy import errors
 from proxy.client.client_call import ClientCall
 from proxy.errors import Code
+from proxy.routing.consistency import NOT_STARTED
 from proxy.routing.retries import AttemptError, Failure
 from proxy.rpcs import Rpc
 
@@ -23,6 +24,11 @@ SEED_HINT: Final = (
 
 _NOT_CONNECTED_PREFIX: Final = re.compile(
     r"^failed to connect to all addresses; last error: \w+: \S+ "
+)
+_CONNECT_FAILURES: Final = (
+    "failed to connect to all addresses",
+    "DNS resolution failed",
+    "errors resolving",
 )
 _MAX_CONNECTION_AGE: Final = "max connection age"
 _OVERSIZED: Final = "message larger than max"
@@ -48,6 +54,32 @@ _REJECTION_CODES: Final = frozenset(
     {Code.PERMISSION_DENIED, Code.RESOURCE_EXHAUSTED, Code.UNAUTHENTICATED}
 )
 
+# These writes commit in parts. The errors below, which otherwise imply a rollback, can come from a
+# later part.
+_ERRORS_AFTER_PARTIAL_COMMIT: Final[dict[str, tuple[type[errors.MetastoreError], ...]]] = {
+    "MarkSplitsForDeletion": (errors.InvalidArgument,),
+    "MarkMetricsSplitsForDeletion": (errors.InvalidArgument,),
+    "MarkSketchSplitsForDeletion": (errors.InvalidArgument,),
+    "UpdateSplitsDeleteOpstamp": (errors.InvalidArgument,),
+    "OpenShards": (errors.InvalidArgument, errors.NotFound),
+}
+
+
+def may_have_committed(rpc: Rpc, error: errors.MetastoreError) -> bool:
+    """Return whether a call that was sent, and then failed with `error`, may have changed data.
+
+    Only evidence rules that out: a variant that implies a rollback, or a node's report that it did
+    not start the write. Quickwit's nodes, and ours before 0.9, send no such report.
+    """
+    if rpc.is_read:
+        return False
+    cause = error.__cause__
+    trailers = cause.trailing_metadata() if isinstance(cause, grpc.aio.AioRpcError) else None
+    if (NOT_STARTED, "true") in tuple(trailers or ()):
+        return False
+    may_be_partial = isinstance(error, _ERRORS_AFTER_PARTIAL_COMMIT.get(rpc.name, ()))
+    return error.has_unknown_outcome or may_be_partial
+
 
 def describe_connection_error(error: grpc.aio.AioRpcError) -> str:
     """Explain briefly why a node is unreachable, with a remedy if one is known."""
@@ -56,6 +88,11 @@ def describe_connection_error(error: grpc.aio.AioRpcError) -> str:
         if fragment in details:
             return explanation
     return _NOT_CONNECTED_PREFIX.sub("", details)
+
+
+def is_connect_failure(error: grpc.aio.AioRpcError) -> bool:
+    """Return whether grpcio reports that it never had a connection for the call."""
+    return (error.details() or "").startswith(_CONNECT_FAILURES)
 
 
 def describe_missing_service(address: str, rpc: Rpc) -> str:
@@ -86,7 +123,7 @@ def classify_failure(
             return AttemptError(Failure.BUSY, error)
         if isinstance(error, errors.Unsupported):
             return AttemptError(Failure.UNSUPPORTED, error)
-        return AttemptError(Failure.BACKEND if error.is_retryable else Failure.REQUEST, error)
+        return AttemptError(Failure.BACKEND if error.is_transient else Failure.REQUEST, error)
 
     message = details or code.name.lower().replace("_", " ")
     if code is Code.DEADLINE_EXCEEDED:

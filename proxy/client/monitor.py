@@ -326,35 +326,37 @@ class TopologyMonitor:
 
 def _works_with_new_files(old: Backend, new: Backend) -> bool:
     if old.is_connected and not new.is_connected:
-        log.warning(
-            "cannot connect with the new TLS files; keeping the existing connection",
-            extra=log_fields(new),
-        )
+        event = "cannot connect with the new TLS files; keeping the existing connection"
+        log_backend(logging.WARNING, event, new)
         return False
     return True
 
 
-def log_fields(backend: Backend) -> dict[str, str]:
-    """Return the structured log fields that describe a backend."""
-    fields = {"backend": backend.address, "backend_role": backend.role.value}
+def log_backend(level: int, event: str, backend: Backend, **extra: str) -> None:
+    """Log an event of a backend, with `extra` as additional fields.
+
+    The message repeats the fields, because an application's log format usually omits them.
+    """
+    fields = {"backend": backend.address, "backend_role": backend.role.value, **extra}
+    details = [] if backend.role is BackendRole.UNKNOWN else [backend.role.value]
+    details += extra.values()
     if backend.problem is not None:
         fields["reason"] = backend.problem
-    return fields
+        details.append(backend.problem)
+    suffix = f" ({', '.join(details)})" if details else ""
+    log.log(level, "%s: %s%s", event, backend.address, suffix, extra=fields)
 
 
 def _log_changes(previous: Topology, current: Topology) -> None:
     for address in previous.backends.keys() - current.backends.keys():
-        log.info("backend removed", extra=log_fields(previous.backends[address]))
+        log_backend(logging.INFO, "backend removed", previous.backends[address])
     for address, backend in current.backends.items():
         old = previous.backends.get(address)
         if old is None:
-            log.info("backend added", extra=log_fields(backend))
+            log_backend(logging.INFO, "backend added", backend)
             continue
         if backend.state is not old.state:
-            fields = {**log_fields(backend), "state": backend.state.value}
-            log.info("backend state changed", extra=fields)
+            log_backend(logging.INFO, "backend state changed", backend, state=backend.state.value)
         if backend.is_foreign and not old.is_foreign:
-            log.error(
-                "ignoring a backend that serves another cluster's database or other indexes",
-                extra=log_fields(backend),
-            )
+            event = "ignoring a backend that serves another cluster's database or other indexes"
+            log_backend(logging.ERROR, event, backend)

@@ -16,6 +16,7 @@ from proxy.client.arguments import request_metadata
 from proxy.client.client_call import ClientCall
 from proxy.client.durations import Duration, to_seconds
 from proxy.client.executor import CallExecutor
+from proxy.client.failures import may_have_committed
 from proxy.client.options import CallOptions
 from proxy.client.responses import Response, ResponseInfo, ResponseStream
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -155,13 +156,19 @@ class RpcClient:
         """
         rpc = _find_rpc(rpc_name, request, is_streaming=False)
         call = self._new_checked_call(rpc, request.SerializeToString(), options)
+        counts_as_write = not rpc.is_read
         try:
             attempt = await self._executor.execute(call)
             message = _parse_message(await attempt.read() or b"", rpc, attempt.info)
             return Response(**vars(attempt.info), message=message)
+        except errors.MetastoreError as error:
+            error.may_have_committed = bool(call.attempted) and may_have_committed(rpc, error)
+            if error.is_retryable:
+                counts_as_write = False
+            raise
         finally:
-            # A write that failed may still have been committed.
-            if not rpc.is_read:
+            # This includes a rejection such as `AlreadyExists`, which later reads must agree with.
+            if counts_as_write:
                 self._written_at = time.monotonic()
 
     def stream(

@@ -129,7 +129,8 @@ class BackendWatcher:
                 self.mark_down("the node no longer accepts connections")
             except* Exception:
                 # A bug must not freeze the backend in its last state.
-                log.exception("backend monitoring failed", extra={"backend": self.backend.address})
+                address = self.backend.address
+                log.exception("backend monitoring failed: %s", address, extra={"backend": address})
                 self.mark_down("monitoring failed; see the client's log")
             is_failing = time.monotonic() - started_at < _STABLE_CONNECTION_SECONDS
             if is_failing:

@@ -18,6 +18,7 @@ from proxy.config import NodeConfig
 from proxy.gossip import Membership
 from proxy.gossip.discovery import MembershipDiscovery
 from proxy.roles import Role
+from proxy.routing.consistency import Consistency
 from proxy.routing.primary_database import PrimaryDatabase
 from proxy.status.traffic import TrafficHistory
 from proxy.telemetry.metrics import Metrics
@@ -49,6 +50,8 @@ class Components:
                 primaries=config.proxy.primary,
                 replicas=config.proxy.replicas,
                 allow_writes=config.role is Role.ROUTER,
+                # Each caller requests its own level.
+                consistency=Consistency.EVENTUAL,
                 options=ClientOptions.from_config(config),
                 observer=self.metrics.routing,
                 backend_source=MembershipDiscovery(self.membership)

@@ -211,6 +211,8 @@ class ConnectionPool:
             )
         if self._connector.unavailable_at > self._recovered_at:
             self._recovered_at = time.monotonic()
+        if (call := current_call.get()) is not None:
+            call.has_left_node = True
         started = time.perf_counter()
         release_timeout: float | None = CLEANUP_TIMEOUT_SECONDS
         try:
@@ -219,7 +221,7 @@ class ConnectionPool:
             yield connection
             release_timeout = None
         finally:
-            if (call := current_call.get()) is not None:
+            if call is not None:
                 call.database_time += time.perf_counter() - started
             # The caller already has a result or a more relevant error.
             with suppress(*DRIVER_ERRORS):

@@ -7,7 +7,7 @@ import random
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from enum import Enum, StrEnum, auto
+from enum import StrEnum, auto
 from typing import Final, Protocol, TypeAlias
 
 from proxy.routing.circuit_breaker import CircuitBreaker
@@ -16,8 +16,15 @@ from proxy.routing.ranking import LagLimits
 from proxy.routing.slow_reads import SlowReadDetector
 
 
-class BackendRole(Enum):
-    """The role of a backend. One configured without a role is `UNKNOWN` until its first poll."""
+class BackendRole(StrEnum):
+    """The role of a backend.
+
+    Attributes:
+        PRIMARY: A primary node, which may be Quickwit's own metastore node.
+        REPLICA: A replica node.
+        ROUTER: A router.
+        UNKNOWN: A seed that has not responded yet.
+    """
 
     PRIMARY = "primary"
     REPLICA = "replica"
@@ -25,7 +32,7 @@ class BackendRole(Enum):
     UNKNOWN = "unknown"
 
 
-class BackendState(Enum):
+class BackendState(StrEnum):
     """The connectivity and health of a backend.
 
     Attributes:
@@ -42,7 +49,7 @@ class BackendState(Enum):
 
 
 class Eligibility(StrEnum):
-    """Whether a backend can serve searches and, if not, why. The values are metric labels.
+    """Whether a backend can serve searches and, if not, why.
 
     Attributes:
         ELIGIBLE: The backend can serve them.
@@ -57,6 +64,7 @@ class Eligibility(StrEnum):
         NO_DATABASE: Its database probe is failing, and it has no cache.
     """
 
+    # The values are metric labels.
     ELIGIBLE = auto()
     CONNECTING = auto()
     NOT_SERVING = auto()

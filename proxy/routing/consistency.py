@@ -24,6 +24,7 @@ LAG_SOURCE: Final = "x-metastore-lag-source"  # `heartbeat`, `primary` or `estim
 ROUTE: Final = "x-metastore-route"  # `replica`, `primary`, `fallback` or `stale`
 CACHE: Final = "x-metastore-cache"  # `true` if served from the cache; LAG is then the cache's
 PRIMARY: Final = "x-metastore-primary"  # in errors: the gRPC address of a primary node
+NOT_STARTED: Final = "x-metastore-not-started"  # in errors: `true` if a write reached no database
 
 # Request metadata; see `RequestHeaders`
 ALLOW_REPLICA: Final = "x-metastore-allow-replica"

@@ -74,7 +74,7 @@ class AuditOutcome(StrEnum):
         if isinstance(error, errors.Forbidden):
             return cls.DENIED
         # Quickwit retries exactly those errors that leave the transaction in doubt.
-        return cls.UNKNOWN if error.is_retryable else cls.FAILED
+        return cls.UNKNOWN if error.is_transient else cls.FAILED
 
 
 class AuditLog:

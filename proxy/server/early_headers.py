@@ -108,7 +108,7 @@ class ResponseHeaders:
             timeout = _ALL_ATTEMPTS_SECONDS if self._were_sent_early else QUICKWIT_TIMEOUT_SECONDS
             has_time = time.monotonic() - self._started_at < timeout
             return _OVERLOAD_BACKOFF_SECONDS if self._quota.used and has_time else None
-        if self._were_sent_early and error.is_retryable:
+        if self._were_sent_early and error.is_transient:
             return next(self._backoffs, None)
         return None
 

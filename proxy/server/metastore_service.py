@@ -313,6 +313,11 @@ class MetastoreService:
         """Fail a call, and point the caller to a primary node if the call requires one."""
         await abort_if_relayed(context, error)
         metadata = [*call.trailing_metadata, (REQUEST_ID, call.request_id)]
+        if not call.method.is_read:
+            if call.has_left_node:
+                # The write may have been committed, so a referral must not invite sending it again.
+                await abort(context, error, metadata)
+            metadata.append((consistency.NOT_STARTED, "true"))
         if isinstance(error, errors.Forbidden | errors.Unavailable) and _requires_primary(call):
             referral = self._cluster_info.refer_to_primary()
             if referral is not None:

@@ -218,4 +218,4 @@ def classify_error(error: errors.MetastoreError) -> Failure:
         return Failure.UNSUPPORTED
     if error.route == Route.STALE:
         return Failure.STALE
-    return Failure.BACKEND if error.is_retryable else Failure.REQUEST
+    return Failure.BACKEND if error.is_transient else Failure.REQUEST

@@ -39,6 +39,8 @@ class CallRecord:
         messages: Response messages sent.
         sent_bytes: The total size of those messages.
         attempts: Attempts to forward the call to another node.
+        has_left_node: Whether the call has had a database connection, or has been forwarded. Until
+            then, a write has certainly changed nothing.
         served_by: The node that served a forwarded call.
         route: Why that node was selected.
     """
@@ -52,6 +54,7 @@ class CallRecord:
     messages: int = 0
     sent_bytes: int = 0
     attempts: int = 0
+    has_left_node: bool = False
     served_by: str = ""
     route: str = ""
 

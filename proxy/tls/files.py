@@ -174,7 +174,11 @@ class TlsFiles:
             await asyncio.to_thread(self._check_server, material, validity)
         except TlsError as error:
             self.failed_reloads += 1
-            log.error("TLS reload failed; keeping the previous files", extra={"reason": str(error)})
+            log.error(
+                "TLS reload failed; keeping the previous files: %s",
+                error,
+                extra={"reason": str(error)},
+            )
             return False
         self._activate(material, context, validity)
         self.reloads += 1
@@ -238,11 +242,12 @@ class TlsFiles:
         }
         if validity.expiry < time.time():
             log.error(
-                "TLS certificate has expired; peers will reject it until it is renewed",
+                "TLS certificate has expired; peers will reject it until it is renewed: %s",
+                validity.subject,
                 extra=fields,
             )
         else:
-            log.info("TLS certificate loaded", extra=fields)
+            log.info("TLS certificate loaded: %s", validity.subject, extra=fields)
 
     def _check_server(self, material: TlsMaterial, validity: Validity | None) -> None:
         """Raise `TlsError` if the certificate loads, but connections that use it would fail."""

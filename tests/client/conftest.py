@@ -9,7 +9,7 @@ from unittest.mock import create_autospec
 
 import pytest
 
-from proxy.client import ClientObserver, ClientOptions, MetastoreClient
+from proxy.client import ClientObserver, ClientOptions, Consistency, MetastoreClient
 from tests.client.fake_node import FakeNode, UnaryHandler, reporting, reporting_primary
 
 
@@ -51,7 +51,7 @@ class Nodes:
             options=ClientOptions(
                 **{"freshness_interval": 0.05, "settle_timeout": 10.0, **arguments}
             ),
-            **{"allow_writes": True, **client_arguments},
+            **{"allow_writes": True, "consistency": Consistency.EVENTUAL, **client_arguments},
         )
 
 

@@ -287,3 +287,16 @@ async def test_read_path_matches_architecture_page(
             sys.setprofile(None)
     assert documented
     assert [file for file in visited if file in documented] == documented
+
+
+async def test_log_messages_identify_the_backend_without_structured_fields(
+    nodes: Nodes, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "proxy.client")
+    address = nodes.fresh.address
+    async with MetastoreClient(replicas=address) as client:
+        await nodes.fresh.stop()
+        await client.wait_until(lambda backends: backends[0].state == "down")
+    assert caplog.messages[0] == f"backend added: {address} (replica)"
+    assert f"backend state changed: {address} (replica, down, " in caplog.text
+    assert all(address in message for message in caplog.messages)

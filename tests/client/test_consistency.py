@@ -204,6 +204,15 @@ async def test_failed_write_counts_because_it_may_have_committed(
     assert await served_by(writer) == {"primary"}
 
 
+async def test_rejected_write_does_not_keep_reads_from_the_replicas(
+    writer: MetastoreClient, nodes: Nodes
+) -> None:
+    nodes.primary.unary = failing(errors.TooManyRequests())
+    with pytest.raises(errors.TooManyRequests):
+        await writer.rpc.create_index(WRITE)
+    assert await served_by(writer) <= {"fresh", "lagging"}
+
+
 async def test_read_your_writes_fails_rather_than_being_stale(nodes: Nodes) -> None:
     """The metadata is what a router receives from such a client."""
     await nodes.primary.stop()

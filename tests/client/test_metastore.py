@@ -19,11 +19,20 @@ import pytest
 from aiohttp import test_utils
 from mypy import api as mypy
 
-from proxy.client import ClientOptions, InvalidArgument, MetastoreClient, NotFound, Unavailable
+from proxy.client import (
+    ClientOptions,
+    Consistency,
+    InvalidArgument,
+    MetastoreClient,
+    NotFound,
+    Unavailable,
+)
+from proxy.ids import index_uid_message, index_uid_text
 from proxy.node.lifecycle import Node
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import BackendRole, BackendStatus
+from proxy.routing.consistency import CACHE
 from tests.docs.pages import PAGES, ROOT, blocks
 from tests.support.documents import CREATED, compact, index_config
 from tests.support.local import address, create_sample_index, local_config, running
@@ -139,19 +148,21 @@ async def test_index_is_accepted_in_place_of_its_id(metastore: MetastoreClient) 
     assert await metastore.list_indexes(index) == await metastore.list_indexes([index]) == [index]
     assert await metastore.list_sources(index) == index.sources
     assert len(await metastore.list_delete_tasks(index)) == 1
-    assert len([split async for split in metastore.list_splits(index)]) == 3
+    assert len([split async for split in metastore.list_splits(index)]) == 2
 
 
 @pytest.mark.parametrize(
     ("filters", "expected"),
     [
-        ({}, "012"),
+        ({}, "01"),
+        ({"states": None}, "012"),
+        ({"states": "Staged"}, "2"),
         ({"states": ["Published"]}, "01"),
-        ({"time_range": (CREATED + 60, None)}, "12"),
+        ({"time_range": (CREATED + 60, None), "states": None}, "12"),
         ({"time_range": (None, datetime.fromtimestamp(CREATED + 60, UTC))}, "0"),
         ({"time_range": (None, datetime.fromtimestamp(CREATED + 60.5, UTC))}, "01"),
-        ({"tags": ["tenant:0"]}, "02"),
-        ({"tags": "tenant:0"}, "02"),
+        ({"tags": ["tenant:0"], "states": None}, "02"),
+        ({"tags": "tenant:0"}, "0"),
         ({"states": "Published"}, "01"),
         ({"tags": ["tenant:0", "tenant:1"]}, ""),
         ({"node_id": "indexer-1"}, "1"),
@@ -162,6 +173,55 @@ async def test_list_splits_filters(metastore: MetastoreClient, filters: Any, exp
     splits = [split async for split in metastore.list_splits("hdfs-logs", **filters)]
     assert sorted(split.split_id for split in splits) == [f"split-{number}" for number in expected]
     assert all(split.num_docs == 100 * int(split.split_id[-1]) for split in splits)
+
+
+# Defaults
+
+
+async def test_default_list_omits_replaced_splits_and_uses_the_cache(cluster: LocalCluster) -> None:
+    await create_sample_index(cluster.primary, "merged")
+    async with MetastoreClient(primaries=address(cluster.primary), allow_writes=True) as writer:
+        uid = index_uid_message((await writer.get_index("merged")).uid)
+        await writer.rpc.publish_splits(
+            pb.PublishSplitsRequest(
+                index_uid=uid, staged_split_ids=["split-2"], replaced_split_ids=["split-1"]
+            )
+        )
+
+    async def is_cached() -> bool:
+        splits = reader.list_splits(index_uid_text(uid))
+        total = sum([split.num_docs async for split in splits])
+        assert splits.info is not None
+        return total == 200 and (CACHE, "true") in splits.info.trailing_metadata
+
+    async with MetastoreClient(replicas=address(cluster.replica)) as reader:
+        await until(is_cached)
+
+
+@pytest.mark.parametrize("has_router", [False, True])
+async def test_writer_reads_its_own_writes(
+    cluster: LocalCluster, pg: PostgresPair, has_router: bool
+) -> None:
+    index_id = f"own-write-{has_router}"
+    request = pb.CreateIndexRequest(index_config_json=compact(index_config(index_id)))
+    async with AsyncExitStack() as stack:
+        seed = cluster.replica
+        if has_router:
+            config = local_config("router-2", Role.ROUTER, None, seed, discovery="gossip")
+            seed = await stack.enter_async_context(running(config))
+        writer = await stack.enter_async_context(MetastoreClient(address(seed), allow_writes=True))
+
+        async def reads_from_replica() -> bool:
+            return (await writer.get_index("hdfs-logs")).info.served_by == "replica-1"
+
+        await until(reads_from_replica)
+        await pg.pause_replay()
+        stack.push_async_callback(pg.resume_replay)
+        await writer.rpc.create_index(request)
+        assert (await writer.get_index(index_id)).id == index_id
+        # One caller's write changes nothing for the callers that do not need to see it.
+        with pytest.raises(NotFound):
+            await writer.get_index(index_id, consistency=Consistency.EVENTUAL)
 
 
 # Response info
@@ -339,7 +399,7 @@ async def test_documented_web_application(cluster: LocalCluster) -> None:
 @pytest.mark.slow
 async def test_documented_cleanup_job(cluster: LocalCluster) -> None:
     async def states() -> list[str]:
-        return sorted([split.state async for split in client.list_splits("cleanup")])
+        return sorted([split.state async for split in client.list_splits("cleanup", states=None)])
 
     clean_up = import_example("clean_up", cluster.replica)
     await create_sample_index(cluster.primary, "cleanup")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.client import MetastoreClient, NotFound
+from proxy.client import Consistency, MetastoreClient, NotFound
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.consistency import CACHE
 from tests.deploy.containers import Container, ContainerHost
@@ -148,7 +148,9 @@ async def test_rendered_pods_form_working_cluster(pg: PostgresPair, tmp_path: Pa
         await kubelet.check_probes("router", router)
 
         router_address = f"{router.address}:7281"
-        async with MetastoreClient(primaries=[router_address], allow_writes=True) as client:
+        async with MetastoreClient(
+            primaries=[router_address], allow_writes=True, consistency=Consistency.EVENTUAL
+        ) as client:
             await client.rpc.create_index(create_index_request("web-logs"), timeout=30)
             await until(lambda: is_served_by(replica, client))
         await until(lambda: serves_from_cache(replica), lambda: replica.log)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from typing import Final
+from collections.abc import Iterable
+from typing import Any, Final
 
 import griffe
 import griffe2md
@@ -27,6 +28,8 @@ In the signatures:
 - `IndexLike` is an index ID, an index UID or an `Index`.
 - `Timestamp` is Unix seconds or a `datetime`. Timestamps in results are always Unix seconds.
 - `OneOrMore` is a string or a collection of strings.
+- `SplitState` is `"Staged"`, `"Published"` or `"MarkedForDeletion"`.
+- `Metadata` is a sequence of (key, value) pairs.
 """
 SECTIONS: Final = {
     "Client": ["MetastoreClient", "RpcClient"],
@@ -35,6 +38,7 @@ SECTIONS: Final = {
         "Document",
         "Index",
         "Split",
+        "Interval",
         "IndexSource",
         "IndexTemplate",
         "DeleteTask",
@@ -42,32 +46,55 @@ SECTIONS: Final = {
         "ResponseStream",
         "Response",
         "ResponseInfo",
-        "BackendStatus",
     ],
+    "Backends": ["BackendStatus", "BackendRole", "BackendState", "Eligibility"],
     "Errors": [
         "MetastoreError",
         "AlreadyExists",
+        "Connection",
+        "Db",
         "FailedPrecondition",
         "Forbidden",
+        "Internal",
         "InvalidArgument",
+        "InvalidPublishToken",
         "Io",
+        "JsonDeserializeError",
+        "JsonSerializeError",
         "NotFound",
         "Timeout",
         "TooManyRequests",
         "Unavailable",
+        "Unsupported",
         "TlsError",
     ],
-    "Extension points": ["BackendSource", "ClientObserver", "TlsFiles"],
+    "Metrics": ["ClientObserver", "Rpc", "Code"],
 }
-# Only nodes and the client itself use these members.
-_INTERNAL: Final = (
-    "from_config|for_command|new_call|spooled_splits|primary_database|effective_code|to_json"
+# Exports without a section. The introduction explains `SplitState`, and only nodes use the others.
+OMITTED_EXPORTS: Final = ("SplitState", "BackendSource", "TlsFiles")
+# Only nodes and the client itself use these members, attributes and parameters.
+INTERNAL_NAMES: Final = (
+    "backend_source",
+    "database_set",
+    "effective_code",
+    "executor",
+    "for_command",
+    "from_config",
+    "has_unknown_outcome",
+    "is_application",
+    "new_call",
+    "primary_database",
+    "spooled_splits",
+    "sqlstate",
+    "to_json",
+    "unknown",
 )
+_CONSTRUCTED_BY_APPLICATIONS: Final = ("MetastoreClient", "ClientOptions")
 _CONFIG: Final[griffe2md.ConfigDict] = {
     "heading_level": 3,
     "members_order": "source",
     "inherited_members": False,
-    "filters": ["!^_", f"!^({_INTERNAL})$"],
+    "filters": ["!^_", f"!^({'|'.join(INTERNAL_NAMES)})$"],
     "summary": False,
     "show_if_no_docstring": False,
     "show_root_full_path": False,
@@ -89,18 +116,46 @@ def generate_page() -> str:
         parts.append(f"**{title}:** " + ", ".join(f"[{name}](#{name.lower()})" for name in names))
     for title, names in SECTIONS.items():
         parts.append(f"## {title}")
-        parts += [_render(package[f"client.{name}"]) for name in names]
+        parts += [_render(package[f"client.{name}"].final_target) for name in names]
     return "\n\n".join(part.strip() for part in parts) + "\n"
 
 
 def _render(member: griffe.Object) -> str:
-    text = griffe2md.render_object_docs(member, _CONFIG, format_md=True)
+    config: griffe2md.ConfigDict = {
+        **_CONFIG,
+        "merge_init_into_class": member.name in _CONSTRUCTED_BY_APPLICATIONS,
+    }
+    _remove_internal_names(member)
+    text = griffe2md.render_object_docs(member, config, format_md=True)
     # griffe2md links every type, to anchors that do not exist on GitHub.
     text = re.sub(r"\[([^\[\]]+)\]\(#[^)]*\)", r"\1", text)
+    text = text.replace(" | TlsFiles", "")
     text = re.sub(r"^(\w+)\((.{70,})\) -> ", _wrap_signature, text, flags=re.MULTILINE)
     text = re.sub(r"Bases: <code>\\_.*", "Bases: <code>MetastoreError</code>", text)
     # The tests run `python` blocks, and these are only signatures and fragments.
     return text.replace("```python", "```py")
+
+
+def _remove_internal_names(member: griffe.Object) -> None:
+    """Remove parameters and docstring entries, to which griffe2md's filters do not apply."""
+    documented = [member]
+    if "__init__" in member.members:
+        constructor = member["__init__"]
+        documented.append(constructor)
+        constructor.parameters = griffe.Parameters(*_public(constructor.parameters))
+    for item in documented:
+        if item.docstring is None:
+            continue
+        sections = item.docstring.parsed
+        for section in list(sections):
+            if section.kind.value in ("attributes", "parameters"):
+                section.value = _public(section.value)
+                if not section.value:
+                    sections.remove(section)
+
+
+def _public(entries: Iterable[Any]) -> list[Any]:
+    return [entry for entry in entries if entry.name not in INTERNAL_NAMES]
 
 
 def _wrap_signature(match: re.Match[str]) -> str:

@@ -121,8 +121,9 @@ def test_documented_layers_match_import_contract() -> None:
 @pytest.mark.slow
 def test_client_reference_is_complete_and_up_to_date() -> None:
     documented = [name for names in client_reference.SECTIONS.values() for name in names]
-    assert sorted(documented) == sorted(client.__all__)
+    assert sorted([*documented, *client_reference.OMITTED_EXPORTS]) == sorted(client.__all__)
     text = client_reference.PAGE.read_text("utf-8")
+    assert not re.search("executor|backend_source|is_application|database_set|TlsFiles", text)
     assert text == client_reference.generate_page(), "run python -m tests.docs.client_reference"
 
 

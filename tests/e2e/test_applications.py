@@ -60,7 +60,9 @@ async def test_nodes_behind_one_address_restart_in_turn(role: Role) -> None:
         stop = asyncio.Event()
         async with (
             Relay(*(node.address for node in nodes)) as balancer,
-            MetastoreClient(balancer.address, allow_writes=True) as client,
+            MetastoreClient(
+                balancer.address, allow_writes=True, consistency=Consistency.EVENTUAL
+            ) as client,
         ):
             await cluster.create_index(client, "logs")
             load = asyncio.create_task(run_load(client, "logs", 25, outcomes.append, stop.is_set))
@@ -94,7 +96,9 @@ async def test_client_leaves_a_frozen_router_behind_a_load_balancer() -> None:
         await cluster.start()
         async with (
             Relay(*(router.address for router in routers)) as balancer,
-            MetastoreClient(balancer.address, allow_writes=True) as client,
+            MetastoreClient(
+                balancer.address, allow_writes=True, consistency=Consistency.EVENTUAL
+            ) as client,
         ):
             await until(can_write)
             routers[0].freeze()

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 from msgspec.structs import replace
 
-from proxy.client import MetastoreClient
+from proxy.client import Consistency, MetastoreClient
 from proxy.gossip import reports, view
 from proxy.node.lifecycle import Node
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -58,7 +58,9 @@ async def send_writes(router: Node, tls: TlsSettings | None = None) -> None:
     await router.components.client.wait_until(
         lambda backends: all(backend.state is not BackendState.CONNECTING for backend in backends)
     )
-    async with MetastoreClient(primaries=address(router), allow_writes=True, tls=tls) as client:
+    async with MetastoreClient(
+        primaries=address(router), allow_writes=True, consistency=Consistency.EVENTUAL, tls=tls
+    ) as client:
         for _ in range(WRITES):
             await client.rpc.create_index(pb.CreateIndexRequest())
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.client import MetastoreClient
+from proxy.client import Consistency, MetastoreClient
 from tests.support.cluster import DATABASE, create_index_request, dedicated_cluster
 from tests.support.endpoints import has_lag
 from tests.support.waiting import until
@@ -21,7 +21,9 @@ async def test_router_serves_newest_cache_during_table_lock_and_outage() -> None
         newer = cluster.add_replica(proxy=SETTINGS)
         router = cluster.add_router(SETTINGS)
         await cluster.start()
-        async with MetastoreClient(router.address, allow_writes=True) as client:
+        async with MetastoreClient(
+            router.address, allow_writes=True, consistency=Consistency.EVENTUAL
+        ) as client:
 
             async def wait_for_route(route: str) -> None:
                 async def is_routed() -> bool:

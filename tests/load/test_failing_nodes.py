@@ -12,7 +12,7 @@ from unittest.mock import create_autospec
 
 import pytest
 
-from proxy.client import ClientObserver, ClientOptions, MetastoreClient, Response
+from proxy.client import ClientObserver, ClientOptions, Consistency, MetastoreClient, Response
 from proxy.config import NodeConfig
 from proxy.gossip import Membership
 from proxy.gossip.discovery import MembershipDiscovery
@@ -96,7 +96,9 @@ async def gossip_client(cluster: Cluster) -> AsyncIterator[MetastoreClient]:
     await membership.open()
     try:
         discovery = MembershipDiscovery(membership)
-        async with MetastoreClient(backend_source=discovery, allow_writes=True) as client:
+        async with MetastoreClient(
+            backend_source=discovery, allow_writes=True, consistency=Consistency.EVENTUAL
+        ) as client:
             yield client
     finally:
         await membership.close()

@@ -302,7 +302,7 @@ class TestStreams:
             with pytest.raises(CONNECTION_LOST) as caught:
                 await anext(batches)
             assert await QueryRunner(database).fetchval("SELECT 1") == 1
-        assert to_metastore_error(caught.value).is_retryable
+        assert to_metastore_error(caught.value).is_transient
 
     async def test_session_terminated_after_the_last_row_does_not_fail_its_stream(
         self, fresh_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch

@@ -65,12 +65,12 @@ async def test_foreign_key_violation_is_not_retried_by_the_node_or_its_caller(
     message = f"{DATABASE_ERROR_PREFIX}{cause.message}"
     assert json.loads(error.to_json()) == {"Db": {"message": message}}
     for copy in (error, errors.decode(error.to_json())):
-        assert not copy.is_retryable
+        assert not copy.is_transient
         assert copy.effective_code is errors.Code.INVALID_ARGUMENT
 
 
 @pytest.mark.parametrize(
-    ("sqlstate", "message", "is_retryable"),
+    ("sqlstate", "message", "is_transient"),
     [
         ("23503", "anything", False),
         ("55000", "violates foreign key constraint", True),
@@ -78,10 +78,10 @@ async def test_foreign_key_violation_is_not_retried_by_the_node_or_its_caller(
     ],
 )
 async def test_sqlstate_overrides_the_message(
-    pair: PostgresPair, sqlstate: str, message: str, is_retryable: bool
+    pair: PostgresPair, sqlstate: str, message: str, is_transient: bool
 ) -> None:
     sql = f"DO $$ BEGIN RAISE '{message}' USING ERRCODE = '{sqlstate}'; END $$"
-    assert to_metastore_error(await failure(pair, sql)).is_retryable == is_retryable
+    assert to_metastore_error(await failure(pair, sql)).is_transient == is_transient
 
 
 @pytest.mark.parametrize("method", ["btree", "gin"])

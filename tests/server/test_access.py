@@ -60,7 +60,7 @@ class NodeConnection:
         assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED, name
         error = errors.decode(caught.value.trailing_metadata()[errors.ERROR_METADATA_KEY])
         assert isinstance(error, errors.Forbidden)
-        assert not error.is_retryable
+        assert not error.is_transient
 
 
 class SecureCluster:

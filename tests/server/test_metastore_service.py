@@ -99,7 +99,7 @@ async def test_only_server_errors_count_as_failures_and_are_logged(
         for rpc_name, fields, error_type in mistakes:
             error = await internal_error(router.address, rpc_name, **fields)
             assert type(error) is error_type
-            assert not error.is_retryable
+            assert not error.is_transient
         for node in (primary, router):
             assert await read_metric(node, REQUESTS, code="invalid_argument") == len(mistakes)
             assert await read_metric(node, REQUESTS, code="internal") == 0

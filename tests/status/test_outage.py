@@ -192,7 +192,7 @@ async def test_primary_nodes_are_ready_in_gossip_only(outage: InProcessCluster) 
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
                     await client.call("IndexMetadata", INDEX)
             error = errors.decode(caught.value.trailing_metadata()[errors.ERROR_METADATA_KEY])
-            assert error.is_retryable
+            assert error.is_transient
 
 
 async def test_replica_node_without_a_cache_is_not_ready(

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from proxy.client import MetastoreClient, MetastoreError
+from proxy.client import Consistency, MetastoreClient, MetastoreError
 from proxy.ids import index_uid_message
 from proxy.proto.quickwit.metastore_pb2 import DeleteQuery
 
@@ -69,7 +69,9 @@ async def main(address: str, index_id: str) -> None:
     def show(outcome: Outcome) -> None:
         sys.stdout.buffer.write(msgspec.json.encode(outcome) + b"\n")
 
-    async with MetastoreClient(address, allow_writes=True) as client:
+    async with MetastoreClient(
+        address, allow_writes=True, consistency=Consistency.EVENTUAL
+    ) as client:
         await run_load(client, index_id, 10, show, STOP_FILE.exists)
 
 

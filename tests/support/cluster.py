@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from proxy.cli.demo.processes import free_port, scratch_directory
-from proxy.client import MetastoreClient
+from proxy.client import Consistency, MetastoreClient
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import BackendStatus
@@ -124,11 +124,14 @@ class Cluster:
             await node.wait_started()
 
     def client(self, **options: Any) -> MetastoreClient:
-        """Create a client with all primary and replica nodes as static backends."""
+        """Create a client with all primary and replica nodes as static backends.
+
+        Its reads are routed like searches, even after it has written.
+        """
         return MetastoreClient(
             primaries=[node.address for node in self.nodes_with_role(Role.METASTORE)],
             replicas=[node.address for node in self.nodes_with_role(Role.READ_REPLICA)],
-            **{"allow_writes": True, **options},
+            **{"allow_writes": True, "consistency": Consistency.EVENTUAL, **options},
         )
 
     async def wait_connected(self, client: MetastoreClient) -> None:

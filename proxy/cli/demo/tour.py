@@ -18,7 +18,7 @@ import click
 
 from proxy.cli.demo.postgres import PostgresPair
 from proxy.cli.demo.processes import ChildProcess, NodeProcess, ProcessError, free_port
-from proxy.client import MetastoreClient, MetastoreError, NotFound
+from proxy.client import Consistency, MetastoreClient, MetastoreError, NotFound
 from proxy.ids import new_ulid
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.proto.quickwit.common_pb2 import IndexUid
@@ -298,7 +298,7 @@ async def _wait_for_splits(metastore: MetastoreClient, count: int) -> None:
     async with asyncio.timeout(STEP_TIMEOUT_SECONDS):
         while not complete >= {"replica-1", "replica-2"}:
             with suppress(NotFound):
-                splits = metastore.list_splits(INDEX, states=["Published"])
+                splits = metastore.list_splits(INDEX, consistency=Consistency.EVENTUAL)
                 if len([split async for split in splits]) == count and splits.info:
                     complete.add(splits.info.served_by)
             await asyncio.sleep(0.1)
