@@ -101,6 +101,9 @@ class PeerCall(Protocol[PeerT_co]):
             AttemptError: The attempt failed.
         """
 
+    def is_receiving(self, address: str) -> bool:
+        """Return whether the current attempt's response is still arriving from `address`."""
+
     def explain(self) -> errors.MetastoreError:
         """Return why no node could be tried."""
 
@@ -373,6 +376,8 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         return None
 
     def _is_peer_stalled(self, peer: Candidate, peers: Peers, elapsed: float) -> bool:
+        if self._remote is not None and self._remote.is_receiving(peer.name):
+            return False
         backend = peers.backends.get(peer.name)
         if backend is None and peers.is_application:
             return elapsed >= _REMOVED_NODE_TIMEOUT_SECONDS

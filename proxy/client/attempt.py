@@ -24,6 +24,7 @@ from proxy.routing.freshness import NO_LAG, LagSource
 from proxy.routing.ranking import Candidate, CandidateKind
 from proxy.routing.requirements import Requirements
 from proxy.routing.retries import AttemptError, Failure
+from proxy.routing.stream_progress import StreamProgress
 from proxy.rpcs import Metadata
 from proxy.telemetry.calls import ClientObserver
 from proxy.telemetry.traces import end_span, inject, start_client_span
@@ -62,6 +63,7 @@ class Attempt:
         backend: Backend,
         channel: BackendChannel,
         observer: ClientObserver,
+        progress: StreamProgress,
     ) -> None:
         route = route_of(candidate, backend, requirements)
         self.call = call
@@ -72,6 +74,7 @@ class Attempt:
         self.buffered_bytes = 0
         self._channel = channel
         self._observer = observer
+        self._progress = progress
         self._is_abandoned = False
         self._buffer: deque[bytes] = deque()
         self._code = Code.CANCELLED
@@ -93,6 +96,8 @@ class Attempt:
             AttemptError: The attempt failed.
         """
         if self.call.rpc.is_streaming:
+            await self._grpc_call.initial_metadata()
+            self._progress.record_headers(time.monotonic())
             size = 0
             while size <= buffer_size and (message := await self._receive()) is not None:
                 self._buffer.append(message)
@@ -125,7 +130,7 @@ class Attempt:
         self.spool = Spool()
         try:
             while (message := await self.read()) is not None:
-                await self.spool.append(message)
+                self.spool.append(message)
         except BaseException:
             self.spool.close()
             raise
@@ -152,7 +157,9 @@ class Attempt:
         if not isinstance(message, bytes):  # grpc.aio.EOF
             await self._complete()
             return None
-        self._channel.last_response_at = time.monotonic()
+        now = time.monotonic()
+        self._channel.last_response_at = now
+        self._progress.record_message(now)
         return message
 
     async def _complete(self) -> None:

@@ -16,6 +16,7 @@ from proxy.client.client_call import ClientCall
 from proxy.client.monitor import TopologyMonitor, log_backend
 from proxy.client.options import ClientOptions
 from proxy.client.topology import Topology
+from proxy.client.watcher import POLL_TIMEOUT_SECONDS
 from proxy.dispatch import SLOW_READ_SECONDS, Dispatch
 from proxy.routing.backends import (
     NO_PEERS,
@@ -30,10 +31,15 @@ from proxy.routing.circuit_breaker import CircuitBreaker
 from proxy.routing.ranking import Candidate, CandidateKind
 from proxy.routing.requirements import Requirements
 from proxy.routing.retries import AttemptError, Failure, RetryThrottle
+from proxy.routing.stream_progress import StreamProgress
 from proxy.telemetry.calls import ClientObserver, current_call
 
 # A caller that gives up sooner than this says nothing about the backend.
 _MIN_TIMEOUT_SECONDS: Final = 0.09
+# An application waits at most this long for a stream's next message from an unresponsive node, and
+# at most this share of the call's timeout, which leaves time for another node.
+_MAX_SILENCE_SECONDS: Final = 15.0
+_MAX_SILENCE_SHARE: Final = 0.25
 
 
 class CallExecutor:
@@ -92,7 +98,11 @@ class CallExecutor:
         raise AttemptError(Failure.UNSENT, errors.Unavailable(f"{address} is not connected"))
 
     async def attempt(
-        self, call: ClientCall, candidate: Candidate, requirements: Requirements
+        self,
+        call: ClientCall,
+        candidate: Candidate,
+        requirements: Requirements,
+        progress: StreamProgress,
     ) -> Attempt:
         """Send a call to one backend, and wait for the start of its response.
 
@@ -110,6 +120,7 @@ class CallExecutor:
             backend=self._monitor.topology.backends[address],
             channel=self._monitor.channel(address),
             observer=self.observer,
+            progress=progress,
         )
         traffic = self._traffic[address]
         self._in_flight[attempt] = traffic
@@ -252,6 +263,10 @@ class BackendCall:
         self._may_retry = executor.throttle.try_acquire(call.started_at)
         self._failures: dict[str, AttemptError] = {}
         self._has_response = False
+        self._max_silence = POLL_TIMEOUT_SECONDS
+        if executor.options.is_application:
+            self._max_silence = min(_MAX_SILENCE_SECONDS, _MAX_SILENCE_SHARE * call.timeout)
+        self._progress = StreamProgress(call.started_at, self._max_silence)
 
     def peers(self) -> Peers:
         """Return the backends, or none if one has failed the call while retries are throttled."""
@@ -266,6 +281,7 @@ class BackendCall:
         if now >= call.deadline:
             raise AttemptError(Failure.DEADLINE, call.timeout_error())
         self._executor.check_open()
+        self._progress = StreamProgress(now, self._max_silence)
         await self._executor.require_connection(candidate.name, call.deadline - now)
         if self._failures:
             self._executor.observer.retried(call.rpc)
@@ -273,7 +289,9 @@ class BackendCall:
         breaker.record_start(now)
         try:
             with self._time_read(candidate.name, now):
-                attempt = await self._executor.attempt(call, candidate, requirements)
+                attempt = await self._executor.attempt(
+                    call, candidate, requirements, self._progress
+                )
             if call.is_spooled:
                 await self._executor.receive_all(attempt)
         except AttemptError as failed:
@@ -290,6 +308,12 @@ class BackendCall:
             raise
         self._record_response(breaker)
         return attempt
+
+    def is_receiving(self, address: str) -> bool:
+        """Return whether the current attempt's response is still arriving from `address`."""
+        backend = self._executor.peers().backends.get(address)
+        is_responsive = backend is not None and not backend.is_unresponsive
+        return self._progress.is_receiving(time.monotonic(), is_node_responsive=is_responsive)
 
     def explain(self) -> errors.MetastoreError:
         """Return why no backend could be tried."""

@@ -54,7 +54,8 @@ class TopologyMonitor:
         self._options = options
         self._tls = tls
         self._owns_tls = False
-        # When DNS and the seeds would next be queried if the client were busy.
+        # When DNS and the seeds would next be queried if the client were busy. A response is
+        # as old as its request, because a synchronous script may pause between the two.
         self._lookup_due_at = math.inf
         self._query_due_at = math.inf
         self._watchers: dict[str, BackendWatcher] = {}
@@ -241,13 +242,15 @@ class TopologyMonitor:
         self._loops.append(asyncio.create_task(run(), name="metastore-client monitor"))
 
     async def _resolve_names(self) -> None:
+        due_at = time.monotonic() + self._options.resolve_interval
+        self._lookup_due_at = min(self._lookup_due_at, due_at)
         await self.discovery.resolve_names()
-        self._lookup_due_at = time.monotonic() + self._options.resolve_interval
+        self._lookup_due_at = due_at
         self._sync_watchers()
         if self.discovery.dns_errors:
             await self._wait_for_rediscovery(_RETRY_INTERVAL_SECONDS)
         else:
-            await self._wait_for_rediscovery(self._options.resolve_interval)
+            await self._wait_for_rediscovery(due_at - time.monotonic())
 
     async def _query_cluster(self) -> None:
         def can_query() -> bool:
@@ -255,10 +258,12 @@ class TopologyMonitor:
             return has_node or not self.topology.is_connecting()
 
         await self.wait_until(can_query, timeout=None)
+        due_at = time.monotonic() + _CLUSTER_QUERY_INTERVAL_SECONDS
+        self._query_due_at = min(self._query_due_at, due_at)
         await self.discovery.query_cluster(self._watchers.values())
-        self._query_due_at = time.monotonic() + _CLUSTER_QUERY_INTERVAL_SECONDS
+        self._query_due_at = due_at
         self._sync_watchers()
-        await self._wait_for_rediscovery(_CLUSTER_QUERY_INTERVAL_SECONDS)
+        await self._wait_for_rediscovery(due_at - time.monotonic())
 
     async def _wait_for_rediscovery(self, interval: float) -> None:
         """Wait for `interval`, or until a backend goes down and may have been replaced."""

@@ -186,10 +186,9 @@ class RpcClient:
         call.is_spooled = True
         attempt = await self._executor.execute(call)
         with closing(attempt.spool):
-            async with aclosing(attempt.spool.read()) as messages:
-                async for message in messages:
-                    batch = _parse_message(message, call.rpc, attempt.info)
-                    yield cast("pb.ListSplitsResponse", batch).splits_serialized_json, attempt.info
+            for message in attempt.spool.read():
+                batch = _parse_message(message, call.rpc, attempt.info)
+                yield cast("pb.ListSplitsResponse", batch).splits_serialized_json, attempt.info
         yield "[]", attempt.info
 
     def new_call(

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterable
 
 import pytest
 
 from proxy.client import MetastoreClient, activity
+from proxy.client.discovery import Discovery
+from proxy.client.watcher import BackendWatcher
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.backends import BackendRole, DiscoveredBackend
 from tests.client.conftest import Nodes
@@ -107,6 +110,32 @@ async def test_first_call_discovers_a_promoted_primary(nodes: Nodes, is_write: b
         else:
             await client.list_indexes(max_lag=0)
         assert (old.calls.total(), new.calls.total()) == (0, 1)
+
+
+async def test_discovery_response_from_before_a_pause_is_not_current(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = nodes.primary
+    old.cluster_info = view([old], [])
+    query_cluster = Discovery.query_cluster
+    pause = Gate()
+
+    async def query_and_pause(discovery: Discovery, watchers: Iterable[BackendWatcher]) -> None:
+        """Delay the response as a script does that stops its event loop."""
+        await query_cluster(discovery, watchers)
+        await pause()
+
+    monkeypatch.setattr(Discovery, "query_cluster", query_and_pause)
+    async with (
+        FakeNode("new", replication=reporting_primary(timeline=2)) as new,
+        MetastoreClient(old.address, allow_writes=True) as client,
+    ):
+        await until(lambda: pause.waiting)
+        old.cluster_info = view([old, new], [])
+        await asyncio.sleep(2.5)
+        pause.is_open.set()
+        await asyncio.gather(*(client.rpc.delete_index(pb.DeleteIndexRequest()) for _ in range(8)))
+        assert (old.calls.total(), new.calls.total()) == (0, 8)
 
 
 async def test_pauses_of_the_event_loop_do_not_make_a_replica_stale(nodes: Nodes) -> None:

@@ -13,6 +13,7 @@ import pytest
 from proxy.client import MetastoreClient
 from tests.client.conftest import Nodes
 from tests.client.fake_node import FakeNode
+from tests.client.test_streams import sending
 
 HELPERS = """
 import asyncio, multiprocessing, sys
@@ -71,6 +72,22 @@ with grpc.insecure_channel(sys.argv[1]) as channel:
     for _ in range(3):
         run_forked("child", lambda: read(new_client()))
 """
+THREAD_THAT_OUTLIVES_MAIN = """
+import threading
+from proxy.client import spool
+
+spool.CHUNK_BYTES = 1
+
+async def list_splits():
+    async with new_client() as client:
+        assert [split async for split in client.list_splits()] == []
+
+def work():
+    threading.main_thread().join()
+    run("list", list_splits)
+
+threading.Thread(target=work).start()
+"""
 
 
 async def run_program(program: str, nodes: Nodes) -> list[str]:
@@ -87,6 +104,12 @@ async def run_program(program: str, nodes: Nodes) -> list[str]:
     out, err = await asyncio.wait_for(process.communicate(), 60)
     assert (process.returncode, err.decode()) == (0, "")
     return out.decode().splitlines()
+
+
+@pytest.mark.slow
+async def test_large_list_in_a_thread_that_outlives_the_main_thread(nodes: Nodes) -> None:
+    nodes.primary.stream = sending("[]", "[]")
+    assert await run_program(THREAD_THAT_OUTLIVES_MAIN, nodes) == ["list: ok"]
 
 
 @pytest.mark.slow

@@ -15,8 +15,8 @@ import pytest
 
 from proxy.client import ClientOptions, Io, MetastoreClient, spool
 from tests.client.conftest import Nodes
-from tests.client.fake_node import hang, reporting
-from tests.client.test_streams import database_error, sending, unavailable
+from tests.client.fake_node import ReplicationHandler, hang, reporting
+from tests.client.test_streams import database_error, sending, serialize, unavailable
 from tests.support.documents import CREATED, compact, split_metadata
 from tests.support.relay import Relay
 from tests.support.waiting import until
@@ -114,6 +114,42 @@ async def test_transfer_leaves_a_node_that_freezes(
     await until(lambda: files)
     nodes.fresh.replication = hang
     assert await listing == SPLIT_IDS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("report", [hang, reporting(has_database=False)], ids=["late", "failing"])
+async def test_transfer_stays_on_a_node_that_misses_a_poll(
+    client: MetastoreClient, nodes: Nodes, report: ReplicationHandler
+) -> None:
+    async def pausing(_request: bytes, _context: Any) -> AsyncIterator[bytes]:
+        yield serialize(BATCHES[0])
+        nodes.fresh.replication = report
+        await client.wait_until(
+            lambda backends: any(
+                backend.address == nodes.fresh.address and backend.eligibility != "eligible"
+                for backend in backends
+            )
+        )
+        for batch in BATCHES[1:]:
+            await asyncio.sleep(0.15)
+            yield serialize(batch)
+
+    nodes.fresh.stream = pausing
+    assert await list_ids(client) == SPLIT_IDS
+    assert nodes.primary.calls.total() == 0
+
+
+@pytest.mark.slow
+async def test_transfer_stays_on_a_link_that_takes_seconds_per_message(nodes: Nodes) -> None:
+    message_bytes = 500_000
+    nodes.fresh.stream = sending(*(batch.ljust(message_bytes) for batch in BATCHES[:2]))
+    async with (
+        Relay(nodes.fresh.address, bytes_per_second=message_bytes / 4) as link,
+        MetastoreClient(primaries=nodes.primary.address, replicas=link.address) as client,
+    ):
+        await client.wait_until(lambda backends: all(backend.is_serving for backend in backends))
+        assert await list_ids(client) == SPLIT_IDS[:2]
+    assert nodes.primary.calls.total() == 0
 
 
 async def test_abandoned_lists_close_their_files(

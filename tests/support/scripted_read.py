@@ -76,6 +76,9 @@ class ScriptedRead:
             raise AttemptError(Failure.STALE, error)
         return candidate
 
+    def is_receiving(self, _address: str) -> bool:
+        return False
+
     def explain(self) -> errors.MetastoreError:
         return errors.Unavailable("no candidate")
 
