@@ -83,7 +83,6 @@ class ProblemCode(StrEnum):
     CACHE_WAITING = auto()
     PEER_CACHE_WAITING = auto()
     CACHE_AHEAD_OF_STANDBY = auto()
-    CACHE_COPIED = auto()
     CACHE_FILE_UNUSED = auto()
     CACHE_LOADING = auto()
     CACHE_SYNC_FAILED = auto()
@@ -96,6 +95,14 @@ class ProblemCode(StrEnum):
     CACHE_REBUILD_PENDING = auto()
     CACHE_RECONCILIATION_OVERDUE = auto()
     CACHE_BACKUP_INCOMPLETE = auto()
+
+    @classmethod
+    def _missing_(cls, value: object) -> ProblemCode:
+        """Accept a code that only another release has, so that its status can be displayed."""
+        code = str.__new__(cls, value)
+        code._value_ = str(value)
+        code._name_ = code._value_.upper()
+        return code
 
 
 # A primary node with one of these problems can read its database, but some or all writes fail.

@@ -260,12 +260,10 @@ class Cache:
         log.info("discarding the cache file", extra={"path": str(file.path), "reason": reason})
         self._problem = Problem(ProblemCode.CACHE_REBUILD_PENDING, reason)
         await asyncio.to_thread(file.delete)
-        if isinstance(contents.defect, CacheFullError):
-            self._options.size_limit.delete_routine_copies()
-            # A complete cache that overflows is rebuilt, which reclaims its WAL and free pages.
-            if store.header is None:
-                self._report(Problem(ProblemCode.CACHE_TOO_LARGE, reason))
-                await self._wait_for_space(file, contents.defect)
+        # A complete cache that overflows is rebuilt, which reclaims its WAL and free pages.
+        if isinstance(contents.defect, CacheFullError) and store.header is None:
+            self._report(Problem(ProblemCode.CACHE_TOO_LARGE, reason))
+            await self._wait_for_space(file, contents.defect)
 
     async def _wait_for_storage(self, contents: CacheContents, error: StorageError) -> None:
         """Keep serving the last commit until the file can be written again, or has a defect."""
@@ -348,8 +346,6 @@ class Cache:
         if decision.action in (Action.WAIT_FOR_REPLAY, Action.WAIT_FOR_CONTENTS):
             self._report_waiting(decision)
             return None
-        if decision.action is Action.COPY_AND_FOLLOW:
-            await self._saved_files.save_routine_copy(decision.reason)
         return decision
 
     async def _wait_for_next_check(self, source: SyncSource) -> None:

@@ -33,7 +33,6 @@ from proxy.routing.freshness import Freshness
 FORMAT_VERSION: Final = 3
 DIRECTORY_NAME: Final = "metastore-proxy-cache"
 SAVED_DIRECTORY_NAME: Final = "saved"
-ROUTINE_PREFIX: Final = "routine."
 _MAX_LABEL_LENGTH: Final = 40
 _NAME_HASH_LENGTH: Final = 16
 
@@ -81,30 +80,29 @@ def cache_path(data_dir: Path, uri: PostgresUri) -> Path:
     return data_dir / DIRECTORY_NAME / f"{label}-{_hash_settings(uri)[:_NAME_HASH_LENGTH]}.sqlite"
 
 
-def new_saved_path(path: Path, unix_time: float, prefix: str = "") -> Path:
+def new_saved_path(path: Path, unix_time: float) -> Path:
     """Return an unused path for saving the cache file at `path`.
 
     An example is `saved/quickwit-0123456789abcdef-20260131T235959Z.sqlite`, in the same directory.
     """
     while True:
         timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(unix_time))
-        saved_path = path.parent / SAVED_DIRECTORY_NAME / f"{prefix}{path.stem}-{timestamp}.sqlite"
+        saved_path = path.parent / SAVED_DIRECTORY_NAME / f"{path.stem}-{timestamp}.sqlite"
         if not saved_path.exists():
             return saved_path
         unix_time += 1
 
 
-def list_saved_files(path: Path, prefix: str = "") -> list[Path]:
-    """Return the files that the cache at `path` has saved with a prefix, oldest first.
+def list_saved_files(path: Path) -> list[Path]:
+    """Return the files that the cache at `path` has saved, oldest first.
 
     Each is a complete cache in a single SQLite file, without a write-ahead log, and never changes.
     """
-    return sorted((path.parent / SAVED_DIRECTORY_NAME).glob(f"{prefix}{path.stem}-*.sqlite"))
-
-
-def is_routine_copy(path: Path) -> bool:
-    """Return whether a file was saved only as a precaution. Other names have no such dot."""
-    return path.name.startswith(ROUTINE_PREFIX)
+    directory = path.parent / SAVED_DIRECTORY_NAME
+    pattern = f"{path.stem}-*.sqlite"
+    # Version 0.8 made a copy with this prefix when it guessed that missing data had been deleted
+    # on purpose. The copy comes last, so that `cache save` prefers the file of a definite loss.
+    return [*sorted(directory.glob(pattern)), *directory.glob(f"routine.{pattern}")]
 
 
 def _hash_settings(uri: PostgresUri, *others: object) -> str:
@@ -125,12 +123,10 @@ class CacheFile:
         self.path = path
         self._wal_path = path.with_name(f"{path.name}-wal")
         self._shared_memory_path = path.with_name(f"{path.name}-shm")
-        self._partial_copy_path = path.with_suffix(".partial")
         self.loss_marker = path.with_suffix(".waiting")
 
     def prepare(self) -> None:
         """Create the file if it is missing, restrict it to its owner, and check write access."""
-        self._partial_copy_path.unlink(missing_ok=True)
         if not self.path.exists():
             self.path.touch(mode=0o600)
         for path in self._existing_paths():
@@ -167,18 +163,6 @@ class CacheFile:
             _flush(path)
         self.delete()
         return saved_path
-
-    def copy_to(self, target: Path) -> None:
-        """Copy the last commit of an open database atomically. May raise `sqlite3.Error`."""
-        target.parent.mkdir(mode=0o700, exist_ok=True)
-        try:
-            self._partial_copy_path.touch(mode=0o600)
-            with closing(sqlite3.connect(self.path)) as connection:
-                connection.execute("VACUUM INTO ?", (str(self._partial_copy_path),))
-            _flush(self._partial_copy_path)
-            self._partial_copy_path.rename(target)
-        finally:
-            self._partial_copy_path.unlink(missing_ok=True)
 
     def inodes(self) -> list[int]:
         """Identify the files of an open database. This fails if one has been deleted."""

@@ -7,14 +7,9 @@ database" in `docs/internals/cache.md`.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import timedelta
 from enum import StrEnum, auto
-from typing import Final
 
 from proxy.cache.records import SplitKey
-
-# By default, Quickwit's janitor keeps the row of a marked split for a little longer than this.
-DELETION_GRACE_PERIOD: Final = timedelta(minutes=30)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,9 +87,8 @@ class Comparison:
     Attributes:
         missing_indexes: The UIDs of the cached indexes that it lacks.
         missing_splits: Those of the newest cached splits that it lacks, or has never published.
-        has_cached_index: Whether it has any of the cached indexes.
-        has_lost_publish: Whether a cached split is merely staged there.
-        first_write_age: The age of its first write that is newer than the cache, if it has any.
+        has_newer_write: Whether it has a new index, or a change to a split, that is newer than the
+            cache.
         is_being_restored: Whether `splits` has no primary key, which a restore creates only after
             it has loaded all rows. Nothing else has been compared then.
         is_cache_damaged: Whether damage to the file has prevented the search for missing rows.
@@ -102,20 +96,9 @@ class Comparison:
 
     missing_indexes: frozenset[str] = frozenset()
     missing_splits: frozenset[SplitKey] = frozenset()
-    has_cached_index: bool = False
-    has_lost_publish: bool = False
-    first_write_age: timedelta | None = None
+    has_newer_write: bool = False
     is_being_restored: bool = False
     is_cache_damaged: bool = False
-
-    @property
-    def is_explained_by_deletes(self) -> bool:
-        """Whether users and Quickwit's janitor could have deleted everything that is missing."""
-        if self.is_cache_damaged or self.has_lost_publish or not self.has_cached_index:
-            return False
-        if all(split.index_uid in self.missing_indexes for split in self.missing_splits):
-            return True
-        return self.first_write_age is not None and self.first_write_age > DELETION_GRACE_PERIOD
 
 
 class Action(StrEnum):
@@ -123,14 +106,12 @@ class Action(StrEnum):
 
     Attributes:
         FOLLOW: Reconcile with it.
-        COPY_AND_FOLLOW: Do so after saving a *routine copy*, in case it has lost data after all.
         WAIT_FOR_REPLAY: Keep the contents, because it is a standby that is merely behind.
         WAIT_FOR_CONTENTS: Keep the contents, and treat the database as older than the cache.
         SAVE: Move the file aside, and then load the database into a new one.
     """
 
     FOLLOW = auto()
-    COPY_AND_FOLLOW = auto()
     WAIT_FOR_REPLAY = auto()
     WAIT_FOR_CONTENTS = auto()
     SAVE = auto()
@@ -158,8 +139,12 @@ def decide_by_lineage(cached: Lineage, current: Lineage) -> Decision | None:
     return None
 
 
-def decide_by_contents(comparison: Comparison, *, is_restored: bool) -> Decision:
-    """Decide about a database of another lineage. If it `is_restored`, every absence is a loss."""
+def decide_by_contents(comparison: Comparison) -> Decision:
+    """Decide about a database of another lineage.
+
+    Anything that is missing counts as lost, although it may have been deleted on purpose. A guess
+    about the cause could hide a real loss.
+    """
     if comparison.is_being_restored:
         reason = "the `splits` table has no primary key, as during a restore"
         return Decision(Action.WAIT_FOR_CONTENTS, reason)
@@ -172,8 +157,6 @@ def decide_by_contents(comparison: Comparison, *, is_restored: bool) -> Decision
         reason = f"the database lacks the newest splits of {index_count:,} of the cached indexes"
     else:
         return Decision(Action.FOLLOW, "the database has every cached index and its newest splits")
-    if comparison.is_explained_by_deletes and not is_restored:
-        return Decision(Action.COPY_AND_FOLLOW, reason)
-    if comparison.first_write_age is None:
-        return Decision(Action.WAIT_FOR_CONTENTS, reason)
-    return Decision(Action.SAVE, reason)
+    if comparison.has_newer_write:
+        return Decision(Action.SAVE, reason)
+    return Decision(Action.WAIT_FOR_CONTENTS, reason)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from proxy.cache.file import is_routine_copy
 from proxy.problems import Problem, ProblemCode
 
 MAX_WAL_BYTES: Final = 32 * 1024 * 1024
@@ -19,7 +18,6 @@ class SizeLimit:
     """Tracks the size of open cache files against `proxy.cache.max_size`. Thread-safe.
 
     Space is first come, first served: the cache whose write exceeds the limit is discarded.
-    Routine copies are deleted before they can cause that, or even a warning.
 
     Attributes:
         max_bytes: The limit on all files together.
@@ -37,10 +35,6 @@ class SizeLimit:
         # Each cache has its own writer thread, which must not resize the dictionary mid-iteration.
         return sum(self._reserved_bytes.copy().values())
 
-    def has_room_for(self, size_bytes: int) -> bool:
-        """Return whether this much more would stay below the warning threshold."""
-        return self.reserved_bytes + size_bytes <= self.max_bytes * WARNING_FRACTION
-
     def warning(self, reusable_bytes: int) -> Problem | None:
         """Return the problem to report if a cache has little room left to grow.
 
@@ -55,15 +49,6 @@ class SizeLimit:
     def reserve(self, path: Path, size_bytes: int) -> None:
         """Set the space that a file needs, including its write-ahead log."""
         self._reserved_bytes[path] = size_bytes
-        if not self.has_room_for(0):
-            self.delete_routine_copies()
-
-    def delete_routine_copies(self) -> None:
-        """Free the space of the routine copies of all caches."""
-        for path in self._reserved_bytes.copy():
-            if is_routine_copy(path):
-                path.unlink(missing_ok=True)
-                self.release(path)
 
     def release(self, path: Path) -> None:
         """Stop counting a file."""

@@ -43,14 +43,12 @@ class SavedCache(msgspec.Struct, frozen=True):
     Attributes:
         age: Seconds since its last sync, or None if unknown.
         loss: None until the file has been compared with the database.
-        is_routine: Whether normal deletes explain the loss, so that the file is only a precaution.
     """
 
     path: str
     size_bytes: int
     age: float | None
     loss: DataLoss | None
-    is_routine: bool = False
 
     @property
     def problem(self) -> Problem:
@@ -62,8 +60,7 @@ class SavedCache(msgspec.Struct, frozen=True):
                 f"the database lacks {self.loss.indexes:,} index(es) and {self.loss.splits:,} "
                 f"split(s) with {self.loss.documents:,} document(s)"
             )
-        code = ProblemCode.CACHE_COPIED if self.is_routine else ProblemCode.CACHE_SAVED
-        return Problem(code, f"{self.path} ({age}): {loss}")
+        return Problem(ProblemCode.CACHE_SAVED, f"{self.path} ({age}): {loss}")
 
 
 class CacheStatus(msgspec.Struct, frozen=True):

@@ -474,13 +474,6 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
             "grant the node's role `SELECT` on them."
         ),
     ),
-    ProblemCode.CACHE_COPIED: Cause(
-        title="Indexes or splits were deleted during maintenance, so a node has copied its cache.",
-        advice=(
-            "If no data is missing, delete the file listed on the affected node's status page. "
-            "See config/prometheus/RUNBOOK.md#metastoreproxycachecopied."
-        ),
-    ),
     ProblemCode.CACHE_FILE_UNUSED: Cause(
         title="The cache of a database that is no longer configured still takes up disk space.",
         advice="Delete the files listed on the affected node's status page.",

@@ -115,11 +115,8 @@ class NodeGauges(Collector):
         )
         yield unlabeled_metric("metastore_proxy_cache_load_progress_ratio", cache.load_progress)
         yield unlabeled_metric("metastore_proxy_cache_repaired_rows_total", cache.repaired_rows)
-        saved = [file for file in cache.saved if not file.is_routine]
-        copy_count = len(cache.saved) - len(saved)
-        yield unlabeled_metric("metastore_proxy_cache_routine_copies", copy_count)
-        yield unlabeled_metric("metastore_proxy_cache_saved_files", len(saved))
-        losses = [file.loss for file in saved if file.loss is not None]
+        yield unlabeled_metric("metastore_proxy_cache_saved_files", len(cache.saved))
+        losses = [file.loss for file in cache.saved if file.loss is not None]
         missing = []
         if losses:
             # Saved files can overlap, so their losses cannot be added up.

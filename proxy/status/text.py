@@ -78,8 +78,10 @@ def _overview_lines(status: Status) -> Iterator[str]:
         f"{status.node_id} ({status.role.value} {status.version}) in cluster {status.cluster_id}, "
         f"up {uptime}, at {datetime.fromtimestamp(status.time, UTC):%H:%M:%S} UTC"
     )
+    # A node of another release can report a code that has no cause here.
+    causes = [CAUSES[item.code] for item in status.diagnostics if item.code in CAUSES]
     # The text of the leading disruption includes the summary.
-    if not any(CAUSES[diagnostic.code].is_disruptive for diagnostic in status.diagnostics):
+    if not any(cause.is_disruptive for cause in causes):
         yield status.summary
     for diagnostic in status.diagnostics:
         duration = format_duration(status.time - diagnostic.since)

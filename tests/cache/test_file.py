@@ -118,6 +118,11 @@ def test_saved_files_are_listed_by_database_and_never_share_a_path(tmp_path: Pat
         saved_paths[-1].touch()
     assert list_saved_files(ours) == saved_paths[:3]
 
+    # Version 0.8 gave this name to a precautionary copy.
+    copy = saved_paths[0].with_name(f"routine.{saved_paths[0].name}")
+    copy.touch()
+    assert list_saved_files(ours) == [*saved_paths[:3], copy]
+
 
 async def test_reopened_file_is_served_with_its_age_for_24_hours(harness: CacheHarness) -> None:
     uid = await harness.create_index()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -67,31 +66,22 @@ def test_only_switchovers_and_rewrites_are_not_restores() -> None:
     assert other_server(lsn=999, timeline=3).is_restored_since(CACHED)
 
 
-NO_SPLIT = Comparison(missing_splits=frozenset({SplitKey("logs", "a")}), has_cached_index=True)
-NO_INDEX = replace(NO_SPLIT, missing_indexes=frozenset({"logs"}))
-# The actions without a newer write, with a recent first write, and with an old one.
-WRITE_AGES = [None, timedelta(minutes=29), timedelta(minutes=31)]
-LOSS = [Action.WAIT_FOR_CONTENTS, Action.SAVE, Action.SAVE]
-LOSS_UNLESS_OLD = [Action.WAIT_FOR_CONTENTS, Action.SAVE, Action.COPY_AND_FOLLOW]
-
-
 @pytest.mark.parametrize(
-    ("comparison", "is_restored", "expected"),
+    ("comparison", "before_write", "after_write"),
     [
-        (Comparison(), True, [Action.FOLLOW] * 3),
-        (NO_INDEX, False, [Action.COPY_AND_FOLLOW] * 3),
-        (NO_INDEX, True, LOSS),
-        (replace(NO_INDEX, has_cached_index=False), False, LOSS),
-        (NO_SPLIT, False, LOSS_UNLESS_OLD),
-        (NO_SPLIT, True, LOSS),
-        (replace(NO_SPLIT, missing_indexes=frozenset({"other"})), False, LOSS_UNLESS_OLD),
-        (replace(NO_SPLIT, has_lost_publish=True), False, LOSS),
-        (Comparison(is_cache_damaged=True, has_cached_index=True), False, LOSS),
+        (Comparison(), Action.FOLLOW, Action.FOLLOW),
+        (Comparison(missing_indexes=frozenset({"logs"})), Action.WAIT_FOR_CONTENTS, Action.SAVE),
+        (
+            Comparison(missing_splits=frozenset({SplitKey("logs", "a")})),
+            Action.WAIT_FOR_CONTENTS,
+            Action.SAVE,
+        ),
+        (Comparison(is_cache_damaged=True), Action.WAIT_FOR_CONTENTS, Action.SAVE),
+        (Comparison(is_being_restored=True), Action.WAIT_FOR_CONTENTS, Action.WAIT_FOR_CONTENTS),
     ],
 )
 def test_decision_by_contents(
-    comparison: Comparison, expected: list[Action], *, is_restored: bool
+    comparison: Comparison, before_write: Action, after_write: Action
 ) -> None:
-    for age, action in zip(WRITE_AGES, expected, strict=True):
-        aged = replace(comparison, first_write_age=age)
-        assert decide_by_contents(aged, is_restored=is_restored).action is action
+    assert decide_by_contents(comparison).action is before_write
+    assert decide_by_contents(replace(comparison, has_newer_write=True)).action is after_write

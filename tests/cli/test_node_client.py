@@ -1,19 +1,33 @@
-"""Tests for the errors reported when a command reaches the wrong kind of server."""
+"""Tests for commands that reach the wrong kind of server, or a node of another release."""
 
 from __future__ import annotations
 
 import grpc
+import msgspec
 import pytest
 
 from proxy.addresses import Target
 from proxy.cli.http_status import decode_status
 from proxy.cli.node_client import NodeClient
 from proxy.config import load_config
+from proxy.problems import Problem, ProblemCode
+from proxy.status.text import render_text
+from tests.status.support import ScriptedNode
 
 
 def test_unexpected_http_response_suggests_node_option() -> None:
     with pytest.raises(ConnectionError, match=r"may be Quickwit.*--node"):
         decode_status('{"message": "Route not found"}')
+
+
+def test_status_with_an_unknown_problem_code_is_displayed() -> None:
+    node = ScriptedNode()
+    node.update(warnings=(Problem(ProblemCode.CONFIG_WARNING, "the details"),))
+    document = msgspec.json.encode(node.status_after()).replace(b"config_warning", b"other_code")
+    assert b"other_code" in document
+    status = decode_status(document)
+    assert "the details" in render_text(status)
+    assert msgspec.json.encode(status) == document
 
 
 async def test_missing_grpc_service_suggests_node_option() -> None:

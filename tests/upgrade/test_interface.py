@@ -9,8 +9,11 @@ from tests.docs.pages import ROOT
 from tests.upgrade import interface
 from tests.upgrade.releases import PREVIOUS_VERSION, REVISIONS, install, run
 
-# By the last release that had them, which must have deprecated them.
-REMOVED: Final[dict[str, set[str]]] = {}
+# By the last release that had them. That release must have deprecated them, unless it was never
+# published, as 0.8.0 was not.
+REMOVED: Final[dict[str, set[str]]] = {
+    "0.8.0": {"alert MetastoreProxyCacheCopied", "metric metastore_proxy_cache_routine_copies"},
+}
 
 
 def test_no_name_is_removed_or_redefined() -> None:

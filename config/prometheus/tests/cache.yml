@@ -18,24 +18,6 @@ tests:
         eval_time: 11m
         exp_samples: []
 
-  - name: A routine copy only warns
-    interval: 1m
-    input_series:
-      - series: metastore_proxy_cache_routine_copies{job="a", instance="replica-1"}
-        values: 0 1x8 0 0
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="cache_copied"}
-        values: _ 1x8 stale
-      - series: metastore_proxy_cache_saved_files{job="a", instance="replica-1"}
-        values: 0x11
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 8m
-        exp_samples:
-          - {labels: '{alertname="MetastoreProxyCacheCopied", severity="warning"}', value: 1}
-      - expr: *firing
-        eval_time: 11m
-        exp_samples: []
-
   - name: A saved cache pages immediately, and says what is missing
     interval: 1m
     input_series:

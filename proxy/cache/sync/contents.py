@@ -113,7 +113,7 @@ class CacheContents:
         """
         header = await self._read_protected_header()
         decision = await self._apply_rule(source, header, await source.read_lineage())
-        if decision.action in (Action.FOLLOW, Action.COPY_AND_FOLLOW):
+        if decision.action is Action.FOLLOW:
             # A file must not be discarded while the tables are locked or unreadable.
             async with source.snapshot():
                 self._close_inventory()
@@ -178,7 +178,7 @@ class CacheContents:
         finally:
             # A comparison that is interrupted proves nothing.
             self.is_waiting = has_evidence_of_loss
-        return decide_by_contents(comparison, is_restored=is_restored)
+        return decide_by_contents(comparison)
 
     async def _scan_for_newest_split(self) -> None:
         with closing(Inventory(self._file.path)) as inventory, suppress(errors.Unavailable):

@@ -65,12 +65,13 @@ class Inventory:
             created_at = await source.index_creation_times()
             missing_splits = await source.missing_splits(newest_keys)
             staged_splits = await source.staged_splits(latest_change)
-            write_times = [await source.first_write_after(latest_change)]
-        for index_uid in created_at.keys() - newest_splits.keys():
-            # An index that is dated in the future can be of any age.
-            if created_at[index_uid] <= snapshot.started_at:
-                write_times.append(created_at[index_uid])
-        ages = [snapshot.started_at - at for at in write_times if at and at > latest_change]
+            # An import can date rows in the future, so those can be of any age.
+            now = snapshot.started_at
+            changed_splits = await source.latest_versions(latest_change, now, limit=1)
+        has_new_index = any(
+            latest_change < created_at[index_uid] <= now
+            for index_uid in created_at.keys() - newest_splits.keys()
+        )
         unpublished: Collection[SplitKey] = ()
         if not self._pool.has_found_damage:
             # A publish that waited for a lock can be the last to commit without being the newest.
@@ -78,9 +79,7 @@ class Inventory:
         return Comparison(
             missing_indexes=frozenset(newest_splits.keys() - created_at.keys()),
             missing_splits=frozenset([*missing_splits, *unpublished]),
-            has_cached_index=not created_at.keys().isdisjoint(newest_splits),
-            has_lost_publish=bool(unpublished),
-            first_write_age=max(ages, default=None),
+            has_newer_write=has_new_index or bool(changed_splits),
             is_cache_damaged=self._pool.has_found_damage,
         )
 

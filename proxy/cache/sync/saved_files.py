@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sqlite3
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
@@ -13,14 +12,7 @@ from typing import Final
 
 from proxy import errors
 from proxy.cache.clock import Clock, Instant
-from proxy.cache.file import (
-    ROUTINE_PREFIX,
-    CacheFile,
-    FileHeader,
-    is_routine_copy,
-    list_saved_files,
-    new_saved_path,
-)
+from proxy.cache.file import FileHeader, list_saved_files
 from proxy.cache.lineage import Comparison, Lineage
 from proxy.cache.options import CacheOptions
 from proxy.cache.sync.inventory import Inventory
@@ -83,29 +75,9 @@ class SavedFiles:
         """The files, oldest first."""
         return tuple(_describe(file, self._clock.now()) for file in self._files.values())
 
-    async def save_routine_copy(self, reason: str) -> None:
-        """Replace the routine copy if there is room. Sync continues even if this fails."""
-        file = CacheFile(self._cache_path)
-        path = new_saved_path(file.path, self._clock.now().unix_time, ROUTINE_PREFIX)
-        log.warning("following what appear to be normal deletes", extra={"reason": reason})
-        try:
-            for previous in list_saved_files(file.path, ROUTINE_PREFIX):
-                previous.unlink()
-            self.refresh()
-            size_bytes = file.size_bytes()
-            has_room = self._options.size_limit.has_room_for(size_bytes)
-            if has_room and size_bytes < file.free_bytes() / 2:
-                await asyncio.to_thread(file.copy_to, path)
-                self.refresh()
-            else:
-                log.warning("there is no room for a copy of the cache")
-        except (OSError, sqlite3.Error) as error:
-            log.warning("cannot copy the cache", extra={"reason": str(error)})
-
     def refresh(self) -> None:
         """Count new files toward the size limit, and forget those that have been deleted."""
         paths = list_saved_files(self._cache_path)
-        paths += list_saved_files(self._cache_path, ROUTINE_PREFIX)
         for path in self._files.keys() - paths:
             self._files.pop(path).inventory.close()
             self._options.size_limit.release(path)
@@ -176,4 +148,4 @@ def _has_recovered_some(before: Comparison | None, after: Comparison) -> bool:
 
 def _describe(file: _SavedFile, now: Instant) -> SavedCache:
     age = None if file.header is None else now.seconds_since(file.header.synced_at)
-    return SavedCache(str(file.path), file.size_bytes, age, file.loss, is_routine_copy(file.path))
+    return SavedCache(str(file.path), file.size_bytes, age, file.loss)

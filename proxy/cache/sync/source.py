@@ -321,12 +321,6 @@ class SyncSource:
         """Return the staged splits, except those that had been abandoned by this time."""
         return [_split_key(row) for row in await self._fetch(_sql("staged_splits"), around)]
 
-    async def first_write_after(self, since: datetime) -> datetime | None:
-        """Return when a split was first staged, published or marked after this time, if ever."""
-        (row,) = await self._fetch(_sql("first_write"), since)
-        written_at: datetime | None = row["written_at"]
-        return written_at
-
     # Recent changes
 
     async def current_cursor(self, overlap_seconds: float) -> PollCursor:

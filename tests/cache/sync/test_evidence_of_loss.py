@@ -1,4 +1,4 @@
-"""Only a loss that normal operation cannot explain makes a cache wait, and pages."""
+"""What makes a cache wait for its database, and what ends the wait."""
 
 from __future__ import annotations
 
@@ -7,15 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from proxy.cache import Cache
-from proxy.cache.file import ROUTINE_PREFIX, list_saved_files
-from proxy.cache.size_limit import SizeLimit
 from proxy.cache.sync.inventory import Inventory
-from proxy.problems import ProblemCode
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.state.cache_status import DataLoss
-from tests.cache.replacement import dump, restore, saved_splits
-from tests.cache.support import DISCARDED, MIB, CacheHarness, until_listed
+from tests.cache.replacement import dump, restore
+from tests.cache.support import CacheHarness, until_listed
 from tests.cache.sync.test_replaced_database import (
     assert_follows,
     behind_address,
@@ -25,61 +21,17 @@ from tests.cache.sync.test_replaced_database import (
     writing_to,
 )
 from tests.cache.test_recovery import hold, outage
-from tests.support.documents import uid_text
 from tests.support.pairs import TemplatePair
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("cache_logs")
 
-# Moves the recent writes back by $1 minutes.
-BACKDATE = """
-    UPDATE splits SET
-        create_timestamp = create_timestamp - make_interval(mins => $1),
-        update_timestamp = update_timestamp - make_interval(mins => $1),
-        publish_timestamp = publish_timestamp - make_interval(mins => $1)
-    WHERE update_timestamp > now() - interval '10 minutes'
-"""
-
 
 async def index_with_split(harness: CacheHarness, name: str) -> IndexUid:
     uid = await harness.create_index(name)
     await harness.publish(uid, name, num_docs=1)
     return uid
-
-
-async def delete_during_rewrite(harness: CacheHarness, uid: IndexUid) -> None:
-    await harness.execute(
-        "LOCK indexes, splits; CLUSTER splits USING splits_pkey;"
-        f" DELETE FROM indexes WHERE index_uid = '{uid_text(uid)}'"
-    )
-
-
-def copied_split_ids(harness: CacheHarness) -> list[set[str]]:
-    paths = list_saved_files(harness.file, ROUTINE_PREFIX)
-    return [{split_id for _, split_id in saved_splits(path)} for path in paths]
-
-
-def saved_codes(cache: Cache) -> list[ProblemCode]:
-    return [file.problem.code for file in cache.status.saved]
-
-
-async def test_index_deleted_during_a_rewrite_is_followed_without_a_rebuild(
-    harness: CacheHarness, caplog: pytest.LogCaptureFixture
-) -> None:
-    await index_with_split(harness, "kept")
-    uid = await index_with_split(harness, "deleted")
-    async with harness.synced_cache() as cache:
-        reader = cache.reader
-        await delete_during_rewrite(harness, uid)
-        await assert_follows(harness, cache, uid, set())
-        await until_saved(cache, DataLoss(1, 1, 1))
-        assert saved_codes(cache) == [ProblemCode.CACHE_COPIED]
-        assert cache.reader is reader
-        (path,) = (harness.file.parent / "saved").iterdir()
-    assert path.stat().st_mode & 0o777 == 0o600
-    assert copied_split_ids(harness) == [{"kept", "deleted"}]
-    assert "cache sync failed" not in caplog.text
 
 
 async def test_cache_does_not_wait_while_a_rewrite_holds_its_lock(harness: CacheHarness) -> None:
@@ -98,85 +50,40 @@ async def test_cache_does_not_wait_while_a_rewrite_holds_its_lock(harness: Cache
         await assert_follows(harness, cache, uid, {"kept"})
 
 
-async def test_deletes_and_garbage_collection_after_a_switchover_only_warn(tmp_path: Path) -> None:
+@pytest.mark.slow
+async def test_index_that_is_missing_after_a_switchover_counts_as_lost(tmp_path: Path) -> None:
     async with TemplatePair() as pair, behind_address(pair, tmp_path) as (harness, _):
-        uid = await index_with_split(harness, "input")
+        uid = await index_with_split(harness, "kept")
         deleted_uid = await index_with_split(harness, "deleted")
-        await harness.execute(BACKDATE, 60)
         async with harness.synced_cache():
             pass
         await pair.primary.stop()
         await pair.promote()
         async with writing_to(pair.standby) as writer:
             await writer.write("DeleteIndex", index_uid=deleted_uid)
-            await writer.publish(uid, "merged", replaced=["input"])
-            await writer.execute(BACKDATE, 33)
-            await writer.write("DeleteSplits", index_uid=uid, split_ids=["input"])
-            # This leaves no old `update_timestamp`.
-            await writer.publish(uid, "latest", replaced=["merged"])
-        async with harness.running_cache() as cache:
-            await assert_follows(harness, cache, uid, {"latest"})
-        assert copied_split_ids(harness) == [{"input", "deleted"}]
+            async with harness.running_cache() as cache:
+                await until_waiting(cache, "lacks 1 of the cached indexes")
+                # Any write to a split ends the wait.
+                await writer.write("MarkSplitsForDeletion", index_uid=uid, split_ids=["kept"])
+                await until_saved(cache, DataLoss(indexes=1, splits=1, documents=1))
+                await until_listed(cache, uid, set())
+        assert saved_split_ids(harness) == [{"kept", "deleted"}]
 
 
-async def test_long_outage_explains_nothing_and_a_mark_ends_the_wait(harness: CacheHarness) -> None:
-    uid = await index_with_split(harness, "kept")
-    await harness.execute(BACKDATE, 120)
-    await harness.publish(uid, "lost")
-    await harness.execute(BACKDATE, 60)
-    async with harness.synced_cache() as cache:
-        await harness.execute(
-            "CLUSTER splits USING splits_pkey; DELETE FROM splits WHERE split_id = 'lost'"
-        )
-        await until_waiting(cache, "lacks the newest splits")
-    # The cache has seen the loss before the janitor could have caused it.
-    await harness.write("MarkSplitsForDeletion", index_uid=uid, split_ids=["kept"])
-    await harness.execute(BACKDATE, 40)
-    async with harness.synced_cache() as cache:
-        assert saved_codes(cache) == [ProblemCode.CACHE_SAVED]
-
-
-async def test_old_dump_that_lacks_only_an_index_is_a_loss(
-    harness: CacheHarness, migrated_database: ScratchDatabase
+async def test_missing_split_counts_as_lost_however_old_the_next_write_is(
+    harness: CacheHarness,
 ) -> None:
-    await index_with_split(harness, "idle")
-    path = await dump(harness.pair.primary, migrated_database.name)
-    await index_with_split(harness, "lost")
+    """The janitor would have had time to delete the split, but that proves nothing."""
+    backdate = "UPDATE splits SET update_timestamp = update_timestamp - interval '1 hour'"
+    uid = await index_with_split(harness, "lost")
+    await harness.execute(backdate)
     async with harness.synced_cache():
         pass
-    await restore(harness.pair.primary, migrated_database.name, path, "--clean")
-    await harness.pair.wait_caught_up()
-    async with harness.running_cache() as cache:
-        await until_waiting(cache, "lacks 1 of the cached indexes")
-
-
-async def test_routine_copies_displace_neither_a_real_loss_nor_the_cache(
-    harness: CacheHarness, caplog: pytest.LogCaptureFixture
-) -> None:
-    uid = await index_with_split(harness, "lost")
-    limit = SizeLimit(8 * MIB)
-    async with harness.synced_cache(size_limit=limit) as cache:
-        await harness.execute("TRUNCATE splits")
-        await harness.publish(uid, "kept")
-        await until_listed(cache, uid, {"kept"})
-
-        async def delete_an_index(name: str) -> None:
-            deleted_uid = await index_with_split(harness, name)
-            await until_listed(cache, deleted_uid, {name})
-            await delete_during_rewrite(harness, deleted_uid)
-            await until_listed(cache, deleted_uid, set())
-
-        for name in ("first", "second"):
-            await delete_an_index(name)
-            assert copied_split_ids(harness) == [{"kept", name}]
-
-        # Another database's cache grows.
-        limit.reserve(Path("other"), 6 * MIB)
-        await until(lambda: saved_codes(cache) == [ProblemCode.CACHE_SAVED])
-        await delete_an_index("third")
-        assert not copied_split_ids(harness)
-    assert saved_split_ids(harness) == [{"lost"}]
-    assert DISCARDED not in caplog.text
+    await harness.execute("TRUNCATE splits")
+    await harness.publish(uid, "new")
+    await harness.execute(backdate)
+    async with harness.synced_cache() as cache:
+        await until_saved(cache, DataLoss(indexes=0, splits=1, documents=1))
 
 
 async def test_latest_change_depends_only_on_writes(harness: CacheHarness, tmp_path: Path) -> None:

@@ -206,15 +206,6 @@ groups:
             Nodes:{{ range printf "metastore_proxy_cache_available{namespace=%q, job=%q, database=%q} == 0" $labels.namespace $labels.job $labels.database | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycacheunavailable
 
-      - alert: MetastoreProxyCacheCopied
-        expr: count by (namespace, job, database) (metastore_proxy_cache_routine_copies > 0)
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $value }} node(s) copied their cache{{ with $labels.database }} of {{ . }}{{ end }} before following deletes"
-          description: Indexes or splits were deleted during maintenance. If no data is missing, delete the copies.
-          runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycachecopied
-
       # All caches of a node share one limit.
       - alert: MetastoreProxyCacheNearlyFull
         expr: |
