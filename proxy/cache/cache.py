@@ -366,11 +366,12 @@ class Cache:
         await self._back_off()
 
     def _report_sync_failure(self, contents: CacheContents, error: Exception) -> None:
-        """Report an error. A cache that is waiting still is, and says so."""
+        """Report an error. A cache keeps waiting only if it has evidence of a loss."""
         reason = self._database.explain(error)
+        contents.is_loss_suspected = False
         if isinstance(error.__cause__ or error, _TABLES_MISSING):
-            contents.is_waiting = contents.store.header is not None
-        if contents.is_waiting:
+            contents.has_evidence_of_loss = contents.store.header is not None
+        if contents.has_evidence_of_loss:
             self._report_waiting(Decision(Action.WAIT_FOR_CONTENTS, reason))
         else:
             self._report(Problem(ProblemCode.CACHE_SYNC_FAILED, reason))

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shutil
+import signal
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -14,6 +16,7 @@ from msgspec.structs import replace
 
 from proxy.cache import Cache
 from proxy.cache.sync.inventory import Inventory
+from proxy.cli.demo.processes import HOST
 from proxy.config import parse_postgres_uri
 from proxy.gossip.searcher_fallback import DEBOUNCE_SECONDS
 from proxy.roles import Role
@@ -163,6 +166,46 @@ async def test_one_nodes_old_database_affects_no_search(cluster: Cluster, stalls
         database=DATABASE,
     )
     await eventually(lambda: assert_searches_are_current(SPLIT_COUNT - 1))
+
+
+@pytest.mark.slow
+async def test_searches_move_to_the_primary_if_a_standby_is_lost_while_it_is_behind_the_cache(
+    cluster: Cluster,
+) -> None:
+    """Without a heartbeat, that standby cannot be told from one whose primary was rolled back."""
+    first = cluster.pair.standby
+    second = await cluster.pair.add_standby()
+    uri = first.uri(DATABASE).replace(f":{first.port}", f":{first.port},{HOST}:{second.port}")
+    primary = cluster.add_metastore(proxy={"heartbeat_interval": "none"})
+    replica = cluster.add("replica", Role.READ_REPLICA, uri, proxy=MAX_LAG)
+    router = cluster.add_router(MAX_LAG)
+    index_uid = await start_with_splits(cluster)
+    await cluster.pair.wait_caught_up()
+    mark = "UPDATE splits SET split_state = 'MarkedForDeletion', update_timestamp = now()"
+
+    # A standby that receives no WAL believes that it is current.
+    sender = await cluster.pair.primary.value(
+        "SELECT active_pid FROM pg_replication_slots WHERE slot_name = $1", second.name
+    )
+    os.kill(sender, signal.SIGSTOP)
+    try:
+        await cluster.pair.primary.execute(f"{mark} WHERE split_id = 'logs-0'", database=DATABASE)
+        await wait_until_cached(replica.address, index_uid, SPLIT_COUNT - 1)
+        await first.stop()
+        await wait_for_text(replica, "/health/readyz?verbose", "cache_ahead_of_standby")
+        await second.stop()
+    finally:
+        os.kill(sender, signal.SIGCONT)
+    await cluster.pair.primary.execute(f"{mark} WHERE split_id = 'logs-1'", database=DATABASE)
+
+    async def assert_served_by_primary() -> None:
+        for node in (replica, router):
+            listing = await search(node.address, index_uid)
+            assert listing.metadata[SERVED_BY] == primary.node_id
+            assert len(listing.split_ids) == SPLIT_COUNT - 2
+
+    await eventually(assert_served_by_primary)
+    assert "cache_waiting" not in await read_text(replica, "/status.json")
 
 
 @pytest.mark.slow

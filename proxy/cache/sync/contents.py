@@ -38,7 +38,10 @@ class CacheContents:
         freshness: How recent the committed contents are, or None if unknown.
         index_uids: The UIDs of all indexes as of the last commit.
         defect: Why the file must be replaced, if it must. Until then, it serves what it can.
-        is_waiting: Whether the database lacks, or may lack, indexes or splits that the file has.
+        has_evidence_of_loss: Whether the database was found replaced, rolled back or incomplete.
+            Only a decision to follow it resets this.
+        is_loss_suspected: Whether the connected server may lack data, because it is being compared
+            or is unexpectedly far behind. This says nothing once the connection has failed.
         newest_split: See `CacheStatus.newest_split`.
     """
 
@@ -47,7 +50,8 @@ class CacheContents:
         self.freshness: Freshness | None = None
         self.index_uids: frozenset[str] = frozenset()
         self.defect: UnusableFileError | None = None
-        self.is_waiting = False
+        self.has_evidence_of_loss = False
+        self.is_loss_suspected = False
         self.newest_split: float | None = None
         self._scan: asyncio.Task[None] | None = None
         self._file = file
@@ -88,6 +92,11 @@ class CacheContents:
         return self._reader if self._is_servable else None
 
     @property
+    def is_waiting(self) -> bool:
+        """Whether the database lacks, or may lack, indexes or splits that the file has."""
+        return self.has_evidence_of_loss or self.is_loss_suspected
+
+    @property
     def latest_change(self) -> float:
         """See `CacheStatus.latest_change`."""
         header = self.store.header
@@ -113,17 +122,17 @@ class CacheContents:
         """
         header = await self._read_protected_header()
         decision = await self._apply_rule(source, header, await source.read_lineage())
+        # The standby of a primary that was rolled back is behind, but has nothing to replay.
+        is_behind = decision.action is Action.WAIT_FOR_REPLAY
+        self.is_loss_suspected = is_behind and source.is_presumed_fresh
         if decision.action is Action.FOLLOW:
             # A file must not be discarded while the tables are locked or unreadable.
             async with source.snapshot():
                 self._close_inventory()
             self._file.loss_marker.unlink(missing_ok=True)
-            self.is_waiting = False
-        elif decision.action is Action.WAIT_FOR_REPLAY:
-            # The standby of a primary that was rolled back is behind, but has nothing to replay.
-            self.is_waiting = source.is_presumed_fresh
-        else:
-            self.is_waiting = True
+            self.has_evidence_of_loss = False
+        elif not is_behind:
+            self.has_evidence_of_loss = True
             self._file.loss_marker.touch(mode=0o600)
         return decision
 
@@ -158,26 +167,20 @@ class CacheContents:
     ) -> Decision:
         if header is None:
             return Decision(Action.FOLLOW, "there is no complete cache")
-        is_restored = self._file.loss_marker.exists()
-        if not is_restored:
-            if (decision := decide_by_lineage(header.lineage, lineage)) is not None:
-                return decision
-            is_restored = lineage.is_restored_since(header.lineage)
-        if is_restored:
-            self.is_waiting = True
-        has_evidence_of_loss = self.is_waiting
+        is_marked = self._file.loss_marker.exists()
+        if not is_marked and (decision := decide_by_lineage(header.lineage, lineage)) is not None:
+            return decision
+        if is_marked or lineage.is_restored_since(header.lineage):
+            self.has_evidence_of_loss = True
         try:
             # A table rewrite can hold its lock for a long time, which is no sign of a loss.
             async with source.snapshot():
-                self.is_waiting = True
+                self.is_loss_suspected = True
             comparison = await self._open_inventory().compare(source, header)
         except asyncpg.InsufficientPrivilegeError:
             # A restore grants privileges last.
-            has_evidence_of_loss = True
+            self.has_evidence_of_loss = True
             raise
-        finally:
-            # A comparison that is interrupted proves nothing.
-            self.is_waiting = has_evidence_of_loss
         return decide_by_contents(comparison)
 
     async def _scan_for_newest_split(self) -> None:
@@ -202,7 +205,7 @@ class CacheContents:
             self._inventory = None
 
     def _restore(self, header: FileHeader) -> None:
-        self.is_waiting = self._file.loss_marker.exists()
+        self.has_evidence_of_loss = self._file.loss_marker.exists()
         self.index_uids = frozenset(self.store.index_versions)
         self._reader.retired_sequence = self.store.retired_sequence
         now = self._clock.now()

@@ -406,6 +406,29 @@ async def test_lagging_standby_does_not_rewind_the_cache(tmp_path: Path) -> None
             await assert_follows(harness, cache, uid, {"b", "c"})
 
 
+@pytest.mark.parametrize("loss", ["DROP TABLE splits", "TRUNCATE splits"])
+async def test_evidence_of_a_loss_survives_a_lagging_standby_and_a_disconnect(
+    tmp_path: Path, loss: str
+) -> None:
+    async with TemplatePair() as pair, behind_address(pair, tmp_path) as (harness, network):
+        lagging = await pair.add_standby()
+        await lagging.execute("SELECT pg_wal_replay_pause()")
+        await lagging.wait_until("SELECT pg_get_wal_replay_pause_state() = 'paused'")
+        await harness.publish(await harness.create_index(), "a")
+        position = await pair.primary.value("SELECT pg_current_wal_lsn()::text")
+        await pair.standby.wait_until(f"SELECT pg_last_wal_replay_lsn() >= '{position}'")
+        async with harness.running_cache() as cache:
+            await until(lambda: cache.status.is_syncing and cache.status.is_available)
+            await harness.execute(loss)
+            await until_problem(cache, ProblemCode.CACHE_WAITING)
+            network.targets = [Network.target(lagging.uri())]
+            await pair.standby.stop()
+            is_dropped = loss.startswith("DROP")
+            await until_waiting(cache, "is behind" if is_dropped else "1 of the cached indexes")
+            await lagging.stop()
+            await until_waiting(cache, "connect")
+
+
 @pytest.mark.parametrize("loses_publish", [False, True])
 async def test_failover(tmp_path: Path, *, loses_publish: bool) -> None:
     async with TemplatePair() as pair, behind_address(pair, tmp_path) as (harness, network):
