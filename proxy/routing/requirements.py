@@ -17,14 +17,21 @@ from proxy.rpcs import Rpc
 # Read-your-writes holds as long as the database servers' clocks differ by less than this.
 CLOCK_SKEW_MARGIN_SECONDS: Final = 0.5
 
-# How a `ListSplitsQuery` spells a filter that is not used.
-_UNSET_FILTERS: Final[tuple[object, ...]] = (
-    None,
-    [],
-    "None",
-    "Unbounded",
-    {"start": "Unbounded", "end": "Unbounded"},
-)
+# The `ListSplitsQuery` that searchers send has any value for these keys.
+_SEARCH_PARAMETERS: Final = ("index_uids", "time_range", "tags")
+_UNBOUNDED: Final = {"start": "Unbounded", "end": "Unbounded"}
+# It has exactly these values for other keys.
+_SEARCH_CONSTANTS: Final[dict[str, object]] = {
+    "split_states": ["Published"],
+    "delete_opstamp": _UNBOUNDED,
+    "update_timestamp": _UNBOUNDED,
+    "create_timestamp": _UNBOUNDED,
+    "mature": "Unbounded",
+    "sort_by": "None",
+    "node_id": None,
+}
+# Its remaining filters, including those that a newer Quickwit may add, are absent or empty.
+_EMPTY_VALUES: Final[tuple[object, ...]] = (None, "", [], {})
 _decode_query: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -93,22 +100,37 @@ def resolve_requirements(rpc: Rpc, headers: RequestHeaders, limits: LagLimits) -
 
 
 def is_cacheable(rpc: Rpc, request: bytes) -> bool:
-    """Predict whether a cache can serve a serialized request, as `to_cache_query` decides."""
+    """Return whether a cache can serve a serialized request."""
     if rpc.request_type is not ListSplitsRequest:
         return rpc.is_cacheable
     try:
-        query = _decode_query(ListSplitsRequest.FromString(request).query_json)
-        if bytes(query.pop("index_uids", b"null")) == b"null":
-            return False
+        return is_cacheable_list(ListSplitsRequest.FromString(request))
+    except DecodeError:
+        return False
+
+
+def is_cacheable_list(request: ListSplitsRequest) -> bool:
+    """Return whether a list selects published splits only by their indexes, time range and tags.
+
+    Routers and caches both decide by this. It does not validate the query.
+    """
+    # PostgreSQL rejects a NUL, whereas SQLite's JSON functions would truncate the string.
+    if "\\u0000" in request.query_json:
+        return False
+    try:
+        query = _decode_query(request.query_json)
         filters = {
             key: msgspec.json.decode(value)
             for key, value in query.items()
-            if key not in ("time_range", "tags")
+            if key not in _SEARCH_PARAMETERS
         }
-    except (DecodeError, msgspec.DecodeError, RecursionError):
+    except (msgspec.DecodeError, RecursionError):
         return False
-    is_published = filters.pop("split_states", None) == ["Published"]
-    return is_published and all(value in _UNSET_FILTERS for value in filters.values())
+    if bytes(query.get("index_uids", b"null")) == b"null":
+        return False
+    constants = {key: filters.pop(key, None) for key in _SEARCH_CONSTANTS}
+    are_others_empty = all(value in _EMPTY_VALUES for value in filters.values())
+    return constants == _SEARCH_CONSTANTS and are_others_empty
 
 
 def lag_limit_after_write(seconds_since_write: float) -> float:

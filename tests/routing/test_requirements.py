@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.cache.serving.reader import to_cache_query
 from proxy.proto.quickwit.metastore_pb2 import ListSplitsRequest
 from proxy.routing.consistency import NO_HEADERS, Consistency, RequestHeaders
 from proxy.routing.freshness import NO_LAG, Freshness, LagSource
@@ -72,23 +71,29 @@ def test_read_just_after_a_write_requires_the_primary() -> None:
 
 
 @pytest.mark.parametrize(
-    "filters",
+    ("filters", "expected"),
     [
-        {},
-        {"time_range": {"start": {"Included": 1}, "end": "Unbounded"}},
-        {"tags": {"Tag": {"is_present": True, "tag": "tenant:1"}}},
-        {"index_uids": None},
-        {"split_states": []},
-        {"split_states": ["Published", "Staged"]},
-        {"limit": 0},
-        {"node_id": "indexer-1"},
-        {"mature": {"Included": 1}},
-        {"sort_by": "IndexUid"},
-        {"delete_opstamp": {"start": "Unbounded", "end": {"Excluded": 1}}},
+        ({}, True),
+        ({"time_range": {"start": {"Included": 1}, "end": "Unbounded"}}, True),
+        ({"tags": {"Tag": {"is_present": True, "tag": "tenant:1"}}}, True),
+        ({"future_filter": {}}, True),
+        ({"future_filter": 0}, False),
+        ({"tags": {"Tag": {"is_present": True, "tag": "\0"}}}, False),
+        ({"index_uids": None}, False),
+        ({"split_states": []}, False),
+        ({"split_states": ["Published", "Staged"]}, False),
+        ({"limit": 0}, False),
+        ({"node_id": "None"}, False),
+        ({"node_id": ""}, False),
+        ({"excluded_split_ids": ["a"]}, False),
+        ({"mature": {"Included": 1}}, False),
+        ({"sort_by": "IndexUid"}, False),
+        ({"delete_opstamp": {"start": "Unbounded", "end": {"Excluded": 1}}}, False),
     ],
 )
-def test_prediction_of_cacheable_lists_agrees_with_the_cache(filters: dict[str, object]) -> None:
-    search = {"index_uids": [uid_text(unknown_uid("logs"))], "split_states": ["Published"]}
-    request = ListSplitsRequest(query_json=compact(split_query(**{**search, **filters})))
-    prediction = is_cacheable(RPCS["ListSplits"], request.SerializeToString())
-    assert prediction == (to_cache_query(request) is not None)
+def test_only_the_lists_of_searches_are_cacheable(
+    filters: dict[str, object], *, expected: bool
+) -> None:
+    search = split_query(index_uids=[uid_text(unknown_uid("logs"))], split_states=["Published"])
+    request = ListSplitsRequest(query_json=compact({**search, **filters}))
+    assert is_cacheable(READ, request.SerializeToString()) is expected

@@ -15,7 +15,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeAlias, TypeVar
 
-import msgspec
 from google.protobuf.message import Message
 
 from proxy.cache.failures import DamagedFileError
@@ -24,8 +23,9 @@ from proxy.cache.serving.index_queries import CachedIndexReader
 from proxy.cache.serving.split_queries import DocumentBatch, SplitSearch, build_message, check_batch
 from proxy.metastore import index_reads
 from proxy.metastore.requests import reject_unknown_fields
-from proxy.metastore.split_query import UNBOUNDED, ListSplitsQuery, decode_query
+from proxy.metastore.split_query import decode_query
 from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.routing.requirements import is_cacheable_list
 
 # Every message has a fixed cost, but every open stream holds one in memory.
 MESSAGE_BYTES: Final = 512 * 1024
@@ -41,17 +41,6 @@ IndexRequest: TypeAlias = (
 )
 CacheQuery: TypeAlias = IndexRequest | SplitSearch
 
-# The query that searchers send, apart from its indexes, time range and tags.
-_SEARCH_TEMPLATE: Final = ListSplitsQuery(
-    split_states=["Published"],
-    time_range=UNBOUNDED,
-    delete_opstamp=UNBOUNDED,
-    update_timestamp=UNBOUNDED,
-    create_timestamp=UNBOUNDED,
-    mature="Unbounded",
-    sort_by="None",
-)
-
 
 def to_cache_query(request: Message) -> CacheQuery | None:
     """Translate a request to a cache query, or return None if only the database can serve it.
@@ -66,13 +55,7 @@ def to_cache_query(request: Message) -> CacheQuery | None:
     if not isinstance(request, pb.ListSplitsRequest):
         return None
     query = decode_query(request)
-    remainder = msgspec.structs.replace(query, index_uids=None, time_range=UNBOUNDED, tags=None)
-    if query.index_uids is None or remainder != _SEARCH_TEMPLATE:
-        return None
-    # PostgreSQL rejects a NUL, whereas SQLite's JSON functions would truncate the string.
-    if "\\u0000" in request.query_json:
-        return None
-    return SplitSearch(query)
+    return SplitSearch(query) if is_cacheable_list(request) else None
 
 
 class CacheReader:
