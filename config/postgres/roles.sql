@@ -1,4 +1,4 @@
--- Creates the metastore database and three unprivileged roles:
+-- Creates three unprivileged roles for Quickwit's metastore and, for a new cluster, its database:
 --
 --   quickwit_owner  owns the tables; used by `metastore-proxy migrate` and `restore`
 --   quickwit_rw     reads and writes rows but cannot alter tables; used by primary nodes and
@@ -15,17 +15,27 @@
 -- The script never revokes privileges; see revoke_public.sql for that. Rerunning it only updates the
 -- passwords whose variables are set.
 --
--- METASTORE_DATABASE defaults to `quickwit`. If Quickwit has already created the tables, set
--- METASTORE_OWNER to the role that owns them. That role's password is left unchanged.
+-- If Quickwit already runs, set these to the database and the user of its `metastore_uri`:
+--
+--   METASTORE_DATABASE  defaults to `quickwit`
+--   METASTORE_OWNER     defaults to `quickwit_owner`; another role's password is left unchanged
+--
+-- The script finds the schema that has the tables. If several do, choose one with METASTORE_SCHEMA.
+-- If the database has no tables and the server has other databases, the script stops, because Quickwit
+-- may be using one of those. Set NEW_METASTORE=true if it is not.
 
 \set ON_ERROR_STOP on
 -- Start with empty values, which are kept for environment variables that are not set.
 \set database
+\set schema
+\set new_metastore
 \set owner
 \set owner_password
 \set read_write_password
 \set read_only_password
 \getenv database METASTORE_DATABASE
+\getenv schema METASTORE_SCHEMA
+\getenv new_metastore NEW_METASTORE
 \getenv owner METASTORE_OWNER
 \getenv owner_password OWNER_PASSWORD
 \getenv read_write_password READ_WRITE_PASSWORD
@@ -43,18 +53,66 @@ SELECT EXISTS (SELECT FROM pg_database WHERE datname = :'database') AS has_datab
     OR NOT EXISTS (SELECT FROM pg_roles WHERE rolname = :'owner') AS manages_owner
 \gset
 
+-- The schemas of the current database that have Quickwit's tables, and their owners.
+SELECT $$
+    SELECT schemaname, min(tableowner::text) AS tableowner
+    FROM pg_tables
+    WHERE tablename IN ('_sqlx_migrations', 'indexes', 'splits')
+    GROUP BY schemaname
+    HAVING count(*) = 3
+$$ AS metastores
+\gset
+
+-- Only the current database can be examined. The excluded ones belong to PostgreSQL or to a provider.
+SELECT coalesce(string_agg(quote_ident(datname), ', ' ORDER BY datname), '') AS other_databases
+FROM pg_database
+WHERE datname <> :'database' AND NOT datistemplate AND (
+    datname !~ '^(postgres|rdsadmin|cloudsqladmin|alloydbadmin|alloydbmetadata|azure_\w+)$'
+    OR datname = current_database() AND EXISTS (:metastores)
+)
+\gset
+
 \if :has_database
 \connect :"database"
--- Fail before making any changes if another role owns the tables.
-SELECT format(
-    'DO $do$ BEGIN RAISE EXCEPTION USING MESSAGE = %L; END $do$',
-    format(
-        'the tables in database "%s" belong to "%s": set METASTORE_OWNER=%s and run this again',
-        :'database', tableowner, tableowner
-    )
+\endif
+
+-- Fail before making any changes if the variables do not lead to exactly one metastore.
+WITH found AS (
+    SELECT * FROM (:metastores) AS metastores
+    WHERE current_database() = :'database' AND :'schema' IN ('', schemaname)
 )
-FROM pg_tables
-WHERE schemaname = 'public' AND tablename = '_sqlx_migrations' AND tableowner <> :'owner'
+SELECT
+    -- PostgreSQL's default search path prefers a schema that is named after the user.
+    coalesce(
+        min(schemaname::text),
+        nullif(:'schema', ''),
+        CASE WHEN current_database() = :'database' THEN (SELECT nspname FROM pg_namespace WHERE nspname = :'owner') END,
+        'public'
+    ) AS schema,
+    CASE
+        WHEN count(*) = 0 AND :'schema' <> '' THEN format(
+            'schema "%s" of database "%s" has no Quickwit tables: correct or unset METASTORE_SCHEMA',
+            :'schema', :'database'
+        )
+        WHEN count(*) = 0 AND :'other_databases' <> '' AND :'new_metastore' <> 'true' THEN format(
+            'there are no Quickwit tables in a database named "%s", but this server also has: %s. '
+            'Set METASTORE_DATABASE to the database in Quickwit''s metastore_uri. '
+            'To prepare a new, empty metastore instead, set NEW_METASTORE=true',
+            :'database', :'other_databases'
+        )
+        WHEN count(*) > 1 THEN format(
+            'database "%s" has Quickwit tables in the schemas %s: set METASTORE_SCHEMA to the one that Quickwit uses',
+            :'database', string_agg(quote_ident(schemaname), ', ' ORDER BY schemaname)
+        )
+        WHEN min(tableowner) <> :'owner' THEN format(
+            'the tables in database "%1$s" belong to "%2$s": set METASTORE_OWNER=%2$s and run this again',
+            :'database', min(tableowner)
+        )
+    END AS problem
+FROM found
+\gset
+\if :{?problem}
+SELECT format('DO $do$ BEGIN RAISE EXCEPTION USING MESSAGE = %L; END $do$', :'problem')
 \gexec
 \endif
 
@@ -88,21 +146,25 @@ CREATE DATABASE :"database" OWNER :"owner" TEMPLATE template0 ENCODING 'UTF8' LO
 \endif
 
 GRANT CONNECT ON DATABASE :"database" TO :"owner", quickwit_rw, quickwit_ro;
-GRANT USAGE, CREATE ON SCHEMA public TO :"owner";
-GRANT USAGE ON SCHEMA public TO quickwit_rw, quickwit_ro;
+GRANT USAGE, CREATE ON SCHEMA :"schema" TO :"owner";
+GRANT USAGE ON SCHEMA :"schema" TO quickwit_rw, quickwit_ro;
+ALTER ROLE quickwit_rw IN DATABASE :"database" SET search_path = :"schema";
+ALTER ROLE quickwit_ro IN DATABASE :"database" SET search_path = :"schema";
 
 -- Grant access to the owner's existing objects, and to those that future migrations create.
-SELECT format('GRANT %s ON TABLE public.%I TO %I', privileges, tablename, role)
+SELECT format('GRANT %s ON TABLE %I.%I TO %I', privileges, schemaname, tablename, role)
 FROM pg_tables,
     (VALUES ('SELECT, INSERT, UPDATE, DELETE', 'quickwit_rw'), ('SELECT', 'quickwit_ro'))
         AS grants (privileges, role)
-WHERE schemaname = 'public' AND tableowner = :'owner'
+WHERE schemaname = :'schema' AND tableowner = :'owner'
 UNION ALL
-SELECT format('GRANT USAGE ON SEQUENCE public.%I TO quickwit_rw', sequencename)
+SELECT format('GRANT USAGE ON SEQUENCE %I.%I TO quickwit_rw', schemaname, sequencename)
 FROM pg_sequences
-WHERE schemaname = 'public' AND sequenceowner = :'owner'
+WHERE schemaname = :'schema' AND sequenceowner = :'owner'
 \gexec
-ALTER DEFAULT PRIVILEGES FOR ROLE :"owner" IN SCHEMA public
+ALTER DEFAULT PRIVILEGES FOR ROLE :"owner" IN SCHEMA :"schema"
 GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO quickwit_rw;
-ALTER DEFAULT PRIVILEGES FOR ROLE :"owner" IN SCHEMA public GRANT USAGE ON SEQUENCES TO quickwit_rw;
-ALTER DEFAULT PRIVILEGES FOR ROLE :"owner" IN SCHEMA public GRANT SELECT ON TABLES TO quickwit_ro;
+ALTER DEFAULT PRIVILEGES FOR ROLE :"owner" IN SCHEMA :"schema" GRANT USAGE ON SEQUENCES TO quickwit_rw;
+ALTER DEFAULT PRIVILEGES FOR ROLE :"owner" IN SCHEMA :"schema" GRANT SELECT ON TABLES TO quickwit_ro;
+
+\echo The users have access to database :"database" and schema :"schema"

@@ -29,7 +29,6 @@ from proxy.postgres.dedicated import DedicatedConnection
 from proxy.postgres.errors import DRIVER_ERRORS
 from proxy.postgres.schema import (
     SYNC_INDEXES,
-    UPGRADE_FROM_0_8_MESSAGE,
     IndexState,
     Migration,
     MigrationState,
@@ -37,6 +36,7 @@ from proxy.postgres.schema import (
     is_from_quickwit_0_8,
     known_migrations,
     read_index_state,
+    read_location,
     read_migration_states,
     schema_query,
     translate_schema_errors,
@@ -52,8 +52,8 @@ LOCK_QUERY_TIMEOUT_SECONDS: Final = 10.0
 PROGRESS_INTERVAL_SECONDS: Final = 0.5
 
 _OWNER_HINT: Final = (
-    "or run `metastore-proxy migrate` as the owner of the tables, and start this node with "
-    "`QW_POSTGRES_SKIP_MIGRATIONS=true`"
+    "or, if {location} is Quickwit's metastore, run `metastore-proxy migrate` as the owner of the "
+    "tables, and start this node with `QW_POSTGRES_SKIP_MIGRATIONS=true`"
 )
 
 log = logging.getLogger(__name__)
@@ -98,8 +98,8 @@ async def apply(
 
     Raises:
         Connection: The database is unreachable, or the connection was lost.
-        Internal: A migration failed, the database is read-only, or its recorded migrations
-            do not allow the upgrade.
+        Internal: A migration failed, the database is read-only, its recorded migrations do not
+            allow the upgrade, or the search path misses tables that another schema has.
     """
     if migrations is None:
         migrations = known_migrations(deferred=False)
@@ -175,7 +175,8 @@ async def _run_deferred(
         if unless_restoring and not await connection.fetchval(schema_query("has_foreign_key")):
             log.warning(
                 "postponing index builds, because `splits` lacks its foreign key: "
-                "finish restoring the database, or run `metastore-proxy migrate`"
+                "finish restoring the database, or run `metastore-proxy migrate` on %s",
+                await read_location(connection),
             )
             return DeferredOutcome.ELSEWHERE
         async with _report_build_progress(database, name, on_progress):
@@ -240,7 +241,13 @@ async def _find_pending(
     recorded = {status.version for status in statuses if status.state is not MigrationState.MISSING}
     pending = tuple(migration for migration in migrations if migration.version not in recorded)
     if pending and is_from_quickwit_0_8(statuses) and not from_0_8:
-        raise errors.Internal(RUN_FAILED_MESSAGE, UPGRADE_FROM_0_8_MESSAGE)
+        location = await read_location(connection)
+        raise errors.Internal(RUN_FAILED_MESSAGE, location.describe_quickwit_0_8())
+    if pending and not recorded:
+        location = await read_location(connection)
+        if location.is_probably_wrong:
+            raise errors.Internal(RUN_FAILED_MESSAGE, location.describe_missing_tables())
+        log.info("creating a new, empty metastore in %s", location)
     return pending
 
 
@@ -270,7 +277,9 @@ async def _connect(database: Database) -> AsyncIterator[Connection]:
     """Open a connection outside the pool, whose timeouts are too short for migrations."""
     connection = await database.connect()
     try:
-        with translate_schema_errors(RUN_FAILED_MESSAGE, database, privilege_hint=_OWNER_HINT):
+        with translate_schema_errors(RUN_FAILED_MESSAGE, database):
+            hint = _OWNER_HINT.format(location=await read_location(connection))
+        with translate_schema_errors(RUN_FAILED_MESSAGE, database, privilege_hint=hint):
             yield connection
     finally:
         await close_quietly(connection)

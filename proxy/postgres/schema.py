@@ -32,11 +32,6 @@ MIGRATIONS_TABLE: Final = "_sqlx_migrations"
 # Quickwit's wording.
 CHECK_FAILED_MESSAGE: Final = "failed to validate PostgreSQL migrations"
 LAST_QUICKWIT_0_8_MIGRATION: Final = 16
-UPGRADE_FROM_0_8_MESSAGE: Final = (
-    "the schema belongs to Quickwit 0.8 or older, and migrating it would break that cluster, whose "
-    "nodes could no longer write or start. To upgrade the cluster to Quickwit 0.9, back up the "
-    "database, then run `metastore-proxy migrate --upgrade-from-0.8`"
-)
 
 # The statement that creates each index, by name.
 SYNC_INDEXES: Final = {
@@ -50,7 +45,56 @@ SYNC_INDEXES: Final = {
     ),
 }
 
-_MIGRATE_HINT: Final = "run `metastore-proxy migrate` or start a metastore node on the primary"
+
+@dataclass(frozen=True)
+class SchemaLocation:
+    """Where a session looks for Quickwit's tables. All names are quoted for use in SQL.
+
+    Attributes:
+        role: The session's role.
+        schema: The schema that has the tables or, if the search path has none, that would get them.
+        other_schemas: The database's other schemas that have Quickwit's tables.
+        is_chosen: Whether the URI or the role sets `search_path`.
+    """
+
+    database: str
+    role: str
+    schema: str
+    other_schemas: Sequence[str]
+    is_chosen: bool
+
+    def __str__(self) -> str:
+        return f"database `{self.database}`, schema `{self.schema}`"
+
+    @property
+    def is_probably_wrong(self) -> bool:
+        """Whether a session that finds no tables has most likely missed the existing ones."""
+        return bool(self.other_schemas) and not self.is_chosen
+
+    def describe_missing_tables(self) -> str:
+        """Explain what to do about a schema without Quickwit's tables."""
+        if not self.other_schemas:
+            return (
+                f"Quickwit's tables were never created in {self}: if Quickwit already runs, use "
+                "the database of its `metastore_uri`; only for a new cluster, run "
+                "`metastore-proxy migrate` or start a metastore node on the primary"
+            )
+        names = " and ".join(f"`{name}`" for name in self.other_schemas)
+        return (
+            f"Quickwit's tables are not in {self}, but in schema {names}: run roles.sql or `ALTER "
+            f"ROLE {self.role} IN DATABASE {self.database} SET search_path = "
+            f"{self.other_schemas[0]}`, and then restart this process. For a separate metastore, "
+            f"set `search_path` to `{self.schema}` instead"
+        )
+
+    def describe_quickwit_0_8(self) -> str:
+        """Explain why a schema from Quickwit 0.8 is not migrated automatically."""
+        return (
+            f"the metastore in {self} belongs to Quickwit 0.8 or older, and migrating it would "
+            "break that cluster, whose nodes could no longer write or start. To upgrade the "
+            "cluster to Quickwit 0.9, back up the database, then run `metastore-proxy migrate "
+            "--upgrade-from-0.8`"
+        )
 
 
 @dataclass(frozen=True)
@@ -113,10 +157,12 @@ class SchemaStatus:
     Attributes:
         migrations: Every known or recorded migration, in version order.
         indexes: The state of each of the `SYNC_INDEXES`, by name.
+        location: Where the tables were looked for.
     """
 
     migrations: tuple[MigrationStatus, ...]
     indexes: Mapping[str, IndexState]
+    location: SchemaLocation
 
     @property
     def is_empty(self) -> bool:
@@ -139,11 +185,14 @@ class SchemaStatus:
         if (conflict := find_conflict(relevant)) is not None:
             detail = conflict
         elif self.is_empty:
-            detail = f"the schema was never created: {_MIGRATE_HINT}"
+            detail = self.location.describe_missing_tables()
         elif is_from_quickwit_0_8(self.migrations):
-            return Problem(ProblemCode.SCHEMA_TOO_OLD, UPGRADE_FROM_0_8_MESSAGE)
+            return Problem(ProblemCode.SCHEMA_TOO_OLD, self.location.describe_quickwit_0_8())
         elif missing:
-            detail = f"missing required migration {', '.join(missing)}: {_MIGRATE_HINT}"
+            detail = (
+                f"missing required migration {', '.join(missing)} in {self.location}: run "
+                "`metastore-proxy migrate` or start a metastore node on the primary"
+            )
         else:
             return None
         return Problem(ProblemCode.SCHEMA_INCOMPLETE, detail)
@@ -168,7 +217,7 @@ class SchemaStatus:
             return None
         detail = ", ".join(f"index {name} is {self.indexes[name]}" for name in unusable)
         if IndexState.BUILDING not in self.indexes.values():
-            detail += ": run `metastore-proxy migrate` against the primary database"
+            detail += f" in {self.location}: run `metastore-proxy migrate` against the primary"
         return Problem(ProblemCode.SYNC_INDEX_MISSING, detail)
 
 
@@ -211,7 +260,14 @@ async def read_schema_status(connection: Connection, database: Database) -> Sche
     with translate_schema_errors(CHECK_FAILED_MESSAGE, database):
         migrations = await read_migration_states(connection, expected)
         indexes = {name: await read_index_state(connection, name) for name in SYNC_INDEXES}
-    return SchemaStatus(tuple(migrations), indexes)
+        location = await read_location(connection)
+    return SchemaStatus(tuple(migrations), indexes, location)
+
+
+async def read_location(connection: Connection) -> SchemaLocation:
+    """Return where a session looks for the tables. Driver errors propagate."""
+    (row,) = await connection.fetch(schema_query("location"))
+    return SchemaLocation(**row)
 
 
 async def read_index_state(connection: Connection, name: str) -> IndexState:

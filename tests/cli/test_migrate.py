@@ -21,9 +21,12 @@ async def test_migrate_creates_the_schema_and_is_idempotent(
     monkeypatch.setenv("QW_METASTORE_URI", fresh_database.primary_uri)
     status, out, err = await run("migrate", "--check")
     assert status == 1
+    location = f"database `{fresh_database.name}`, schema `public`"
     assert "`metastore-proxy migrate`" in err
+    assert location in err
     assert "   1  missing   required  " in out
     status, out, err = await run("migrate")
+    assert f"creating a new, empty metastore in {location}" in err
     assert " of 28)" in err
     assert "\x1b" not in err, "redirected progress output must be plain text"
     assert (status, out) == (0, "required migrations: 28 applied\ndeferred migrations: applied\n")
@@ -41,9 +44,29 @@ async def test_migrate_creates_the_schema_and_is_idempotent(
     assert "unknown migration 99 (newer)" in err
 
     await fresh_database.value("DROP INDEX metastore_proxy_splits_update_timestamp_idx")
-    status, out, _ = await run("migrate", "--check")
+    status, out, err = await run("migrate", "--check")
     assert status == 1
     assert "missing   index     CREATE INDEX CONCURRENTLY" in out
+    assert f"is missing in {location}: run" in err
+
+
+async def test_second_metastore_in_a_database_requires_a_search_path(
+    migrated_database: ScratchDatabase, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await migrated_database.execute("ALTER SCHEMA public RENAME TO app; CREATE SCHEMA public")
+    monkeypatch.setenv("QW_METASTORE_URI", migrated_database.primary_uri)
+    for options in (["--check"], []):
+        status, _, err = await run("migrate", *options)
+        assert status == 1
+        assert "schema `public`, but in schema `app`" in err
+        assert "metastore-proxy migrate" not in err
+    assert await migrated_database.value("SELECT to_regclass('public._sqlx_migrations')") is None
+
+    uri = f"{migrated_database.primary_uri}?options=-csearch_path%3Dpublic"
+    monkeypatch.setenv("QW_METASTORE_URI", uri)
+    status, _, err = await run("migrate")
+    assert status == 0
+    assert "creating a new, empty metastore" in err
 
 
 async def test_quickwit_0_8_schema_requires_the_upgrade_flag(
@@ -62,7 +85,7 @@ async def test_quickwit_0_8_schema_requires_the_upgrade_flag(
     assert "back up the database, then run `metastore-proxy migrate --upgrade-from-0.8`" in err
     node = Node(local_config("metastore-1", Role.METASTORE, fresh_database))
     try:
-        with pytest.raises(Internal, match="schema belongs to Quickwit"):
+        with pytest.raises(Internal, match="schema `public` belongs to Quickwit"):
             await node.run()
     finally:
         await node.close()

@@ -61,5 +61,5 @@ async def provisioned_database(pair: PostgresPair) -> AsyncIterator[ScratchDatab
     """Yield a database created by `roles.sql`, with no tables yet."""
     async with scratch_database(pair) as scratch:
         await pair.drop_database(scratch.name)
-        await run_script(pair, "roles.sql", scratch.name, **PASSWORDS)
+        await run_script(pair, "roles.sql", scratch.name, NEW_METASTORE="true", **PASSWORDS)
         yield scratch

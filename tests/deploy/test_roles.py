@@ -82,7 +82,7 @@ async def test_other_users_of_shared_database_keep_their_privileges(
                 AND (SELECT relacl IS NULL FROM pg_class WHERE relname = 'unrelated')
         """
         for _ in range(2):
-            await run_script(pg, "roles.sql", scratch.name, **PASSWORDS)
+            await run_script(pg, "roles.sql", scratch.name, NEW_METASTORE="true", **PASSWORDS)
             assert await scratch.value(privileges_query)
         assert await can_connect(scratch, outsider)
         # Revoking privileges is a separate, optional script.
@@ -108,6 +108,42 @@ async def test_existing_tables_keep_their_owner(pg: PostgresPair, outsider: Cred
         await connection.close()
 
 
+@pytest.mark.parametrize("target_exists", [False, True])
+async def test_second_metastore_is_not_prepared_by_accident(
+    pg: PostgresPair, migrated_database: ScratchDatabase, *, target_exists: bool
+) -> None:
+    async with scratch_database(pg) as target:
+        if not target_exists:
+            await pg.drop_database(target.name)
+        with pytest.raises(ScriptError, match=rf"also has: .*\b{migrated_database.name}\b"):
+            await run_script(pg, "roles.sql", target.name, **PASSWORDS)
+        # A grant would have given the database an access control list.
+        untouched = "SELECT datacl IS NULL FROM pg_database WHERE datname = $1"
+        assert await pg.primary.value(untouched, target.name) is (True if target_exists else None)
+
+
+async def test_tables_in_the_owners_schema_are_found(
+    pg: PostgresPair, outsider: Credentials
+) -> None:
+    """Crunchy's operator can create a schema for each user."""
+    async with scratch_database(pg) as scratch:
+        await scratch.execute(f"CREATE SCHEMA AUTHORIZATION {outsider.user}")
+        await create_schema(scratch.uris_for(outsider)[0])
+        variables = {"METASTORE_OWNER": outsider.user, **PASSWORDS}
+        await run_script(pg, "roles.sql", scratch.name, **variables)
+        for login, statement in (READ_ONLY, "SELECT FROM splits"), (READ_WRITE, "DELETE FROM kv"):
+            connection = await asyncpg.connect(scratch.uris_for(login)[0])
+            await connection.execute(statement)
+            await connection.close()
+
+        await create_schema(scratch.primary_uri)
+        with pytest.raises(ScriptError, match=f"{outsider.user}, public: set METASTORE_SCHEMA"):
+            await run_script(pg, "roles.sql", scratch.name, **variables)
+        with pytest.raises(ScriptError, match=r'schema "typo" .* has no Quickwit tables'):
+            await run_script(pg, "roles.sql", scratch.name, METASTORE_SCHEMA="typo", **variables)
+        await run_script(pg, "roles.sql", scratch.name, METASTORE_SCHEMA=outsider.user, **variables)
+
+
 async def test_script_works_without_superuser(
     pg: PostgresPair, provisioned: ScratchDatabase, outsider: Credentials
 ) -> None:
@@ -121,7 +157,7 @@ async def test_script_works_without_superuser(
     for name, saved_name in names.items():
         await pg.primary.execute(f"ALTER ROLE {name} RENAME TO {saved_name}")
     try:
-        variables = {"METASTORE_OWNER": owner, **PASSWORDS}
+        variables = {"METASTORE_OWNER": owner, "NEW_METASTORE": "true", **PASSWORDS}
         for _ in range(2):
             await run_script(pg, "roles.sql", database, outsider, **variables)
         scratch = replace(provisioned, name=database)

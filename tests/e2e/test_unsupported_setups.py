@@ -79,7 +79,8 @@ async def test_status_warns_against_migrating_a_quickwit_0_8_database(
         node.start()
         diagnostic = await wait_for_diagnostic(node, ProblemCode.SCHEMA_TOO_OLD)
     assert "would break the cluster" in diagnostic["advice"]
-    assert "database `legacy`: the schema belongs to Quickwit 0.8" in str(diagnostic["details"])
+    assert "database `legacy`: the metastore in database `" in str(diagnostic["details"])
+    assert "belongs to Quickwit 0.8" in str(diagnostic["details"])
 
 
 def deny_shared_memory_maps() -> None:

@@ -26,6 +26,7 @@ from tests.support.waiting import until
 
 REQUIRED = known_migrations(deferred=False)
 VERSIONS = "SELECT array_agg(version::int ORDER BY version) FROM _sqlx_migrations"
+LOCATION = "database `{database}`, schema `public`"
 MIGRATE_HINT = "run `metastore-proxy migrate` or start a metastore node on the primary"
 INDEX = "splits_maturity_timestamp_idx"
 INDEX_IS_VALID = f"SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass('{INDEX}')"
@@ -160,9 +161,7 @@ class TestApply:
         uri = fresh_database.pair.primary_uri(
             fresh_database.name, user="no_creator", password="secret"
         )
-        grant = (
-            'run `GRANT USAGE, CREATE ON SCHEMA public TO "no_creator"`; or run `metastore-proxy'
-        )
+        grant = 'run `GRANT USAGE, CREATE ON SCHEMA public TO "no_creator"`; or, if database'
         try:
             with pytest.raises(errors.Internal, match=grant):
                 await migrations.apply(database_at(uri))
@@ -305,12 +304,12 @@ class TestInspect:
             (
                 "DELETE FROM _sqlx_migrations WHERE version = 9",
                 MigrationState.MISSING,
-                f"missing required migration 9: {MIGRATE_HINT}",
+                f"missing required migration 9 in {LOCATION}: {MIGRATE_HINT}",
             ),
             (
                 "DELETE FROM _sqlx_migrations WHERE version IN (9, 27, 28)",
                 MigrationState.MISSING,
-                f"missing required migration 9, 27, 28: {MIGRATE_HINT}",
+                f"missing required migration 9, 27, 28 in {LOCATION}: {MIGRATE_HINT}",
             ),
             (
                 "UPDATE _sqlx_migrations SET success = false WHERE version = 9",
@@ -325,7 +324,7 @@ class TestInspect:
             (
                 "DROP TABLE _sqlx_migrations",
                 MigrationState.MISSING,
-                f"the schema was never created: {MIGRATE_HINT}",
+                f"Quickwit's tables were never created in {LOCATION}: if Quickwit already runs",
             ),
         ],
     )
@@ -334,7 +333,7 @@ class TestInspect:
     ) -> None:
         await migrated_database.execute(change)
         status = await inspect_schema(database_at(migrated_database.primary_uri))
-        assert status.problem.detail.startswith(cause)
+        assert status.problem.detail.startswith(cause.format(database=migrated_database.name))
         assert {migration.version: migration.state for migration in status.migrations}[9] is state
 
     async def test_unknown_and_deferred_migrations_do_not_block_serving(
