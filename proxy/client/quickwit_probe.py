@@ -21,7 +21,11 @@ PROBE_INDEX_ID: Final = "metastore-proxy-probe"
 # one probe after another would exhaust its pool.
 _CALL_TIMEOUT_SECONDS: Final = 60.0
 
-_LIST_INDEXES: Final = pb.ListIndexesMetadataRequest(index_id_patterns=[PROBE_INDEX_ID])
+# The exclusion, and the missing split states, set these statements apart from those of searches in
+# `pg_stat_statements`. See "Estimate your savings" in `docs/performance.md`.
+_LIST_INDEXES: Final = pb.ListIndexesMetadataRequest(
+    index_id_patterns=[PROBE_INDEX_ID, f"-{PROBE_INDEX_ID}-excluded"]
+)
 _QUERY: Final = split_query() | {"index_uids": [f"{PROBE_INDEX_ID}:00000000000000000000000000"]}
 _LIST_SPLITS: Final = pb.ListSplitsRequest(query_json=msgspec.json.encode(_QUERY).decode())
 

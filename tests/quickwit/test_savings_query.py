@@ -8,10 +8,12 @@ from tests.docs.pages import ROOT, blocks
 from tests.quickwit.conftest import QuickwitLauncher
 from tests.quickwit.workload import INDEX_CONFIG, search_numbers
 from tests.support.cluster import DATABASE, Cluster
+from tests.support.waiting import until
 
 SEARCHES: Final = 20
 # A search lists the matching indexes, and then their splits.
 STATEMENTS_PER_SEARCH: Final = 2
+HAS_PROBES: Final = "SELECT sum(calls) >= 3 FROM pg_stat_statements WHERE query ~ 'index_id <>'"
 
 
 async def test_savings_query_counts_the_statements_of_searches(
@@ -22,6 +24,8 @@ async def test_savings_query_counts_the_statements_of_searches(
     cluster.pair.settings["shared_preload_libraries"] = "pg_stat_statements"
     await postgres.stop()
     await postgres.start()
+    router = cluster.add_router()
+    router.start()
     node = await quickwit.start(
         cluster, "metastore", "control_plane", "searcher", metastore_uri=postgres.uri(DATABASE)
     )
@@ -32,6 +36,8 @@ async def test_savings_query_counts_the_statements_of_searches(
         await node.request("POST", "/api/v1/indexes", json=INDEX_CONFIG)
         for _ in range(SEARCHES):
             await search_numbers(node)
+        # Meanwhile, the router probes Quickwit's metastore.
+        await until(lambda: connection.fetchval(HAS_PROBES))
         calls = {row["traffic"]: row["calls"] for row in await connection.fetch(query.text)}
 
     # The control plane may still have been loading the list of indexes.
