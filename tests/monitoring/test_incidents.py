@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 import grpc
@@ -17,7 +18,7 @@ from google.protobuf.message import Message
 from proxy.cli.demo.processes import scratch_directory
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
-from tests.monitoring.definitions import PANEL_TARGETS, expand_variables
+from tests.monitoring.definitions import DASHBOARDS, PANEL_TARGETS, expand_variables
 from tests.monitoring.prometheus import PrometheusServer
 from tests.support.cluster import (
     DATABASE,
@@ -90,6 +91,26 @@ async def test_every_cache_panel_has_data(prometheus: PrometheusServer) -> None:
     # Other panels may be empty in a healthy cluster, but their queries must not fail.
     for query in queries:
         await prometheus.query(query)
+
+
+async def test_default_installation_has_no_red_or_empty_headline(tmp_path: Path) -> None:
+    async def check(panel: dict[str, Any]) -> None:
+        (target,) = panel["targets"]
+        samples = await prometheus.query(expand_variables(target["expr"]))
+        assert samples, f"{panel['title']} is empty"
+        steps = panel["fieldConfig"]["defaults"].get("thresholds", {}).get("steps", ())
+        colors = [step["color"] for step in steps if (step["value"] or 0) <= samples[0].value]
+        assert colors[-1:] != ["red"], f"{panel['title']} is {samples[0].value}"
+
+    async with dedicated_cluster() as cluster:
+        # Like Quickwit's own, this node is not scraped. Nothing sends any requests.
+        cluster.add_metastore(proxy={"searcher_fallback": False})
+        nodes = [cluster.add_router(), cluster.add_replica()]
+        await cluster.start()
+        async with PrometheusServer(tmp_path, nodes) as prometheus:
+            for panel in DASHBOARDS["overview"]["panels"]:
+                if panel["type"] == "stat":
+                    await eventually(partial(check, panel))
 
 
 async def test_database_outage_pages_once_with_one_diagnostic(

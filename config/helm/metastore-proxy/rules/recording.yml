@@ -25,7 +25,7 @@ groups:
       - record: metastore_proxy:database_unavailable
         expr: |
           group by (namespace, job, instance, database) (
-            metastore_proxy_problem{problem=~"database_unreachable|login_rejected|privileges_missing|schema_incomplete|schema_too_old|timeline_superseded"}
+            metastore_proxy_problem{problem=~"database_unreachable|login_rejected|privileges_missing|schema_incomplete|schema_too_old|timeline_superseded|wrong_database"}
           )
 
       # Present while a node cannot read a database's tables, which explains why its cache does not sync.
@@ -99,17 +99,21 @@ groups:
           or
           0 * group by (namespace, job, role) (last_over_time(metastore_proxy:node[1d]))
 
-      # Present while the cluster cannot write. Quickwit's own metastore nodes are not scraped, so they
-      # are seen as the backends of other nodes. The last `or` in the aggregation covers a node that has
-      # no backends left; search-only nodes do not export that metric.
+      # Quickwit's own metastore nodes are not scraped, so they are seen as the backends of other nodes.
+      # The last `or` covers a node that has no backends left; search-only nodes do not export that metric.
+      - record: metastore_proxy:ready_primary_nodes:count
+        expr: |
+          max by (namespace, job) (
+            metastore_proxy:ready_nodes:count{role="metastore"}
+            or sum by (namespace, job, instance) (metastore_proxy_backend_eligibility{backend_role="primary", reason="eligible"})
+            or 0 * metastore_proxy_fallbacks_in_flight
+          )
+
+      # Present while the cluster cannot write.
       - record: metastore_proxy:writes_unavailable
         expr: |
           group by (namespace, job) (
-            max by (namespace, job) (
-              metastore_proxy:ready_nodes:count{role="metastore"}
-              or metastore_proxy_backend_eligibility{backend_role="primary", reason="eligible"}
-              or 0 * metastore_proxy_fallbacks_in_flight
-            ) == 0
+            metastore_proxy:ready_primary_nodes:count == 0
             or (
               metastore_proxy_problem{problem=~"database_read_only|synchronous_standby_missing"}
               unless on (namespace, job, instance) metastore_proxy_ready == 0
