@@ -51,6 +51,7 @@ class ProblemCode(StrEnum):
     SCHEMA_INCOMPLETE = auto()
     SCHEMA_TOO_OLD = auto()
     TIMELINE_SUPERSEDED = auto()
+    WRONG_DATABASE = auto()
 
     # Database, while it still serves requests
     DATABASE_CERTIFICATE_UNVERIFIED = auto()

@@ -20,6 +20,7 @@ PROBE_FAILING: Final = "metastore_proxy.probe_failing"
 LAG_ESTIMATE: Final = "metastore_proxy.lag_estimate"
 CACHE_ONLY: Final = "metastore_proxy.cache_only"
 CACHE_TIMESTAMP: Final = "metastore_proxy.cache_timestamp"
+LAST_SEARCH: Final = "metastore_proxy.last_search"
 
 _CODES: Final = {code.value: code for code in ProblemCode}
 _MAX_PROBLEMS_LENGTH: Final = 2048
@@ -40,6 +41,7 @@ class MemberReport:
         is_cache_only: Whether it serves searches from its cache without a database.
         cache_timestamp: The Unix time up to which the cache is complete. Reported only while
             `is_cache_only`, when it no longer changes.
+        last_search: See `Metrics.last_search`. Quickwit's nodes and version 0.8 do not report it.
     """
 
     problems: Mapping[ProblemCode, float] = field(default_factory=dict)
@@ -48,6 +50,7 @@ class MemberReport:
     is_lag_estimate: bool = False
     is_cache_only: bool = False
     cache_timestamp: float | None = None
+    last_search: float | None = None
 
     @classmethod
     def from_keys(cls, keys: Mapping[str, str]) -> MemberReport:
@@ -65,6 +68,7 @@ class MemberReport:
             is_lag_estimate=keys.get(LAG_ESTIMATE) == "true",
             is_cache_only=keys.get(CACHE_ONLY) == "true",
             cache_timestamp=_parse_number(keys.get(CACHE_TIMESTAMP, "")),
+            last_search=_parse_number(keys.get(LAST_SEARCH, "")),
         )
 
     def to_keys(self) -> dict[str, str]:
@@ -76,6 +80,7 @@ class MemberReport:
             LAG_ESTIMATE: "true" if self.is_lag_estimate else "false",
             CACHE_ONLY: "true" if self.is_cache_only else "false",
             CACHE_TIMESTAMP: "" if self.cache_timestamp is None else f"{self.cache_timestamp:.0f}",
+            LAST_SEARCH: "" if self.last_search is None else f"{self.last_search:.0f}",
         }
 
 

@@ -24,6 +24,7 @@ from proxy.status.traffic import TrafficHistory
 from proxy.telemetry.metrics import Metrics
 from proxy.tls import TlsFiles, TlsServer
 from proxy.upstream import Upstream
+from proxy.upstream.primary_nodes import PrimaryNodes
 from proxy.upstream.union_check import UnionCheck
 
 
@@ -77,6 +78,7 @@ class Components:
                 on_change=on_change,
                 on_heartbeat=self.membership.record_heartbeat,
                 get_primary=get_primary,
+                primaries=PrimaryNodes(config, self.membership, self.grpc_tls),
             )
             for name, settings in config.databases.items()
         ]

@@ -25,11 +25,10 @@ from proxy.state.node_report import NodeReport
 from proxy.state.node_state import NodeState, evaluate
 from proxy.state.upstream_report import UpstreamReport
 from proxy.tls import TlsFiles
+from proxy.upstream.primary_nodes import DISCOVERY_TIMEOUT_SECONDS
 
 log = logging.getLogger(__name__)
 
-# The longest that a new node waits for its peers and its database before it compares itself.
-DISCOVERY_TIMEOUT_SECONDS: Final = 5.0
 # A new node can be held back for hours, and one missed poll must not let it through for good.
 FROZEN_PEER_TIMEOUT_SECONDS: Final = 30.0
 # Lag grows and timeouts expire without any component reporting a change.
@@ -186,6 +185,7 @@ class StateTracker:
             is_lag_estimate=freshness is not None and freshness.is_estimate,
             is_cache_only=state.is_cache_only,
             cache_timestamp=time.time() - lag if state.is_cache_only and lag is not None else None,
+            last_search=self._components.metrics.last_search,
         )
         # The report goes first, so that other nodes already know why this one is not ready.
         membership = self._components.membership
@@ -223,7 +223,7 @@ def _certificate_problems(tls_files: Iterable[TlsFiles]) -> Iterator[Problem]:
 
 def not_ready_reason(state: NodeState) -> str:
     """Explain why a node is not ready."""
-    if state.failure is not None:
+    if state.failure is not None and state.failure.code is not ProblemCode.STARTING:
         return state.failure.detail
     return "; ".join(problem.detail for problem in state.problems)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import closing
 from typing import Final
 
 import asyncpg
@@ -10,6 +11,7 @@ import asyncpg
 from proxy import errors
 from proxy.postgres.connection import Connection, TrackedConnection
 from proxy.postgres.database import Database
+from proxy.postgres.dedicated import DedicatedConnection
 from proxy.postgres.errors import ROW_SECURITY_HINT, suggest_grant
 from proxy.postgres.queries import read_query
 from proxy.postgres.schema import MIGRATIONS_TABLE, SchemaStatus, read_schema_status
@@ -35,6 +37,14 @@ _DATA_TABLES: Final = (
 async def read_tables(connection: Connection) -> None:
     """Read `indexes` and `splits`. Driver errors propagate, including a lock timeout."""
     await connection.execute(read_query(__package__, "health/read_tables"))
+
+
+async def read_index_uids(database: Database) -> frozenset[str]:
+    """Read all index UIDs over a temporary `DedicatedConnection`, whose errors propagate."""
+    with closing(DedicatedConnection(database, "metastore-proxy-check")) as dedicated:
+        async with dedicated.acquire() as connection:
+            rows = await connection.fetch("SELECT index_uid FROM indexes")
+    return frozenset(row["index_uid"] for row in rows)
 
 
 async def reads_splits_slowly(connection: Connection) -> bool:

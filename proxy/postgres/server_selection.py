@@ -324,6 +324,12 @@ class ServerSelector:
         if isinstance(current_failure, LOGIN_REJECTED):
             # Preserve the type, so that the pool keeps its open connections to this server.
             return type(current_failure)(message)
+        error_types = {type(error) for error in failures.values()}
+        if unsuitable is None and len(error_types) == 1:
+            # Preserve the type, so that a mistake in the URI does not pass for an outage.
+            (error_type,) = error_types
+            if issubclass(error_type, (*LOGIN_REJECTED, asyncpg.InvalidCatalogNameError)):
+                return error_type(message)
         if isinstance(unsuitable, SupersededServerError):
             return SupersededServerError(message, unsuitable.fix)
         # Omit the suggested fix: the right server is probably one of the unreachable ones.

@@ -47,8 +47,8 @@ _CERTIFICATE_UNVERIFIED: Final = (
     "`sslrootcert` for a private CA"
 )
 _PROMOTED: Final = (
-    "reads now go to a primary, because this node's standby was promoted or cannot be used: repair "
-    "it, or point the node at another standby"
+    "this node now reads from a primary database, because its standby is unavailable, behind or "
+    "promoted; it returns to a standby in its URI as soon as one is usable"
 )
 _HEARTBEAT_STOPPED: Final = "the heartbeat has stopped, although the database appears to be current"
 _SLOW: Final = "the database reads splits very slowly, so searches use the cache instead"
@@ -100,6 +100,8 @@ class DatabaseMonitor:
         self._schema = SchemaHealth(database, needs_sync_indexes=config.proxy.cache.enabled)
         self._stopped_heartbeat = StoppedHeartbeatDetector(database.meter)
         self._problem: Problem | None = Problem(ProblemCode.STARTING, "waiting for the database")
+        self._cluster_problem: Problem | None = None
+        self._is_withheld = False
         self._warnings: dict[ProblemCode, Problem] = {}
         self._sample: ServerSample | None = None
         self._is_probe_failing = False
@@ -143,6 +145,12 @@ class DatabaseMonitor:
     def measure_speed(self) -> None:
         """Make each probe time a sample of `splits`, until one finds that the database is fast."""
         self._may_be_slow = True
+
+    def record_cluster_check(self, problem: Problem | None, *, is_withheld: bool) -> None:
+        """Report what `ClusterCheck` has found, as a warning unless it withholds the database."""
+        self._cluster_problem = problem
+        self._is_withheld = is_withheld
+        self._publish()
 
     async def is_responsive(self) -> bool:
         """Return whether the database responds now. Concurrent calls share one query."""
@@ -285,11 +293,16 @@ class DatabaseMonitor:
         is_lock_reported = any(warning.code is ProblemCode.LOCK_WAIT for warning in warnings)
         if self._is_locked and not is_lock_reported and self._problem is not _TABLES_LOCKED:
             warnings.append(_TABLES_LOCKED)
+        problem = self._problem
+        if problem is None and self._is_withheld:
+            problem = self._cluster_problem
+        elif self._cluster_problem and self._cluster_problem.code is ProblemCode.WRONG_DATABASE:
+            warnings.append(self._cluster_problem)
         self.report = DatabaseReport(
-            problem=self._problem,
+            problem=problem,
             is_probe_failing=self._is_probe_failing,
             warnings=tuple(warnings),
-            is_schema_ready=self._schema.is_ready,
+            is_schema_ready=self._schema.is_ready and not self._is_withheld,
             migration_counts=_count_migrations(self._schema.status),
             writes_heartbeat=self._writes_heartbeat,
         )

@@ -16,6 +16,7 @@ from proxy import errors
 from proxy.config import NodeConfig
 from proxy.errors import Code
 from proxy.postgres.database import connection_quota
+from proxy.roles import Role
 from proxy.routing import consistency
 from proxy.routing.consistency import Route
 from proxy.rpcs import RPCS, Rpc
@@ -91,6 +92,7 @@ class MetastoreService:
         self.calls_started = 0
         self.in_flight = 0
         self._handler = handler
+        self._is_replica = config.role is Role.READ_REPLICA
         self._metrics = metrics
         self._write_guard = WriteGuard(config.proxy.allowed_writers, metrics)
         self._cluster_info = cluster_info
@@ -285,6 +287,11 @@ class MetastoreService:
     def _is_budget_contended(self) -> bool:
         return self._response_budget.used > _UNCONTENDED_RESPONSE_BYTES
 
+    def _is_search_of_replica(self, call: ServerCall) -> bool:
+        """Return whether Quickwit has listed splits on this replica node, or through it on one."""
+        uses_replica = self._is_replica or call.route in (Route.REPLICA, Route.STALE)
+        return uses_replica and call.rpc_name == "ListSplits" and call.may_be_from_quickwit
+
     def _record(self, call: ServerCall, context: Context, code: Code, seconds: float) -> None:
         """Update the metrics for a finished call, and log it if it was slow."""
         metrics = self._metrics
@@ -292,6 +299,8 @@ class MetastoreService:
         metrics.callers.add(call.peer)
         if call.request is not None and (index_id := target_index(call.request)):
             metrics.indexes.add(index_id)
+        if self._is_search_of_replica(call):
+            metrics.last_search = time.time() // 60 * 60
         if call.pool_wait:
             metrics.record_pool_wait(call.pool_wait)
         if call.database_time:

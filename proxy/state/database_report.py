@@ -19,7 +19,8 @@ class DatabaseReport:
         is_probe_failing: Whether the latest attempt to read `indexes` and `splits` failed.
         warnings: Problems that degrade the service without stopping it.
         freshness: How current the data is on the monitor's connection, or None if unknown.
-        is_schema_ready: Whether the schema has been validated. An outage does not reset this.
+        is_schema_ready: Whether the tables have been validated and may be queried. An outage does
+            not reset this.
         migration_counts: The number of `applied`, `pending`, `failed` and `unknown` migrations.
         is_standby: Whether the server was in recovery when last reached.
         is_promoted: Whether the server has left recovery since this node started.

@@ -19,6 +19,7 @@ class Readiness(Enum):
     DRAINING = auto()
     WRONG_CLUSTER_ID = auto()
     STARTING = auto()
+    UNVERIFIED_DATABASE = auto()
     PEER_HAS_ACCESS = auto()
     PEER_HAS_LOADED_CACHE = auto()
     PEER_HAS_NEWER_CACHE = auto()
@@ -32,35 +33,46 @@ def decide_readiness(node: NodeReport, now: float) -> Readiness:
     if node.has_wrong_cluster_id:
         return Readiness.WRONG_CLUSTER_ID
 
-    # The gate: a new node is not ready while a ready peer of its role is better, so that a rollout
-    # cannot replace a good node with a worse one. Once through, it is never compared again.
-    # A cache is "waiting" while its database lacks some of its data.
-    peers = node.peers or NO_PEERS
-    if node.is_new:
-        if node.is_starting:
-            return Readiness.STARTING
-        lacks_a_database = any(_lacks_database(node, own) for own in node.upstreams)
-        if node.has_writable_peer or (peers.serving_replicas and lacks_a_database):
-            return Readiness.PEER_HAS_ACCESS
-        for own, peer in _shared_databases(node):
-            if peer.has_database and not own.has_access:
-                return Readiness.PEER_HAS_ACCESS
-            if peer.has_cache and own.is_cache_loading:
-                return Readiness.PEER_HAS_LOADED_CACHE
-            # A peer that has not reconnected yet may be about to find that data has been lost.
-            may_start_waiting = own.is_cache_in_use and not peer.is_cache_syncing
-            is_newer = peer.latest_change > own.latest_change
-            if is_newer and (peer.is_cache_waiting or may_start_waiting):
-                return Readiness.PEER_HAS_NEWER_CACHE
+    if node.is_new and (reason := _check_gate(node)) is not None:
+        return reason
 
     # If a node with a waiting cache left, searches would move to the incomplete database.
     can_serve = any(
         own.is_cache_waiting or _can_serve_or_forward_to_database(node, own, now)
         for own in node.upstreams
     )
+    peers = node.peers or NO_PEERS
     is_router = not node.upstreams
     can_route = is_router and (peers.has_primary or _can_route_some_search(node, now))
     return Readiness.READY if can_serve or can_route else Readiness.CANNOT_SERVE
+
+
+def _check_gate(node: NodeReport) -> Readiness | None:
+    """Return why a new node must wait, if it must. Once through, it is never compared again.
+
+    A new node is not ready while a ready peer of its role is better, so that a rollout cannot
+    replace a good node with a worse one. A cache is "waiting" while its database lacks some of its
+    data.
+    """
+    if node.is_starting:
+        return Readiness.STARTING
+    if any(own.blocks_readiness for own in node.upstreams):
+        return Readiness.UNVERIFIED_DATABASE
+    peers = node.peers or NO_PEERS
+    lacks_a_database = any(_lacks_database(node, own) for own in node.upstreams)
+    if node.has_writable_peer or (peers.serving_replicas and lacks_a_database):
+        return Readiness.PEER_HAS_ACCESS
+    for own, peer in _shared_databases(node):
+        if peer.has_database and not own.has_access:
+            return Readiness.PEER_HAS_ACCESS
+        if peer.has_cache and own.is_cache_loading:
+            return Readiness.PEER_HAS_LOADED_CACHE
+        # A peer that has not reconnected yet may be about to find that data has been lost.
+        may_start_waiting = own.is_cache_in_use and not peer.is_cache_syncing
+        is_newer = peer.latest_change > own.latest_change
+        if is_newer and (peer.is_cache_waiting or may_start_waiting):
+            return Readiness.PEER_HAS_NEWER_CACHE
+    return None
 
 
 def _lacks_database(node: NodeReport, own: UpstreamReport) -> bool:

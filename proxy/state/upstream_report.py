@@ -17,11 +17,13 @@ class UpstreamReport:
         database: The monitor's latest report.
         cache: The state of the cache, or None if it is disabled.
         name: The key in `proxy.databases`, or empty on a node without that setting.
+        blocks_readiness: Whether the database has yet to pass the cluster check, and is not down.
     """
 
     database: DatabaseReport
     cache: CacheStatus | None = None
     name: str = ""
+    blocks_readiness: bool = False
 
     @property
     def has_cache(self) -> bool:

@@ -56,6 +56,7 @@ _DATABASE_SYMPTOMS: Final = STALENESS | {
     ProblemCode.PRIVILEGES_INCOMPLETE,
     ProblemCode.SYNCHRONOUS_STANDBY_MISSING,
 }
+_ACCESS_SYMPTOMS: Final = _DATABASE_SYMPTOMS | {ProblemCode.WRONG_DATABASE}
 _GRANT_ADVICE: Final = (
     "Run the `GRANT` statement, or disable the row-level security, as shown on the affected node's "
     "status page."
@@ -74,6 +75,17 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         severity=Severity.ERROR,
     ),
     # Database
+    ProblemCode.WRONG_DATABASE: Cause(
+        title="A replica node finds none of the cluster's indexes in its database.",
+        advice=(
+            "Point `metastore_read_replica_uri` at the database and schema of Quickwit's "
+            "`metastore_uri`. If it already names them, check that the standby is replicating, and "
+            "that the primary database has not been replaced."
+        ),
+        severity=Severity.ERROR,
+        is_disruptive=True,
+        symptoms=_DATABASE_SYMPTOMS | {ProblemCode.DATABASE_DIVERGED, ProblemCode.FOREIGN_DATABASE},
+    ),
     ProblemCode.DATABASE_UNREACHABLE: Cause(
         title="PostgreSQL has been unreachable{scope} since {since}.",
         advice=(
@@ -100,20 +112,20 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         advice="Check the user, password and database name in the URI, and `pg_hba.conf`.",
         severity=Severity.ERROR,
         is_disruptive=True,
-        symptoms=_DATABASE_SYMPTOMS,
+        symptoms=_ACCESS_SYMPTOMS,
     ),
     ProblemCode.PRIVILEGES_MISSING: Cause(
         title="The database role lacks privileges on Quickwit's tables.",
         advice=_GRANT_ADVICE,
         severity=Severity.ERROR,
         is_disruptive=True,
-        symptoms=_DATABASE_SYMPTOMS,
+        symptoms=_ACCESS_SYMPTOMS,
     ),
     ProblemCode.SCHEMA_INCOMPLETE: Cause(
         title="The database schema is missing or incomplete.",
         advice=(
-            "Run `metastore-proxy migrate --check` against the primary database. If a Quickwit "
-            "build older than 0.9.0 uses it, upgrade that instead, because migrating can break it."
+            "The affected node's status page names the database and schema that it looked in, and "
+            "the fix. If a Quickwit build older than 0.9.0 uses them, upgrade Quickwit instead."
         ),
         severity=Severity.ERROR,
         is_disruptive=True,
@@ -175,7 +187,7 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ),
     ProblemCode.SCHEMA_CHANGED: Cause(
         title="The database schema no longer matches the expected migrations.",
-        advice="Run `metastore-proxy migrate --check` before restarting any node.",
+        advice="Fix the cause on the affected node's status page before restarting any node.",
     ),
     ProblemCode.SCHEMA_NEWER: Cause(
         title="The database has migrations that this version of metastore-proxy does not know.",
@@ -184,8 +196,8 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ProblemCode.SYNC_INDEX_MISSING: Cause(
         title="Cache sync is slow because a database index is missing or invalid.",
         advice=(
-            "Run `metastore-proxy migrate` with `QW_METASTORE_URI` set. It also applies pending "
-            "migrations; to create only a missing index, run the SQL that `migrate --check` prints."
+            "Create the sync indexes in the database and schema that the affected node's status "
+            "page names. See docs/postgresql.md#sync-indexes."
         ),
     ),
     ProblemCode.DATABASE_CERTIFICATE_UNVERIFIED: Cause(
@@ -205,7 +217,7 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         advice="Use the same `cluster_id` on all nodes.",
         severity=Severity.ERROR,
         is_disruptive=True,
-        symptoms=ISOLATION,
+        symptoms=ISOLATION | {ProblemCode.STARTING},
     ),
     ProblemCode.LOOPBACK_ADDRESS: Cause(
         title="A node advertises a loopback address to other hosts.",
@@ -397,8 +409,11 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         advice="Synchronize the clocks of the primary database and its standbys.",
     ),
     ProblemCode.STANDBY_PROMOTED: Cause(
-        title="A standby was promoted or cannot be used, so replica nodes read from a primary.",
-        advice="Point `metastore_read_replica_uri` at a new standby when one is available.",
+        title="{nodes_are} syncing from a primary database instead of a standby.",
+        advice=(
+            "If the standby is restarting or catching up, no action is needed, because nodes "
+            "return to it automatically. If it was promoted, give them a new standby."
+        ),
     ),
     ProblemCode.DATABASE_IDENTITY_UNAVAILABLE: Cause(
         title="A node cannot identify its database, so a wrong URI may go unnoticed.",

@@ -16,6 +16,9 @@ from proxy.state.candidates import list_candidates
 from proxy.status.model import NodeCondition, NodeKind, NodeStatus, Status
 from proxy.status.text import format_lag
 
+# Searches count as current for at least this long.
+RECENT_SEARCH_MINUTES: Final = 5
+
 # A primary node with one of these problems is ready, but none of its writes succeed.
 _WRITE_BLOCKERS: Final = frozenset(
     {ProblemCode.DATABASE_READ_ONLY, ProblemCode.SYNCHRONOUS_STANDBY_MISSING}
@@ -36,7 +39,7 @@ _UNREADY: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Impact:
-    """One sentence on how a kind of request is being served, and whether it is failing."""
+    """How a kind of request is being served, and whether it is failing."""
 
     text: str
     is_failing: bool = False
@@ -71,14 +74,37 @@ def search_impact(status: Status) -> Impact:
             return Impact("Only searchers without `use_metastore_read_replica` can search.")
         return Impact("Searches are served by the primary database.")
     if ready := _in_condition(best, NodeCondition.READY):
-        return Impact(f"Searches are served by {_count(ready, 'replica')}.")
+        return _describe_replica_use(status, f"by {_count(ready, 'replica')}")
 
     newest = min(best, key=lambda node: math.inf if node.lag is None else node.lag)
     is_waiting = ProblemCode.CACHE_WAITING in newest.codes
     is_cached = is_waiting or newest.condition is NodeCondition.CACHE_ONLY
     data = "the cache" if is_cached else "stale data"
     age = "age unknown" if newest.lag is None else f"{format_lag(newest)} old"
-    return Impact(f"Searches are served from {data} ({age}).")
+    return _describe_replica_use(status, f"from {data} ({age})")
+
+
+def _describe_replica_use(status: Status, source: str) -> Impact:
+    """Say that replica nodes serve searches only if a searcher has been seen to use them.
+
+    An idle cluster looks the same as one whose searchers lack the setting, so this is no failure.
+    """
+    last_search = max((node.last_search or 0.0 for node in status.nodes), default=0.0)
+    # Nodes round the time down to the minute.
+    if status.time - last_search < (RECENT_SEARCH_MINUTES + 1) * 60:
+        return Impact(f"Searches are served {source}.")
+    if any(node.last_search is None for node in _running_replicas(status)):
+        return Impact(f"Searches can be served {source}.")
+    period = f"in the last {RECENT_SEARCH_MINUTES} minutes" if last_search else "yet"
+    return Impact(
+        f"Searches can be served {source}, but no searcher has used a replica node {period}. "
+        "Searchers need `use_metastore_read_replica: true`."
+    )
+
+
+def _running_replicas(status: Status) -> list[NodeStatus]:
+    replicas = status.nodes_of(NodeKind.REPLICA)
+    return [node for node in replicas if node.condition not in _UNREADY]
 
 
 def write_impact(status: Status) -> Impact:

@@ -66,6 +66,8 @@ class NodeStatus(msgspec.Struct, frozen=True):
         problems: What the node reports about itself or, failing that, what was observed.
         has_database: Whether its latest database probe succeeded, as far as is known.
         request_rate: All requests that the node receives. Approximate for other nodes.
+        last_search: When a searcher last used a replica node through it, rounded down to the
+            minute, or 0 if none has since the node started.
         forwarded_rate: The requests that the reporting node sends to it, if it is a backend.
         in_flight: How many of those are in progress.
         lag: The age of a replica node's data.
@@ -82,6 +84,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     is_self: bool = False
     has_database: bool = True
     request_rate: float | None = None
+    last_search: float | None = None
     forwarded_rate: float | None = None
     in_flight: int | None = None
     lag: float | None = None

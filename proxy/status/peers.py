@@ -97,6 +97,7 @@ def describe_member(member: MemberView, now: float) -> NodeStatus:
         problems=[NodeProblem(code, min(since, now)) for code, since in report.problems.items()],
         has_database=not report.is_probe_failing,
         request_rate=report.request_rate,
+        last_search=report.last_search,
         lag=lag,
         lag_is_estimate=report.is_lag_estimate,
         lag_is_coarse=report.cache_timestamp is None,

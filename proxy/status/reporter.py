@@ -216,6 +216,7 @@ class StatusReporter:
                 for problem in state.problems
             ],
             request_rate=self._traffic.request_rate(self._monotonic_clock()),
+            last_search=self._metrics.last_search,
             lag=lag_seconds(state.freshness, self._monotonic_clock()),
             lag_is_estimate=state.freshness is not None and state.freshness.is_estimate,
             lag_is_coarse=False,

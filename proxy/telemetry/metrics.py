@@ -128,6 +128,8 @@ class Metrics:
         received: Requests that this node received, whether it served or forwarded them.
         local_responses: Successful requests that were not forwarded.
         stale_responses: Responses that exceeded `proxy.max_lag`.
+        last_search: Unix time at which a Quickwit searcher last used a replica node through this
+            node, or 0. It is rounded down to the minute, because every change is gossiped.
         cache_hits: Requests served from the cache.
         cache_misses: Cacheable requests that went to another source.
         indexes: Requests by index ID. Shown on the status page and never exported as labels.
@@ -144,6 +146,7 @@ class Metrics:
         disable_created_metrics()
         self.received = RequestCounts()
         self.local_responses = 0
+        self.last_search = 0.0
         self.stale_responses = 0
         self.cache_hits = 0
         self.cache_misses = dict.fromkeys(CacheMiss, 0)

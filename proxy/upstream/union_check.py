@@ -6,7 +6,6 @@ import asyncio
 import logging
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
 from itertools import combinations
 from pathlib import Path
 from typing import Final
@@ -14,7 +13,7 @@ from typing import Final
 from proxy import errors
 from proxy.cache.file import find_unused_files
 from proxy.ids import index_id_of
-from proxy.postgres.dedicated import DedicatedConnection
+from proxy.postgres.health import read_index_uids
 from proxy.problems import Problem, ProblemCode
 from proxy.upstream.union_scope import visible_uids
 from proxy.upstream.upstream import Upstream
@@ -74,18 +73,11 @@ class UnionCheck:
         if upstream.monitor.report.is_usable and now >= self._next_query_at[upstream]:
             self._next_query_at[upstream] = now + QUERY_INTERVAL_SECONDS
             try:
-                return await _query_uids(upstream)
+                return await read_index_uids(upstream.database)
             except errors.MetastoreError as error:
                 # The database monitor reports the cause.
                 log.debug("cannot list the index UIDs", extra={"reason": str(error)})
         return self._index_uids.get(upstream)
-
-
-async def _query_uids(upstream: Upstream) -> frozenset[str]:
-    with closing(DedicatedConnection(upstream.database, "metastore-proxy-check")) as dedicated:
-        async with dedicated.acquire() as connection:
-            rows = await connection.fetch("SELECT index_uid FROM indexes")
-    return frozenset(row["index_uid"] for row in rows)
 
 
 def _find_problems(index_uids: Mapping[Upstream, frozenset[str]]) -> Iterator[Problem]:

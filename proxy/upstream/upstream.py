@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 
 from proxy.cache import Cache, CacheOptions
+from proxy.cache.file import cache_path
 from proxy.config import DatabaseSettings, NodeConfig
 from proxy.metastore import Metastore
 from proxy.postgres import Database
@@ -18,7 +20,9 @@ from proxy.state.upstream_report import UpstreamReport
 from proxy.telemetry.logs import current_database
 from proxy.telemetry.metrics import Metrics
 from proxy.upstream.cache_handler import CacheHandler
+from proxy.upstream.cluster_check import ClusterCheck
 from proxy.upstream.database_handler import DatabaseHandler
+from proxy.upstream.primary_nodes import PrimaryNodes
 
 
 class Upstream:
@@ -44,6 +48,7 @@ class Upstream:
         on_change: Callable[[], None],
         on_heartbeat: Callable[[Heartbeat, float], None],
         get_primary: Callable[[], PrimaryDatabase],
+        primaries: PrimaryNodes,
     ) -> None:
         """Create an upstream. It does not connect until its `background_tasks` run.
 
@@ -55,6 +60,7 @@ class Upstream:
             on_change: Called after every probe of the database.
             on_heartbeat: Called with each heartbeat that is read, and its age in seconds.
             get_primary: Returns what the cluster's primary nodes report about their database.
+            primaries: The nodes that a replica node compares its database with.
         """
         self.name = name
         self.admits = settings.index_filter()
@@ -82,12 +88,22 @@ class Upstream:
         if is_replica and config.proxy.cache.enabled:
             self.cache = Cache(self.database, cache_options)
             self.cache_handler = CacheHandler(config, self.cache, metrics)
+        self._cluster_check: ClusterCheck | None = None
+        # A search-only cluster is expected to read another cluster's database.
+        if is_replica and not config.proxy.search_only:
+            # Unlike `Path.exists`, this does not raise an error for an inaccessible directory.
+            has_cache_file = os.path.exists(cache_path(cache_options.data_dir, self.database.uri))
+            self._cluster_check = ClusterCheck(
+                self.database, self.monitor, primaries, has_cache_file=has_cache_file
+            )
 
     def background_tasks(self, writer: HeartbeatWriter) -> list[Coroutine[object, object, None]]:
         """Return the coroutines that the node must run, and cancel before calling `close`."""
         tasks = [self._run(partial(self.monitor.run, writer))]
+        if self._cluster_check is not None:
+            tasks.append(self._run(self._cluster_check.run))
         if self.cache is not None:
-            tasks.append(self._run(self.cache.run))
+            tasks.append(self._run(partial(self._run_cache, self.cache)))
         return tasks
 
     async def close(self) -> None:
@@ -97,7 +113,13 @@ class Upstream:
     def report(self) -> UpstreamReport:
         """Return the current state of the database and the cache, without any I/O."""
         cache = None if self.cache is None else self.cache.status
-        return UpstreamReport(self.monitor.report, cache, self.name)
+        blocks_readiness = self._cluster_check is not None and self._cluster_check.blocks_readiness
+        return UpstreamReport(self.monitor.report, cache, self.name, blocks_readiness)
+
+    async def _run_cache(self, cache: Cache) -> None:
+        if self._cluster_check is not None:
+            await self._cluster_check.passed.wait()
+        await cache.run()
 
     async def _run(self, task: Callable[[], Awaitable[None]]) -> None:
         current_database.set(self.name)

@@ -7,11 +7,14 @@ Run it on an idle machine: Chromium can hang while taking a screenshot of a page
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 import subprocess
 from typing import Final
 
+from proxy.client.arguments import split_query
 from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.rpcs import RPCS
 from proxy.status.traffic import HISTORY_LENGTH, SAMPLE_INTERVAL_SECONDS
 from tests.docs.pages import ROOT
 from tests.support.browser import run_chromium
@@ -22,6 +25,7 @@ from tests.support.plain import PlainClient
 IMAGES: Final = ROOT / "docs" / "images"
 OUTAGE_SECONDS: Final = 45
 # Each index receives requests in proportion to its number of splits.
+EMPTY_QUERY: Final = json.dumps(split_query() | {"limit": 1})
 SPLITS_BY_INDEX: Final = {"web-logs": 8200, "otel-traces": 3100, "audit-events": 940}
 
 
@@ -45,6 +49,9 @@ async def generate_load(address: str) -> None:
     """Send about 20 requests per second until canceled."""
     generator = random.Random(address)
     async with PlainClient(address) as client:
+        # Like a searcher's, this call has no deadline.
+        list_splits = client.channel.unary_stream(RPCS["ListSplits"].path)
+        await list_splits(pb.ListSplitsRequest(query_json=EMPTY_QUERY).SerializeToString()).read()
         while True:
             [index_id] = generator.choices(list(SPLITS_BY_INDEX), list(SPLITS_BY_INDEX.values()))
             await client.call("IndexMetadata", pb.IndexMetadataRequest(index_id=index_id))

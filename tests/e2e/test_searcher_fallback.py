@@ -88,7 +88,7 @@ async def test_router_is_the_fallback_of_a_primary_node_without_one() -> None:
 
         router = cluster.add_router()
         await cluster.start()
-        await wait_for_text(router, "/status.txt", "Searches are served by 1 replica node")
+        await wait_for_text(router, "/status.txt", "Searches can be served by 1 replica node")
         async with service_pool(cluster, 0.25) as pool:
             await until(lambda: pool.addresses == {replica.address})
             await replica.terminate()

@@ -90,7 +90,7 @@ async def test_waiting_cache_keeps_serving_and_stops_a_rollout(cluster: Cluster)
     assert not (await read_status(new_replica))["is_ready"]
     assert (await read_status(replica))["is_ready"]
     for node in cluster.nodes:
-        await wait_for_text(node, "/status.json", "Searches are served from the cache")
+        await wait_for_text(node, "/status.json", "served from the cache")
 
     # Reads that no cache can serve must not get the node with the waiting cache ejected.
     for _ in range(5):
@@ -101,7 +101,7 @@ async def test_waiting_cache_keeps_serving_and_stops_a_rollout(cluster: Cluster)
     await wait_until_cached(new_replica.address, index_uid, SPLIT_COUNT)
     await cluster.wait_recovered()
     await new_replica.wait_ready()
-    await wait_for_text(primary, "/status.json", "Searches are served by 2 replica nodes")
+    await wait_for_text(primary, "/status.json", "served by 2 replica nodes")
 
 
 async def test_searches_fail_if_the_waiting_cache_may_not_serve(cluster: Cluster) -> None:

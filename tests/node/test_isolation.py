@@ -30,6 +30,10 @@ def live_members(node: Node) -> int:
     return node.components.membership.member_counts["live"]
 
 
+def is_connected(node: Node) -> bool:
+    return node.state.report.upstreams[0].database.freshness is not None
+
+
 async def test_nodes_with_wrong_cluster_id_stay_unready(clean_database: ScratchDatabase) -> None:
     """A rollout starts one node per role, and they must not vouch for each other."""
     async with gossip.running("searcher", keys=QUICKWIT_KEYS) as quickwit:
@@ -42,10 +46,12 @@ async def test_nodes_with_wrong_cluster_id_stay_unready(clean_database: ScratchD
             config = with_seeds(config, *seeds, cluster_id="typo")
             async with running(config, is_ready=False) as second:
                 for node in (first, second):
-                    await until(lambda node=node: live_members(node) == 2 and node.state.can_read)
+                    await until(lambda node=node: live_members(node) == 2 and is_connected(node))
                     await until(lambda node=node: node.state.report.has_wrong_cluster_id)
                     assert not node.state.is_ready
                     assert "is not in cluster `typo`" in not_ready_reason(node.state)
+                # A cache file would exempt the node from the cluster check after a restart.
+                assert second.state.report.upstreams[0].cache.size_bytes == 0
 
 
 async def test_node_that_finds_quickwit_is_ready_despite_a_foreign_seed(

@@ -174,6 +174,7 @@ class ScriptedNode:
             max_lag=None if role is Role.METASTORE else self.config.proxy.max_lag,
         )
         self.metrics = Metrics(role)
+        self.metrics.last_search = NOW
         self.traffic = TrafficHistory(self.metrics, NOW, self.config)
         self.membership = Membership(self.config)
         self.set_members()

@@ -32,6 +32,8 @@ STALE = backend("replica-2", "too_old", lag=14.2)
 DOWN = backend("replica-2", "down")
 
 BY_REPLICA = "Searches are served by 1 replica node."
+UNUSED = "Searches can be served by 1 replica node, but no searcher has used a replica node"
+SETTING = "Searchers need `use_metastore_read_replica: true`."
 BY_PRIMARY = "Searches are served by the primary database."
 WRITES_WORK = "Writes are served by 1 primary node."
 WRITES_FAIL = "Writes are failing."
@@ -57,6 +59,26 @@ def test_healthy_cluster() -> None:
     assert status.summary == f"{BY_REPLICA} {WRITES_WORK}"
     assert status.diagnostics == []
     assert status.is_healthy
+
+
+@pytest.mark.parametrize(
+    ("last_search", "expected"),
+    [
+        (f"{NOW - 300:.0f}", BY_REPLICA),
+        (f"{NOW - 360:.0f}", f"{UNUSED} in the last 5 minutes. {SETTING}"),
+        ("0", f"{UNUSED} yet. {SETTING}"),
+        # Version 0.8 and Quickwit's own replica nodes do not report their searches.
+        ("", "Searches can be served by 1 replica node."),
+    ],
+)
+def test_only_observed_searches_count_as_served(last_search: str, expected: str) -> None:
+    node = ScriptedNode()
+    node.metrics.last_search = 0.0
+    node.update(backends=[PRIMARY, FRESH])
+    node.set_members(member("replica-1", keys={reports.LAST_SEARCH: last_search}))
+    status = node.status_after(AFTER_STARTUP)
+    assert status.summary == f"{expected} {WRITES_WORK}"
+    assert status.diagnostics == []
 
 
 @pytest.mark.parametrize(

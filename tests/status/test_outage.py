@@ -42,7 +42,8 @@ ROLES = {
 }
 HEADLINE = (
     r"PostgreSQL has been unreachable since \d\d:\d\d UTC\. "
-    r"Searches are served from the cache \([\d.]+ s old\)\. Writes are failing\."
+    r"Searches can be served from the cache \([\d.]+ s old\), but no searcher .*\. "
+    r"Writes are failing\."
 )
 
 

@@ -1,0 +1,189 @@
+"""A new replica node serves only from a database that has the cluster's indexes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any, Final
+
+import pytest
+
+from proxy.cli.demo.processes import HOST, scratch_directory
+from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.roles import Role
+from proxy.routing.consistency import CACHE, SERVED_BY
+from proxy.upstream.primary_nodes import CALL_TIMEOUT_SECONDS, DISCOVERY_TIMEOUT_SECONDS
+from tests.e2e.conftest import wait_until_not_ready
+from tests.support.cluster import (
+    DATABASE,
+    Cluster,
+    cluster_with_postgres,
+    create_index_request,
+    dedicated_cluster,
+)
+from tests.support.endpoints import read_metric, read_text, wait_for_metric, wait_for_text
+from tests.support.plain import PlainClient
+from tests.support.postgres import create_schema
+from tests.support.processes import NodeProcess
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+
+MISMATCH: Final = "the primary node has indexes such as `web-logs:"
+LIST_ALL: Final = pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[Cluster]:
+    """A primary node without indexes. Its server also has the metastore `other`."""
+    async with dedicated_cluster() as cluster:
+        await cluster.pair.create_database("other")
+        await create_schema(cluster.pair.primary_uri("other"))
+        await cluster.pair.wait_caught_up()
+        cluster.add_metastore()
+        await cluster.start()
+        yield cluster
+
+
+async def create_index(cluster: Cluster) -> None:
+    async with PlainClient(cluster.nodes[0].address) as client:
+        await client.call("CreateIndex", create_index_request("web-logs"))
+    await cluster.pair.wait_caught_up()
+
+
+def start_replica(
+    cluster: Cluster, database: str, password: str | None = None, **proxy: Any
+) -> NodeProcess:
+    """Start a node with the recommended URI, which lists the standby and then the primary."""
+    server, _, name = cluster.pair.standby_uri(database, password=password).rpartition("/")
+    uri = f"{server},{HOST}:{cluster.pair.primary.port}/{name}"
+    node = cluster.add(f"replica-{len(cluster.nodes)}", Role.READ_REPLICA, uri, proxy=proxy)
+    node.start()
+    return node
+
+
+async def read_trailers(node: NodeProcess) -> dict[str, str | bytes]:
+    async with PlainClient(node.address) as client:
+        _, trailers = await client.call("ListIndexesMetadata", LIST_ALL)
+    return trailers
+
+
+def assert_never_ready(node: NodeProcess) -> None:
+    assert node.count_in_log("node is ready") == 0, node.log_tail()
+    assert not list(node.data_dir.rglob("*.sqlite"))
+
+
+async def test_node_on_any_wrong_database_stays_unready(cluster: Cluster) -> None:
+    await create_index(cluster)
+    await cluster.pair.create_database("foreign")
+    async with cluster_with_postgres(cluster.pair, scratch_directory()) as foreign:
+        foreign.add("metastore-1", Role.METASTORE, cluster.pair.primary_uri("foreign"))
+        await foreign.start()
+        # The ID is the same, but the UID is not.
+        await create_index(foreign)
+    primary = cluster.nodes[0]
+    nodes = {
+        start_replica(cluster, "other"): MISMATCH,
+        start_replica(cluster, "other", forward=False): MISMATCH,
+        start_replica(cluster, "foreign", cache={"enabled": False}): MISMATCH,
+        start_replica(cluster, "postgres"): "database `postgres`, schema `public`",
+        start_replica(cluster, "nowhere"): "does not exist",
+        start_replica(cluster, DATABASE, "wrong-secret"): "password authentication failed",
+    }
+    for node, reason in nodes.items():
+        await wait_until_not_ready(node, MISMATCH)
+        await wait_until_not_ready(node, reason)
+    await wait_for_text(primary, "/status.txt", "finds none of the cluster's indexes")
+
+    restarted, *_ = nodes
+    restarted.kill()
+    restarted.start()
+    await wait_until_not_ready(restarted, MISMATCH)
+    assert (await read_trailers(restarted))[SERVED_BY] == primary.node_id
+
+    # Neither time nor the loss of the primary node lets a rejected node through.
+    await asyncio.sleep(DISCOVERY_TIMEOUT_SECONDS)
+    await primary.terminate()
+    await asyncio.sleep(DISCOVERY_TIMEOUT_SECONDS)
+    for node in nodes:
+        assert_never_ready(node)
+
+
+async def test_node_becomes_ready_once_its_standby_has_the_first_index(cluster: Cluster) -> None:
+    await cluster.pair.pause_replay()
+    async with PlainClient(cluster.nodes[0].address) as client:
+        await client.call("CreateIndex", create_index_request("web-logs"))
+    node = cluster.add_replica()
+    node.start()
+    await wait_until_not_ready(node, MISMATCH)
+    await cluster.pair.resume_replay()
+    await node.wait_started()
+    await wait_for_text(node, "/status.txt", "No problems detected")
+
+
+async def test_mismatch_after_a_start_without_indexes_is_only_reported(cluster: Cluster) -> None:
+    node = start_replica(cluster, "other")
+    await node.wait_started()
+    await create_index(cluster)
+    await wait_for_metric(node, "metastore_proxy_problem", 1, problem="wrong_database")
+    assert "ERROR" in await read_text(node, "/status.txt")
+    assert node.count_in_log("node is not ready") == 0
+
+
+async def test_node_with_a_served_cache_does_not_wait_for_the_check(cluster: Cluster) -> None:
+    await create_index(cluster)
+    primary = cluster.nodes[0]
+    node = start_replica(cluster, DATABASE, gossip=False, forward=False, primary=[primary.address])
+    await node.wait_started()
+    await node.terminate()
+    primary.freeze()
+    node.start()
+    await node.wait_ready(CALL_TIMEOUT_SECONDS - 1)
+
+    # Without a cache, the node passes once the primary node has failed to respond.
+    new_node = start_replica(cluster, DATABASE, gossip=False, primary=[primary.address])
+    await new_node.wait_started()
+
+
+async def test_node_forwards_during_an_outage_and_checks_afterward(cluster: Cluster) -> None:
+    await create_index(cluster)
+    primary = cluster.nodes[0]
+    await cluster.pair.standby.stop()
+    right = cluster.add_replica()
+    wrong = cluster.add("wrong", Role.READ_REPLICA, cluster.pair.standby_uri("other"))
+    for node in (right, wrong):
+        node.start()
+    for node in (right, wrong):
+        await node.wait_ready()
+        assert (await read_trailers(node))[SERVED_BY] == primary.node_id
+
+    await cluster.pair.standby.start()
+    await wait_for_metric(right, "metastore_proxy_cache_available", 1)
+    await wait_for_text(wrong, "/status.txt", MISMATCH)
+    assert (await read_trailers(wrong))[SERVED_BY] != wrong.node_id
+    assert wrong.count_in_log("node is not ready") == 0
+
+
+async def test_searches_stay_in_the_cache_while_the_only_standby_restarts(cluster: Cluster) -> None:
+    await create_index(cluster)
+    node = start_replica(cluster, DATABASE, max_lag="3s")
+    await node.wait_started()
+    await cluster.wait_caught_up()
+
+    async def search_and_count_warnings() -> float:
+        trailers = await read_trailers(node)
+        assert (trailers[SERVED_BY], trailers.get(CACHE)) == (node.node_id, "true")
+        return await read_metric(node, "metastore_proxy_problem", problem="standby_promoted")
+
+    async def has_returned() -> bool:
+        return not await search_and_count_warnings()
+
+    await cluster.pair.standby.stop()
+    await until(search_and_count_warnings)
+    assert "If the standby is restarting" in await read_text(node, "/status.txt")
+    # This outlasts the lag limit.
+    for _ in range(40):
+        await search_and_count_warnings()
+        await asyncio.sleep(0.1)
+    await cluster.pair.standby.start()
+    await until(has_returned, timeout=60)
