@@ -120,7 +120,7 @@ services:
     environment: &replica-environment
       <<: *node-environment
       QW_NODE_ID: replica-1
-      QW_METASTORE_READ_REPLICA_URI: postgresql://quickwit_ro@postgres-replica/quickwit
+      QW_METASTORE_READ_REPLICA_URI: postgresql://quickwit_ro@postgres-replica,postgres-primary/quickwit
     volumes: ["replica-1:/quickwit/qwdata"]
     depends_on:
       migrate: {condition: service_completed_successfully}

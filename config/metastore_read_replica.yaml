@@ -1,7 +1,7 @@
 # Example config for a replica node. It serves reads from its cache and a PostgreSQL standby, rejects
 # all writes and never runs migrations. Its database user needs only the SELECT privilege.
 #
-#   QW_METASTORE_READ_REPLICA_URI=postgresql://quickwit_ro:secret@replica:5432/quickwit \
+#   QW_METASTORE_READ_REPLICA_URI=postgresql://quickwit_ro:secret@replica:5432,primary:5432/quickwit \
 #     metastore-proxy run --config config/metastore_read_replica.yaml
 #
 # See metastore.yaml for the keys that all roles share.
@@ -17,8 +17,9 @@ cluster_id: quickwit-default-cluster
 # Joins the cluster through the node from metastore.yaml, running on the same host.
 peer_seeds: ["127.0.0.1:7280"]
 
-# URI of a standby, a reader endpoint or the primary database.
-# metastore_read_replica_uri: postgresql://quickwit_ro:${REPLICA_PASSWORD}@replica:5432/quickwit
+# List a standby or a reader endpoint, and then the primary database, which is used only while no
+# standby is usable.
+# metastore_read_replica_uri: postgresql://quickwit_ro:${REPLICA_PASSWORD}@replica:5432,primary:5432/quickwit
 
 listen_address: 127.0.0.1
 

@@ -150,14 +150,21 @@ class Installation:
         namespace.start_pod("client", {"image": PROXY_IMAGE, "command": ["sleep", "infinity"]})
 
     def create_databases(self) -> None:
-        """Start a primary and a standby, and create the chart's Secret."""
+        """Start a primary and a standby."""
         self.primary.create()
         self.standby.create()
+
+    def create_secret(self) -> None:
+        """Create or extend the chart's Secret, with the users from roles.sql."""
+        standby_uri = self.standby.uri("quickwit_ro")
         uris = {
             "owner-uri": self.primary.uri("quickwit_owner"),
             "primary-uri": self.primary.uri("quickwit_rw"),
             "heartbeat-uri": self.primary.uri("quickwit_rw"),
-            "replica-uri": self.standby.uri("quickwit_ro"),
+            "replica-uri": standby_uri.replace(
+                ":5432", f":5432,primary.{self.namespace.name}:5432"
+            ),
+            "standby-uri": standby_uri,
             "wrong-uri": self.standby.uri("no_such_user"),
         }
         self.namespace.apply("Secret", "metastore-proxy", stringData=uris)

@@ -6,6 +6,7 @@ The tests share their installations and run in order, as an operator would work 
 from __future__ import annotations
 
 import itertools
+import json
 import re
 import subprocess
 from collections.abc import Callable
@@ -21,6 +22,7 @@ from tests.docs.pages import ROOT
 from tests.kubernetes.cluster import QUICKWIT_CHART, TIMEOUT_SECONDS, CommandError, run, wait_until
 from tests.kubernetes.installation import INDEX_ID, Installation, index_config, recipe
 from tests.kubernetes.postgres import Server
+from tests.kubernetes.quick_start import QuickStart
 from tests.kubernetes.runbook import Runbook
 from tests.support import client_load
 
@@ -85,11 +87,12 @@ def second(create_installation: Callable[[str], Installation]) -> Installation:
     """The databases of another cluster."""
     second = create_installation("second")
     second.create_databases()
+    second.create_secret()
     return second
 
 
 def test_failed_migration_keeps_its_log(second: Installation) -> None:
-    read_only = {"database": {"uriSecret": {"key": "replica-uri"}}, "enabled": True}
+    read_only = {"database": {"uriSecret": {"key": "standby-uri"}}, "enabled": True}
     with pytest.raises(CommandError):
         second.proxy.upgrade({"metastore": {"enabled": True, "migration": read_only}}, timeout=20)
     assert "error" in second.namespace.kubectl("logs", "job/metastore-proxy-migration").lower()
@@ -125,26 +128,79 @@ def test_first_install_after_quickwit_without_metastore(second: Installation) ->
 
 
 def test_documented_upgrade_finds_the_installed_version(starting_main: Installation) -> None:
-    page = (ROOT / "docs" / "kubernetes.md").read_text("utf-8")
+    page = "".join((ROOT / name).read_text("utf-8") for name in ("README.md", "docs/kubernetes.md"))
     (script,) = set(re.findall(r"helm get metadata quickwit -n quickwit \| (.+)\)", page))
     metadata = starting_main.namespace.helm("get", "metadata", "quickwit")
     version = subprocess.check_output(["/bin/sh", "-c", script], input=metadata, text=True)
     assert f"version: {version.strip()}" in run("helm", "show", "chart", QUICKWIT_CHART).split("\n")
 
 
-def test_install_next_to_quickwit(main: Installation) -> None:
+def test_first_install_on_the_wrong_database_fails(main: Installation) -> None:
+    with main.phase("installation on the wrong database"):
+        with pytest.raises(CommandError, match="helm install"):
+            QuickStart(main.namespace).install("postgres", timeout=STALLED_ROLLOUT_SECONDS)
+        pods = main.proxy.pods("read-replica")
+        assert list(pods.values()) == [False, False]
+        for pod in pods:
+            assert "finds none of them" in main.namespace.kubectl("logs", pod)
+        main.proxy.uninstall()
+        main.namespace.kubectl("delete", "secret", "metastore-proxy")
+
+
+def test_quick_start(main: Installation) -> None:
+    quick_start = QuickStart(main.namespace)
     with main.phase("installation"):
-        # Creates the sync indexes.
+        quick_start.install("quickwit")
+        status = quick_start.check_status()
+        assert "quickwit-metastore" in status
+        assert "no searcher has used a replica node yet" in status
+
+    with main.phase("use_metastore_read_replica (Quickwit restarts)", may_fail=True):
+        quick_start.turn_setting_on()
+        main.quickwit.flags = [recipe("read-replica")]
+    assert "Searches are served by 2 replica nodes" in quick_start.check_status()
+
+
+def test_turning_the_setting_off_and_on_restarts_only_the_searchers(main: Installation) -> None:
+    def other_pods() -> list[tuple[str, int]]:
+        selector = "app.kubernetes.io/instance=quickwit,app.kubernetes.io/component!=searcher"
+        return sorted(
+            (pod["metadata"]["uid"], pod["status"]["containerStatuses"][0]["restartCount"])
+            for pod in main.namespace.get("pods", f"--selector={selector}")["items"]
+            if pod["status"]["phase"] == "Running"
+        )
+
+    def are_replica_nodes_used() -> bool:
+        def count_hits() -> list[int]:
+            command = ("metastore-proxy", "status", "--json")
+            outputs = [main.namespace.execute(pod, *command) for pod in replica_pods]
+            return [json.loads(output)["cache"]["hits"] for output in outputs]
+
+        hits = count_hits()
+        main.keep_searching(2)
+        return count_hits() != hits
+
+    quick_start = QuickStart(main.namespace)
+    replica_pods = main.proxy.pods("read-replica")
+    pods = other_pods()
+    assert main.quickwit.pods("indexer")
+    with main.phase("turning the setting off (the searchers restart)", may_fail=True):
+        quick_start.turn_setting_off()
+    assert not are_replica_nodes_used()
+    with main.phase("turning the setting on (the searchers restart)", may_fail=True):
+        quick_start.turn_setting_on()
+    assert are_replica_nodes_used()
+    assert other_pods() == pods
+
+
+def test_production_checklist(main: Installation) -> None:
+    """Persistent volumes are left out, because not every cluster can provision them."""
+    with main.phase("read-only user, sync indexes and heartbeat"):
+        main.create_secret()
         variable = f"QW_METASTORE_URI={main.primary.uri('quickwit_owner')}"
         main.namespace.execute("client", "env", variable, "metastore-proxy", "migrate")
         main.proxy.upgrade({"heartbeat": {"enabled": True}})
         wait_until_healthy(main)
-        assert "quickwit-metastore" in main.namespace.helm("test", main.proxy.name, "--logs")
-
-    with main.phase("use_metastore_read_replica (Quickwit restarts)", may_fail=True):
-        main.quickwit.flags = [recipe("read-replica")]
-        main.quickwit.upgrade()
-    wait_until_healthy(main)
 
 
 def test_rollout(main: Installation) -> None:
@@ -272,7 +328,7 @@ def test_wrong_database_user_fails_the_upgrade(main: Installation) -> None:
 
 def test_broken_heartbeat_writer_fails_the_upgrade(main: Installation) -> None:
     old_pods = main.proxy.pods("heartbeat")
-    standby = {"heartbeat": {"database": {"uriSecret": {"key": "replica-uri"}}}}
+    standby = {"heartbeat": {"database": {"uriSecret": {"key": "standby-uri"}}}}
     with main.phase("heartbeat writer with a standby's URI, and rollback"):
         with pytest.raises(CommandError):
             main.proxy.upgrade(standby, timeout=STALLED_ROLLOUT_SECONDS)

@@ -1,11 +1,11 @@
 # By default, the chart installs two replica nodes, a Service and a fallback router. The only prerequisite
-# is a Secret containing the URI of a PostgreSQL standby:
+# is a Secret containing the URI of Quickwit's database, which lists a standby and then the primary:
 #
 #   kubectl create secret generic metastore-proxy \
-#     --from-literal=replica-uri='postgresql://quickwit_ro:password@postgres-replica:5432/quickwit'
+#     --from-literal=replica-uri='postgresql://USER:PASSWORD@replica:5432,primary:5432/DATABASE'
 #
-# The recommended installation also enables `heartbeat`. See README.md for its commands, and
-# docs/kubernetes.md in the repository for other procedures. docs/concepts.md defines the terms used here.
+# docs/kubernetes.md in the repository has a production checklist, and docs/concepts.md defines the terms
+# used here.
 
 # The Quickwit cluster that the nodes join.
 cluster:
@@ -38,16 +38,16 @@ serviceAccount:
   name: ""
 
 # Replica nodes, which serve metadata from a cache. Searchers use them when Quickwit's config sets
-# `searcher.use_metastore_read_replica: true`. The database can be a standby, a load-balanced reader
-# endpoint or the primary database.
+# `searcher.use_metastore_read_replica: true`. List a standby or a reader endpoint in the URI, and then
+# the primary database, which is used only while no standby is usable.
 readReplica:
   enabled: true
   replicaCount: 2
   database:
     # The Secret that contains the database URI.
     uriSecret: {name: metastore-proxy, key: replica-uri}
-    # Alternatively, a URI without a password (postgresql://quickwit_ro@postgres-replica:5432/quickwit)
-    # and a Secret that contains the password.
+    # Alternatively, a URI without a password (postgresql://quickwit_ro@replica,primary/quickwit) and
+    # a Secret that contains the password.
     uri: ""
     passwordSecret: {name: "", key: password}
   # Search several clusters' databases instead of `database`. This sets `proxy.databases`, in the same
@@ -73,6 +73,10 @@ readReplica:
     limits: {memory: 512Mi}
   nodeSelector: {}
   tolerations: []
+  # A rollout starts a new pod before it stops an old one. If a required anti-affinity leaves no spare zone
+  # or node, the new pod stays Pending and the upgrade stalls. Rely on `topologySpreadConstraints` instead,
+  # or add `matchLabelKeys: [pod-template-hash]` to the term. The old pods' rule still applies to the
+  # upgrade that makes this change, so lower `replicaCount` by one for that upgrade.
   affinity: {}
 
 # Heartbeat writers, which let replica nodes measure their lag. Enable them if you keep Quickwit's own

@@ -1,0 +1,81 @@
+"""Runs the README's installation commands, as they are written."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from dataclasses import dataclass
+from typing import Final
+
+from tests.docs.pages import ROOT, blocks
+from tests.kubernetes.cluster import (
+    CONTEXT_VARIABLE,
+    PROXY_IMAGE,
+    QUICKWIT_CHART,
+    TIMEOUT_SECONDS,
+    CommandError,
+    Namespace,
+    image_values,
+)
+from tests.kubernetes.postgres import PASSWORD
+from tests.support.programs import find_program
+
+MAX_COMMANDS: Final = 5
+
+
+def read_commands(page: str) -> list[str]:
+    """Return the commands on a page that need a Kubernetes cluster."""
+    scripts = [block.text for block in blocks(ROOT / page) if "Kubernetes" in (block.needs or "")]
+    return "".join(scripts).replace("\\\n", "").splitlines()
+
+
+@dataclass(frozen=True)
+class QuickStart:
+    """A shell in a clone of the repository, for a Quickwit release in `namespace`."""
+
+    namespace: Namespace
+
+    def install(self, database: str, timeout: int = TIMEOUT_SECONDS) -> None:
+        """Follow steps 1 and 2. The cluster already has the image, from the same Dockerfile."""
+        commands = read_commands("README.md")
+        assert len(commands) <= MAX_COMMANDS
+        build, create_secret, install, *_ = commands
+        assert build.startswith("docker build --push -f config/docker/Dockerfile ")
+        create_secret = create_secret.replace("USER:PASSWORD", f"quickwit_owner:{PASSWORD}")
+        self._run(create_secret.replace("DATABASE", database).replace("@replica:", "@standby:"))
+        image = image_values(PROXY_IMAGE)
+        install = install.replace("registry.example.org/metastore-proxy", image["repository"])
+        self._run(f"{install.replace('tag=dev', 'tag=' + image['tag'])} --timeout={timeout}s")
+
+    def turn_setting_on(self) -> None:
+        """Follow step 3."""
+        self._upgrade_quickwit(read_commands("README.md")[3])
+
+    def turn_setting_off(self) -> None:
+        """Follow the Kubernetes guide."""
+        commands = read_commands("docs/kubernetes.md")
+        self._upgrade_quickwit(next(command for command in commands if "value=false" in command))
+
+    def check_status(self) -> str:
+        """Follow step 4, and return the output."""
+        return self._run(read_commands("README.md")[4])
+
+    def _upgrade_quickwit(self, command: str) -> None:
+        command = command.replace("quickwit --repo https://helm.quickwit.io", QUICKWIT_CHART)
+        self._run(f"{command} --timeout={TIMEOUT_SECONDS}s")
+        self.namespace.wait_for_rollouts()
+
+    def _run(self, command: str) -> str:
+        context = os.environ[CONTEXT_VARIABLE]
+        command = command.replace("-n quickwit", f"-n {self.namespace.name}")
+        functions = (
+            f'kubectl() {{ "{find_program("kubectl")}" --context="{context}" "$@"; }}',
+            f'helm() {{ "{find_program("helm")}" --kube-context="{context}" "$@"; }}',
+        )
+        script = "\n".join([*functions, command])
+        result = subprocess.run(
+            ["/bin/sh", "-ec", script], cwd=ROOT, capture_output=True, text=True, check=False
+        )
+        if result.returncode != 0:
+            raise CommandError(f"{command}: {result.stdout}{result.stderr}")
+        return result.stdout
