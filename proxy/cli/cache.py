@@ -21,7 +21,7 @@ from proxy.config import NodeConfig, config_path, load_config
 from proxy.proto.metastore_proxy.v1.proxy_pb2 import CacheDifference
 from proxy.restore import BackupError
 from proxy.restore.export import export
-from proxy.restore.restorer import plan_contents
+from proxy.restore.plan import plan_restore
 from proxy.roles import Role
 
 _KIND_LABELS: Final = {
@@ -84,7 +84,7 @@ async def save_cache(
     path = _select_file(config, database, live=live)
     _unwind_on_signals()
     with ProgressDisplay() as display, export(path, destination, display.update) as copy:
-        indexes = (await plan_contents(copy, display.update)).indexes
+        indexes = plan_restore(copy, display.update).indexes
     split_count = sum(item.index.split_count for item in indexes)
     noun = "index" if len(indexes) == 1 else "indexes"
     summary = f"Saved {len(indexes):,} {noun} and {split_count:,} splits, {describe_age(copy)}."

@@ -374,6 +374,13 @@ def save(destination: str, config_file: str | None, database: str, live: bool) -
 @click.argument("name", metavar="FILE", type=click.Path(dir_okay=False, allow_dash=True))
 @_config_option
 @click.option(
+    "--newer",
+    "newer_name",
+    metavar="FILE",
+    type=click.Path(dir_okay=False, allow_dash=True),
+    help="A cache of the damaged database. Also restore what Quickwit has published there.",
+)
+@click.option(
     "--index",
     "index_ids",
     metavar="ID",
@@ -381,11 +388,6 @@ def save(destination: str, config_file: str | None, database: str, live: bool) -
     help="Restore only this index, without templates or the cluster identity. Repeatable.",
 )
 @click.option("--yes", is_flag=True, help="Restore, instead of only showing the plan.")
-@click.option(
-    "--force",
-    is_flag=True,
-    help="Restore despite conflicts, and keep newer splits. Documents may be duplicated.",
-)
 @click.option(
     "--allow-incomplete",
     is_flag=True,
@@ -395,28 +397,26 @@ def restore(
     *,
     name: str,
     config_file: str | None,
+    newer_name: str | None,
     index_ids: tuple[str, ...],
     yes: bool,
-    force: bool,
     allow_incomplete: bool,
 ) -> int:
     """Restore a lost metastore from a saved cache.
 
-    The target is `metastore_uri`, and may be empty or restored from an older backup. Without --yes,
-    the command only shows the plan. Without a target, it checks and lists the file. FILE may be
-    gzipped, and `-` reads standard input.
+    The target is `metastore_uri`. It must have no indexes or, with --index, must lack the selected
+    ones. Without --yes, the command only shows the plan. Without a target, it checks and lists the
+    file. FILE may be gzipped, and `-` reads standard input.
 
-    Nothing is changed if the target has newer work, or if an index would lose most of its
-    documents. Each index is restored atomically, so it is safe to interrupt and rerun. See
+    All indexes are inserted in one transaction, so it is safe to interrupt and rerun. See
     docs/recovery.md for the procedure, which stops Quickwit first.
 
     \b
     Examples:
       QW_METASTORE_URI=postgresql://owner:password@db/quickwit metastore-proxy restore backup.sqlite
-      metastore-proxy restore backup.sqlite --config node.yaml --yes
+      metastore-proxy restore backup.sqlite --newer newer.sqlite --config node.yaml --yes
 
-    Exits with 1 if any index or split is, or would be, left out, or if the target is about to
-    delete unexpired documents without a replacement.
+    Exits with 1 if the target is refused, or if a malformed index or split is left out.
     """
     from proxy.cli.restore import restore_backup
 
@@ -425,8 +425,8 @@ def restore(
             name,
             config_file,
             index_ids,
+            newer_name=newer_name,
             is_confirmed=yes,
-            force=force,
             allow_incomplete=allow_incomplete,
         )
     )

@@ -6,6 +6,8 @@ import logging
 import sys
 import time
 from collections.abc import Collection, Iterator
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
@@ -16,31 +18,23 @@ from proxy.config import config_path, load_config
 from proxy.postgres import Database
 from proxy.restore import BackupError
 from proxy.restore.backup_file import BackupFile
+from proxy.restore.contents import Origin
 from proxy.restore.export import open_backup
-from proxy.restore.plan import IndexPlan, RestorePlan
-from proxy.restore.restorer import Restorer, plan_contents
+from proxy.restore.plan import IndexPlan, RestorePlan, plan_restore
+from proxy.restore.restorer import Restorer
 from proxy.server.audit import AuditOutcome
 from proxy.server.audit import log as audit_log
 from proxy.status.text import format_duration, format_table
 from proxy.telemetry.logs import configure_logs
 
-_COLUMNS: Final = ("INDEX", "ADD SPLITS", "ADD DOCUMENTS", "REMOVE SPLITS", "REMOVE DOCUMENTS")
-_FORCE_WARNING: Final = "warning: with --force, documents may be duplicated"
-# A row that the janitor has deleted looks like one that was lost.
+# By default, Quickwit's janitor keeps the file of a replaced split for a little longer than this.
+DELETION_GRACE_PERIOD: Final = timedelta(minutes=30)
 _JANITOR_WARNING: Final = (
-    "warning: splits that Quickwit has deleted since the last sync come back without their files"
+    "the file is older than the janitor's default grace period: if the janitor has run since, "
+    "splits that it has deleted come back without their files"
 )
 _STOP_WARNING: Final = (
-    "warning: if Quickwit can reach the target, stop its indexers, control plane and janitor "
-    "before restoring, as docs/recovery.md describes"
-)
-_DELETION_ADVICE: Final = (
-    "Quickwit will delete documents, even after a forced restore: unless that is intended, stop "
-    "its janitor now, and restore the file into an empty database instead"
-)
-_NEXT_STEP: Final = (
-    "Next, continue with docs/recovery.md. If Quickwit was using the target during this restore, "
-    "first stop it as described there, and restore again."
+    "Quickwit's control plane, janitor and indexers must be stopped, as docs/recovery.md describes"
 )
 
 
@@ -49,106 +43,104 @@ async def restore_backup(
     config_file: str | None,
     index_ids: Collection[str],
     *,
+    newer_name: str | None,
     is_confirmed: bool,
-    force: bool,
     allow_incomplete: bool,
 ) -> int:
-    """Print the plan, and run it if confirmed. Without a target, only check and list the file."""
-    if name == "-" and sys.stdin.isatty():
+    """Print the plan, and run it if confirmed. Without a target, only check and list the files."""
+    if name == newer_name == "-":
+        raise click.UsageError("only one file can come from standard input")
+    if "-" in (name, newer_name) and sys.stdin.isatty():
         raise click.UsageError("standard input is a terminal: redirect it from the backup")
     config = load_config(config_path(config_file), is_node=False)
     database = None
     if is_confirmed or "metastore_uri" in config.origins:
         config = load_config(config_path(config_file), services=["metastore"])
         database = Database(config.database_uri, config.pool, read_only=False, needs_primary=True)
-    with ProgressDisplay() as display, open_backup(name, Path(config.data_dir)) as file:
+    with ProgressDisplay() as display, ExitStack() as stack:
         configure_logs(config.proxy.log_format, config.proxy.log_level, config.secrets)
         # The progress display already reports these.
         logging.getLogger("proxy.postgres.migrations").setLevel(logging.WARNING)
-        backup = file.header.backup
-        if backup.unreadable_tables and not allow_incomplete:
+        file = stack.enter_context(open_backup(name, Path(config.data_dir)))
+        newer_file = None
+        if newer_name is not None:
+            newer_file = stack.enter_context(open_backup(newer_name, Path(config.data_dir)))
+        omissions = list(_describe_unreadable(file, newer_file))
+        if omissions and not allow_incomplete:
             raise BackupError(
-                f"{file.name} is not a complete backup ({backup.describe_unreadable()}): use "
-                "another replica node's cache, or add --allow-incomplete"
+                f"{omissions[0]}: use another replica node's cache, or add --allow-incomplete"
             )
+        plan = plan_restore(file, display.update, newer_file=newer_file, index_ids=index_ids)
+        plan.warnings += omissions
+        if datetime.now(UTC) - file.header.backup.complete_until > DELETION_GRACE_PERIOD:
+            plan.warnings.append(_JANITOR_WARNING)
+        exit_status = 1 if any(map(describe_omission, plan.indexes)) else 0
         if database is None:
-            plan = await plan_contents(file, display.update, index_ids)
-            display.print("\n".join(_plan_lines(file, plan, "none")))
+            display.print("\n".join(_plan_lines(plan, newer_file, "none")))
             display.print("\nThe file is intact. Set QW_METASTORE_URI to plan a restore.")
-            return _exit_status(plan.indexes)
+            return exit_status
 
-        restorer = Restorer(file, database, display.update)
-        plan = await restorer.plan(index_ids)
-        display.print("\n".join(_plan_lines(file, plan, str(database.uri))))
-        if not plan.creates_schema:
-            display.print(_STOP_WARNING)
-            if any(index.added.splits for index in plan.indexes):
-                display.print(_JANITOR_WARNING)
-        if plan.needs_force:
-            display.print(_FORCE_WARNING)
-        if plan.needs_force and not force:
-            raise BackupError(
-                "nothing was changed, because of the conflicts above: check the file and the URI, "
-                "then select other indexes with --index, or add --force"
-            )
+        restorer = Restorer(database, display.update)
+        await restorer.check(plan)
+        plan.warnings.append(_STOP_WARNING)
+        display.print("\n".join(_plan_lines(plan, newer_file, str(database.uri))))
         if not is_confirmed:
             display.print("\nNothing was changed. Add --yes to restore.")
-            return _exit_status(plan.indexes)
+            return exit_status
         audit_fields = {
-            "file": name if name == "-" else str(Path.cwd() / name),
-            "synced_at": backup.complete_until.isoformat(),
+            "file": _absolute(name),
+            "newer_file": newer_name and _absolute(newer_name),
+            "synced_at": file.header.backup.complete_until.isoformat(),
             "database": str(database.uri),
-            "forced": force,
         }
-        restored = await _apply(restorer, plan, display, audit_fields)
-        has_indexes = await restorer.build_indexes()
-    _report_result(plan, restored, has_indexes=has_indexes)
+        await _apply(restorer, plan, audit_fields)
+        display.print(
+            "\nThe restore is committed. If the rest is interrupted, run `metastore-proxy migrate`."
+        )
+        has_sync_indexes = await restorer.optimize()
+    _report_result(plan, has_sync_indexes=has_sync_indexes)
     return 0
 
 
-def _report_result(plan: RestorePlan, restored: list[IndexPlan], *, has_indexes: bool) -> None:
-    """Print a summary, and raise `BackupError` unless all of the file's documents are safe."""
-    added = sum(index.added.splits for index in restored)
-    removed = sum(index.removed.splits for index in restored)
-    has_deletions = any(index.deletions for index in restored)
-    click.echo()
-    if not has_deletions:
-        click.echo(_NEXT_STEP)
+def _report_result(plan: RestorePlan, *, has_sync_indexes: bool) -> None:
+    """Print a summary, and raise `BackupError` if an index or a split was left out."""
+    click.echo("Next, continue with docs/recovery.md.")
     click.echo(
-        f"Restored {len(restored):,} of {len(plan.indexes):,} indexes: {added:,} splits added, "
-        f"{removed:,} removed."
+        f"Restored {len(plan.restorable):,} of {len(plan.indexes):,} indexes: "
+        f"{sum(index.split_count for index in plan.indexes):,} splits added."
     )
-    if not has_indexes:
+    if not has_sync_indexes:
         click.echo("Run `metastore-proxy migrate` as the tables' owner to build the sync indexes.")
-    if has_deletions:
-        raise BackupError(_DELETION_ADVICE)
-    if len(restored) < len(plan.indexes) or any(map(describe_omission, restored)):
+    if any(map(describe_omission, plan.indexes)):
         raise BackupError("some indexes or splits were not restored, for the reasons given above")
 
 
 async def _apply(
-    restorer: Restorer, plan: RestorePlan, display: ProgressDisplay, audit_fields: dict[str, object]
-) -> list[IndexPlan]:
-    """Run a plan, write the audit entry even if that fails, and return the restored indexes."""
-    restored: list[IndexPlan] = []
+    restorer: Restorer, plan: RestorePlan, audit_fields: dict[str, str | None]
+) -> None:
+    """Run a plan, and write the audit entry even if that fails."""
+    # If the connection is lost, the commit may have succeeded.
     outcome = AuditOutcome.UNKNOWN
     try:
-        async for result in restorer.apply(plan):
-            if result.error is None:
-                restored.append(result)
-            else:
-                display.print(f"error: {describe_omission(result)}")
-        outcome = AuditOutcome.FAILED if plan.indexes and not restored else AuditOutcome.SUCCEEDED
+        await restorer.apply(plan)
+        outcome = AuditOutcome.SUCCEEDED
+    except BackupError:
+        outcome = AuditOutcome.FAILED
+        raise
     finally:
+        resources = (f"index/{item.index.index_uid}" for item in plan.restorable)
         fields = {
             "rpc": "Restore",
-            "resource": " ".join(f"index/{item.index.index_uid}" for item in restored) or None,
+            "resource": " ".join(resources) or None,
             "outcome": outcome.value,
             **audit_fields,
-            "skipped_indexes": len(plan.indexes) - len(restored),
+            "skipped_indexes": len(plan.indexes) - len(plan.restorable),
         }
         audit_log.info("audit", extra=fields)
-    return restored
+
+
+def _absolute(name: str) -> str:
+    return name if name == "-" else str(Path.cwd() / name)
 
 
 def describe_age(file: BackupFile) -> str:
@@ -175,51 +167,43 @@ def describe_omission(plan: IndexPlan) -> str | None:
     return None
 
 
-def _exit_status(indexes: list[IndexPlan]) -> int:
-    return 1 if any(index.deletions or describe_omission(index) for index in indexes) else 0
+def _describe_unreadable(*files: BackupFile | None) -> Iterator[str]:
+    for file in files:
+        if file is not None and file.header.backup.unreadable_tables:
+            reason = file.header.backup.describe_unreadable()
+            yield f"{file.name} is not a complete backup ({reason})"
 
 
-def _plan_lines(file: BackupFile, plan: RestorePlan, target: str) -> Iterator[str]:
-    yield f"File:    {file.name}, {describe_age(file)}"
+def _plan_lines(plan: RestorePlan, newer_file: BackupFile | None, target: str) -> Iterator[str]:
+    yield f"File:    {plan.file.name}, {describe_age(plan.file)}"
+    columns = ["INDEX", "SPLITS", "DOCUMENTS"]
+    origins = [Origin.FIRST]
+    if newer_file is not None:
+        yield f"Newer:   {newer_file.name}, {describe_age(newer_file)}"
+        columns += ["NEWER SPLITS", "NEWER DOCUMENTS"]
+        origins.append(Origin.NEWER)
     yield f"Target:  {target}"
     if plan.creates_schema:
-        yield "         It is empty, so the schema will be created."
+        yield "         It has no tables, so the schema will be created."
     yield ""
-    rows: list[tuple[str, ...]] = [_COLUMNS]
+    rows = [tuple(columns)]
     for index in plan.indexes:
-        added = index.added
-        removed = index.removed
-        counts = (added.splits, added.documents, removed.splits, removed.documents)
-        rows.append((index.index.index_id, *(f"{count:,}" for count in counts)))
+        cells = [index.index.index_id]
+        for origin in origins:
+            cells += [f"{index.splits[origin]:,}", f"{index.documents[origin]:,}"]
+        rows.append(tuple(cells))
     yield from format_table(rows)
-    if messages := list(_messages(file, plan)):
+    if messages := list(_messages(plan)):
         yield ""
         yield from messages
 
 
-def _messages(file: BackupFile, plan: RestorePlan) -> Iterator[str]:
+def _messages(plan: RestorePlan) -> Iterator[str]:
     """Yield the most important messages last, where a long plan leaves them on the screen."""
     for index in plan.indexes:
         yield from (f"note: index `{index.index.index_id}`: {note}" for note in index.notes)
     yield from (f"note: {note}" for note in plan.notes)
-    if file.header.backup.is_redacted:
-        yield "note: the file is from a search-only node, so it has no credentials"
-    if plan.is_unusual_owner:
-        yield (
-            "warning: this user is a superuser or does not own the database, so other users may be "
-            "unable to read the new tables: connect as their usual owner"
-        )
-    for table in file.header.backup.unreadable_tables:
-        yield f"warning: the file's `{table}` table is missing or outdated"
+    yield from (f"warning: {warning}" for warning in plan.warnings)
     for index in plan.indexes:
-        yield from (f"conflict: index `{index.index.index_id}`: {item}" for item in index.conflicts)
         if omission := describe_omission(index):
             yield f"error: {omission}"
-        yield from (f"error: index `{index.index.index_id}`: {item}" for item in index.deletions)
-    if any(index.deletions for index in plan.indexes):
-        yield f"error: {_DELETION_ADVICE}"
-    if plan.is_other_cluster:
-        yield (
-            "conflict: the target has none of the file's indexes, so it may belong to another "
-            "Quickwit cluster, whose merges would delete their files"
-        )

@@ -9,13 +9,14 @@ import struct
 import zlib
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import Any, BinaryIO, Final, TypeAlias
 
 import msgspec
 
 from proxy.cache.file import FORMAT_VERSION, FileHeader
-from proxy.cache.records import BACKUP_TIMESTAMPS, BackupTable
+from proxy.cache.records import BACKUP_TIMESTAMPS, IDENTITY_KEY, BackupTable
 from proxy.postgres import read_query
 from proxy.postgres.migrations import ProgressCallback
 from proxy.restore import BackupError
@@ -26,6 +27,12 @@ CHECKSUM_BYTES: Final = 4
 CHUNK_BYTES: Final = 1024 * 1024
 # `render_split` puts these columns in front of the stored document's members.
 _LAST_RENDERED_COLUMN: Final = '"publish_timestamp":'
+# The binary form of `-infinity`, which stands for NULL in `CachedSplit.backup_columns`.
+NO_TIMESTAMP: Final = -(2**63)
+_POSTGRES_EPOCH: Final = datetime(2000, 1, 1, tzinfo=UTC)
+
+# A row of a `BackupTable`, by column name.
+Row: TypeAlias = dict[str, Any]
 
 
 class SavedIndex(msgspec.Struct, frozen=True):
@@ -149,14 +156,24 @@ class BackupFile:
             for row in self.sqlite.execute(read_query(__package__, "file/splits"), (index_uid,)):
                 yield _parse_split(*row)
 
-    def rows(self, table: BackupTable, index_uid: str = "") -> dict[str, msgspec.Raw]:
-        """Return the JSON rows of a table by key: those of one index, or those without an index."""
+    def has_split(self, index_uid: str, split_id: str) -> bool:
+        """Return whether an index has a split."""
+        with self._reading():
+            sql = "SELECT count(*) FROM splits WHERE index_uid = ? AND split_id = ?"
+            return bool(self._select_value(sql, index_uid, split_id))
+
+    def rows(self, table: BackupTable, index_uid: str = "") -> dict[str, Row]:
+        """Return the rows of a table by key: those of one index, or those without an index."""
         with self._reading():
             rows = self.sqlite.execute(
                 "SELECT key, json FROM backup_rows WHERE table_name = ? AND index_uid = ?",
                 (table.value, index_uid),
             )
-            return {key: msgspec.json.decode(text, type=msgspec.Raw) for key, text in rows}
+            return {key: msgspec.json.decode(text, type=Row) for key, text in rows}
+
+    def identity(self) -> str | None:
+        """Return the cluster identity, if the database had one."""
+        return self.rows(BackupTable.KV).get(IDENTITY_KEY, {}).get("value")
 
     def _select_value(self, sql: str, *parameters: str) -> Any:
         (value,) = self.sqlite.execute(sql, parameters).fetchone()
@@ -172,6 +189,11 @@ class BackupFile:
                 f"{self.name} is damaged or is not a cache file ({error}): copy it again, or use "
                 "another replica node's cache"
             ) from error
+
+
+def to_postgres_time(moment: datetime) -> int:
+    """Convert a time to PostgreSQL's binary format: microseconds since 2000."""
+    return (moment - _POSTGRES_EPOCH) // timedelta(microseconds=1)
 
 
 def compute_checksum(file: BinaryIO, on_progress: ProgressCallback) -> bytes:

@@ -1,49 +1,57 @@
-"""What a restore would do, or has done. Messages are complete enough to show to an operator."""
+"""Checks the files, and says what a restore would insert. This needs no database.
+
+Messages are complete enough to show to an operator.
+"""
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+from typing import Final, TypeVar
 
-from proxy.restore.backup_file import SavedIndex
+from proxy import errors
+from proxy.cache.records import BackupTable
+from proxy.postgres.migrations import ProgressCallback
+from proxy.restore import BackupError, metadata
+from proxy.restore.backup_file import BackupFile, Row, SavedIndex, SavedSplit
+from proxy.restore.contents import IndexContents, Origin, list_contents
 
+PROGRESS_INTERVAL_SPLITS: Final = 2000
 
-@dataclass(slots=True)
-class SplitCount:
-    """A number of splits, and of the documents in them."""
-
-    splits: int = 0
-    documents: int = 0
-
-    def add(self, documents: int) -> None:
-        """Count one split."""
-        self.splits += 1
-        self.documents += documents
+T = TypeVar("T")
 
 
 @dataclass(slots=True)
 class IndexPlan:
-    """The changes to one index.
+    """What is restored of one index.
 
     Attributes:
-        added: The splits that become published.
-        removed: The published splits whose rows are deleted. Their files stay in storage.
-        max_opstamp: The highest opstamp among the file's splits and delete tasks.
-        conflicts: The ways in which the target looks healthier than the file.
+        splits: The number of splits of each origin, apart from the malformed ones.
+        documents: The number of documents in them.
+        malformed_splits: The number of splits that are left out because they are malformed.
+        max_opstamp: The highest opstamp among the splits and delete tasks.
         error: Why the index cannot be restored at all.
-        malformed_splits: The number of splits that are left out.
-        deletions: The documents that Quickwit will delete despite the restore, and why.
         notes: Other effects that the operator should know about.
     """
 
-    index: SavedIndex
-    added: SplitCount = field(default_factory=SplitCount)
-    removed: SplitCount = field(default_factory=SplitCount)
-    max_opstamp: int = 0
-    conflicts: list[str] = field(default_factory=list)
-    error: str | None = None
+    contents: IndexContents
+    splits: Counter[Origin] = field(default_factory=Counter)
+    documents: Counter[Origin] = field(default_factory=Counter)
     malformed_splits: int = 0
-    deletions: list[str] = field(default_factory=list)
+    max_opstamp: int = 0
+    error: str | None = None
     notes: list[str] = field(default_factory=list)
+
+    @property
+    def index(self) -> SavedIndex:
+        """The index to create."""
+        return self.contents.index
+
+    @property
+    def split_count(self) -> int:
+        """The number of splits to insert."""
+        return self.splits[Origin.FIRST] + self.splits[Origin.NEWER]
 
 
 @dataclass(slots=True)
@@ -51,24 +59,152 @@ class RestorePlan:
     """The changes to a database.
 
     Attributes:
-        creates_schema: Whether the target has no tables yet.
-        is_unusual_owner: Whether they would belong to a superuser, or not to the database's owner.
+        file: The first file.
+        is_partial: Whether the operator has selected indexes.
         indexes: A plan for each selected index.
-        is_other_cluster: Whether the target may be the metastore of another Quickwit cluster.
         identity: The cluster identity to store, if any.
-        template_ids: The templates to add or replace.
+        templates: The rows of the templates to add or replace, by ID.
+        creates_schema: Whether the target has no tables yet.
         notes: Other effects that the operator should know about.
+        warnings: Those that can cost documents or access to the database.
     """
 
-    creates_schema: bool = False
-    is_unusual_owner: bool = False
+    file: BackupFile
+    is_partial: bool
     indexes: list[IndexPlan] = field(default_factory=list)
-    is_other_cluster: bool = False
     identity: str | None = None
-    template_ids: list[str] = field(default_factory=list)
+    templates: dict[str, Row] = field(default_factory=dict)
+    creates_schema: bool = False
     notes: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
     @property
-    def needs_force(self) -> bool:
-        """Whether the file or the target may be the wrong one."""
-        return self.is_other_cluster or any(index.conflicts for index in self.indexes)
+    def restorable(self) -> list[IndexPlan]:
+        """The indexes that have no error."""
+        return [index for index in self.indexes if index.error is None]
+
+
+class SplitProgress:
+    """Reports the progress of one pass over the splits of all indexes."""
+
+    def __init__(self, on_progress: ProgressCallback, step: str, total: int) -> None:
+        self._on_progress = on_progress
+        self._step = step
+        self._total = total
+        self._completed = 0
+
+    def track(self, splits: Iterable[T]) -> Iterator[T]:
+        """Count splits as they are consumed."""
+        for split in splits:
+            yield split
+            self._completed += 1
+            if self._completed % PROGRESS_INTERVAL_SPLITS == 0 or self._completed == self._total:
+                self._on_progress(self._step, self._completed, self._total)
+
+
+def plan_restore(
+    file: BackupFile,
+    on_progress: ProgressCallback,
+    *,
+    newer_file: BackupFile | None = None,
+    index_ids: Collection[str] = (),
+) -> RestorePlan:
+    """Check the files, and plan the restore of some indexes, or by default of everything.
+
+    Raises:
+        BackupError: A file is damaged, the newer file is the wrong one, or an index is unknown.
+    """
+    file.check(on_progress)
+    if newer_file is not None:
+        newer_file.check(on_progress)
+    contents = list_contents(file, newer_file)
+    if unknown := set(index_ids).difference(item.index.index_id for item in contents):
+        raise BackupError(
+            f"{file.name} has no index `{min(unknown)}`: omit --index to list its indexes"
+        )
+    plan = RestorePlan(file, is_partial=bool(index_ids))
+    if plan.is_partial:
+        contents = [item for item in contents if item.index.index_id in index_ids]
+    else:
+        plan.templates = file.rows(BackupTable.INDEX_TEMPLATES)
+        plan.identity = file.identity()
+    plan.notes += [
+        f"template `{template_id}` is restored: check its retention"
+        for template_id in sorted(plan.templates)
+    ]
+    plan.warnings += [
+        f"index `{item.index.index_id}`: the newer file's splits are left out, because its index "
+        "has another `index_uri`"
+        for item in contents
+        if item.is_moved
+    ]
+    total = sum(item.index.split_count for item in contents if not item.is_added)
+    total += sum(item.newer.index.split_count for item in contents if item.newer is not None)
+    progress = SplitProgress(on_progress, "checking splits", total)
+    plan.indexes = [_plan_index(item, progress) for item in contents]
+    return plan
+
+
+def _plan_index(contents: IndexContents, progress: SplitProgress) -> IndexPlan:
+    if contents.index.error is not None:
+        return IndexPlan(contents, error=contents.index.error)
+    plan = IndexPlan(contents, max_opstamp=max(contents.delete_tasks(), default=0))
+    for split, origin in progress.track(contents.all_splits()):
+        _count_split(plan, split, origin)
+    try:
+        # This reveals damage before anything is written.
+        contents.shards()
+        plan.notes = [*_describe_metadata(plan), *_describe_splits_and_tasks(plan)]
+    except errors.JsonDeserializeError as error:
+        return IndexPlan(contents, error=f"its metadata is not understood ({error})")
+    return plan
+
+
+def _count_split(plan: IndexPlan, split: SavedSplit, origin: Origin) -> None:
+    if split.metadata_json is not None:
+        plan.splits[origin] += 1
+        plan.documents[origin] += split.num_docs
+        plan.max_opstamp = max(plan.max_opstamp, split.delete_opstamp)
+    elif origin in (Origin.FIRST, Origin.NEWER):
+        plan.malformed_splits += 1
+
+
+def _describe_metadata(plan: IndexPlan) -> Iterator[str]:
+    contents = plan.contents
+    saved_text = contents.saved_metadata()
+    newer_text = contents.newer_metadata()
+    saved = metadata.parse(saved_text)
+    retention = metadata.parse(contents.restored_metadata()).index_config.retention
+    if contents.is_added:
+        yield "its config comes from the newer file: if you had deleted it, delete it again"
+    elif newer_text is not None and not metadata.has_same_settings(saved_text, newer_text):
+        yield "the newer file has another config or other sources: repeat any intended changes"
+    if retention != saved.index_config.retention:
+        yield "it keeps the newer file's retention policy, which deletes less"
+    if retention is not None:
+        yield f"Quickwit will delete splits past its retention of {retention.period}"
+    if contents.metadata_file.header.backup.is_redacted:
+        for source in saved.sources:
+            if source.needs_credentials:
+                yield (
+                    f"source `{source.source_id}` is disabled, because a search-only node's file "
+                    "has no credentials: update its parameters, then enable it"
+                )
+    if plan.split_count == 0 and any(saved.checkpoint.values()):
+        yield (
+            "the file has no splits for it, but its sources resume from the file's positions: to "
+            "index metrics or deleted rows again, recreate the sources, and rewind their consumer "
+            "groups"
+        )
+
+
+def _describe_splits_and_tasks(plan: IndexPlan) -> Iterator[str]:
+    contents = plan.contents
+    if count := plan.splits[Origin.OUTDATED]:
+        yield f"{count:,} of the newer file's splits predate the last sync, and are left out"
+    if opstamps := sorted(contents.delete_tasks()):
+        yield f"Quickwit will apply its delete tasks {opstamps}"
+    if plan.splits[Origin.NEWER] and (opstamps := contents.unshared_tasks()):
+        yield f"its delete tasks {opstamps} skip the newer splits: resubmit them if necessary"
+    if opstamps := contents.later_tasks():
+        yield f"the newer file's delete tasks {opstamps} are left out: resubmit the intended ones"

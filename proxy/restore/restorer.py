@@ -1,168 +1,121 @@
-"""Plans and runs the restore of a whole database."""
+"""Checks that a database may receive a restore, and inserts the rows in one transaction."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 import asyncpg
-import msgspec
 
-from proxy.cache.records import IDENTITY_KEY, BackupTable
+from proxy import errors
 from proxy.postgres import Database, migrations
 from proxy.postgres.connector import close_quietly
 from proxy.postgres.errors import describe
 from proxy.postgres.migrations import DeferredOutcome, ProgressCallback
 from proxy.postgres.schema import inspect_schema, translate_schema_errors
-from proxy.restore import BackupError
-from proxy.restore.backup_file import BackupFile, SavedIndex
-from proxy.restore.index_restore import IndexRestore
-from proxy.restore.plan import IndexPlan, RestorePlan
-from proxy.restore.target import Target, to_postgres_time
+from proxy.restore import BackupError, metadata
+from proxy.restore.plan import RestorePlan, SplitProgress
+from proxy.restore.target import Target
 
 APPLICATION_NAME: Final = "metastore-proxy-restore"
-_SCHEMA_ADVICE: Final = "finish loading the PostgreSQL backup, or restore into an empty database"
+MAX_LISTED_INDEXES: Final = 10
+_SCHEMA_ADVICE: Final = "restore into a new, empty database"
 _ADVICE: Final[dict[type[Exception], str]] = {
     asyncpg.InvalidSchemaNameError: "set `search_path` to a schema that this user may use",
     asyncpg.ReadOnlySQLTransactionError: "use a writable primary database",
 }
-
-
-class _KeyValue(msgspec.Struct):
-    value: str
-
-
-class _Template(msgspec.Struct):
-    index_template_json: str
-
-
-async def plan_contents(
-    file: BackupFile,
-    on_progress: ProgressCallback,
-    index_ids: Collection[str] = (),
-    target: Target | None = None,
-) -> RestorePlan:
-    """Check a file, and plan the restore of some indexes, or by default of all its contents.
-
-    Args:
-        target: The database, or None to plan for an empty one.
-
-    Raises:
-        BackupError: The file is damaged, or lacks one of the indexes.
-    """
-    file.check(on_progress)
-    indexes = [item for item in file.indexes() if not index_ids or item.index_id in index_ids]
-    if unknown := set(index_ids).difference(index.index_id for index in indexes):
-        raise BackupError(
-            f"{file.name} has no index `{min(unknown)}`: omit --index to list its indexes"
-        )
-    plan = RestorePlan()
-    if len(indexes) < len(file.indexes()):
-        plan.notes.append(
-            "Quickwit discards the queued documents of indexes and shards that the target lacks: "
-            "restore every damaged index before it connects"
-        )
-    on_splits = _counter(on_progress, "checking splits", indexes)
-    for index in indexes:
-        dry_run = IndexRestore(file, index, target, writes=False, force=False, on_splits=on_splits)
-        plan.indexes.append(await dry_run.run())
-    if not index_ids:
-        plan.identity = _saved_identity(file)
-        _compare_templates(file, plan, {} if target is None else await target.templates())
-    return plan
+_REFUSAL_ADVICE: Final = (
+    "Nothing was restored. Check the URI, and see step 3 of docs/recovery.md, which prepares the "
+    "target"
+)
 
 
 class Restorer:
-    """Restores a file. Each index is atomic, and a second run completes the first.
+    """Restores a plan's indexes into a database that lacks them.
 
-    The methods raise `BackupError` if the file is damaged, `errors.Connection` if the database is
-    unreachable, and `errors.Internal` if it rejects a statement.
+    The methods raise `BackupError` if they refuse the target or a file is damaged,
+    `errors.Connection` if the database is unreachable, and `errors.Internal` if it rejects a
+    statement.
     """
 
-    def __init__(self, file: BackupFile, database: Database, on_progress: ProgressCallback) -> None:
+    def __init__(self, database: Database, on_progress: ProgressCallback) -> None:
         """Initialize the restorer with the primary database, whose pool need not be open."""
-        self._file = file
         self._database = database
         self._on_progress = on_progress
 
-    async def plan(self, index_ids: Collection[str]) -> RestorePlan:
-        """Like `plan_contents`, but also check that the database would accept the restore."""
+    async def check(self, plan: RestorePlan) -> None:
+        """Check that the database would accept a plan, and add what depends on the database."""
         schema = await inspect_schema(self._database)
         if schema.problem is not None and not schema.is_empty:
             raise BackupError(f"cannot restore into this database: {schema.problem.detail}")
+        plan.creates_schema = schema.is_empty
+        stored_ids: Collection[str] = ()
         async with self._connect() as target:
-            await _rehearse(target, creates_schema=schema.is_empty)
-            plan = await plan_contents(
-                self._file, self._on_progress, index_ids, None if schema.is_empty else target
+            await _rehearse(target, creates_schema=plan.creates_schema)
+            if not plan.creates_schema:
+                stored = await target.index_uids()
+                _check_indexes(plan, stored)
+                stored_ids = stored.keys()
+                await _describe_leftovers(plan, target)
+            elif not await target.is_usual_owner():
+                plan.warnings.append(
+                    "this user is a superuser or does not own the database, so other users may be "
+                    "unable to read the new tables: connect as their usual owner"
+                )
+        saved_ids = {index.index_id for index in plan.file.indexes()}
+        if missing := saved_ids.difference(stored_ids, (i.index.index_id for i in plan.indexes)):
+            plan.warnings.append(
+                f"the target will still lack {_list_indexes(missing)}, whose queued documents "
+                "Quickwit discards: restore every index that you need before you start it"
             )
-            plan.creates_schema = schema.is_empty
-            if schema.is_empty:
-                plan.is_unusual_owner = not await target.is_usual_owner()
-            else:
-                await self._compare_clusters(plan, target)
-        return plan
 
-    async def apply(self, plan: RestorePlan) -> AsyncIterator[IndexPlan]:
-        """Restore the indexes that have no error, and yield the result of each.
-
-        This accepts the plan's conflicts, but stops at an index that had none and now has some.
-        """
+    async def apply(self, plan: RestorePlan) -> None:
+        """Insert all indexes that have no error, or none of them. `check` must have passed."""
         if plan.creates_schema:
             self._on_progress("creating the schema", 0, None)
             await migrations.apply(self._database)
-        indexes = [item.index for item in plan.indexes if item.error is None]
-        forced = {item.index for item in plan.indexes if item.conflicts}
-        on_splits = _counter(self._on_progress, "restoring splits", indexes)
+        indexes = plan.restorable
+        total = sum(item.split_count for item in indexes)
+        progress = SplitProgress(self._on_progress, "restoring splits", total)
         async with self._connect() as target:
-            await self._restore_shared_state(plan, target)
-            for index in indexes:
-                force = index in forced
-                restore = IndexRestore(
-                    self._file, index, target, writes=True, force=force, on_splits=on_splits
-                )
-                yield await restore.run()
-            self._on_progress("updating statistics", 0, None)
-            async with target.transaction(writes=True):
+            # A sequence is not transactional, and its lock must not last for the whole restore.
+            async with target.transaction():
+                await target.advance_opstamps(max((i.max_opstamp for i in indexes), default=0))
+            async with target.transaction():
+                self._on_progress("creating indexes", 0, None)
+                if not plan.is_partial:
+                    await target.lock_indexes()
+                # Quickwit or another restore may have written since the plan was checked.
+                _check_indexes(plan, await target.index_uids())
+                for item in indexes:
+                    text = item.contents.restored_metadata()
+                    await target.add_index(item.index, text, metadata.parse(text).create_timestamp)
+                for item in indexes:
+                    splits = progress.track(item.contents.splits())
+                    await target.add_splits(item.index.index_uid, splits)
+                    if shards := item.contents.shards():
+                        await target.add_shards(shards)
+                    if tasks := item.contents.delete_tasks():
+                        await target.add_delete_tasks(tasks.values())
+                await target.put_templates(plan.templates.values())
+                if plan.identity is not None:
+                    await target.set_identity(plan.identity)
+                await target.announce_restore()
+
+    async def optimize(self) -> bool:
+        """Update statistics, and build any missing sync indexes, which is fastest last.
+
+        Returns:
+            Whether the sync indexes exist. A failure does not affect the restored data.
+        """
+        self._on_progress("updating statistics", 0, None)
+        with suppress(errors.MetastoreError):
+            async with self._connect() as target, target.transaction():
                 await target.analyze()
-
-    async def build_indexes(self) -> bool:
-        """Build any missing optional indexes, which is fastest last. Return False on failure."""
-        outcome = await migrations.apply_deferred(self._database, on_progress=self._on_progress)
-        return outcome is not DeferredOutcome.FAILED
-
-    async def _compare_clusters(self, plan: RestorePlan, target: Target) -> None:
-        stored = await target.index_names()
-        saved = self._file.indexes()
-        saved_ids = {index.index_id for index in saved}
-        plan.notes += [
-            f"index `{name.index_id}` is only in the target, and is left alone"
-            for name in stored
-            if name.index_id not in saved_ids
-        ]
-        synced_at = to_postgres_time(self._file.header.backup.complete_until)
-        saved_uids = {index.index_uid for index in saved}
-        is_older = any(name.created_at <= synced_at for name in stored)
-        is_related = any(name.index_uid in saved_uids for name in stored)
-        # Different identities prove nothing, because a database that came back empty has a new one.
-        identity = _saved_identity(self._file)
-        stored_identity = await target.identity()
-        has_same_identity = identity is not None and identity == stored_identity
-        plan.is_other_cluster = is_older and not is_related and not has_same_identity
-        if plan.is_other_cluster:
-            plan.identity = None
-        if plan.identity is not None and stored_identity not in (None, plan.identity):
-            plan.notes.append("the cluster identity is replaced by the file's")
-
-    async def _restore_shared_state(self, plan: RestorePlan, target: Target) -> None:
-        """Run before the indexes, so that no split is ever ahead of the delete task sequence."""
-        templates = self._file.rows(BackupTable.INDEX_TEMPLATES)
-        max_opstamp = max((item.max_opstamp for item in plan.indexes), default=0)
-        async with target.transaction(writes=True):
-            await target.advance_opstamps(max_opstamp)
-            await target.put_templates(templates[key] for key in plan.template_ids)
-            if plan.identity is not None:
-                await target.set_identity(plan.identity)
+            outcome = await migrations.apply_deferred(self._database, on_progress=self._on_progress)
+            return outcome is not DeferredOutcome.FAILED
+        return False
 
     @asynccontextmanager
     async def _connect(self) -> AsyncIterator[Target]:
@@ -174,6 +127,42 @@ class Restorer:
                 yield target
         finally:
             await close_quietly(connection)
+
+
+def _check_indexes(plan: RestorePlan, stored: dict[str, str]) -> None:
+    """Refuse a target, given the UIDs of its indexes by ID, unless the plan only adds to it."""
+    taken_ids = set(stored)
+    if plan.is_partial:
+        taken_ids.intersection_update(item.index.index_id for item in plan.indexes)
+    if taken_ids:
+        raise BackupError(
+            f"the target already has {_list_indexes(taken_ids)}, and a restore never changes "
+            f"existing indexes. {_REFUSAL_ADVICE}"
+        )
+    if stored and {index.index_uid for index in plan.file.indexes()}.isdisjoint(stored.values()):
+        raise BackupError(
+            f"the target already has {_list_indexes(stored)}, but shares no index UID with the "
+            "file, so it may belong to another Quickwit cluster, whose merges would delete this "
+            f"cluster's files. {_REFUSAL_ADVICE}"
+        )
+
+
+async def _describe_leftovers(plan: RestorePlan, target: Target) -> None:
+    """Describe the effects of the target's rows that belong to no restored index."""
+    used_opstamps = await target.opstamps()
+    for item in plan.restorable:
+        if opstamps := sorted(used_opstamps.intersection(item.contents.delete_tasks())):
+            plan.warnings.append(
+                f"index `{item.index.index_id}`: its delete tasks {opstamps} are left out, because "
+                "other tasks now have those opstamps: resubmit them"
+            )
+    if plan.is_partial:
+        return
+    for template_id in await target.template_ids():
+        effect = "replaced by the file's" if template_id in plan.templates else "left alone"
+        plan.notes.append(f"the target's template `{template_id}` is {effect}")
+    if plan.identity is not None and await target.identity() not in (None, plan.identity):
+        plan.notes.append("the cluster identity is replaced by the file's")
 
 
 async def _rehearse(target: Target, *, creates_schema: bool) -> None:
@@ -193,31 +182,10 @@ async def _rehearse(target: Target, *, creates_schema: bool) -> None:
         raise BackupError(f"cannot write to the target ({describe(error)}): {advice}") from error
 
 
-def _compare_templates(file: BackupFile, plan: RestorePlan, stored: dict[str, str]) -> None:
-    saved = file.rows(BackupTable.INDEX_TEMPLATES)
-    for template_id, row in sorted(saved.items()):
-        if stored.get(template_id) != msgspec.json.decode(row, type=_Template).index_template_json:
-            change = "replaced by the file's" if template_id in stored else "added"
-            plan.template_ids.append(template_id)
-            plan.notes.append(f"template `{template_id}` is {change}: check its retention")
-    for template_id in sorted(stored.keys() - saved.keys()):
-        plan.notes.append(f"template `{template_id}` is only in the target, and is left alone")
-
-
-def _saved_identity(file: BackupFile) -> str | None:
-    row = file.rows(BackupTable.KV).get(IDENTITY_KEY)
-    return None if row is None else msgspec.json.decode(row, type=_KeyValue).value
-
-
-def _counter(
-    on_progress: ProgressCallback, step: str, indexes: Collection[SavedIndex]
-) -> Callable[[int], None]:
-    total = sum(index.split_count for index in indexes)
-    completed = 0
-
-    def add(count: int) -> None:
-        nonlocal completed
-        completed += count
-        on_progress(step, completed, total)
-
-    return add
+def _list_indexes(index_ids: Collection[str]) -> str:
+    names = [f"`{index_id}`" for index_id in sorted(index_ids)[:MAX_LISTED_INDEXES]]
+    if len(index_ids) == 1:
+        return f"the index {names[0]}"
+    if len(index_ids) > len(names):
+        names.append("...")
+    return f"{len(index_ids):,} indexes ({', '.join(names)})"

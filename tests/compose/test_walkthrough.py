@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from typing import Final
 
@@ -9,10 +10,12 @@ import pytest
 from ruamel.yaml import YAML
 
 from tests.compose.stack import Stack, documented_script
+from tests.docs.pages import ROOT, blocks
 from tests.support.waiting import eventually
 
 # Quickwit restarts a failed indexing pipeline with backoff.
 TIMEOUT_SECONDS: Final = 180
+FLUSH_AFTER_SECONDS: Final = 10
 STARTED_AT: Final = "{{.State.StartedAt}}"
 
 
@@ -42,7 +45,7 @@ async def wait_until_backed_up(stack: Stack) -> None:
     now = stack.run(f"{execute} date --utc '+%F %T'").strip()
 
     async def check() -> None:
-        report = stack.run(f"{execute} metastore-proxy cache save - 2>&1 >/dev/null")
+        report = stack.run(f"{execute} metastore-proxy cache save - --live 2>&1 >/dev/null")
         (last_synced,) = re.findall(r"\((.+) UTC\)", report)
         assert last_synced > now
 
@@ -68,7 +71,15 @@ async def test_search_without_databases(stack: Stack) -> None:
     await wait_until_healthy(stack)
 
 
-@pytest.mark.parametrize("lost", ["postgres-primary postgres-replica", "postgres-primary"])
+def recovery_script(*texts: str, has_newer_file: bool) -> str:
+    """Join the guide's blocks for steps 1 to 5, which must run in one shell."""
+    texts = ("compose stop --timeout", *texts, "\nrestore replica-1")
+    pages = blocks(ROOT / "docs" / "recovery.md")
+    script = "".join(block.text for text in texts for block in pages if text in f"\n{block.text}")
+    return script if has_newer_file else script.replace(" --newer newer.sqlite", "")
+
+
+@pytest.mark.parametrize("lost", ["postgres-primary postgres-replica", "postgres-primary", "rows"])
 async def test_recovery(stack: Stack, lost: str) -> None:
     before, during, after = (f"hello {time} losing {lost}" for time in ("before", "while", "after"))
     messages = [*stack.search(), before]
@@ -77,13 +88,22 @@ async def test_recovery(stack: Stack, lost: str) -> None:
     survivors = "quickwit-searcher replica-1 replica-2"
     started = stack.inspect(STARTED_AT, survivors)
 
-    stack.run(f"docker compose kill {lost}; docker compose rm --stop --force {lost}")
-    for service in lost.split():
-        stack.run(f"docker volume rm {stack.name}_{service}")
-    stack.ingest(during, commit="auto")
-    stack.follow("recovery.md", "$caches")
+    if lost == "rows":
+        # The replica nodes save their caches once Quickwit publishes to the damaged database.
+        stack.run("docker compose exec -T postgres-primary psql quickwit -c 'TRUNCATE splits'")
+        stack.ingest(during)
+        await wait_for_messages(stack, during)
+        await wait_until_backed_up(stack)
+        stack.run(recovery_script('"$caches.dump"', has_newer_file=True))
+    else:
+        stack.run(f"docker compose kill {lost}; docker compose rm --stop --force {lost}")
+        for service in lost.split():
+            stack.run(f"docker volume rm {stack.name}_{service}")
+        # After a pause, this document also flushes the indexer.
+        await asyncio.sleep(FLUSH_AFTER_SECONDS)
+        stack.ingest(during, commit="auto")
+        stack.run(recovery_script("$PGDATA", has_newer_file=False))
     await wait_for_messages(stack, *messages, during)
-    stack.follow("recovery.md", "compose restart")
 
     await wait_until_healthy(stack)
     stack.ingest(after)

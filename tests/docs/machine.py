@@ -54,9 +54,6 @@ class Machine:
     def localize(self, text: str) -> str:
         """Replace the documented hosts and ports with local ones."""
         text = text.replace("primary:5432", f"127.0.0.1:{self._pair.primary.port}")
-        text = text.replace(
-            "new-server:5432/quickwit", f"127.0.0.1:{self._pair.primary.port}/restored"
-        )
         text = text.replace("replica:5432", f"127.0.0.1:{self._pair.standby.port}")
         text = re.sub(r"quickwit-host|0\.0\.0\.0", "127.0.0.1", text)
         return re.sub(r"\b7[2-5]8[01]\b", lambda match: str(self._port(match[0])), text)
@@ -155,7 +152,6 @@ async def documentation_sandbox() -> AsyncIterator[Machine]:
     async with PostgresPair() as pair:
         await pair.primary.execute("CREATE ROLE quickwit LOGIN PASSWORD 'secret'")
         await pair.primary.execute("CREATE DATABASE quickwit OWNER quickwit")
-        await pair.primary.execute("CREATE DATABASE restored OWNER quickwit")
         machine = Machine(pair)
         await _create_quickwit_schema(machine.localize(_METASTORE_URI))
         await pair.wait_caught_up()

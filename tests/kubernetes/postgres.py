@@ -43,7 +43,8 @@ class Server:
             ),
         }
         script = INITIALIZE_PRIMARY if is_primary else INITIALIZE_STANDBY
-        self.take_address(self.name)
+        spec = {"selector": {"app": self.name}, "ports": [{"port": 5432}]}
+        self.namespace.apply("Service", self.name, spec=spec)
         self.namespace.start_pod(
             self.name,
             {
@@ -60,11 +61,6 @@ class Server:
         if is_primary:
             roles = (ROOT / "config" / "postgres" / "roles.sql").read_text()
             self.namespace.execute(self.name, "psql", "--file=-", stdin=roles)
-
-    def take_address(self, service: str) -> None:
-        """Create a Service that leads to this server, or redirect an existing one."""
-        spec = {"selector": {"app": self.name}, "ports": [{"port": 5432}]}
-        self.namespace.apply("Service", service, spec=spec)
 
     def destroy(self) -> None:
         """Delete the pod with its data, but not the Service."""

@@ -6,8 +6,6 @@ import os
 import re
 import shlex
 import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -25,34 +23,41 @@ class Runbook:
     namespace: Namespace
     directory: Path
 
+    def kill_writers(self) -> None:
+        """Follow step 1."""
+        restarts = self._indexer_restarts()
+        assert "exit code 137" in self._run(_block("--replicas=0"))
+        wait_until(lambda: self._indexer_restarts() > restarts, "the indexer has restarted")
+
     def save_caches(self) -> list[Path]:
-        """Follow step 1, and return the files. The newest is also available as `backup.sqlite`."""
+        """Begin step 2, and return the files. The newest is also available as `backup.sqlite`."""
         # The pods are listed in alphabetical order.
-        times = re.findall(r"^Saved .* \((.+) UTC\)", self._run(_block("cache save")), re.MULTILINE)
+        times = re.findall(r"^Saved .* \((.+) UTC\)", self._run(_block("mktemp")), re.MULTILINE)
         files = sorted(self.directory.glob("caches-*/*.sqlite"))
         _, newest = max(zip(times, files, strict=True))
         (self.directory / "backup.sqlite").symlink_to(newest)
         return files
 
-    def restore(self) -> str:
-        """Follow step 5, with the Service `new-server` as the target, and return the output."""
-        return self._run(_block("run restore")) + self._run(_block("restore - --yes"))
+    def save_newer_cache(self) -> None:
+        """Save the second file of step 2."""
+        self._run(_block("--live"))
 
-    @contextmanager
-    def quickwit_stopped(self, *, has_kafka: bool) -> Iterator[None]:
-        """Follow steps 4 and 8. The block restores the database, and moves the address."""
-        self._run(_block("--replicas=0"))
-        if has_kafka:
-            restarts = self._indexer_restarts()
-            assert "exit code 137" in self._run(_block("kill -INT"))
-            wait_until(lambda: self._indexer_restarts() > restarts, "the indexer has restarted")
-        yield
+    def check_file(self) -> None:
+        """Finish step 2, which starts the temporary pod."""
+        assert "The file is intact" in self._run(_block("run restore"))
+
+    def restore(self) -> None:
+        """Follow step 4, with the second file if there is one."""
+        script = _block("--newer").rstrip()
+        if not (self.directory / "newer.sqlite").exists():
+            script = script.replace(" --newer /tmp/newer.sqlite", "")
+        assert "Nothing was changed" in self._run(script)
+        output = self._run(f"{script} --yes")
+        assert re.search(r"Restored (\d+) of \1 indexes", output), output
+
+    def start_writers(self) -> None:
+        """Follow step 5."""
         self._run(_block("--replicas=1"))
-
-    def restart_indexers(self) -> None:
-        """Follow step 9, which waits for the new pods."""
-        script = _block("rollout restart")
-        self._run(script.replace("rollout status", "rollout status --timeout=10m"))
 
     def _indexer_restarts(self) -> int:
         (container,) = self.namespace.get("pod/quickwit-indexer-0")["status"]["containerStatuses"]

@@ -21,7 +21,6 @@ from tests.deploy.helm import Values
 from tests.docs.pages import ROOT
 from tests.kubernetes.cluster import QUICKWIT_CHART, TIMEOUT_SECONDS, CommandError, run, wait_until
 from tests.kubernetes.installation import INDEX_ID, Installation, index_config, recipe
-from tests.kubernetes.postgres import Server
 from tests.kubernetes.quick_start import QuickStart
 from tests.kubernetes.runbook import Runbook
 from tests.support import client_load
@@ -421,55 +420,88 @@ def test_database_outage_with_primary_nodes(main: Installation) -> None:
     check_outage(main, "our primary nodes")
 
 
-@pytest.mark.parametrize("has_kafka", [False, True])
-def test_recovery_runbook(main: Installation, tmp_path: Path, *, has_kafka: bool) -> None:
-    """The steps for Kafka must keep the ingest API's queue. tests/quickwit has a real broker."""
+def restart_counts_of_readers(main: Installation) -> dict[str, int]:
+    others = "app.kubernetes.io/component notin (control-plane,indexer,janitor)"
+    pods = main.namespace.get("pods", f"--selector=app.kubernetes.io/instance,{others}")["items"]
+    return {
+        pod["metadata"]["name"]: pod["status"]["containerStatuses"][0]["restartCount"]
+        for pod in pods
+    }
 
-    def added_documents() -> int:
-        return main.count(GROWING_INDEX_ID) - documents_before
 
-    def restart_counts() -> dict[str, int]:
-        others = "app.kubernetes.io/component notin (control-plane,indexer,janitor)"
-        pods = main.namespace.get("pods", f"--selector=app.kubernetes.io/instance,{others}")[
-            "items"
-        ]
-        return {
-            pod["metadata"]["name"]: pod["status"]["containerStatuses"][0]["restartCount"]
-            for pod in pods
-        }
+def pod_url(main: Installation, pod: str) -> str:
+    """Return a pod's HTTP address, which unlike a Service also works while it is not ready."""
+    return f"http://{main.namespace.get(f'pod/{pod}')['status']['podIP']}:7280"
 
+
+def wait_until_caches_wait(main: Installation) -> None:
+    def is_waiting(pod: str) -> bool:
+        problems = main.fetch(f"{pod_url(main, pod)}/health/readyz?verbose")["problems"]
+        return any(problem["code"] == "cache_waiting" for problem in problems)
+
+    wait_until(lambda: all(map(is_waiting, main.proxy.pods("read-replica"))), "the caches wait")
+
+
+def wait_for_growth(main: Installation, documents: int) -> None:
+    description = f"the growing index has {documents} documents"
+    wait_until(lambda: main.count(GROWING_INDEX_ID) == documents, description, TIMEOUT_SECONDS)
+
+
+def test_recovery_of_a_database_that_is_gone(main: Installation, tmp_path: Path) -> None:
+    """Killing the indexer must keep its queue. tests/quickwit covers Kafka."""
     runbook = Runbook(main.namespace, tmp_path)
-    restarts_before = restart_counts()
-    documents_before = main.count(GROWING_INDEX_ID)
+    restarts_before = restart_counts_of_readers(main)
+    documents = main.count(GROWING_INDEX_ID)
     main.ingest(3, GROWING_INDEX_ID)
-    with main.phase(f"both databases destroyed, and restored from a cache ({has_kafka=})"):
+    with main.phase("both databases destroyed, and restored from a cache"):
         # The caches copy shard positions a few seconds after the splits.
         main.keep_searching(15)
         main.primary.destroy()
         main.standby.destroy()
-        # After an earlier recovery, the address would lead to the next `new-server` too soon.
-        Server(main.namespace, "nowhere").take_address("primary")
-        main.ingest(4, GROWING_INDEX_ID, commit="auto")
-        main.keep_searching(20)
-        assert added_documents() == 3
+        main.ingest(3, GROWING_INDEX_ID, commit="auto")
+        main.keep_searching(10)
+        flush_url = f"{pod_url(main, 'quickwit-indexer-0')}/api/v1/{GROWING_INDEX_ID}/ingest"
+        main.fetch(flush_url, '{"number": 0}')
+        main.keep_searching(10)
+        assert main.count(GROWING_INDEX_ID) == documents + 3
 
+        runbook.kill_writers()
         assert len(runbook.save_caches()) == len(main.proxy.pods("read-replica"))
-        main.primary = Server(main.namespace, "new-server")
+        runbook.check_file()
         main.primary.create()
-        with runbook.quickwit_stopped(has_kafka=has_kafka):
-            output = runbook.restore()
-            assert "Nothing was changed" in output
-            assert re.search(r"Restored (\d+) of \1 indexes", output), output
-            main.primary.take_address("primary")
-            main.standby.create()
+        main.standby.create()
+        wait_until_caches_wait(main)
+        runbook.restore()
+        runbook.start_writers()
         wait_until_healthy(main)
 
-        description = "the documents from the outage are searchable"
-        wait_until(lambda: added_documents() == 7, description, TIMEOUT_SECONDS)
-        runbook.restart_indexers()
+        wait_for_growth(main, documents + 7)
         main.ingest(5, GROWING_INDEX_ID)
-        wait_until(lambda: added_documents() == 12, "new documents are searchable")
-    assert restart_counts() == restarts_before
+        wait_for_growth(main, documents + 12)
+    assert restart_counts_of_readers(main) == restarts_before
+
+
+def test_recovery_with_a_second_file(main: Installation, tmp_path: Path) -> None:
+    """The index has too few splits for a merge, which would duplicate documents."""
+    runbook = Runbook(main.namespace, tmp_path)
+    documents = main.count(GROWING_INDEX_ID)
+    with main.phase("the database emptied, and restored from two files"):
+        runbook.save_caches()
+        main.ingest(4, GROWING_INDEX_ID)
+        main.keep_searching(15)
+
+        runbook.kill_writers()
+        runbook.save_newer_cache()
+        runbook.check_file()
+        truncate = "TRUNCATE indexes CASCADE"
+        main.namespace.execute(main.primary.name, "psql", "--dbname=quickwit", "-c", truncate)
+        wait_until_caches_wait(main)
+        runbook.restore()
+        runbook.start_writers()
+        wait_until_healthy(main)
+
+        main.ingest(5, GROWING_INDEX_ID)
+        wait_for_growth(main, documents + 9)
 
 
 def test_search_cluster_over_two_databases(

@@ -11,8 +11,8 @@ from typing import Final
 
 import pytest
 
-from tests.quickwit.test_recovery_runbook import TIMEOUT_SECONDS
-from tests.quickwit.test_recovery_with_wrong_file import Feed, Incident, incident
+from tests.quickwit.guide import TIMEOUT_SECONDS
+from tests.quickwit.incident import Feed, Incident, incident
 from tests.quickwit.workload import search_numbers
 from tests.support.kafka import Kafka, kafka_broker
 from tests.support.waiting import until
@@ -152,7 +152,7 @@ async def test_replay_of_deleted_records_skips_the_rest_unless_it_resets_to_earl
         feed = await incident.kafka_feed(kafka, "expired", offset_reset=offset_reset)
         await send_until_published(incident, feed)
         await incident.cluster.wait_caught_up()
-        file = await incident.operator.save_caches()
+        await incident.operator.save_cache()
         feed.acknowledged.clear()
 
         # Two batches are rolled back, and the broker still has the second.
@@ -160,8 +160,9 @@ async def test_replay_of_deleted_records_skips_the_rest_unless_it_resets_to_earl
         deleted = set(feed.acknowledged)
         await kafka.truncate(feed.index_id)
         await incident.publish_batch(feed)
-        await incident.operator.value("DELETE FROM splits")
-        await incident.operator.restore_file(file, "--force")
+        # Contrary to the guide, the pipeline keeps running.
+        await incident.operator.delete_index_row(feed.index_id)
+        await incident.operator.restore("--index", feed.index_id)
 
         # The third is rejected, which restarts the pipeline at an offset that no longer exists.
         await feed.send_batch()

@@ -114,6 +114,7 @@ class Workload:
 
     Attributes:
         acknowledged: Numbers of the documents that Quickwit accepted.
+        ingest_lock: Pauses ingestion while it is held.
     """
 
     def __init__(
@@ -127,6 +128,7 @@ class Workload:
     ) -> None:
         self._allows_duplicates = allows_duplicates
         self._search_lock = asyncio.Lock()
+        self.ingest_lock = asyncio.Lock()
         self._first_number = first_number
         self.acknowledged: set[int] = set()
         self._indexer = indexer
@@ -217,7 +219,8 @@ class Workload:
             documents = [{"number": number, "timestamp": int(time.time())} for number in numbers]
             body = "\n".join(map(json.dumps, documents))
             try:
-                await self._indexer.request("POST", f"/api/v1/{INDEX_ID}/ingest", data=body)
+                async with self.ingest_lock:
+                    await self._indexer.request("POST", f"/api/v1/{INDEX_ID}/ingest", data=body)
             except QuickwitError:
                 # The batch may have been stored, so a retry could duplicate it.
                 continue

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 from collections.abc import AsyncIterator
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -29,21 +30,12 @@ async def select(metastore: MetastoreWriter, sql: str, *arguments: object) -> li
     return [tuple(row) for row in rows]
 
 
-async def backdate(metastore: MetastoreWriter, seconds: int) -> None:
-    """Move the split timestamps of the last ten minutes into the past."""
-    assignments = ", ".join(
-        f"{column} = {column} - make_interval(secs => $1::int * ({column} > cutoff)::int)"
-        for column in ("create_timestamp", "update_timestamp", "publish_timestamp")
-    )
-    cutoff = "timezone('UTC', now() - interval '10 minutes') AS cutoff"
-    await metastore.execute(f"UPDATE splits SET {assignments} FROM {cutoff}", seconds)
-
-
 class Scenario:
     """An original database with a cache, and a target with the schema.
 
     Attributes:
         path: The latest saved file.
+        newer_path: The latest saved cache of the target.
     """
 
     def __init__(
@@ -53,6 +45,7 @@ class Scenario:
         self.target_database = target
         self.target = MetastoreWriter(target.primary_uri)
         self.path = directory / "backup.sqlite"
+        self.newer_path = directory / "newer.sqlite"
         self.run = run
 
     async def dump(self) -> Dump:
@@ -76,11 +69,6 @@ class Scenario:
             sql = "SELECT setval('delete_tasks_opstamp_seq', $1::bigint + 1, false)"
             await connection.execute(sql, last_opstamp)
 
-    async def load_old_dump(self) -> None:
-        """Copy the original to the target, as if its splits had been written an hour ago."""
-        await backdate(self.original, 3600)
-        await self.load(await self.dump())
-
     async def save(self, *, status: int = 0, **cache_options: object) -> None:
         """Sync a cache of the original, and save it while it runs."""
         async with self.original.synced_cache(**cache_options) as cache:
@@ -94,6 +82,27 @@ class Scenario:
         result = await self.run("cache", "save", str(self.path))
         assert result.status == status, result
 
+    async def save_newer(self, status: int = 0) -> None:
+        """Save a cache of the target, which plays the damaged database, and then empty it."""
+        database = self.target_database
+        with TemporaryDirectory() as data_dir, pytest.MonkeyPatch.context() as patch:
+            patch.setenv("QW_DATA_DIR", data_dir)
+            patch.setenv("QW_METASTORE_READ_REPLICA_URI", database.standby_uri)
+            async with (
+                CacheHarness(database.pair, database.name, Path(data_dir)) as damaged,
+                damaged.synced_cache() as cache,
+            ):
+                await damaged.sync(cache)
+                self.newer_path.unlink(missing_ok=True)
+                result = await self.run("cache", "save", str(self.newer_path))
+                assert result.status == status, result
+        await self.target.execute("TRUNCATE indexes CASCADE")
+
+    @property
+    def newer(self) -> str:
+        """The option that names the newer file."""
+        return f"--newer={self.newer_path}"
+
     async def restore(self, *options: str, status: int = 0) -> CommandResult:
         """Run `restore`, and check its exit status."""
         result = await self.run("restore", str(self.path), *options)
@@ -101,17 +110,18 @@ class Scenario:
         return result
 
     async def refused(self, *options: str) -> str:
-        """Check that a restore is refused and changes nothing, and return its plan."""
+        """Check that a restore and its dry run are refused and change nothing. Return the error."""
         before = await self.contents()
         await self.restore(*options, status=1)
         result = await self.restore("--yes", *options, status=1)
-        assert "because of the conflicts" in result.err
         assert await self.contents() == before
-        return result.out
+        return result.err
 
-    async def states(self) -> dict[str, str]:
-        """Return the state of each of the target's splits."""
-        return dict(await select(self.target, "SELECT split_id, split_state FROM splits"))
+    async def published(self) -> set[str]:
+        """Return the IDs of the target's splits, which must all be published."""
+        states = dict(await select(self.target, "SELECT split_id, split_state FROM splits"))
+        assert set(states.values()) <= {"Published"}
+        return set(states)
 
     async def contents(self) -> dict[str, list[tuple]]:
         """Return all of the target's rows."""

@@ -19,7 +19,7 @@ from tests.support.postgres import ScratchDatabase, select_only_user
 
 DATA = Path(__file__).with_name("data")
 BACKUP = str(DATA / "0.5.0.sqlite.gz")
-CONTENTS = re.compile(r"^logs +2 +30 ", re.MULTILINE)
+CONTENTS = re.compile(r"^logs +2 +30$", re.MULTILINE)
 
 
 def comparable(row: dict) -> dict:
@@ -43,6 +43,8 @@ async def test_backup_of_0_5_0(
     # A cache has an index's creation time in whole seconds.
     (index,) = tables["indexes"]
     index["create_timestamp"] = index["create_timestamp"].partition(".")[0]
+    for shard in tables["shards"]:
+        shard["shard_state"] = "closed"
     for table, expected in tables.items():
         rows = await fresh_database.value(f"SELECT json_agg(t ORDER BY t)::text FROM {table} AS t")
         assert list(map(comparable, json.loads(rows))) == list(map(comparable, expected))
@@ -55,6 +57,7 @@ async def test_file_is_listed_without_a_uri(run: Run, monkeypatch: pytest.Monkey
     assert "Quickwit will apply its delete tasks [1]" in out
     assert "Quickwit will delete splits past its retention of 90 days" in out
     assert (await run("restore", __file__)).status == 1
+    assert (await run("restore", "-", "--newer", "-")).status == 2
 
     status, _, err = await run("restore", BACKUP, "--yes")
     assert (status, "metastore_uri" in err) == (2, True)
@@ -88,11 +91,11 @@ async def assert_both_runs_fail(run: Run, advice: str) -> None:
 @pytest.mark.parametrize(
     ("damage", "advice"),
     [
-        ("DELETE FROM _sqlx_migrations", "no migration records: finish loading"),
-        ("DROP TABLE shards", "finish loading"),
-        ("DROP TABLE splits", "finish loading"),
-        ("ALTER TABLE kv DROP CONSTRAINT kv_pkey", "finish loading"),
-        ("ALTER TABLE splits DROP node_id", "finish loading"),
+        ("DELETE FROM _sqlx_migrations", "no migration records"),
+        ("DROP TABLE shards", "a new, empty database"),
+        ("DROP TABLE splits", "a new, empty database"),
+        ("ALTER TABLE kv DROP CONSTRAINT kv_pkey", "a new, empty database"),
+        ("ALTER TABLE splits DROP node_id", "a new, empty database"),
         ("ALTER DATABASE {} SET search_path = missing", "set `search_path`"),
         ("ALTER DATABASE {} SET default_transaction_read_only = on", "writable"),
     ],

@@ -1,4 +1,4 @@
-"""Restores the cache of a random history into earlier, later and diverged states.
+"""Restores the cache of a random history, with interruptions.
 
 Set `METASTORE_PROXY_TEST_SEQUENCES` to change the number of histories.
 """
@@ -8,13 +8,10 @@ from __future__ import annotations
 import functools
 import inspect
 import json
-import math
 import os
 import re
 import time
-from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
 from random import Random
 from typing import Any
 
@@ -22,12 +19,11 @@ import grpc
 import pytest
 
 from proxy.cache.records import BackupTable
-from proxy.restore import index_restore, split_merge, target
-from proxy.restore.split_merge import SplitAction, decide
+from proxy.restore import target
 from proxy.roles import Role
 from proxy.rpcs import RPCS
 from tests.cache.support import MetastoreWriter, response
-from tests.cache.sync.test_backup_poller import INSERT_SHARDS, until_equal
+from tests.cache.sync.test_backup_poller import until_equal
 from tests.contract.checker import Request
 from tests.contract.test_random_calls import (
     INDEX_IDS,
@@ -60,17 +56,8 @@ PUBLISHED_ROWS = """
     SELECT (to_jsonb(splits) - 'split_metadata_json')::text FROM splits
     WHERE index_uid = $1 AND split_state = 'Published' ORDER BY 1
 """
-INDEX_ROWS = """
-    SELECT index_id, concat(
-        indexes,
-        (SELECT string_agg(splits::text, '' ORDER BY split_id) FILTER (
-            WHERE split_state <> 'MarkedForDeletion'
-        ) FROM splits WHERE index_uid = indexes.index_uid),
-        (SELECT string_agg(shards::text, '' ORDER BY shards) FROM shards
-            WHERE index_uid = indexes.index_uid),
-        (SELECT string_agg(delete_tasks::text, '' ORDER BY opstamp) FROM delete_tasks
-            WHERE index_uid = indexes.index_uid)
-    ) FROM indexes
+PUBLISHED_SPLITS = """
+    SELECT split_part(index_uid, ':', 1), split_id FROM splits WHERE split_state = 'Published'
 """
 
 
@@ -127,9 +114,6 @@ async def read_everything(metastore: MetastoreWriter, index_uids: list[str]) -> 
         by_id, _ = await read("IndexesMetadata", subrequests=[{"index_id": uid.index_id}])
         listed, _ = await read("ListIndexesMetadata", index_id_patterns=[uid.index_id])
         indexes = [await read("IndexMetadata", index_uid=uid), *by_id, *listed]
-        for index in indexes:
-            # `check_no_harm` covers what a restore may keep from the target.
-            del index["index_config"]["retention"], index["sources"], index["checkpoint"]
         results += [
             *indexes,
             await metastore.write("ListDeleteTasks", index_uid=uid),
@@ -174,19 +158,46 @@ async def write_history(scenario: Scenario, driver: MetastoreDriver, rng: Random
     return dump
 
 
-async def mark_lost_publishes(scenario: Scenario) -> bool:
-    """As the janitor would, mark the staged splits that were published later. Return if any."""
-    sql = "SELECT index_uid, split_id FROM splits WHERE split_state = $1"
-    staged = set(await select(scenario.target, sql, "Staged"))
-    lost = staged.intersection(await select(scenario.original, sql, "Published"))
-    for index_uid, split_id in lost:
-        uid = uid_message(index_uid)
-        await scenario.target.write("MarkSplitsForDeletion", index_uid=uid, split_ids=[split_id])
-    return bool(lost)
+async def restore_with_kills(scenario: Scenario, killer: Killer, rng: Random, *options: str) -> int:
+    """Restore until a run commits, and return the number of kills before that."""
+    before = await scenario.contents()
+    kills = 0
+    while True:
+        killer.remaining = rng.randrange(1, 50)
+        result = await scenario.run("restore", str(scenario.path), "--yes", *options)
+        if result.status == 0:
+            killer.remaining = -1
+            return kills
+        assert killer.remaining <= 0, result
+        assert "can be rerun" in result.err
+        assert await scenario.contents() == before
+        kills += 1
 
 
-async def write_newer_work(metastore: MetastoreWriter, index_uid: str, rng: Random) -> None:
-    """Publish, merge, mark and delete splits, as a Quickwit that reached the target would."""
+async def check_matches_original(scenario: Scenario) -> None:
+    original = scenario.original
+    uids = [uid for (uid,) in await select(original, "SELECT index_uid FROM indexes ORDER BY 1")]
+    assert await read_everything(scenario.target, uids) == await read_everything(original, uids)
+    for sql in (
+        "SELECT index_uid FROM indexes ORDER BY 1",
+        "SELECT index_templates::text FROM index_templates ORDER BY 1",
+        "SELECT (to_jsonb(shards) - 'shard_state')::text FROM shards ORDER BY 1",
+    ):
+        assert await select(scenario.target, sql) == await select(original, sql)
+    ((highest,),) = await select(
+        original,
+        "SELECT greatest(0, (SELECT max(opstamp) FROM delete_tasks), max(delete_opstamp))"
+        " FROM splits WHERE split_state = 'Published'",
+    )
+    for uid in uids[:1]:
+        task = await scenario.target.write("CreateDeleteTask", index_uid=uid_message(uid))
+        assert task.opstamp > highest
+
+
+async def write_newer_work(metastore: MetastoreWriter, index_id: str, rng: Random) -> None:
+    """Publish, merge, mark and delete splits, as Quickwit would in a damaged database."""
+    uids = dict(await select(metastore, "SELECT index_id, index_uid FROM indexes"))
+    index_uid = uids.get(index_id) or uid_text(await metastore.create_index(index_id))
     uid = uid_message(index_uid)
     sql = "SELECT split_id FROM splits WHERE index_uid = $1 AND split_state = $2 ORDER BY 1"
 
@@ -195,7 +206,6 @@ async def write_newer_work(metastore: MetastoreWriter, index_uid: str, rng: Rand
             key for (key,) in await select(metastore, sql, index_uid, state) if rng.random() < 0.3
         ]
 
-    await metastore.execute(f"{INSERT_SHARDS} ON CONFLICT DO NOTHING", index_uid, 3)
     for number in range(rng.randrange(1, 4)):
         marked = await sample("Published")
         await metastore.write("MarkSplitsForDeletion", index_uid=uid, split_ids=marked)
@@ -204,143 +214,25 @@ async def write_newer_work(metastore: MetastoreWriter, index_uid: str, rng: Rand
         await metastore.write("DeleteSplits", index_uid=uid, split_ids=deleted)
 
 
-@dataclass
-class State:
-    """What the rules of a restore are about. Splits are pairs of an index ID and a split ID."""
-
-    published: set[tuple]
-    marked: set[tuple]
-    shards: dict[tuple, str]
-    indexes: dict[str, Document]
-
-    @classmethod
-    async def read(cls, metastore: MetastoreWriter) -> State:
-        splits = "SELECT split_part(index_uid, ':', 1), split_id FROM splits WHERE split_state = $1"
-        shards = "SELECT (index_uid, source_id, shard_id), shards::text FROM shards"
-        indexes = await select(metastore, "SELECT index_id, index_metadata_json FROM indexes")
-        return cls(
-            published=set(await select(metastore, splits, "Published")),
-            marked=set(await select(metastore, splits, "MarkedForDeletion")),
-            shards=dict(await select(metastore, shards)),
-            indexes={index_id: json.loads(text) for index_id, text in indexes},
-        )
-
-
-def retention_days(index: Document) -> float:
-    retention = index["index_config"]["retention"]
-    return math.inf if retention is None else int(retention["period"].removesuffix(" days"))
-
-
-def check_no_harm(saved: State, before: State, after: State) -> None:
-    assert after.marked <= before.marked
-    newer = {split for split in before.published if split[1].startswith("newer")}
-    assert after.published >= newer | (saved.published - before.marked)
-    assert {
-        split for split in after.published if split[0] in saved.indexes
-    } <= newer | saved.published
-    uids = {index["index_uid"] for index in after.indexes.values()}
-    kept_shards = {key: row for key, row in before.shards.items() if key[0] in uids}
-    assert after.shards == kept_shards | saved.shards
-    for index_id, index in saved.indexes.items():
-        earlier = before.indexes.get(index_id, index)
-        restored = after.indexes[index_id]
-        assert retention_days(restored) == max(retention_days(index), retention_days(earlier))
-        saved_ids = {source["source_id"] for source in index["sources"]}
-        kept = [
-            source | {"enabled": source["enabled"] and source["source_type"] == "ingest"}
-            for source in sorted(earlier["sources"], key=lambda source: source["source_id"])
-            if source["source_id"] not in saved_ids
-        ]
-        assert restored["sources"] == index["sources"] + kept
-        empty = {source["source_id"]: {} for source in kept}
-        assert restored["checkpoint"] == index["checkpoint"] | empty
-
-
-async def check_newer_target(scenario: Scenario, rng: Random) -> None:
-    """Let Quickwit write to one of the target's indexes, and restore without and with --force."""
-    saved = await State.read(scenario.original)
-    if not saved.indexes:
+async def check_newer_file(scenario: Scenario, killer: Killer, rng: Random) -> None:
+    """Let Quickwit write to the target, and restore both files into it after emptying it."""
+    if not await select(scenario.original, "SELECT FROM indexes"):
+        # Nothing would show that the files belong to the same cluster.
         return
-    index_id = rng.choice(sorted(saved.indexes))
-    uids = dict(await select(scenario.target, "SELECT index_id, index_uid FROM indexes"))
-    index_uid = uids.get(index_id) or uid_text(await scenario.target.create_index(index_id))
-    await write_newer_work(scenario.target, index_uid, rng)
-    before = await State.read(scenario.target)
+    saved = set(await select(scenario.original, PUBLISHED_SPLITS))
+    for index_id in rng.sample(INDEX_IDS, 2):
+        await write_newer_work(scenario.target, index_id, rng)
     await scenario.refused()
-    result = await scenario.run("restore", str(scenario.path), "--yes", "--force")
-    assert result.status == (1 if "without a replacement" in result.out else 0), result
-    check_no_harm(saved, before, await State.read(scenario.target))
-
-
-async def check_earlier_target(scenario: Scenario, killer: Killer, rng: Random) -> int:
-    """Restore until a run is not killed, check the result, and return the number of kills."""
-    original_uids = dict(await select(scenario.original, "SELECT index_id, index_uid FROM indexes"))
-    has_marks = rng.random() < 0.5 and await mark_lost_publishes(scenario)
-    earlier = await State.read(scenario.target)
-    # Histories also recreate indexes, drop most of their documents and reset their sources.
-    plan = await scenario.run("restore", str(scenario.path))
-    assert ("Quickwit has written" in plan.out) == has_marks, plan
-    options = ["--yes"]
-    if plan.status != 0:
-        await scenario.refused()
-        options.append("--force")
-    before = dict(await select(scenario.target, INDEX_ROWS))
-    interrupted = []
-    while True:
-        killer.remaining = rng.randrange(1, 80)
-        result = await scenario.run("restore", str(scenario.path), *options)
-        if result.status == 0:
-            break
-        assert killer.remaining <= 0, result
-        assert "can be rerun" in result.err
-        interrupted.append(dict(await select(scenario.target, INDEX_ROWS)))
-    killer.remaining = -1
-
-    after = dict(await select(scenario.target, INDEX_ROWS))
-    for index_id in INDEX_IDS:
-        for state in interrupted:
-            assert state.get(index_id) in (before.get(index_id), after.get(index_id))
-        if index_id not in original_uids:
-            assert after.get(index_id) == before.get(index_id)
-    saved = await State.read(scenario.original)
-    check_no_harm(saved, earlier, await State.read(scenario.target))
-    uids = sorted(original_uids.values())
-    expected = await read_everything(scenario.original, uids)
-    assert await read_everything(scenario.target, uids) == expected
-    templates = "SELECT index_templates::text FROM index_templates"
-    assert {*await select(scenario.target, templates)} >= {
-        *await select(scenario.original, templates)
-    }
-
-    contents = await scenario.contents()
-    await scenario.restore("--yes")
-    assert await scenario.contents() == contents
-    ((highest,),) = await select(
-        scenario.original,
-        "SELECT greatest(0, (SELECT max(opstamp) FROM delete_tasks), max(delete_opstamp))"
-        " FROM splits WHERE split_state = 'Published'",
-    )
-    for uid in uids[:1]:
-        task = await scenario.target.write("CreateDeleteTask", index_uid=uid_message(uid))
-        assert task.opstamp > highest
-    return len(interrupted)
+    damaged = await select(scenario.target, PUBLISHED_SPLITS)
+    newer = {split for split in damaged if split[1].startswith("newer")}
+    await scenario.save_newer()
+    await restore_with_kills(scenario, killer, rng, scenario.newer)
+    assert set(await select(scenario.target, PUBLISHED_SPLITS)) == saved | newer
 
 
 async def test_restore_matches_the_original(
     scenario: Scenario, migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    actions: Counter[SplitAction] = Counter()
-
-    def counting_decide(*arguments: Any) -> SplitAction:
-        action = decide(*arguments)
-        actions[action] += 1
-        return action
-
-    monkeypatch.setattr(index_restore, "decide", counting_decide)
-    monkeypatch.setattr(index_restore, "BATCH_ROWS", 2)
-    monkeypatch.setattr(target, "CURSOR_ROWS", 2)
-    # A whole history is shorter than the margin, which has its own tests.
-    monkeypatch.setattr(split_merge, "COMMIT_MARGIN_MICROSECONDS", 0)
     killer = Killer(monkeypatch)
     kills = 0
     async with (
@@ -348,19 +240,20 @@ async def test_restore_matches_the_original(
         grpc.aio.insecure_channel(address(node)) as channel,
         migrated_database.pair.primary.connection(migrated_database.name) as connection,
     ):
+        empty = await scenario.dump()
         for seed in range(int(os.environ.get(SEQUENCES_VARIABLE, "8"))):
             rng = Random(seed)
             try:
                 dump = await write_history(scenario, MetastoreDriver(channel, connection), rng)
-                await scenario.load(dump)
-                kills += await check_earlier_target(scenario, killer, rng)
-                # Newer work makes the first a diverged state, and the second a later one.
-                for base in (dump, await scenario.dump()):
+                await scenario.load(empty)
+                kills += await restore_with_kills(scenario, killer, rng)
+                await check_matches_original(scenario)
+                # The database came back empty, as an old dump, or complete.
+                for base in (empty, dump, await scenario.dump()):
                     await scenario.load(base)
-                    await check_newer_target(scenario, rng)
+                    await check_newer_file(scenario, killer, rng)
             except AssertionError as error:
                 error.add_note(f"seed {seed}")
                 raise
     # Guard against a weak generator.
     assert kills > 0
-    assert actions.keys() == set(SplitAction) - {SplitAction.MALFORMED}, actions

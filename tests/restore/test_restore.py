@@ -1,4 +1,4 @@
-"""`metastore-proxy restore`: its plan, and what it does about work that the file lacks."""
+"""`metastore-proxy restore`: its plan, the targets that it refuses, and interruptions."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import re
 import shutil
 import sqlite3
 import sys
-import time
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -17,25 +16,23 @@ from pathlib import Path
 import pytest
 
 from proxy.cache.file import list_saved_files
+from proxy.cache.records import RESTORE_KEY
 from proxy.postgres import QueryRunner
 from proxy.postgres.heartbeat import HEARTBEAT_KEY
-from proxy.postgres.lag import LagMeter
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.redaction import REDACTED
 from tests.cache.support import MetastoreWriter, response, root_page_offset, until_listed
 from tests.cache.sync.test_backup_poller import INSERT_SHARDS
 from tests.restore.conftest import Scenario, select
-from tests.support.documents import compact, delta, index_config, offset, source_config, uid_text
+from tests.support.documents import compact, delta, offset, source_config, uid_text
 from tests.support.postgres import ScratchDatabase, select_only_user
 from tests.support.requests import template
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
-
-PUBLISHED = "Published"
-MARKED = "MarkedForDeletion"
-SHARDS = "SELECT shard_id, publish_position_inclusive FROM shards ORDER BY 1"
+RESTORED = {"kept", "merged", "new"}
+SHARDS = "SELECT shard_id, shard_state::text, publish_position_inclusive FROM shards ORDER BY 1"
 
 
 async def create_index(metastore: MetastoreWriter, index_id: str = "logs") -> IndexUid:
@@ -70,12 +67,10 @@ async def metadata(metastore: MetastoreWriter, index_id: str = "logs") -> dict:
 
 @pytest.fixture
 async def uid(scenario: Scenario) -> IndexUid:
-    """An index whose splits were merged after the target's backup was taken."""
+    """An index in the saved file, whose splits are `RESTORED`."""
     original = scenario.original
     uid = await create_index(original)
     await original.publish(uid, "a", "b", "kept")
-    await original.stage(uid, "merged", num_docs=20)
-    await scenario.load_old_dump()
     await original.publish(uid, "merged", replaced=["a", "b"], num_docs=20)
     await original.publish(uid, "new", num_docs=5)
     await advance(original, uid, "kafka", first=20, second=20)
@@ -84,29 +79,25 @@ async def uid(scenario: Scenario) -> IndexUid:
     return uid
 
 
-RESTORED = {"kept": PUBLISHED, "merged": PUBLISHED, "new": PUBLISHED}
-
-
 async def test_plan_changes_nothing_and_restore_follows_it(
     scenario: Scenario, uid: IndexUid
 ) -> None:
-    await scenario.target.create_index("other")
     await scenario.target.execute("INSERT INTO kv VALUES ($1, 'beat')", HEARTBEAT_KEY)
     before = await scenario.contents()
     _, out, err = await scenario.restore()
     assert re.search(r"^File: .*backup.sqlite, last synced [\d.]+ s ago", out, re.MULTILINE)
     assert re.search(rf"^Target: .*{scenario.target_database.name}$", out, re.MULTILINE)
-    assert re.search(r"^logs +2 +25 +2 +20$", out, re.MULTILINE)
-    assert "index `other` is only in the target" in out
+    assert re.search(r"^logs +3 +35$", out, re.MULTILINE)
     assert "checking splits (3 of 3)" in err
     assert "audit" not in err
     assert await scenario.contents() == before
 
     _, out, err = await scenario.restore("--yes")
-    assert "Restored 1 of 1 indexes: 2 splits added, 2 removed." in out
+    assert "Restored 1 of 1 indexes: 3 splits added." in out
+    assert "restoring splits (3 of 3)" in err
     assert f"audit rpc=Restore resource=index/{uid_text(uid)} outcome=succeeded" in err
     assert scenario.target_database.pair.password not in out + err
-    assert await scenario.states() == RESTORED
+    assert await scenario.published() == RESTORED
     assert await metadata(scenario.target) == await metadata(scenario.original)
     assert (HEARTBEAT_KEY, "beat") in await select(scenario.target, "TABLE kv")
 
@@ -123,112 +114,70 @@ async def test_schema_is_created_only_with_yes(
     assert (await scenario.run("migrate", "--check")).status == 0
 
 
-@pytest.mark.parametrize("work", ["publish", "mark saved split", "mark other split", "merge"])
-async def test_newer_work_is_refused_or_kept(scenario: Scenario, uid: IndexUid, work: str) -> None:
-    await scenario.original.create_index("untouched")
+async def test_only_shards_of_the_ingest_api_are_closed(scenario: Scenario, uid: IndexUid) -> None:
+    await scenario.original.execute("UPDATE shards SET source_id = 'kafka', shard_id = 'file'")
+    await scenario.original.execute(INSERT_SHARDS, uid_text(uid), 1)
     await scenario.save()
-    target = scenario.target
-    expected = dict(RESTORED)
-    if work.startswith("mark"):
-        split_id = "kept" if work == "mark saved split" else "a"
-        await target.write("MarkSplitsForDeletion", index_uid=uid, split_ids=[split_id])
-        expected[split_id] = MARKED
-    else:
-        replaced = ["kept"] if work == "merge" else []
-        await target.publish(uid, "newer", replaced=replaced)
-        expected |= {"newer": PUBLISHED} | dict.fromkeys(replaced, MARKED)
-    await advance(target, uid, "kafka", first=10, second=30, third=5)
-    await advance(target, uid, "ingest", shard=30)
-    assert "index `logs`: Quickwit has written" in await scenario.refused()
-
-    status = 1 if work == "mark saved split" else 0
-    out = (await scenario.restore("--yes", "--force", status=status)).out
-    assert "documents may be duplicated" in out
-    assert await scenario.states() == expected
-    positions = {"first": offset(20), "second": offset(20)}
-    assert (await metadata(target))["checkpoint"]["kafka"] == positions
-    assert await select(target, SHARDS) == [("1", offset(20))]
-
-
-@pytest.mark.parametrize("is_newer", [False, True])
-async def test_estimated_lag_is_not_trusted(scenario: Scenario, is_newer: bool) -> None:
-    """Without a heartbeat, a standby that silently stops receiving WAL still reports no lag."""
-    original = scenario.original
-    original.standby.database.meter = LagMeter(max_lag=None)
-    uid = await original.create_index()
-    await original.publish(uid, "a")
-    await scenario.load_old_dump()
-    await original.publish(uid, "merged", replaced=["a"])
-    async with original.synced_cache() as cache, original.pair.frozen_wal_senders():
-        if is_newer:
-            await original.publish(uid, "unseen")
-            await scenario.load(await scenario.dump())
-        for _ in range(2):
-            now = time.monotonic()
-            await until(lambda now=now: cache.status.lag(now) == 0)
-        await scenario.save_live_cache()
-    await scenario.restore("--yes", status=1 if is_newer else 0)
-    newer = {"a": MARKED, "unseen": PUBLISHED} if is_newer else {}
-    assert await scenario.states() == {"merged": PUBLISHED} | newer
-
-
-@pytest.mark.parametrize("was_published", [False, True])
-async def test_mark_is_kept_only_if_the_target_had_published_the_split(
-    scenario: Scenario, uid: IndexUid, *, was_published: bool
-) -> None:
-    """The janitor marks the splits that an old backup lists as staged. Retention does not."""
-    target = scenario.target
-    if was_published:
-        await target.write("PublishSplits", index_uid=uid, staged_split_ids=["merged"])
-    await target.write("MarkSplitsForDeletion", index_uid=uid, split_ids=["merged"])
-    assert "written 1 of its splits" in await scenario.refused()
-    out = (await scenario.restore("--yes", "--force", status=1 if was_published else 0)).out
-    assert f"{1 if was_published else 2} splits added" in out
-    assert await scenario.states() == RESTORED | {"merged": MARKED if was_published else PUBLISHED}
-
-
-async def test_replaced_source_is_listed(scenario: Scenario, uid: IndexUid) -> None:
-    assert "source `" not in (await scenario.restore("--yes")).out
-    await scenario.target.write("ToggleSource", index_uid=uid, source_id="kafka", enable=False)
-    assert "source `kafka` is replaced by the file's" in (await scenario.restore()).out
-
-
-async def test_shards_that_the_file_lacks_are_kept(scenario: Scenario, uid: IndexUid) -> None:
-    await scenario.target.execute("DELETE FROM shards")
-    await scenario.target.execute(INSERT_SHARDS, uid_text(uid), 3)
-    await scenario.target.execute("UPDATE shards SET update_timestamp = now() WHERE shard_id = '3'")
     await scenario.restore("--yes")
-    assert await select(scenario.target, SHARDS) == [("1", offset(20)), ("2", ""), ("3", "")]
+    expected = [("1", "closed", ""), ("file", "open", offset(20))]
+    assert await select(scenario.target, SHARDS) == expected
 
 
-async def test_work_between_the_plan_and_the_restore_is_noticed(
-    scenario: Scenario, uid: IndexUid
+@pytest.mark.usefixtures("uid")
+async def test_target_with_indexes_is_refused(scenario: Scenario) -> None:
+    await scenario.load(await scenario.dump())
+    for options in ([], ["--index=logs"]):
+        error = await scenario.refused(*options)
+        assert "the target already has the index `logs`" in error
+        assert "docs/recovery.md" in error
+
+    await scenario.target.execute("DELETE FROM indexes")
+    for number in range(12):
+        await scenario.target.create_index(f"other-{number:02}")
+    assert re.search(r"12 indexes \(`other-00`, .*`other-09`, \.\.\.\)", await scenario.refused())
+    assert "another Quickwit cluster" in await scenario.refused("--index=logs")
+    await scenario.target.create_index("logs")
+    assert "already has the index `logs`" in await scenario.refused("--index=logs")
+
+
+async def test_selected_indexes_are_added_next_to_the_others(scenario: Scenario) -> None:
+    original = scenario.original
+    busy = await original.create_index("busy")
+    await scenario.load(await scenario.dump())
+    for index_id in ("one", "two", "three"):
+        await original.publish(await original.create_index(index_id), index_id)
+    await original.write("CreateIndexTemplate", index_template_json=template("one"))
+    await original.write("GetClusterIdentity")
+    await scenario.save()
+    await scenario.target.publish(busy, "newer")
+    assert "has no index `typo`" in await scenario.refused("--index=three", "--index=typo")
+    await scenario.refused("--index=one", "--index=busy")
+
+    out = (await scenario.restore("--yes", "--index=one", "--index=two")).out
+    assert "will still lack the index `three`, whose queued documents" in out
+    assert "still lack" not in (await scenario.restore("--yes", "--index=three")).out
+    assert await scenario.published() == {"newer", "one", "two", "three"}
+    assert await select(scenario.target, "TABLE index_templates") == []
+    assert await select(scenario.target, "SELECT key FROM kv") == [(RESTORE_KEY,)]
+
+
+async def test_templates_and_identity_replace_those_of_an_emptied_database(
+    scenario: Scenario,
 ) -> None:
-    async with QueryRunner(scenario.target.primary.database).transaction() as connection:
-        await connection.execute(
-            "UPDATE splits SET split_state = $1, update_timestamp = now()"
-            " WHERE split_id = 'merged'",
-            MARKED,
-        )
-        restore = asyncio.create_task(scenario.restore("--yes", status=1))
-        await until_blocked(scenario)
-    assert "stopped at index `logs`" in (await restore).err
-    assert await scenario.states() == {"merged": MARKED} | dict.fromkeys(
-        ["a", "b", "kept"], PUBLISHED
-    )
-
-
-async def test_force_does_not_cover_an_index_that_had_no_conflict(
-    scenario: Scenario, uid: IndexUid
-) -> None:
-    await scenario.target.write("DeleteIndex", index_uid=uid)
-    other = uid_text(await scenario.target.create_index())
-    async with QueryRunner(scenario.target.primary.database).transaction() as connection:
-        await connection.execute(INSERT_SHARDS, other, 1)
-        restore = asyncio.create_task(scenario.restore("--yes", "--force", status=1))
-        await until_blocked(scenario)
-    assert "it replaces the empty index" in (await restore).out
-    assert await select(scenario.target, "SELECT index_uid FROM shards") == [(other,)]
+    target = scenario.target
+    await scenario.original.write("CreateIndexTemplate", index_template_json=template("one"))
+    identity = await scenario.original.write("GetClusterIdentity")
+    await scenario.save()
+    await target.write("GetClusterIdentity")
+    for name in ("one", "two"):
+        changed = compact(json.loads(template(name)) | {"priority": 9})
+        await target.write("CreateIndexTemplate", index_template_json=changed)
+    out = (await scenario.restore("--yes")).out
+    for note in ("`one` is replaced", "`two` is left alone", "cluster identity is replaced"):
+        assert note in out
+    assert await target.write("GetClusterIdentity") == identity
+    sql = "SELECT template_id FROM index_templates WHERE priority = 9"
+    assert await select(target, sql) == [("two",)]
 
 
 async def until_blocked(scenario: Scenario) -> None:
@@ -240,11 +189,28 @@ async def until_blocked(scenario: Scenario) -> None:
 
 
 @pytest.mark.usefixtures("uid")
-async def test_killed_process_leaves_the_index_unchanged(scenario: Scenario) -> None:
+@pytest.mark.parametrize(("index_id", "options"), [("other", []), ("logs", ["--index=logs"])])
+async def test_index_that_is_created_after_the_plan_is_noticed(
+    scenario: Scenario, index_id: str, options: list[str]
+) -> None:
+    async with QueryRunner(scenario.target.primary.database).transaction() as connection:
+        await connection.execute("INSERT INTO indexes VALUES ('uid', '{}', now(), $1)", index_id)
+        restore = asyncio.create_task(scenario.restore("--yes", *options, status=1))
+        await until_blocked(scenario)
+    await restore
+    assert await select(scenario.target, "SELECT index_uid FROM indexes") == [("uid",)]
+    assert not await scenario.published()
+
+
+@pytest.mark.usefixtures("uid")
+async def test_killed_process_leaves_nothing_behind(scenario: Scenario) -> None:
+    await scenario.original.write("CreateIndexTemplate", index_template_json=template("one"))
+    await scenario.save()
+    await scenario.target.write("CreateIndexTemplate", index_template_json=template("one"))
     before = await scenario.contents()
     async with QueryRunner(scenario.target.primary.database).transaction() as connection:
-        # The restore writes the shards after the splits.
-        await connection.execute("SELECT FROM shards FOR UPDATE")
+        # The restore writes the templates after all indexes.
+        await connection.execute("SELECT FROM index_templates FOR UPDATE")
         command = [sys.executable, "-m", "proxy", "restore", scenario.path, "--yes"]
         process = await asyncio.create_subprocess_exec(*command)
         await until_blocked(scenario)
@@ -252,49 +218,33 @@ async def test_killed_process_leaves_the_index_unchanged(scenario: Scenario) -> 
         await process.wait()
     assert await scenario.contents() == before
     await scenario.restore("--yes")
-    assert await scenario.states() == RESTORED
+    assert await scenario.published() == RESTORED
 
 
-@pytest.mark.parametrize("data", ["none", "splits", "shards", "splits elsewhere"])
-async def test_index_id_with_another_uid(scenario: Scenario, uid: IndexUid, data: str) -> None:
-    target = scenario.target
-    await target.write("DeleteIndex", index_uid=uid)
-    changes = {"index_uri": "s3://elsewhere"} if data == "splits elsewhere" else {}
-    config = compact(index_config("logs", **changes))
-    other = (await target.write("CreateIndex", index_config_json=config)).index_uid
-    expected = dict.fromkeys(["kept", "merged", "new"], PUBLISHED)
-    if data == "shards":
-        await target.execute(INSERT_SHARDS, uid_text(other), 1)
-    elif data != "none":
-        await target.publish(other, "newer")
-        expected["newer"] = PUBLISHED
-
-    if data == "none":
-        await scenario.restore("--yes")
-    else:
-        before = await scenario.contents()
-        assert uid_text(other) in (await scenario.restore("--yes", status=1)).out
-        assert await scenario.contents() == before
-        if data == "splits elsewhere":
-            await scenario.restore("--yes", "--force", status=1)
-            assert await scenario.contents() == before
-            return
-        await scenario.restore("--yes", "--force")
-    assert await scenario.states() == expected
-    assert await select(target, "SELECT index_uid FROM indexes") == [(uid_text(uid),)]
-
-
-async def test_reused_opstamp_is_a_conflict(scenario: Scenario, uid: IndexUid) -> None:
-    await scenario.original.write("CreateDeleteTask", index_uid=uid, query_ast="saved")
+async def test_delete_task_whose_opstamp_is_in_use_is_left_out(
+    scenario: Scenario, uid: IndexUid
+) -> None:
+    other = await scenario.original.create_index("other")
+    await scenario.load(await scenario.dump())
+    await scenario.original.write("CreateDeleteTask", index_uid=uid)
     await scenario.save()
-    await scenario.target.write("CreateDeleteTask", index_uid=uid, query_ast="newer")
-    assert "now have its opstamps [1]" in (await scenario.restore("--yes", status=1)).out
-    out = (await scenario.restore("--yes", "--force", status=1)).out
-    assert "the target's delete tasks [1] may erase the file's documents" in out
-    assert "the file's delete tasks [1] must be created again" in out
-    assert "the target's delete tasks [1] still apply, but may skip restored splits" in out
-    ((query,),) = await select(scenario.target, "SELECT delete_query_json FROM delete_tasks")
-    assert "newer" in query
+    await scenario.target.execute("DELETE FROM indexes WHERE index_id = 'logs'")
+    await scenario.target.write("CreateDeleteTask", index_uid=other)
+    out = (await scenario.restore("--yes", "--index=logs")).out
+    assert "its delete tasks [1] are left out" in out
+    sql = "SELECT index_uid FROM delete_tasks"
+    assert await select(scenario.target, sql) == [(uid_text(other),)]
+
+
+async def test_positions_without_splits_are_pointed_out(scenario: Scenario) -> None:
+    """This is how a cache sees a metrics index, or any index after `DELETE FROM splits`."""
+    await scenario.original.create_index("unused")
+    uid = await create_index(scenario.original, "otel-metrics")
+    await advance(scenario.original, uid, "kafka", first=520)
+    await scenario.save()
+    out = (await scenario.restore()).out
+    assert "`otel-metrics`: the file has no splits" in out
+    assert "`unused`: the file has no splits" not in out
 
 
 async def test_primary_nodes_role_can_restore(
@@ -314,77 +264,16 @@ async def test_primary_nodes_role_can_restore(
     assert (await scenario.target.write("CreateDeleteTask", index_uid=uid)).opstamp == 71
 
 
-async def test_redacted_file_never_overwrites_credentials(scenario: Scenario) -> None:
-    original = scenario.original
-    uid = await create_index(original)
-    moved = source_config("moved")
-    await original.write("AddSource", index_uid=uid, source_config_json=compact(moved))
-    await scenario.load(await scenario.dump())
-    moved["params"]["topic"] = "other"
-    await original.write("UpdateSource", index_uid=uid, source_config_json=compact(moved))
-    added = compact(source_config("added"))
-    await original.write("AddSource", index_uid=uid, source_config_json=added)
+async def test_redacted_file_disables_external_sources(scenario: Scenario) -> None:
+    await create_index(scenario.original)
     await scenario.save(redact_secrets=True)
     assert b"k:9092" not in scenario.path.read_bytes()
-
-    for _ in range(2):
-        out = (await scenario.restore("--yes")).out
-        assert re.findall(r"source `(\w+)` is disabled", out) == ["moved", "added"]
-        sources = {item["source_id"]: item for item in (await metadata(scenario.target))["sources"]}
-        assert sources["kafka"] == source_config("kafka")
-        assert sources["ingest"] == source_config("ingest", "ingest")
-        assert sources["moved"] == source_config("moved", enabled=False)
-        assert sources["added"]["enabled"] is False
-        assert REDACTED in json.dumps(sources["added"])
-
-
-async def test_file_of_another_cluster_needs_force(scenario: Scenario) -> None:
-    await scenario.target.create_index("theirs")
-    theirs = await scenario.target.write("GetClusterIdentity")
-    ours = await scenario.original.write("GetClusterIdentity")
-    await scenario.original.create_index()
-    await scenario.save()
-    assert "another Quickwit cluster" in await scenario.refused()
-    await scenario.restore("--yes", "--force")
-    assert await scenario.target.write("GetClusterIdentity") == theirs
-
-    # Quickwit has found an empty database, and created an identity and its default indexes.
-    await scenario.target.execute("DELETE FROM indexes")
-    await scenario.target.create_index("otel-logs")
-    assert "cluster identity is replaced" in (await scenario.restore("--yes")).out
-    assert await scenario.target.write("GetClusterIdentity") == ours
-
-
-async def test_unrelated_target_needs_force_without_identities(scenario: Scenario) -> None:
-    """Its Quickwit would merge the restored splits, and delete files that the original lists."""
-    await scenario.target.create_index("theirs")
-    await scenario.original.create_index()
-    await scenario.save()
-    assert "another Quickwit cluster" in await scenario.refused()
-    await scenario.restore("--yes", "--force")
-    await scenario.restore()
-
-
-async def test_templates_are_not_rolled_back_in_a_newer_target(
-    scenario: Scenario, uid: IndexUid
-) -> None:
-    await scenario.original.write("CreateIndexTemplate", index_template_json=template("one"))
-    await scenario.save()
-    newer = compact(json.loads(template("one")) | {"priority": 9})
-    await scenario.target.write("CreateIndexTemplate", index_template_json=newer)
-    await scenario.target.publish(uid, "newer")
-    assert "template `one` is replaced" in await scenario.refused()
-    assert await select(scenario.target, "SELECT priority FROM index_templates") == [(9,)]
-
-
-async def test_splits_that_the_target_has_deleted_are_pointed_out(
-    scenario: Scenario, uid: IndexUid
-) -> None:
-    warning = "searches will fail on their missing files"
-    assert warning not in (await scenario.restore("--yes")).out
-    await scenario.target.write("MarkSplitsForDeletion", index_uid=uid, split_ids=["kept"])
-    await scenario.target.write("DeleteSplits", index_uid=uid, split_ids=["kept"])
-    assert warning in (await scenario.restore()).out
+    out = (await scenario.restore("--yes")).out
+    assert re.findall(r"source `(\w+)` is disabled", out) == ["kafka"]
+    sources = {item["source_id"]: item for item in (await metadata(scenario.target))["sources"]}
+    assert sources["ingest"] == source_config("ingest", "ingest")
+    assert sources["kafka"]["enabled"] is False
+    assert REDACTED in json.dumps(sources["kafka"])
 
 
 async def test_malformed_rows_are_reported_and_the_rest_is_restored(
@@ -399,8 +288,8 @@ async def test_malformed_rows_are_reported_and_the_rest_is_restored(
     await scenario.save(status=1)
     out = (await scenario.restore("--yes", status=1)).out
     assert "index `broken` is skipped: its metadata was malformed" in out
-    assert "index `logs`: 1 of its splits are left out" in out
-    assert await scenario.states() == {key: RESTORED[key] for key in RESTORED.keys() - {"new"}}
+    assert "index `logs`: 2 of its splits are left out" in out
+    assert await scenario.published() == {"merged"}
 
 
 async def test_cache_of_the_target_finds_restored_splits(
@@ -414,8 +303,9 @@ async def test_cache_of_the_target_finds_restored_splits(
     )
     async with original.synced_cache() as cache:
         await until_listed(cache, uid, {"merged", "new", "newest"})
-        await scenario.restore("--yes", "--force")
-        await until_listed(cache, uid, {"kept", "merged", "new", "newest"})
+        await original.execute("DELETE FROM indexes")
+        await scenario.restore("--yes", "--index=logs")
+        await until_listed(cache, uid, RESTORED)
 
 
 @pytest.mark.parametrize("is_ahead_by_publish", [False, True])
@@ -440,8 +330,13 @@ async def test_waiting_cache_resumes_after_a_restore(
         if is_ahead_by_publish:
             await original.publish(uid, "c")
             (saved,) = await until(lambda: cache.status.saved)
+            await until_listed(cache, uid, {"a", "c"})
+            await original.sync(cache)
+            result = await scenario.run("cache", "save", str(scenario.newer_path), "--live")
+            assert result.status == 0, result
             scenario.path = Path(saved.path)
-            await scenario.restore("--yes", "--force")
+            await original.execute("TRUNCATE indexes CASCADE")
+            await scenario.restore("--yes", scenario.newer)
             await until_listed(cache, uid, {"a", "b", "c"})
             await until(lambda: not cache.status.saved)
         await original.sync(cache)
@@ -467,8 +362,12 @@ def zero_a_page(path: Path) -> None:
 
 
 @pytest.mark.usefixtures("uid")
-async def test_unusable_files_are_rejected(scenario: Scenario, tmp_path: Path) -> None:
-    intact = scenario.path.read_bytes()
+@pytest.mark.parametrize("is_newer", [False, True], ids=["first", "newer"])
+async def test_unusable_files_are_rejected(scenario: Scenario, *, is_newer: bool) -> None:
+    await scenario.load(await scenario.dump())
+    await scenario.save_newer()
+    file = scenario.newer_path if is_newer else scenario.path
+    intact = file.read_bytes()
     cases: list[tuple[Callable[[Path], object], str]] = [
         (Path.unlink, "No such file"),
         (lambda path: path.write_bytes(b""), "is empty"),
@@ -487,15 +386,17 @@ async def test_unusable_files_are_rejected(scenario: Scenario, tmp_path: Path) -
     ]
     before = await scenario.contents()
     for damage, message in cases:
-        scenario.path.write_bytes(intact)
-        damage(scenario.path)
-        assert message in (await scenario.restore("--yes", status=1)).err
+        file.write_bytes(intact)
+        damage(file)
+        assert message in (await scenario.restore("--yes", scenario.newer, status=1)).err
     assert await scenario.contents() == before
 
-    # A plain copy of a stopped node's file is usable.
+
+@pytest.mark.usefixtures("uid")
+async def test_plain_copy_of_a_stopped_nodes_file_is_usable(scenario: Scenario) -> None:
     shutil.copy(scenario.original.file, scenario.path)
     await scenario.restore("--yes")
-    assert await scenario.states() == RESTORED
+    assert await scenario.published() == RESTORED
 
 
 @pytest.mark.usefixtures("uid")
@@ -504,8 +405,8 @@ async def test_incomplete_backup_needs_an_explicit_option(scenario: Scenario) ->
     await scenario.save(status=1)
     assert "cannot read `shards`" in (await scenario.restore("--yes", status=1)).err
     await scenario.restore("--yes", "--allow-incomplete")
-    assert await scenario.states() == RESTORED
-    assert await select(scenario.target, SHARDS) == [("1", "")]
+    assert await scenario.published() == RESTORED
+    assert await select(scenario.target, SHARDS) == []
 
 
 async def test_metadata_in_a_newer_format_is_restored_unchanged(scenario: Scenario) -> None:
@@ -515,6 +416,5 @@ async def test_metadata_in_a_newer_format_is_restored_unchanged(scenario: Scenar
         await scenario.original.execute("UPDATE indexes SET index_metadata_json = $1", document)
         await scenario.target.execute("DELETE FROM indexes")
         await scenario.save()
-        for _ in range(2):
-            await scenario.restore("--yes")
+        await scenario.restore("--yes")
         assert await metadata(scenario.target) == await metadata(scenario.original)

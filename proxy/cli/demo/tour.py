@@ -198,7 +198,7 @@ async def _kill_databases(cluster: DemoCluster, pair: PostgresPair, load: ReadLo
 
 
 async def _destroy_and_restore(cluster: DemoCluster, pair: PostgresPair) -> None:
-    """Follow `docs/recovery.md` up to a restored database at another address."""
+    """Save a cache, and restore it into a new server that the nodes do not use yet."""
     for server in pair.servers:
         await asyncio.to_thread(shutil.rmtree, server.data)
     await _run_command(

@@ -1,4 +1,4 @@
-"""Follows `docs/recovery.md` after Quickwit has run on a database that came back empty."""
+"""Follows `docs/recovery.md` after Quickwit has recreated its own indexes in an empty database."""
 
 from __future__ import annotations
 
@@ -8,21 +8,19 @@ import shutil
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import Final
 
 import pytest
 
 from tests.quickwit.conftest import QuickwitLauncher, Reporter
-from tests.quickwit.test_recovery_runbook import TIMEOUT_SECONDS, Operator, start, stop
+from tests.quickwit.guide import TIMEOUT_SECONDS, Operator, start
 from tests.quickwit.workload import INDEX_CONFIG, INDEX_ID
 from tests.support.cluster import DATABASE, Cluster
 from tests.support.postgres import create_schema
 from tests.support.quickwit import QuickwitError, QuickwitProcess
-from tests.support.waiting import eventually, until
+from tests.support.waiting import until
 
 LOGS_ID: Final = "otel-logs-v0_9"
-TRACES_ID: Final = "otel-traces-v0_9"
 # The timestamp field of each index, and a field for the document's number.
 FIELDS: Final = {INDEX_ID: ("timestamp", "number"), LOGS_ID: ("timestamp_nanos", "severity_number")}
 # Such an indexer creates the OpenTelemetry indexes when it starts, which is the default.
@@ -35,8 +33,7 @@ async def killed(nodes: list[QuickwitProcess]) -> AsyncIterator[None]:
     for node in nodes:
         await node.kill()
     yield
-    for node in nodes:
-        await start(node)
+    await start(*nodes)
 
 
 async def is_searchable(searcher: QuickwitProcess, index_id: str, number: int) -> bool:
@@ -69,11 +66,10 @@ async def index_document(
 async def test_every_index_ingests_after_quickwit_used_an_empty_database(
     cluster: Cluster,
     quickwit: QuickwitLauncher,
-    quickwit_binary: Path,
     report: Reporter,
     layout: str,
 ) -> None:
-    operator = Operator(cluster, quickwit_binary)
+    operator = Operator(cluster)
     cluster.add_replica()
     if layout == "two indexers":
         cluster.add_metastore()
@@ -108,24 +104,16 @@ async def test_every_index_ingests_after_quickwit_used_an_empty_database(
     await index_document(receivers[0], searcher, LOGS_ID, 2)
     await index_document(searcher, searcher, LOGS_ID, 2)
 
-    # Unlike SIGTERM, this leaves shards of the recreated index on disk, as on Kubernetes.
     async with killed(writers):
-        report(await operator.restore_file(await operator.save_caches(), "--force"))
-        shard_ids = await operator.value("SELECT array_agg(shard_id) FROM shards")
-    statuses = await operator.check_ingestion(searcher)
+        await operator.save_cache()
+        await operator.save_newer_cache()
+        await operator.empty_database()
+        await operator.restore()
+    restarted = await operator.check_ingestion(receivers)
+    report(f"restarted {restarted}")
     if layout == "two indexers":
         # The searcher ignores an index UID that is older than one it has seen.
-        assert statuses[LOGS_ID] != 200
-    await operator.wait_until_retired(shard_ids)
-    for node in receivers:
-        await stop(node)
-        await start(node)
-
-    async def passes_check() -> None:
-        for node in receivers:
-            assert await operator.check_ingestion(node) == dict.fromkeys([*FIELDS, TRACES_ID], 200)
-
-    await eventually(passes_check, timeout=120)
+        assert searcher.name in restarted
     await asyncio.gather(
         *(
             index_document(node, searcher, index_id, number)

@@ -1,0 +1,112 @@
+"""Reads and edits the index metadata that a restore writes. This module performs no I/O.
+
+The functions raise `JsonDeserializeError` if a document is malformed. Those that edit a document
+also raise it for a newer format.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+import msgspec
+
+from proxy.config.values import parse_duration
+from proxy.metastore import documents
+from proxy.metastore.documents import Fields
+from proxy.metastore.index_metadata import STRUCT_NAME, LockedIndex
+
+INGEST_SOURCE_TYPE: Final = "ingest"
+# These have no credentials, and disabling them would stop ingestion.
+_BUILT_IN_SOURCE_TYPES: Final = (INGEST_SOURCE_TYPE, "ingest-api", "ingest-cli")
+
+
+class Source(msgspec.Struct):
+    """The members of a source's config that a restore reads."""
+
+    source_id: str = ""
+    source_type: str = ""
+    enabled: bool = True
+
+    @property
+    def needs_credentials(self) -> bool:
+        """Whether the source is enabled, and reads from another system."""
+        return self.enabled and self.source_type not in _BUILT_IN_SOURCE_TYPES
+
+
+class Retention(msgspec.Struct):
+    """A retention policy."""
+
+    period: str = "an unknown period"
+
+
+class IndexConfig(msgspec.Struct):
+    """The members of an index's config that a restore reads."""
+
+    index_uri: str | None = None
+    retention: Retention | None = None
+
+
+class Metadata(msgspec.Struct):
+    """The members of an index's metadata that a restore reads."""
+
+    create_timestamp: int
+    index_config: IndexConfig = msgspec.field(default_factory=IndexConfig)
+    checkpoint: dict[str, object] = {}
+    sources: list[Source] = []
+
+
+class _Settings(msgspec.Struct):
+    index_config: object = None
+    sources: list[dict[str, object]] = []
+
+
+def parse(text: str) -> Metadata:
+    """Parse a rendered document."""
+    return documents.decode(text, Metadata, STRUCT_NAME)
+
+
+def has_same_settings(first: str, second: str) -> bool:
+    """Return whether two documents have the same config and sources, in whatever order."""
+
+    def settings(text: str) -> object:
+        parsed = documents.decode(text, _Settings, STRUCT_NAME)
+        return parsed.index_config, {str(item.get("source_id")): item for item in parsed.sources}
+
+    return settings(first) == settings(second)
+
+
+def with_longer_retention(text: str, other_text: str) -> str:
+    """Take the other document's retention policy if the first one may delete splits sooner."""
+    retention = parse(text).index_config.retention
+    other_retention = parse(other_text).index_config.retention
+    if retention is None or retention == other_retention:
+        return text
+    # A period that is not understood may be shorter.
+    if _seconds(other_retention) <= _seconds(retention) < math.inf:
+        return text
+    index = _edit(text)
+    index.config["retention"] = _edit(other_text).config.get("retention", documents.raw(None))
+    return index.to_json()
+
+
+def with_external_sources_disabled(text: str) -> str:
+    """Disable the sources that cannot work without their credentials."""
+    index = _edit(text)
+    for source in parse(text).sources:
+        if source.needs_credentials:
+            fields = documents.decode(index.sources[source.source_id], Fields, STRUCT_NAME)
+            index.sources[source.source_id] = documents.raw({**fields, "enabled": False})
+    return index.to_json()
+
+
+def _edit(text: str) -> LockedIndex:
+    return LockedIndex("", text, parse(text).create_timestamp)
+
+
+def _seconds(retention: Retention | None) -> float:
+    """Return a retention period, which is infinite if it is absent or not understood."""
+    try:
+        return math.inf if retention is None else parse_duration(retention.period, is_limited=False)
+    except ValueError:
+        return math.inf

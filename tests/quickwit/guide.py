@@ -1,0 +1,241 @@
+"""Runs the commands of `docs/recovery.md` for hosts, as they are written."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shlex
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+from proxy.cli.demo.processes import ChildProcess
+from proxy.roles import Role
+from tests.docs.pages import ROOT, blocks
+from tests.support.cluster import DATABASE, Cluster
+from tests.support.endpoints import read_text
+from tests.support.kafka import Kafka, java_command
+from tests.support.processes import NodeProcess, PostgresPair
+from tests.support.quickwit import QuickwitProcess
+from tests.support.waiting import until
+
+TIMEOUT_SECONDS: Final = 240
+# As in the guide.
+FLUSH_AFTER_SECONDS: Final = 10
+RESTART_AFTER_SECONDS: Final = 60
+DOCUMENTED_URI: Final = "postgresql://quickwit:secret@primary:5432/quickwit"
+DOCUMENTED_REPLICA_URI: Final = "postgresql://quickwit:secret@replica:5432/quickwit"
+
+
+def guide_script(text: str) -> str:
+    """Return the code block for hosts that contains a text."""
+    (script,) = (
+        block.text
+        for block in blocks(ROOT / "docs" / "recovery.md")
+        if text in block.text and not re.search("kubectl|docker|replica-1", block.text)
+    )
+    return script
+
+
+async def start(*nodes: QuickwitProcess) -> None:
+    """Start nodes in order."""
+    for node in nodes:
+        node.start()
+        await node.wait_ready()
+
+
+async def restart(node: QuickwitProcess) -> None:
+    """Restart a node gracefully."""
+    node.send_signal(signal.SIGTERM)
+    await node.wait(TIMEOUT_SECONDS)
+    await start(node)
+
+
+class Operator:
+    """Runs the guide's commands in the cluster's directory, which also receives the files."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._pair = cluster.pair
+        self._programs = cluster.directory / "bin"
+        self._programs.mkdir()
+        program = self._programs / "metastore-proxy"
+        program.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m proxy "$@"\n')
+        program.chmod(0o755)
+
+    async def run(self, script: str, **variables: str) -> str:
+        """Run a shell script that must succeed, and return the end of its output."""
+        uri = self._pair.primary_uri(DATABASE)
+        script = script.replace(DOCUMENTED_URI, shlex.quote(uri))
+        script = script.replace(
+            DOCUMENTED_REPLICA_URI, shlex.quote(self._pair.standby_uri(DATABASE))
+        )
+        environment = {
+            "PATH": f"{self._programs}:{self._pair.binaries}:{os.environ['PATH']}",
+            "PYTHONPATH": str(ROOT),
+            "QW_METASTORE_URI": uri,
+            "no_proxy": "*",
+            **variables,
+        }
+        directory = self._cluster.directory
+        process = ChildProcess(f"command-{time.monotonic_ns()}", directory)
+        process.launch(["/bin/sh", "-ec", f'cd "$0"\n{script}', directory], environment)
+        assert await process.wait(TIMEOUT_SECONDS) == 0, process.log_tail(40)
+        return process.log_tail(100)
+
+    async def value(self, sql: str, *arguments: object) -> object:
+        """Query the primary database."""
+        return await self._pair.primary.value(sql, *arguments, database=DATABASE)
+
+    async def wait_for_status(self, code: str, *, is_reported: bool = True) -> None:
+        """Wait until every replica node reports a problem, or none does."""
+
+        async def is_expected() -> bool:
+            texts = [await read_text(node, "/health/readyz?verbose") for node in self._replicas()]
+            return all((f'"{code}"' in text) == is_reported for text in texts)
+
+        await until(is_expected, self._replicas()[0].log_tail, timeout=TIMEOUT_SECONDS)
+
+    # Step 1
+
+    async def flush(self, send: Callable[[], Awaitable[object]]) -> None:
+        """Flush an indexer whose clients are paused, given a function that ingests a document."""
+        await asyncio.sleep(FLUSH_AFTER_SECONDS)
+        await send()
+
+    # Step 2
+
+    async def save_cache(self) -> None:
+        """Save the first replica node's cache as `backup.sqlite`, and check the file."""
+        await self._save("cache save backup.sqlite")
+        assert "The file is intact" in await self.run(guide_script("env -u"))
+
+    async def save_newer_cache(self) -> None:
+        """Save the first replica node's live cache as `newer.sqlite`."""
+        await self._cluster.wait_caught_up()
+        await self._save("cache save newer.sqlite")
+
+    # Step 3
+
+    async def empty_database(self) -> None:
+        """Dump and empty the damaged database."""
+        await self.run(guide_script("TRUNCATE"))
+
+    async def delete_index_row(self, index_id: str) -> None:
+        """Remove one index from the damaged database."""
+        await self.run(guide_script("DELETE FROM indexes").replace("INDEX_ID", index_id))
+
+    async def close_shards(self) -> None:
+        """Close the shards of a PostgreSQL backup."""
+        page = (ROOT / "docs" / "recovery.md").read_text("utf-8")
+        (sql,) = re.findall("`(UPDATE shards .*)`", page)
+        await self.value(sql)
+
+    async def create_servers(self, *, dump: Path | None = None, data: Path | None = None) -> None:
+        """Start a primary and a standby at the addresses of the deleted ones.
+
+        Args:
+            dump: A dump to load. By default, the database has no tables.
+            data: The data directory of a standby to promote, instead of running initdb.
+        """
+        pair = self._pair
+        if data is None:
+            await PostgresPair.initialize(pair)
+            await pair.primary.start()
+            await pair.create_database(DATABASE)
+        else:
+            await asyncio.to_thread(data.rename, pair.primary.data)
+            await pair.primary.start()
+            assert await pair.primary.value("SELECT pg_promote()")
+        if dump is not None:
+            await self.run(f'pg_restore --single-transaction -d "$QW_METASTORE_URI" {dump}')
+        await pair.clone(pair.standby)
+        await pair.standby.start()
+
+    async def destroy_servers(self) -> None:
+        """Lose both servers for good, once the standby has replayed the last commit."""
+        await self._pair.primary.stop("fast")
+        standby = self._pair.standby
+        await standby.wait_until("SELECT pg_last_wal_replay_lsn() >= pg_last_wal_receive_lsn()")
+        # The caches poll several times in this period.
+        await asyncio.sleep(3)
+        await standby.stop("immediate")
+        for server in self._pair.servers:
+            await asyncio.to_thread(shutil.rmtree, server.data)
+
+    # Step 4
+
+    async def restore(self, *options: str) -> str:
+        """Plan and run the restore, with the second file if there is one. Return the output."""
+        output = ""
+        for text, expected in (("newer.sqlite\n", "Nothing was changed"), ("--yes", "Restored")):
+            script = " ".join([guide_script(text).rstrip(), *options])
+            if not (self._cluster.directory / "newer.sqlite").exists():
+                script = script.replace(" --newer newer.sqlite", "")
+            output = await self.run(script)
+            assert expected in output
+        return output
+
+    async def rewind_consumer_group(self, kafka: Kafka, index_id: str) -> None:
+        """Rewind the group of the source `kafka`, whose topic is the index ID."""
+        tool = java_command("org.apache.kafka.tools.consumer.group.ConsumerGroupCommand")
+        index_uid = await self.value("SELECT index_uid FROM indexes WHERE index_id = $1", index_id)
+        script = guide_script("--reset-offsets")
+        for placeholder, value in (
+            ("kafka:9092", kafka.address),
+            ("TOPIC", index_id),
+            ("SOURCE_ID", "kafka"),
+            ("INDEX_UID", index_uid),
+            ("kafka-consumer-groups.sh", shlex.join(map(str, tool))),
+        ):
+            script = script.replace(placeholder, value)
+
+        async def prints_offsets() -> bool:
+            return index_id in (await self.run(script)).split()
+
+        await until(prints_offsets, timeout=TIMEOUT_SECONDS)
+
+    # Step 6
+
+    async def check_ingestion(self, receivers: Sequence[QuickwitProcess]) -> list[str]:
+        """Wait until nodes accept documents for every index. Return those that needed a restart."""
+        restart_at = time.monotonic() + RESTART_AFTER_SECONDS
+        restarted = []
+
+        async def passes() -> bool:
+            nonlocal restart_at
+            failing = [node for node in receivers if not await self._accepts_documents(node)]
+            if failing and time.monotonic() > restart_at:
+                for node in failing:
+                    await restart(node)
+                    restarted.append(node.name)
+                restart_at = time.monotonic() + RESTART_AFTER_SECONDS
+            return not failing
+
+        await until(passes, receivers[0].log_tail, timeout=TIMEOUT_SECONDS)
+        return restarted
+
+    async def list_orphans(self, index_id: str) -> set[str]:
+        """Return the IDs of an index's split files that the database does not list."""
+        script = guide_script("comm -23").replace("aws s3 ls s3://bucket/", "ls -l ")
+        output = await self.run(script.replace("hdfs-logs", index_id))
+        return {name.removesuffix(".split") for name in output.split()}
+
+    async def _accepts_documents(self, node: QuickwitProcess) -> bool:
+        output = await self.run(guide_script("-d probe").replace("localhost:7280", node.rest_url))
+        statuses = re.findall(r'\S+ (\d+) +"num_published_docs": \d+', output)
+        return statuses == ["200"] * await self.value("SELECT count(*) FROM indexes")
+
+    async def _save(self, text: str) -> None:
+        node = self._replicas()[0]
+        script = guide_script(text)
+        script = script.replace("config/metastore_read_replica.yaml", f"{node.node_id}.json")
+        await self.run(script, QW_DATA_DIR=str(node.data_dir))
+
+    def _replicas(self) -> list[NodeProcess]:
+        return self._cluster.nodes_with_role(Role.READ_REPLICA)

@@ -1,0 +1,203 @@
+"""`restore --newer`: what a cache of the damaged database adds, and which files are refused."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from proxy.proto.quickwit.common_pb2 import IndexUid
+from tests.cache.support import MetastoreWriter
+from tests.cache.sync.test_backup_poller import INSERT_SHARDS
+from tests.restore.conftest import Scenario, select
+from tests.restore.test_restore import SHARDS, advance, create_index, metadata
+from tests.support.documents import compact, index_config, offset, uid_text
+
+
+async def create_index_at(metastore: MetastoreWriter, index_id: str, index_uri: str) -> IndexUid:
+    config = compact(index_config(index_id, index_uri=index_uri))
+    return (await metastore.write("CreateIndex", index_config_json=config)).index_uid
+
+
+async def set_retention(metastore: MetastoreWriter, uid: IndexUid, period: str | None) -> None:
+    config = index_config(uid.index_id)
+    sections = ("search_settings", "indexing_settings", "doc_mapping", "ingest_settings")
+    fields = {f"{section}_json": compact(config[section]) for section in sections}
+    policy = None if period is None else compact({"period": period})
+    await metastore.write("UpdateIndex", index_uid=uid, retention_policy_json_opt=policy, **fields)
+
+
+async def test_old_dump_contributes_only_its_later_splits(scenario: Scenario) -> None:
+    original = scenario.original
+    damaged = scenario.target
+    uid = await original.create_index()
+    deleted = await original.create_index("deleted")
+    await original.publish(uid, "a", "b", "shared", "input")
+    await original.publish(deleted, "gone")
+    await scenario.load(await scenario.dump())
+    await original.publish(uid, "merged", replaced=["a", "b"])
+    await original.write("DeleteIndex", index_uid=deleted)
+    await scenario.save()
+    await damaged.publish(uid, "output", replaced=["input"], num_docs=7)
+    await damaged.publish(await damaged.create_index("added"), "first")
+    await scenario.save_newer()
+
+    out = (await scenario.restore("--yes", scenario.newer)).out
+    assert re.search(r"^logs +3 +30 +1 +7$", out, re.MULTILINE)
+    assert "`logs`: 2 of the newer file's splits predate the last sync" in out
+    assert "`deleted`: its config comes from the newer file" in out
+    assert await scenario.published() == {"merged", "shared", "input", "output", "first"}
+
+
+async def test_shards_advance_but_checkpoints_do_not(scenario: Scenario) -> None:
+    original = scenario.original
+    damaged = scenario.target
+    uid = await create_index(original)
+    await scenario.load(await scenario.dump())
+    sql = "UPDATE shards SET publish_position_inclusive = ($1::text[])[shard_id::int]"
+    for metastore, kafka_position, positions in (
+        (original, 20, [offset(9), offset(30), offset(5), offset(4)]),
+        (damaged, 40, [offset(10), offset(20), f"~{offset(5)}", "", offset(1)]),
+    ):
+        await advance(metastore, uid, "kafka", first=kafka_position)
+        await metastore.execute("DELETE FROM shards")
+        await metastore.execute(INSERT_SHARDS, uid_text(uid), len(positions))
+        await metastore.execute(sql, positions)
+    await scenario.save()
+    await scenario.save_newer()
+    out = (await scenario.restore("--yes", scenario.newer)).out
+    assert "another config" not in out
+    expected = [offset(10), offset(30), f"~{offset(5)}", offset(4), offset(1)]
+    assert await select(damaged, SHARDS) == [
+        (str(number), "closed", position) for number, position in enumerate(expected, start=1)
+    ]
+    assert await metadata(damaged) == await metadata(original)
+
+
+async def test_recreated_index_gives_its_splits_to_the_original(scenario: Scenario) -> None:
+    original = scenario.original
+    damaged = scenario.target
+    uid = await create_index(original)
+    await original.publish(uid, "old")
+    await original.write("CreateDeleteTask", index_uid=uid, query_ast="original")
+    await scenario.save()
+    recreated = await create_index(damaged)
+    await set_retention(damaged, recreated, None)
+    await advance(damaged, recreated, "ingest", shard=50)
+    await damaged.publish(recreated, "new")
+    await damaged.write("CreateDeleteTask", index_uid=recreated, query_ast="later")
+    await scenario.save_newer()
+
+    out = (await scenario.restore("--yes", scenario.newer)).out
+    assert "the newer file has another config" in out
+    assert "its delete tasks [1] skip the newer splits" in out
+    assert "the newer file's delete tasks [1] are left out" in out
+    assert await metadata(damaged) == await metadata(original)
+    assert await select(damaged, SHARDS) == [("1", "closed", "")]
+    sql = "SELECT split_id, index_uid, delete_opstamp FROM splits ORDER BY 1"
+    assert await select(damaged, sql) == [("new", uid_text(uid), 1), ("old", uid_text(uid), 0)]
+    assert await select(damaged, "TABLE delete_tasks") == await select(
+        original, "TABLE delete_tasks"
+    )
+
+
+async def test_later_delete_tasks_reach_every_restored_split(scenario: Scenario) -> None:
+    uid = await scenario.original.create_index()
+    await scenario.original.write("CreateDeleteTask", index_uid=uid)
+    await scenario.load(await scenario.dump())
+    await scenario.save()
+    await scenario.target.publish(uid, "pending")
+    await scenario.target.publish(uid, "processed", delete_opstamp=7)
+    await scenario.save_newer()
+    await scenario.restore("--yes", scenario.newer)
+    sql = "SELECT delete_opstamp FROM splits ORDER BY 1"
+    assert await select(scenario.target, sql) == [(0,), (7,)]
+    assert (await scenario.target.write("CreateDeleteTask", index_uid=uid)).opstamp > 7
+
+
+async def test_longer_retention_is_kept(scenario: Scenario) -> None:
+    # The retention period in the first file, in the newer file, and after the restore.
+    periods = {
+        "extended": ("5 days", "90 days", "90 days"),
+        "removed": ("5 days", None, None),
+        "shortened": ("3 months", "90 days", "3 months"),
+        "added": (None, "5 days", None),
+        "unknown-unit": ("5ns", "1y", "1y"),
+    }
+    uids = {index_id: await scenario.original.create_index(index_id) for index_id in periods}
+    await scenario.load(await scenario.dump())
+    for index_id, (first, newer, _) in periods.items():
+        await set_retention(scenario.original, uids[index_id], first)
+        await set_retention(scenario.target, uids[index_id], newer)
+    await scenario.save()
+    await scenario.save_newer()
+    out = (await scenario.restore("--yes", scenario.newer)).out
+    assert "`extended`: it keeps the newer file's retention policy" in out
+    for index_id, (_, _, expected) in periods.items():
+        retention = (await metadata(scenario.target, index_id))["index_config"]["retention"]
+        assert retention == (None if expected is None else {"period": expected})
+
+
+async def test_mistake_is_undone_without_losing_a_publish_that_spans_the_last_sync(
+    scenario: Scenario,
+) -> None:
+    original = scenario.original
+    uid = await original.create_index()
+    await original.publish(uid, "marked")
+    await scenario.save()
+    first = scenario.path
+    await original.publish(uid, "late")
+    await original.execute(
+        "UPDATE splits SET publish_timestamp = publish_timestamp - '30 s'::interval"
+    )
+    await original.write("MarkSplitsForDeletion", index_uid=uid, split_ids=["marked"])
+    scenario.path = scenario.newer_path
+    await scenario.save()
+    scenario.path = first
+    await scenario.restore("--yes", "--index=logs", scenario.newer)
+    assert await scenario.published() == {"marked", "late"}
+
+
+async def test_newer_file_supplies_metadata_that_the_first_lacks(scenario: Scenario) -> None:
+    uid = await scenario.original.create_index()
+    await scenario.load(await scenario.dump())
+    await scenario.original.publish(uid, "old")
+    await scenario.original.execute("UPDATE indexes SET index_metadata_json = '{'")
+    await scenario.save(status=1)
+    await scenario.target.publish(uid, "new")
+    await scenario.save_newer()
+    await scenario.restore("--yes", scenario.newer)
+    assert await scenario.published() == {"old", "new"}
+
+
+async def test_splits_in_another_place_are_left_out(scenario: Scenario) -> None:
+    await scenario.original.publish(
+        await create_index_at(scenario.original, "logs", "s3://a/b"), "a"
+    )
+    await scenario.save()
+    await scenario.target.publish(await create_index_at(scenario.target, "logs", "s3://a/c"), "b")
+    await scenario.save_newer()
+    assert "has another `index_uri`" in (await scenario.restore("--yes", scenario.newer)).out
+    assert await scenario.published() == {"a"}
+
+
+@pytest.mark.parametrize("evidence", ["age", "storage"])
+async def test_file_of_another_cluster_is_refused(scenario: Scenario, evidence: str) -> None:
+    await scenario.original.create_index()
+    await scenario.save()
+    if evidence == "age":
+        await scenario.target.create_index()
+        await scenario.target.execute("UPDATE indexes SET create_timestamp = '2020-01-01'")
+    else:
+        await create_index_at(scenario.target, "theirs", "s3://their-bucket/theirs")
+    await scenario.save_newer()
+    assert "may belong to another Quickwit cluster" in await scenario.refused(scenario.newer)
+
+
+async def test_file_that_is_not_newer_is_refused(scenario: Scenario) -> None:
+    await scenario.original.create_index()
+    await scenario.load(await scenario.dump())
+    await scenario.save_newer()
+    await scenario.save()
+    for option in (scenario.newer, f"--newer={scenario.path}"):
+        assert "is not newer than" in await scenario.refused(option)
