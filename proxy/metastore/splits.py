@@ -8,8 +8,9 @@ between RPCs, to match Quickwit.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from enum import StrEnum
 from typing import Annotated, Final, TypeAlias, cast
 
@@ -32,11 +33,11 @@ STAGED_STRUCT_NAME: Final = "alloc::vec::Vec<quickwit_metastore::split_metadata:
 _MAX_INLINE_STAGE_BYTES: Final = 1024 * 1024
 _SplitFields: TypeAlias = Annotated[documents.Fields, Meta(max_length=1000)]
 
-# Bulk changes are committed in batches, which are sized to take about this long.
-_TARGET_BATCH_SECONDS: Final = 0.5
-_INITIAL_BATCH_SIZE: Final = 10
-_MAX_BATCH_GROWTH: Final = 10
-_MAX_IDS_PER_STATEMENT: Final = 10_000
+# A bulk change commits in a few equal slices, because every statement may be slow. The upper limit
+# keeps a slice of a huge request within the caller's timeout.
+_SLICES: Final = 4
+_MIN_SLICE_IDS: Final = 1000
+_MAX_SLICE_IDS: Final = 10_000
 
 # Keys that old Quickwit versions wrote under another name.
 _RENAMED_KEYS: Final = {"index_id": "index_uid", "size_in_bytes": "uncompressed_docs_size_in_bytes"}
@@ -192,7 +193,7 @@ async def mark_splits_for_deletion(
     """
     index_uid = required_index_uid(request)
     sql = statement("splits/mark", table=SplitTable.DOCUMENTS)
-    if not await modify_in_batches(database, sql, index_uid, request.split_ids):
+    if not await modify_in_slices(database, sql, index_uid, request.split_ids):
         await _require_index(database, "splits/index_id_exists", index_id_of(index_uid))
 
 
@@ -223,7 +224,7 @@ async def update_splits_delete_opstamp(
     if not request.split_ids:
         return
     sql = statement("splits/update_opstamp")
-    if not await modify_in_batches(database, sql, index_uid, request.split_ids, opstamp):
+    if not await modify_in_slices(database, sql, index_uid, request.split_ids, opstamp):
         await _require_index(database, "splits/index_uid_exists", index_uid)
 
 
@@ -235,56 +236,41 @@ async def delete_marked(
     Raises:
         FailedPrecondition: A split is staged or published. Nothing is deleted.
     """
-    # Marking is irreversible, so this check remains valid for all the batches below.
+    # Marking is irreversible, so this check remains valid for all the slices below.
     sql = statement("splits/in_use", table=table)
-    in_use: list[str] = []
-    for chunk in _chunks(split_ids):
-        chunk_in_use = cast("list[str] | None", await database.fetchval(sql, index_uid, chunk))
-        in_use.extend(chunk_in_use or ())
+    in_use = cast("list[str] | None", await database.fetchval(sql, index_uid, list(split_ids)))
     if in_use:
         raise errors.FailedPrecondition(
             errors.splits(in_use), f"splits `{', '.join(in_use)}` are not deletable"
         )
-    return await modify_in_batches(
+    return await modify_in_slices(
         database, statement("splits/delete", table=table), index_uid, split_ids
     )
 
 
-async def modify_in_batches(
+async def modify_in_slices(
     database: QueryRunner, sql: str, index_uid: str, split_ids: Sequence[str], *parameters: object
 ) -> bool:
-    """Apply a statement to many splits in short, separately committed batches.
+    """Apply a statement to many splits in separately committed slices.
 
-    A call that times out keeps its progress, so retries eventually succeed even on a slow database.
+    A call that times out keeps its progress, so its retry has less to do. The size of a slice does
+    not depend on elapsed time, which cannot tell a slow row from a slow statement.
 
     Args:
-        sql: A statement that takes the index UID, split IDs and a row limit, and skips the splits
-            that it has already modified.
+        sql: A statement that takes the index UID and split IDs, and skips the splits that it has
+            already modified.
         *parameters: Any further parameters of the statement.
 
     Returns:
         Whether any split was modified.
     """
-    batch_size = _INITIAL_BATCH_SIZE
-    has_changed = False
-    for chunk in _chunks(split_ids):
-        has_more = True
-        while has_more:
-            started = time.monotonic()
-            command_tag = await database.execute(sql, index_uid, chunk, batch_size, *parameters)
-            elapsed = time.monotonic() - started
-            row_count = int(command_tag.split()[-1])
-            has_more = row_count == batch_size
-            if row_count:
-                has_changed = True
-                ideal_size = int(row_count * _TARGET_BATCH_SECONDS / elapsed)
-                batch_size = max(1, min(ideal_size, _MAX_BATCH_GROWTH * batch_size))
-    return has_changed
-
-
-def _chunks(split_ids: Sequence[str]) -> Iterator[Sequence[str]]:
-    for start in range(0, len(split_ids), _MAX_IDS_PER_STATEMENT):
-        yield split_ids[start : start + _MAX_IDS_PER_STATEMENT]
+    size = min(max(math.ceil(len(split_ids) / _SLICES), _MIN_SLICE_IDS), _MAX_SLICE_IDS)
+    row_count = 0
+    for start in range(0, len(split_ids), size):
+        slice_ids = split_ids[start : start + size]
+        command_tag = await database.execute(sql, index_uid, slice_ids, *parameters)
+        row_count += int(command_tag.split()[-1])
+    return row_count > 0
 
 
 async def _require_index(database: QueryRunner, statement_name: str, index_key: str) -> None:

@@ -38,6 +38,11 @@ SLOW_TRIGGERS = """
     CREATE TRIGGER pause BEFORE UPDATE OR DELETE ON metrics_splits
         FOR EACH ROW EXECUTE FUNCTION pause()
 """
+SLOW_STATEMENTS = """
+    CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS
+        'BEGIN PERFORM pg_sleep(0.3); RETURN NULL; END';
+    CREATE TRIGGER pause BEFORE UPDATE ON splits EXECUTE FUNCTION pause()
+"""
 
 
 @pytest.mark.parametrize(
@@ -51,8 +56,9 @@ SLOW_TRIGGERS = """
     ],
 )
 async def test_timed_out_bulk_update_keeps_its_progress(
-    runner: QueryRunner, rpc: str, table: str
+    runner: QueryRunner, monkeypatch: pytest.MonkeyPatch, rpc: str, table: str
 ) -> None:
+    monkeypatch.setattr(splits, "_MAX_SLICE_IDS", 10)
     split_ids = numbered_ids(50)
     await insert_splits(runner, [])
     if table == "splits":
@@ -92,7 +98,7 @@ async def test_timed_out_bulk_update_keeps_its_progress(
 async def test_bulk_changes_span_several_statements(
     runner: QueryRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(splits, "_MAX_IDS_PER_STATEMENT", 15)
+    monkeypatch.setattr(splits, "_MAX_SLICE_IDS", 15)
     split_ids = numbered_ids(50)
     await insert_splits(runner, split_ids)
     *marked, published = split_ids
@@ -107,6 +113,23 @@ async def test_bulk_changes_span_several_statements(
 
     await splits.delete_splits(runner, pb.DeleteSplitsRequest(index_uid=INDEX, split_ids=marked))
     assert await runner.fetchval("SELECT array_agg(split_id) FROM splits") == [published]
+
+
+@pytest.mark.parametrize(
+    ("count", "statements"), [(1000, 1), pytest.param(8000, 4, marks=pytest.mark.slow)]
+)
+async def test_slow_statements_do_not_shrink_the_slices(
+    runner: QueryRunner, count: int, statements: int
+) -> None:
+    split_ids = numbered_ids(count)
+    await insert_splits(runner, split_ids)
+    request = pb.MarkSplitsForDeletionRequest(index_uid=INDEX, split_ids=split_ids)
+    await runner.execute(SLOW_STATEMENTS)
+    try:
+        await asyncio.wait_for(splits.mark_splits_for_deletion(runner, request), 30)
+    finally:
+        await runner.execute("DROP FUNCTION pause CASCADE")
+    assert await runner.fetchval("SELECT count(DISTINCT xmin::text) FROM splits") == statements
 
 
 async def clear_statistics(runner: QueryRunner) -> None:
@@ -134,9 +157,9 @@ async def analyze_small_indexes(runner: QueryRunner) -> None:
     ("query", "values"),
     [
         ("in_use", "$1, $2"),
-        ("mark", "$1, $2, 100"),
-        ("delete", "$1, $2, 100"),
-        ("update_opstamp", "$1, $2, 100, 7"),
+        ("mark", "$1, $2"),
+        ("delete", "$1, $2"),
+        ("update_opstamp", "$1, $2, 7"),
         ("publish", "$1, '{}', $2"),
     ],
 )
@@ -156,18 +179,12 @@ async def test_plan_does_not_rescan_the_index_per_split(
     await insert_splits(
         runner, split_ids, "MarkedForDeletion" if query == "delete" else "Published"
     )
-    types = {
-        "in_use": "text, text[]",
-        "update_opstamp": "text, text[], bigint, bigint",
-        "publish": "text, text[], text[]",
-    }
+    types = {"update_opstamp": "text, text[], bigint", "publish": "text, text[], text[]"}
     sql = statement(f"splits/{query}", table="splits")
     arguments = values.replace("$1", f"'{UID}'").replace("$2", f"'{{{','.join(split_ids[::50])}}}'")
     async with runner.transaction() as connection:
         await connection.execute(f"SET LOCAL plan_cache_mode = {plan}")
-        await connection.execute(
-            f"PREPARE change ({types.get(query, 'text, text[], bigint')}) AS {sql}"
-        )
+        await connection.execute(f"PREPARE change ({types.get(query, 'text, text[]')}) AS {sql}")
         text = await connection.fetchval(
             f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) EXECUTE change ({arguments})"
         )

@@ -1,4 +1,4 @@
--- Delete up to $3 of splits $2, skipping staged and published ones.
+-- Delete splits $2, skipping staged and published ones.
 -- See mark.sql for the planner workarounds.
 WITH locked AS MATERIALIZED (
     SELECT ARRAY[splits.index_uid] AS index_uids, splits.split_id
@@ -6,7 +6,7 @@ WITH locked AS MATERIALIZED (
     INNER JOIN {table} AS splits ON splits.index_uid = $1 AND splits.split_id = requested.split_id
     WHERE splits.split_state NOT IN ('Staged', 'Published')
     ORDER BY splits.split_id
-    LIMIT $3::bigint
+    LIMIT cardinality($2::text[])
     FOR UPDATE OF splits
 )
 DELETE FROM {table} AS splits

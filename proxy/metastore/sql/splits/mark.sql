@@ -1,4 +1,4 @@
--- Mark up to $3 of splits $2 for deletion. Already marked splits are neither updated nor locked.
+-- Mark splits $2 for deletion. Already marked splits are neither updated nor locked.
 --
 -- With poor row estimates, PostgreSQL rescans all of the index's splits for every requested ID.
 -- Three workarounds prevent that:
@@ -12,7 +12,7 @@ WITH locked AS MATERIALIZED (
     INNER JOIN {table} AS splits ON splits.index_uid = $1 AND splits.split_id = requested.split_id
     WHERE splits.split_state NOT IN ('MarkedForDeletion', 'ScheduledForDeletion')
     ORDER BY splits.split_id
-    LIMIT $3::bigint
+    LIMIT cardinality($2::text[])
     FOR UPDATE OF splits
 )
 UPDATE {table} AS splits SET
