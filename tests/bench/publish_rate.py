@@ -35,6 +35,7 @@ PUBLISHES_PER_BUSY_PIPELINE: Final = sized(10, smoke=2)
 QUIET_INTERVAL_SECONDS: Final = 0.1
 IDLE_SAMPLES: Final = sized(10, smoke=2)
 OUR_NODE: Final = "our node"
+QUICKWIT_NODE: Final = "Quickwit's node"
 ONE_WAY_DELAY_SECONDS: Final = 0.0005
 SLOW_COMMITS: Final = {
     "fsync": "on",
@@ -69,28 +70,9 @@ async def _measure(deployment: Deployment, settings: Settings, report: Report) -
         AsyncExitStack() as stack,
     ):
         report.add("Round trip to the delayed database", await round_trip_ms(network.uri), "ms")
-        node = deployment.cluster.add(
-            "delayed", Role.METASTORE, network.uri, proxy=STANDALONE_SETTINGS
+        addresses = await stack.enter_async_context(
+            primary_nodes(deployment, settings, network.uri)
         )
-        node.start()
-        stack.callback(node.kill)
-        await node.wait_ready()
-        addresses = {OUR_NODE: node.address}
-        if settings.quickwit is not None:
-            quickwit = await deployment.start_quickwit(settings.quickwit, network.uri)
-            stack.push_async_callback(quickwit.kill)
-            addresses["Quickwit's node"] = quickwit.address
-        if settings.baseline_python is not None:
-            baseline = deployment.cluster.add(
-                "baseline", Role.METASTORE, network.uri, proxy=STANDALONE_SETTINGS
-            )
-            # Without `-I`, it would import the working directory's code.
-            command = [str(settings.baseline_python.absolute()), "-I", "-m", "proxy"]
-            version = releases.run(*command, "--version").split()[-1]
-            baseline.launch([*command, "run", "--service", "metastore"], baseline.variables)
-            stack.callback(baseline.kill)
-            await baseline.wait_ready()
-            addresses[f"version {version}"] = baseline.address
         drivers = {}
         for name, address in addresses.items():
             channel = grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
@@ -103,6 +85,35 @@ async def _measure(deployment: Deployment, settings: Settings, report: Report) -
                     rates[name].append(await _publish_rate(driver, kind))
             _report_rates(report, kind, rates)
         await _measure_isolation(drivers, settings.rounds, report)
+
+
+@asynccontextmanager
+async def primary_nodes(
+    deployment: Deployment, settings: Settings, uri: str
+) -> AsyncIterator[dict[str, str]]:
+    """Run the primary nodes to compare on one database, and yield their addresses by name."""
+    async with AsyncExitStack() as stack:
+        node = deployment.cluster.add("current", Role.METASTORE, uri, proxy=STANDALONE_SETTINGS)
+        node.start()
+        stack.callback(node.kill)
+        await node.wait_ready()
+        addresses = {OUR_NODE: node.address}
+        if settings.quickwit is not None:
+            quickwit = await deployment.start_quickwit(settings.quickwit, uri)
+            stack.push_async_callback(quickwit.kill)
+            addresses[QUICKWIT_NODE] = quickwit.address
+        if settings.baseline_python is not None:
+            baseline = deployment.cluster.add(
+                "baseline", Role.METASTORE, uri, proxy=STANDALONE_SETTINGS
+            )
+            # Without `-I`, it would import the working directory's code.
+            command = [str(settings.baseline_python.absolute()), "-I", "-m", "proxy"]
+            version = releases.run(*command, "--version").split()[-1]
+            baseline.launch([*command, "run", "--service", "metastore"], baseline.variables)
+            stack.callback(baseline.kill)
+            await baseline.wait_ready()
+            addresses[f"version {version}"] = baseline.address
+        yield addresses
 
 
 def _report_rates(report: Report, kind: str, rates: Samples) -> None:
