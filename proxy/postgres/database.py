@@ -14,13 +14,8 @@ from proxy.postgres.parameters import APPLICATION_NAME
 from proxy.postgres.pool import ConnectionPool
 from proxy.redaction import redact
 
-# Streams and writes each leave this many connections free for short reads.
+# Streams leave this many connections free for short reads and writes.
 RESERVED_CONNECTIONS: Final = 2
-
-
-def connection_quota(settings: PoolSettings) -> int:
-    """Return how many pooled connections streams can hold, and likewise writes."""
-    return max(1, settings.max_connections - RESERVED_CONNECTIONS)
 
 
 class Database:
@@ -35,7 +30,6 @@ class Database:
         meter: Measures the lag of its connections.
         pool: Holds the connections that serve requests.
         stream_quota: Limits the pooled connections that streams can hold.
-        write_quota: Limits the pooled connections that writes can hold.
         list_quota: Limits those that `ListSplits` can hold on a primary node, streams included.
     """
 
@@ -59,9 +53,8 @@ class Database:
         # Behind a pooler, every transaction can reach another server, and is measured by itself.
         has_fixed_servers = read_only and not uri.is_pooled
         self.pool = ConnectionPool(self.connector, settings, meter if has_fixed_servers else None)
-        quota = connection_quota(settings)
+        quota = max(1, settings.max_connections - RESERVED_CONNECTIONS)
         self.stream_quota = asyncio.Semaphore(quota)
-        self.write_quota = asyncio.Semaphore(quota)
         # Of the connections that streams leave free, one is for short lists and one for other RPCs.
         self.list_quota = asyncio.Semaphore(quota + 1)
 

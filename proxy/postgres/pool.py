@@ -108,7 +108,8 @@ class ConnectionPool:
         # Replacements for lagging connections. asyncpg's pool adopts them when it next connects.
         self._replacements: list[TrackedConnection] = []
         self._pool: asyncpg.Pool[asyncpg.Record] | None = None
-        self._waiting = 0
+        # When each waiting caller arrived, oldest first.
+        self._waiting_since: list[float] = []
         self._check_failure: _CheckFailure | None = None
         # When the first connection was handed out after the latest outage.
         self._recovered_at = 0.0
@@ -119,13 +120,18 @@ class ConnectionPool:
         is_unavailable = self._connector.unavailable_at > self._recovered_at
         return is_unavailable or time.monotonic() - self._recovered_at < RECOVERY_SECONDS
 
+    def is_starved(self) -> bool:
+        """Return whether a caller has spent over half of its timeout waiting for a connection."""
+        cutoff = time.perf_counter() - self.settings.acquire_timeout / 2
+        return bool(self._waiting_since) and self._waiting_since[0] < cutoff
+
     def stats(self) -> PoolStats:
         """Return the current pool usage."""
         return PoolStats(
             open=0 if self._pool is None else self._pool.get_size(),
             idle=0 if self._pool is None else self._pool.get_idle_size(),
             max=self.settings.max_connections,
-            waiting=self._waiting,
+            waiting=len(self._waiting_since),
         )
 
     async def open(self) -> None:
@@ -240,11 +246,11 @@ class ConnectionPool:
     @contextmanager
     def _measure_wait(self) -> Iterator[None]:
         started = time.perf_counter()
-        self._waiting += 1
+        self._waiting_since.append(started)
         try:
             yield
         finally:
-            self._waiting -= 1
+            self._waiting_since.remove(started)
             waited = time.perf_counter() - started
             if (call := current_call.get()) is not None:
                 call.pool_wait += waited
@@ -280,7 +286,7 @@ class ConnectionPool:
                             if not isinstance(error, TEMPORARILY_UNAVAILABLE) or fail_fast():
                                 raise
                             timeout.reschedule(min(deadline, started + OUTAGE_WAIT_SECONDS))
-                        shared_interval = self._waiting / MAX_RETRIES_PER_SECOND
+                        shared_interval = len(self._waiting_since) / MAX_RETRIES_PER_SECOND
                         await asyncio.sleep(max(RETRY_INTERVAL_SECONDS, shared_interval))
         except DRIVER_ERRORS as error:
             if connect_error is None and pool.get_size() == self.settings.max_connections:
@@ -296,7 +302,7 @@ class ConnectionPool:
         try:
             # The proxy raises `InterfaceError` if the connection is closed during the checks.
             is_new = connection.opened_at >= started
-            is_usable = await self._is_usable(connection, writes=writes)
+            is_usable = await self._is_usable(connection, writes=writes, is_new=is_new)
             if is_new:
                 self._check_failure = None
         except DRIVER_ERRORS as error:
@@ -317,13 +323,15 @@ class ConnectionPool:
         self._check_failure = _CheckFailure(reason, time.monotonic(), backoff)
         return reason
 
-    async def _is_usable(self, connection: TrackedConnection, *, writes: bool) -> bool:
+    async def _is_usable(
+        self, connection: TrackedConnection, *, writes: bool, is_new: bool
+    ) -> bool:
         was_idle = connection.idle_seconds(time.monotonic()) > PING_AFTER_IDLE_SECONDS
         connection.mark_acquired()
         if await self._is_expired(connection):
             return False
         if writes or (was_idle and not self._connector.is_login_rejected):
-            await self._ping(connection)
+            await self._ping(connection, is_new=is_new)
         return not await self._replace_if_lagging(connection) and not connection.is_closed()
 
     async def _replace_if_lagging(self, connection: TrackedConnection) -> bool:
@@ -348,10 +356,11 @@ class ConnectionPool:
             return False
         return True
 
-    async def _ping(self, connection: TrackedConnection) -> None:
+    async def _ping(self, connection: TrackedConnection, *, is_new: bool) -> None:
         started = time.monotonic()
-        # Wait longer before discarding a connection that cannot be replaced.
-        timeout = OUTAGE_WAIT_SECONDS if self._connector.is_login_rejected else PING_TIMEOUT_SECONDS
+        # Wait longer if the connection cannot be replaced, or its replacement would be no faster.
+        is_last_resort = is_new or self._connector.is_login_rejected
+        timeout = OUTAGE_WAIT_SECONDS if is_last_resort else PING_TIMEOUT_SECONDS
         try:
             async with asyncio.timeout(timeout):
                 if self._meter is None:

@@ -53,8 +53,7 @@ class QueryRunner:
 
         Args:
             database: Supplies the connections.
-            writes: Whether the statements modify data. Writes check their connection first, and
-                cannot occupy the whole pool while they wait for locks or a synchronous standby.
+            writes: Whether the statements modify data. Writes check their connection first.
             lists_splits: Whether the request is a `ListSplits`. Slow searches cannot occupy the
                 whole of a pool that also serves writes.
             fail_fast: Returns whether the caller has an alternative to an unavailable server.
@@ -170,11 +169,9 @@ class QueryRunner:
             yield batch
 
     def _acquire(self) -> AbstractAsyncContextManager[TrackedConnection]:
-        if self._writes:
-            return self._acquire_within(self.database.write_quota)
         if self._lists_splits and not self.database.read_only:
             return self._acquire_within(self.database.list_quota)
-        return self.database.pool.acquire(writes=False, fail_fast=self._fail_fast)
+        return self.database.pool.acquire(writes=self._writes, fail_fast=self._fail_fast)
 
     async def _check_lag(self, connection: TrackedConnection) -> None:
         check = self._lag_check

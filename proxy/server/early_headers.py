@@ -3,7 +3,8 @@
 A Quickwit node makes six metastore calls at a time, cancels each after 10 seconds, and retries it
 twice (`metastore.rs` in `quickwit-serve`). All three rules stop applying to a list when its headers
 arrive. Withholding them therefore blocks other searches, but sending them rules out a retry on
-another node. So they are sent only if the list is merely slow, and this node then does the retries.
+another node. So they are sent only if the list is merely slow, and this node then does the retries
+and applies a timeout.
 
 Early headers are empty. A response's origin is always in its trailers.
 """
@@ -29,7 +30,7 @@ HEADER_DELAY_SECONDS: Final = 0.1
 RETRY_BACKOFFS_SECONDS: Final = (1.0, 2.0)
 _OVERLOAD_BACKOFF_SECONDS: Final = 0.25
 # Without early headers, a searcher would have made three attempts of 10 seconds each.
-_ALL_ATTEMPTS_SECONDS: Final = (1 + len(RETRY_BACKOFFS_SECONDS)) * QUICKWIT_TIMEOUT_SECONDS
+FIRST_MESSAGE_TIMEOUT_SECONDS: Final = (1 + len(RETRY_BACKOFFS_SECONDS)) * QUICKWIT_TIMEOUT_SECONDS
 
 
 @dataclass(slots=True)
@@ -52,7 +53,12 @@ class EarlyHeaderQuota:
 
 
 class ResponseHeaders:
-    """Decides when one call's headers are sent, and which retries that leaves to this node."""
+    """Decides when one call's headers are sent, and which retries that leaves to this node.
+
+    Attributes:
+        first_message_timeout: Takes the place of a searcher's timeout for a list. The owner must
+            enter it before it serves a read.
+    """
 
     def __init__(self, context: Context, call: ServerCall, quota: EarlyHeaderQuota) -> None:
         """Start the timer of a list. The owner must call `close` before it sends the status."""
@@ -65,12 +71,17 @@ class ResponseHeaders:
         self._is_closed = False
         self._task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._has_timeout = call.method.is_streaming and call.may_be_from_quickwit
+        timeout = FIRST_MESSAGE_TIMEOUT_SECONDS if self._has_timeout else None
+        self.first_message_timeout = asyncio.timeout(timeout)
         # Our own nodes have no use for early headers.
         if call.method.is_streaming and not call.is_forwarded:
             self._timer = asyncio.get_running_loop().call_later(HEADER_DELAY_SECONDS, self._on_slow)
 
     async def send(self) -> None:
         """Send the call's `initial_metadata` ahead of its first message, unless it is too late."""
+        if self._has_timeout:
+            self.first_message_timeout.reschedule(None)
         await self.close()
         if self._call.initial_metadata and not self._were_sent_early:
             await self._context.send_initial_metadata(self._call.initial_metadata)
@@ -105,8 +116,8 @@ class ResponseHeaders:
         if isinstance(error, errors.TooManyRequests):
             # Quickwit does not retry this error. Without the early headers of other lists, the
             # read might still be queued in its searcher, so it waits here instead.
-            timeout = _ALL_ATTEMPTS_SECONDS if self._were_sent_early else QUICKWIT_TIMEOUT_SECONDS
-            has_time = time.monotonic() - self._started_at < timeout
+            elapsed = time.monotonic() - self._started_at
+            has_time = self._were_sent_early or elapsed < QUICKWIT_TIMEOUT_SECONDS
             return _OVERLOAD_BACKOFF_SECONDS if self._quota.used and has_time else None
         if self._were_sent_early and error.is_transient:
             return next(self._backoffs, None)

@@ -15,7 +15,6 @@ import grpc
 from proxy import errors
 from proxy.config import NodeConfig
 from proxy.errors import Code
-from proxy.postgres.database import connection_quota
 from proxy.roles import Role
 from proxy.routing import consistency
 from proxy.routing.consistency import Route
@@ -24,7 +23,11 @@ from proxy.server.access import WriteGuard
 from proxy.server.byte_budget import ByteBudget, Reservation
 from proxy.server.caller import CallerInfo
 from proxy.server.cluster_info import ClusterInfo
-from proxy.server.early_headers import EarlyHeaderQuota, ResponseHeaders
+from proxy.server.early_headers import (
+    FIRST_MESSAGE_TIMEOUT_SECONDS,
+    EarlyHeaderQuota,
+    ResponseHeaders,
+)
 from proxy.server.large_requests import LargeRequestAdmission
 from proxy.server.request_limits import is_small
 from proxy.server.request_summary import summarize_request, target_index
@@ -56,26 +59,18 @@ _COPIES_PER_MESSAGE: Final = 3
 SMALL_RESPONSE_BYTES: Final = 16 * 1024
 # An open stream also holds the rows for its next messages. Beyond this much of the response
 # budget, stalled streams are closed early to free them.
-_UNCONTENDED_RESPONSE_BYTES: Final = RESPONSE_BUDGET_BYTES // 16
+_UNCONTENDED_RESPONSE_BYTES: Final = RESPONSE_BUDGET_BYTES // 2
 # This leaves the caller time to try another node.
 _BUDGET_TIMEOUT_SECONDS: Final = QUICKWIT_TIMEOUT_SECONDS / 2
-# About what a forwarded stream counts for once its buffer is full.
-_FORWARDED_STREAM_BYTES: Final = 1024 * 1024
-# Few forwarded streams fit in the budget, and each can take seconds. A search times out after 30.
-_FORWARDED_BUDGET_TIMEOUT_SECONDS: Final = 30.0
+# For Quickwit, which does not retry a rejection, and for forwarded streams, of which few fit.
+_LONG_BUDGET_TIMEOUT_SECONDS: Final = 30.0
 
 
 class _OverBudgetError(Exception):
-    """The start of a response does not fit in the budget.
+    """The start of a response needs `size` bytes, which do not fit in the budget."""
 
-    Attributes:
-        size: The bytes to wait for.
-        timeout: How many seconds to wait.
-    """
-
-    def __init__(self, size: int, timeout: float) -> None:
+    def __init__(self, size: int) -> None:
         self.size = size
-        self.timeout = timeout
 
 
 class MetastoreService:
@@ -93,13 +88,15 @@ class MetastoreService:
         self.in_flight = 0
         self._handler = handler
         self._is_replica = config.role is Role.READ_REPLICA
+        self._has_database = config.role.has_database
         self._metrics = metrics
         self._write_guard = WriteGuard(config.proxy.allowed_writers, metrics)
         self._cluster_info = cluster_info
         self._max_message_size = config.grpc.max_message_size
         self._large_requests = LargeRequestAdmission(config.grpc.max_message_size)
-        connections = connection_quota(config.pool) if config.role.has_database else None
-        self._write_queues = WriteQueues(connections, config.pool.acquire_timeout, metrics)
+        # Writes leave a connection for reads while they wait for locks or a synchronous standby.
+        connections = max(1, config.pool.max_connections - 1)
+        self._write_queues = WriteQueues(connections if self._has_database else None, metrics)
         self._slow_threshold = config.proxy.slow_query_threshold or math.inf
         self._stall_timer = StallTimer(config.proxy.stalled_stream_timeout)
         self._response_budget = ByteBudget(RESPONSE_BUDGET_BYTES)
@@ -179,21 +176,32 @@ class MetastoreService:
     async def _admit_and_respond(
         self, call: ServerCall, context: Context, writer: ResponseWriter
     ) -> bytes | None:
-        weight = 0
         request_budget: AbstractAsyncContextManager[None] = nullcontext()
-        if not is_small(call.payload):
+        is_large = not is_small(call.payload)
+        if is_large:
             call.payload, weight = await self._large_requests.check(call.method, call.payload)
             call.contention_checks.append(self._large_requests.has_waiters)
             request_budget = self._large_requests.reserve(weight, len(call.payload))
         headers = ResponseHeaders(context, call, self._early_header_quota)
         if not call.method.is_read:
+            # A router has only the budget to protect. The next node would not know of a wait here.
+            is_queued = is_large or self._has_database
             with self._write_guard.authorize(call, CallerInfo.from_context(context)):
                 # The queue comes first, so that a waiting write holds none of the shared budget.
-                async with self._write_queues.admit(call, weight), request_budget:
+                async with (
+                    self._write_queues.admit(call) if is_queued else nullcontext(),
+                    request_budget,
+                ):
                     return await self._respond(call, context, writer, headers)
         try:
-            async with request_budget:
+            async with headers.first_message_timeout, request_budget:
                 return await self._respond_within_budget(call, context, writer, headers)
+        except TimeoutError:
+            if not headers.first_message_timeout.expired():
+                raise
+            raise errors.Timeout(
+                f"the list did not start within {FIRST_MESSAGE_TIMEOUT_SECONDS:g} s"
+            ) from None
         finally:
             await headers.close()
 
@@ -208,7 +216,9 @@ class MetastoreService:
             return await self._respond_with_retries(call, context, writer, headers)
         except _OverBudgetError as error:
             size = error.size
-            timeout = error.timeout
+        timeout = _BUDGET_TIMEOUT_SECONDS
+        if call.buffered_bytes or call.may_be_from_quickwit:
+            timeout = _LONG_BUDGET_TIMEOUT_SECONDS
         reservation = self._reservation(call, context)
         self._response_budget.release(reservation)
         try:
@@ -268,10 +278,7 @@ class MetastoreService:
         reservation = self._reservation(call, context)
         can_restart = call.method.is_read and call.messages == 0 and not call.has_waited_for_budget
         if can_restart and not self._response_budget.has_room(reservation, size):
-            if call.buffered_bytes:
-                size = max(size, _FORWARDED_STREAM_BYTES)
-                raise _OverBudgetError(size, _FORWARDED_BUDGET_TIMEOUT_SECONDS)
-            raise _OverBudgetError(size, _BUDGET_TIMEOUT_SECONDS)
+            raise _OverBudgetError(size)
         self._response_budget.resize(reservation, size)
 
     def _reservation(self, call: ServerCall, context: Context) -> Reservation:

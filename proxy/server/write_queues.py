@@ -1,14 +1,16 @@
 """Queues writes by index, so that a locked or busy index cannot hold up the others.
 
 Writes to one index mostly run one at a time in PostgreSQL. Those that wait here instead hold no
-database connection, and no part of the budget for large requests.
+database connection, and no part of the budget for large requests. A write that fails here has
+changed nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from collections import deque
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -19,15 +21,17 @@ from google.protobuf.message import DecodeError
 from proxy import errors
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.server.request_summary import target_index
-from proxy.server.server_call import ServerCall
+from proxy.server.server_call import QUICKWIT_TIMEOUT_SECONDS, ServerCall
 from proxy.telemetry.metrics import Metrics
 
 # While one write holds the index's lock, the next ones begin their transactions.
-MAX_CONNECTIONS_PER_QUEUE: Final = 3
-# A queue takes another connection only if that leaves this many free for each one that it holds.
-_HEADROOM_FACTOR: Final = 2
-# The combined weight of a queue's running writes. A heavier write runs alone.
-_MAX_RUNNING_BYTES: Final = 2 * 1024 * 1024
+SLOTS_PER_QUEUE: Final = 3
+# The part of its caller's timeout after which a waiting write fails, so that the caller learns why.
+_WAIT_FRACTION: Final = 0.9
+# A write is expected to take up to this many times as long as the previous one.
+_DURATION_MARGIN: Final = 1.5
+# A router that forwards a call without a deadline sets one that is further away than this.
+_MAX_DEADLINE_SECONDS: Final = 3600.0
 # For the waiting writes of all queues.
 MAX_WAITING_BYTES: Final = 64 * 1024 * 1024
 # An allowance for the state of a call, apart from its request.
@@ -51,109 +55,112 @@ _LOCKED_ROWS: Final = {
 
 @dataclass(eq=False)
 class _Write:
-    weight: int
+    """A write, which fails unless it starts before `expires_at`. Times are monotonic seconds."""
+
+    queue: str
+    expires_at: float
+    started_at: float = 0.0
     started: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-@dataclass
-class _Queue:
-    name: str
-    running: set[_Write] = field(default_factory=set)
-    waiting: deque[_Write] = field(default_factory=deque)
-    waiting_bytes: int = 0
-
-
 class WriteQueues:
-    """Starts the writes of each queue in order, a few at a time. Every queue may always run one."""
+    """Starts a few writes of each queue at a time, and no more in total than have a connection."""
 
-    def __init__(self, connections: int | None, timeout: float, metrics: Metrics) -> None:
+    def __init__(self, connections: int | None, metrics: Metrics) -> None:
         """Create empty queues.
 
         Args:
             connections: The database connections for writes, or None if the node has none.
-            timeout: Maximum wait in seconds.
             metrics: Counts rejected writes.
         """
-        self._connections = connections
-        self._timeout = timeout
+        self._connections = connections or math.inf
         self._metrics = metrics
-        self._queues: dict[str, _Queue] = {}
-        self._running_count = 0
-        self._waiting_bytes = 0
+        # The writes of all queues, oldest first.
+        self._waiting: list[_Write] = []
+        self._waiting_bytes: Counter[str] = Counter()
+        self._running: Counter[str] = Counter()
 
     @asynccontextmanager
-    async def admit(self, call: ServerCall, weight: int) -> AsyncIterator[None]:
+    async def admit(self, call: ServerCall) -> AsyncIterator[None]:
         """Wait for a write's turn, which lasts until the block exits.
 
         Args:
             call: A write whose request is uncompressed, and within the request limits.
-            weight: The bytes that it needs from the budget for large requests.
 
         Raises:
             Unavailable: The queue is full. Quickwit retries this error, unlike `TooManyRequests`.
             Db: The wait timed out, as for a connection. Quickwit retries this error too.
             Timeout: The caller's deadline has passed.
         """
-        name = _queue_name(call)
-        queue = self._queues.setdefault(name, _Queue(name))
-        write = _Write(weight + _CALL_BYTES)
-        queue.waiting.append(write)
+        expires_at = time.monotonic() + _WAIT_FRACTION * _caller_timeout(call)
+        write = _Write(_queue_name(call), expires_at)
         try:
-            self._start_writes(queue)
-            if not write.started.is_set():
-                await self._wait(call, queue, write)
+            if self._has_slot(write.queue):
+                self._start(write)
+            else:
+                await self._wait(call, write)
             yield
         finally:
             if write.started.is_set():
-                queue.running.remove(write)
-                self._running_count -= 1
-            else:
-                queue.waiting.remove(write)
-            self._start_writes(queue)
-            if not queue.running:
-                del self._queues[name]
+                self._running -= Counter([write.queue])
+                self._start_waiting_writes(time.monotonic() - write.started_at)
 
-    async def _wait(self, call: ServerCall, queue: _Queue, write: _Write) -> None:
+    async def _wait(self, call: ServerCall, write: _Write) -> None:
         size = len(call.payload) + _CALL_BYTES
         # A queue must leave as much free as it already holds, so that other queues still have room.
-        if self._waiting_bytes + size + queue.waiting_bytes > MAX_WAITING_BYTES:
+        free = MAX_WAITING_BYTES - self._waiting_bytes.total()
+        if size + self._waiting_bytes[write.queue] > free:
             self._metrics.request_shed(call.method)
-            raise errors.Unavailable(f"too many writes are waiting in the queue for {queue.name}")
+            raise errors.Unavailable(f"too many writes are waiting in the queue for {write.queue}")
         queued_at = time.monotonic()
-        queue.waiting_bytes += size
-        self._waiting_bytes += size
+        timeout = write.expires_at - queued_at
+        self._waiting.append(write)
+        self._waiting_bytes[write.queue] += size
         try:
-            async with asyncio.timeout(self._timeout):
+            async with asyncio.timeout(timeout):
                 await write.started.wait()
         except TimeoutError:
             raise errors.Db(
-                f"the write timed out after {self._timeout:g} s in the queue for {queue.name}"
+                f"the write timed out after {timeout:.1f} s in the queue for {write.queue}"
             ) from None
         finally:
-            queue.waiting_bytes -= size
-            self._waiting_bytes -= size
+            self._waiting.remove(write)
+            self._waiting_bytes -= Counter({write.queue: size})
             call.pool_wait += time.monotonic() - queued_at
         # grpcio cancels an expired call, but may not have done so yet.
         if call.time_remaining <= 0:
-            raise errors.Timeout(f"the deadline expired in the queue for {queue.name}")
+            raise errors.Timeout(f"the deadline expired in the queue for {write.queue}")
 
-    def _start_writes(self, queue: _Queue) -> None:
-        while queue.waiting and self._can_start(queue, queue.waiting[0]):
-            write = queue.waiting.popleft()
-            queue.running.add(write)
-            self._running_count += 1
-            write.started.set()
+    def _start_waiting_writes(self, previous_duration: float) -> None:
+        """Fill the free slots, starting with the oldest write that is likely to finish in time.
 
-    def _can_start(self, queue: _Queue, write: _Write) -> bool:
-        if not queue.running:
-            return True
-        if write.weight + sum(other.weight for other in queue.running) > _MAX_RUNNING_BYTES:
-            return False
-        if self._connections is None:
-            return True
-        held = len(queue.running)
-        free = self._connections - self._running_count
-        return held < MAX_CONNECTIONS_PER_QUEUE and free > _HEADROOM_FACTOR * held
+        Under overload, the oldest write of all is always about to time out. The duration of the
+        previous write only affects the order, so one that waited for a lock does no harm.
+        """
+        finish_at = time.monotonic() + _DURATION_MARGIN * previous_duration
+        # The sort is stable, so the writes that have enough time keep their order.
+        for write in sorted(self._waiting, key=lambda write: -min(write.expires_at, finish_at)):
+            if not write.started.is_set() and self._has_slot(write.queue):
+                self._start(write)
+
+    def _has_slot(self, queue: str) -> bool:
+        total = self._running.total()
+        if not self._running[queue]:
+            return total < self._connections
+        # The last third of the connections is for queues that have none.
+        return self._running[queue] < SLOTS_PER_QUEUE and total + 1 <= 2 * self._connections / 3
+
+    def _start(self, write: _Write) -> None:
+        self._running[write.queue] += 1
+        write.started_at = time.monotonic()
+        write.started.set()
+
+
+def _caller_timeout(call: ServerCall) -> float:
+    """Return the seconds until the caller gives up. Quickwit does so without setting a deadline."""
+    if call.may_be_from_quickwit or call.time_remaining > _MAX_DEADLINE_SECONDS:
+        return min(call.time_remaining, QUICKWIT_TIMEOUT_SECONDS)
+    return call.time_remaining
 
 
 def _queue_name(call: ServerCall) -> str:

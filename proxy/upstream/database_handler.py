@@ -139,7 +139,8 @@ class DatabaseHandler:
         self, call: ServerCall, query: DatabaseQuery[T], lag_check: LagCheck, fail_fast: FailFast
     ) -> AsyncGenerator[T, None]:
         ticket = self._admission.admit(call.method)
-        call.contention_checks.append(self._has_pool_waiters)
+        is_pool_starved = self._metastore.database.pool.is_starved
+        call.contention_checks.append(is_pool_starved)
         try:
             report = self._monitor.report
             if not report.is_schema_ready:
@@ -156,7 +157,4 @@ class DatabaseHandler:
                     yield result
         finally:
             self._admission.release(call.method, ticket)
-            call.contention_checks.remove(self._has_pool_waiters)
-
-    def _has_pool_waiters(self) -> bool:
-        return self._metastore.database.pool.stats().waiting > 0
+            call.contention_checks.remove(is_pool_starved)

@@ -248,6 +248,17 @@ async def test_last_connection_is_kept_while_logins_are_rejected(
             assert await QueryRunner(database).fetchval("SELECT 1") == 1
 
 
+async def test_write_succeeds_although_every_ping_is_slow(
+    fresh_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("proxy.postgres.pool.PING_TIMEOUT_SECONDS", 0.001)
+    async with (
+        Network(fresh_database.primary_uri, delay=0.005).run() as network,
+        opened(network.uri) as database,
+    ):
+        assert await QueryRunner(database, writes=True).fetchval("SELECT 1") == 1
+
+
 async def test_frozen_server_does_not_delay_cancellation(module_pair: PostgresPair) -> None:
     server = module_pair.primary
     async with opened(server.uri(), SMALL_POOL) as database:
@@ -290,7 +301,7 @@ async def test_abandoned_write_does_not_run_when_a_frozen_server_resumes(
         assert await QueryRunner(database).fetchval("SELECT array_agg(n) FROM abandoned") == [2]
 
 
-async def test_blocked_writes_leave_connections_for_reads(
+async def test_write_that_waits_for_a_synchronous_standby_is_reported(
     module_pair: PostgresPair,
 ) -> None:
     server = module_pair.primary
@@ -298,13 +309,7 @@ async def test_blocked_writes_leave_connections_for_reads(
     async with monitoring(Role.METASTORE, server.uri()) as (database, monitor):
         writer = QueryRunner(database, writes=True)
         async with synchronous_standbys(server, "nobody"):
-            insert = "INSERT INTO synchronous VALUES (1)"
-            writes = [asyncio.create_task(writer.execute(insert)) for _ in range(20)]
+            write = asyncio.create_task(writer.execute("INSERT INTO synchronous VALUES (1)"))
             await wait_for_warning(monitor, ProblemCode.SYNCHRONOUS_STANDBY_MISSING)
-            await server.wait_until(
-                "SELECT count(*) >= 8 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-            )
-            async with asyncio.timeout(1):
-                assert await QueryRunner(database).fetchval("SELECT 1") == 1
-        await asyncio.gather(*writes, return_exceptions=True)
+        await write
         await wait_until_cleared(monitor, ProblemCode.SYNCHRONOUS_STANDBY_MISSING)

@@ -136,6 +136,36 @@ async def test_node_takes_over_the_retries_of_a_searcher(
         assert primary.calls["ListSplits"] == attempts
 
 
+@pytest.mark.parametrize("timeout", [None, 60], ids=["Quickwit", "with a deadline"])
+async def test_only_the_first_message_of_a_searchers_list_has_a_timeout(
+    monkeypatch: pytest.MonkeyPatch, timeout: float | None
+) -> None:
+    monkeypatch.setattr(early_headers, "FIRST_MESSAGE_TIMEOUT_SECONDS", 1.5)
+    end = Gate()
+
+    async def unfinished_list(*_: object) -> AsyncIterator[bytes]:
+        # This is more than a router buffers.
+        yield bytes(2 * 1024 * 1024)
+        await end()
+
+    async with routed() as (primary, client, _):
+        stuck = start_list(client, timeout)
+        assert await has_headers(stuck)
+        primary.stream = unfinished_list
+        started = start_list(client, timeout)
+        assert await started.read()
+        await asyncio.sleep(2)
+        end.is_open.set()
+        assert await started.read() is grpc.aio.EOF
+        if timeout is None:
+            with pytest.raises(grpc.aio.AioRpcError, match="the list did not start within"):
+                await asyncio.wait_for(stuck.read(), 10)
+            await until(lambda: primary.canceled == 1)
+        else:
+            primary.gate.is_open.set()
+            assert await stuck.read() == b""
+
+
 async def test_immediate_failure_is_left_to_the_searcher(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(early_headers, "HEADER_DELAY_SECONDS", 5)
     async with routed() as (primary, client, _):

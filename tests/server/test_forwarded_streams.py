@@ -11,6 +11,7 @@ import pytest
 from proxy.client.options import NODE_RECEIVE_WINDOW_BYTES
 from proxy.roles import Role
 from proxy.server.metastore_service import RESPONSE_BUDGET_BYTES
+from proxy.server.responses import CONTENDED_STALL_TIMEOUT_SECONDS
 from tests.client.fake_node import FakeNode, reporting_primary
 from tests.server.support import SplitStream, start_search, unbuffered_channel
 from tests.support.local import address, local_config, running
@@ -38,9 +39,7 @@ async def forwarding(role: Role, database: ScratchDatabase) -> AsyncIterator[tup
 
     async with FakeNode("primary", role="metastore", replication=reporting_primary()) as primary:
         primary.stream = long_list
-        config = local_config(
-            "node", role, database, primary=(primary.address,), stalled_stream_timeout=None
-        )
+        config = local_config("node", role, database, primary=(primary.address,))
         async with running(config, is_ready=False) as node:
             await until(lambda: node.state.has_primary)
             yield address(node), primary
@@ -62,5 +61,7 @@ async def test_unread_lists_are_limited_without_blocking_others(
         await until(lambda: primary.calls["ListSplits"] - primary.canceled <= MAX_STREAMS)
         async with PlainClient(node) as client:
             assert await count_messages(start_search(client.channel, INDEX_UID)) == MESSAGES
+        # One caller's pause is no reason to close its lists, although some of them are waiting.
+        await asyncio.sleep(CONTENDED_STALL_TIMEOUT_SECONDS + 1)
         # The lists that did not fit have been waiting, and none is lost.
         assert await asyncio.gather(*map(count_messages, unread)) == [MESSAGES] * LISTS

@@ -136,6 +136,16 @@ async def test_unread_lists_do_not_block_other_callers(deployment: ServingNodes,
     assert "Traceback" not in node.log_tail(1000)
 
 
+@pytest.mark.timing
+@pytest.mark.parametrize("path", ["cached", "sql", "forwarded"])
+async def test_ten_large_lists_survive_a_pause(deployment: ServingNodes, path: str) -> None:
+    async with unbuffered_channel(deployment.nodes[path].address) as channel:
+        streams = [start_search(channel, deployment.large_index) for _ in range(10)]
+        await asyncio.sleep(3.5)
+        listings = await asyncio.gather(*map(read_listing, streams))
+    assert {len(listing.split_ids) for listing in listings} == {LARGE_SPLITS}
+
+
 @pytest.mark.parametrize("path", ["cached", "sql", "forwarded"])
 async def test_unread_unary_responses_are_limited_per_connection(
     deployment: ServingNodes, path: str

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import time
 from collections.abc import AsyncIterator, Coroutine, Iterable
@@ -20,8 +21,10 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.roles import Role
 from proxy.rpcs import RPCS
+from proxy.server import write_queues
+from proxy.server.forwarding_handler import MAX_TIMEOUT_SECONDS
 from proxy.server.server_call import ServerCall
-from proxy.server.write_queues import MAX_CONNECTIONS_PER_QUEUE, MAX_WAITING_BYTES, WriteQueues
+from proxy.server.write_queues import MAX_WAITING_BYTES, SLOTS_PER_QUEUE, WriteQueues
 from proxy.telemetry.metrics import Metrics
 from tests.support.documents import DOC_MAPPING_UID, compact, shard_ids, split_metadata
 from tests.support.local import address, local_config, running
@@ -144,6 +147,18 @@ async def test_all_writes_to_a_locked_index_leave_room_for_others(writer: Writer
 
 
 @pytest.mark.slow
+async def test_writes_to_many_indexes_wait_and_leave_a_connection_for_reads(writer: Writer) -> None:
+    uids = [await writer.create_index(f"locked-{number}") for number in range(50)]
+
+    async def are_writes_blocked() -> bool:
+        return await writer.count_lock_waiters() == 9
+
+    async with writer.blocked(writer.stage(uid, "split") for uid in uids):
+        await until(are_writes_blocked)
+        await writer.call("IndexMetadata", index_id="locked-0")
+
+
+@pytest.mark.slow
 async def test_janitor_does_not_block_publishes_to_the_same_index(writer: Writer) -> None:
     uid = await writer.create_index()
     await writer.stage_and_publish(uid, *names(12))
@@ -178,7 +193,7 @@ async def test_canceled_writes_are_not_applied_and_free_their_places(writer: Wri
     await writer.stage(uid, *names(30))
 
     async def is_queue_blocked() -> bool:
-        return await writer.count_lock_waiters() == MAX_CONNECTIONS_PER_QUEUE
+        return await writer.count_lock_waiters() == SLOTS_PER_QUEUE
 
     publishes = (writer.publish(uid, name) for name in names(30))
     stages = (writer.stage(uid, f"new-{name}") for name in names(30))
@@ -220,22 +235,25 @@ async def test_slow_lists_leave_a_connection_for_other_calls(writer: Writer) -> 
             await writer.call("IndexMetadata", index_id="logs")
 
 
-def new_queues(timeout: float = 60) -> WriteQueues:
-    """Return queues that each run one write at a time."""
-    return WriteQueues(1, timeout, Metrics(Role.METASTORE, {}))
+def new_queues(connections: int = 1) -> WriteQueues:
+    """With one or two connections, each queue runs one write at a time."""
+    return WriteQueues(connections, Metrics(Role.METASTORE, {}))
 
 
-def new_call(index_id: str = "logs", size: int = 0) -> ServerCall:
+def new_call(index_id: str = "logs", size: int = 0, timeout: float = 60) -> ServerCall:
     request = pb.StageSplitsRequest(
         index_uid={"index_id": index_id}, split_metadata_list_serialized_json=" " * size
     )
     rpc = RPCS["StageSplits"]
     payload = request.SerializeToString()
-    return ServerCall(rpc_name=rpc.name, metadata=(), method=rpc, payload=payload, peer="")
+    deadline = time.monotonic() + timeout
+    return ServerCall(
+        rpc_name=rpc.name, metadata=(), method=rpc, payload=payload, peer="", deadline=deadline
+    )
 
 
 async def take_turn(queues: WriteQueues, call: ServerCall) -> None:
-    async with queues.admit(call, 0):
+    async with queues.admit(call):
         pass
 
 
@@ -244,10 +262,10 @@ async def test_writes_start_in_order_unless_they_are_canceled() -> None:
     started = []
 
     async def write(number: int) -> None:
-        async with queues.admit(new_call(), 0):
+        async with queues.admit(new_call()):
             started.append(number)
 
-    async with queues.admit(new_call(), 0):
+    async with queues.admit(new_call()):
         tasks = [asyncio.create_task(write(number)) for number in range(50)]
         await asyncio.sleep(0)
     # The first write has just been given its turn.
@@ -261,7 +279,7 @@ async def test_writes_start_in_order_unless_they_are_canceled() -> None:
 async def test_write_does_not_start_after_its_deadline() -> None:
     queues = new_queues()
     call = new_call()
-    async with queues.admit(new_call(), 0):
+    async with queues.admit(new_call()):
         write = asyncio.create_task(take_turn(queues, call))
         await asyncio.sleep(0)
         call.deadline = time.monotonic()
@@ -269,20 +287,44 @@ async def test_write_does_not_start_after_its_deadline() -> None:
         await write
 
 
-async def test_wait_times_out_with_a_retryable_error() -> None:
-    queues = new_queues(timeout=0.01)
-    async with queues.admit(new_call(), 0):
+@pytest.mark.parametrize(
+    "timeout",
+    [0.1, math.inf, MAX_TIMEOUT_SECONDS],
+    ids=["deadline", "Quickwit", "through a router"],
+)
+async def test_wait_fails_with_a_retryable_error_before_the_caller_gives_up(
+    monkeypatch: pytest.MonkeyPatch, timeout: float
+) -> None:
+    monkeypatch.setattr(write_queues, "QUICKWIT_TIMEOUT_SECONDS", 0.1)
+    queues = new_queues()
+    async with queues.admit(new_call()):
         with pytest.raises(errors.Db, match="queue for index `logs`") as caught:
-            await take_turn(queues, new_call())
+            async with asyncio.timeout(5):
+                await take_turn(queues, new_call(timeout=timeout))
     assert caught.value.is_retryable
 
 
-async def test_full_queue_rejects_only_its_own_writes_with_a_retryable_error() -> None:
+async def test_write_that_would_finish_too_late_is_overtaken() -> None:
     queues = new_queues()
+    started = []
+
+    async def write(timeout: float) -> None:
+        async with queues.admit(new_call(timeout=timeout)):
+            started.append(timeout)
+
+    async with queues.admit(new_call()):
+        tasks = [asyncio.create_task(write(timeout)) for timeout in (1, 60, 120)]
+        await asyncio.sleep(0.4)
+    await asyncio.wait(tasks)
+    assert started[0] == 60
+
+
+async def test_full_queue_rejects_only_its_own_writes_with_a_retryable_error() -> None:
+    queues = new_queues(connections=2)
     large = new_call(size=MIB)
     # The second round needs the bytes of the first.
     for _ in range(2):
-        async with queues.admit(new_call(), 0), queues.admit(new_call("other"), 0):
+        async with queues.admit(new_call()), queues.admit(new_call("other")):
             tasks = [asyncio.create_task(take_turn(queues, large)) for _ in range(100)]
             other = asyncio.create_task(take_turn(queues, new_call("other", MIB)))
             await asyncio.sleep(0)
