@@ -38,6 +38,12 @@ ATTEMPTS_PER_ADDRESS: Final = 3
 Dial: TypeAlias = Callable[[PostgresUri], Awaitable[TrackedConnection]]
 _ConnectTask: TypeAlias = "asyncio.Task[tuple[DatabaseServer, TrackedConnection]]"
 
+_MISTAKES_IN_URI: Final = (
+    asyncpg.InsufficientPrivilegeError,
+    asyncpg.InvalidAuthorizationSpecificationError,
+    asyncpg.InvalidCatalogNameError,
+)
+
 
 @dataclass(frozen=True, slots=True)
 class DatabaseServer:
@@ -324,12 +330,10 @@ class ServerSelector:
         if isinstance(current_failure, LOGIN_REJECTED):
             # Preserve the type, so that the pool keeps its open connections to this server.
             return type(current_failure)(message)
-        error_types = {type(error) for error in failures.values()}
-        if unsuitable is None and len(error_types) == 1:
-            # Preserve the type, so that a mistake in the URI does not pass for an outage.
-            (error_type,) = error_types
-            if issubclass(error_type, (*LOGIN_REJECTED, asyncpg.InvalidCatalogNameError)):
-                return error_type(message)
+        for error in failures.values():
+            if self._current is None and isinstance(error, _MISTAKES_IN_URI):
+                # Preserve the type, so that the mistake does not pass for an outage.
+                return type(error)(message)
         if isinstance(unsuitable, SupersededServerError):
             return SupersededServerError(message, unsuitable.fix)
         # Omit the suggested fix: the right server is probably one of the unreachable ones.

@@ -47,7 +47,7 @@ _CERTIFICATE_UNVERIFIED: Final = (
     "`sslrootcert` for a private CA"
 )
 _PROMOTED: Final = (
-    "this node now reads from a primary database, because its standby is unavailable, behind or "
+    "this node reads from a primary database, because its standby is unavailable, behind or "
     "promoted; it returns to a standby in its URI as soon as one is usable"
 )
 _HEARTBEAT_STOPPED: Final = "the heartbeat has stopped, although the database appears to be current"
@@ -246,7 +246,8 @@ class DatabaseMonitor:
         self._sample = sample
         if sample.server.in_recovery:
             self._was_standby = True
-        is_promoted = self._was_standby and not sample.server.in_recovery
+        lists_standby = self._config.role is Role.READ_REPLICA and len(self._database.uri.hosts) > 1
+        is_promoted = (self._was_standby or lists_standby) and not sample.server.in_recovery
         self._set_warning(ProblemCode.STANDBY_PROMOTED, _PROMOTED if is_promoted else None)
         reading = sample.reading
         if reading.heartbeat is not None and reading.freshness is not None:

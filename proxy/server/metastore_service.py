@@ -306,7 +306,7 @@ class MetastoreService:
         metrics.callers.add(call.peer)
         if call.request is not None and (index_id := target_index(call.request)):
             metrics.indexes.add(index_id)
-        if self._is_search_of_replica(call):
+        if code is Code.OK and self._is_search_of_replica(call):
             metrics.last_search = time.time() // 60 * 60
         if call.pool_wait:
             metrics.record_pool_wait(call.pool_wait)

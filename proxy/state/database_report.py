@@ -23,7 +23,8 @@ class DatabaseReport:
             not reset this.
         migration_counts: The number of `applied`, `pending`, `failed` and `unknown` migrations.
         is_standby: Whether the server was in recovery when last reached.
-        is_promoted: Whether the server has left recovery since this node started.
+        is_promoted: Whether the server is a primary, although the node has used a standby or is a
+            replica node with several hosts.
         identity: The primary database that the data comes from, or empty if unknown.
         timeline: The timeline of a primary node's database, or 0.
         heartbeat_at: Monotonic time of the latest heartbeat that the probe has seen.

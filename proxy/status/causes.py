@@ -412,7 +412,8 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         title="{nodes_are} syncing from a primary database instead of a standby.",
         advice=(
             "If the standby is restarting or catching up, no action is needed, because nodes "
-            "return to it automatically. If it was promoted, give them a new standby."
+            "return to it automatically. Otherwise, check its address in their URI. If it was "
+            "promoted, give them a new standby."
         ),
     ),
     ProblemCode.DATABASE_IDENTITY_UNAVAILABLE: Cause(

@@ -30,7 +30,6 @@ from proxy.tls import TlsFiles
 
 # The longest that a new node waits for its peers and its database before it compares itself.
 DISCOVERY_TIMEOUT_SECONDS: Final = 5.0
-CALL_TIMEOUT_SECONDS: Final = 5.0
 _DISCOVERY_POLL_INTERVAL_SECONDS: Final = 0.05
 _MAX_QUERIED_NODES: Final = 3
 
@@ -70,19 +69,22 @@ class PrimaryNodes:
                 return
             await asyncio.sleep(_DISCOVERY_POLL_INTERVAL_SECONDS)
 
-    async def list_index_uids(self, patterns: Sequence[str]) -> frozenset[str] | None:
+    async def list_index_uids(
+        self, patterns: Sequence[str], timeout: float
+    ) -> frozenset[str] | None:
         """Return the UIDs of the indexes that match ID patterns, or None if no node responds."""
         request = pb.ListIndexesMetadataRequest(index_id_patterns=patterns).SerializeToString()
-        calls = [self._call(address, request) for address in self.addresses[:_MAX_QUERIED_NODES]]
+        addresses = self.addresses[:_MAX_QUERIED_NODES]
+        calls = [self._call(address, request, timeout) for address in addresses]
         responses = [uids for uids in await asyncio.gather(*calls) if uids is not None]
         return frozenset[str]().union(*responses) if responses else None
 
-    async def _call(self, address: str, request: bytes) -> list[str] | None:
+    async def _call(self, address: str, request: bytes, timeout: float) -> list[str] | None:
         options = ClientOptions.from_config(self._config)
         try:
             async with create_channel(address, options, tls=self._tls) as channel:
                 method: Any = channel.unary_unary(RPCS["ListIndexesMetadata"].path)
-                payload = await method(request, timeout=CALL_TIMEOUT_SECONDS)
+                payload = await method(request, timeout=timeout)
             return await asyncio.to_thread(_parse_index_uids, payload)
         except (grpc.RpcError, DecodeError, zstandard.ZstdError, msgspec.DecodeError) as error:
             log.debug("cannot list the indexes", extra={"backend": address, "reason": str(error)})

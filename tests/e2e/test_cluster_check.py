@@ -12,7 +12,7 @@ from proxy.cli.demo.processes import HOST, scratch_directory
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.consistency import CACHE, SERVED_BY
-from proxy.upstream.primary_nodes import CALL_TIMEOUT_SECONDS, DISCOVERY_TIMEOUT_SECONDS
+from proxy.upstream.primary_nodes import DISCOVERY_TIMEOUT_SECONDS
 from tests.e2e.conftest import wait_until_not_ready
 from tests.support.cluster import (
     DATABASE,
@@ -130,6 +130,32 @@ async def test_mismatch_after_a_start_without_indexes_is_only_reported(cluster: 
     assert node.count_in_log("node is not ready") == 0
 
 
+async def test_node_that_could_not_use_its_database_has_not_passed(cluster: Cluster) -> None:
+    await create_index(cluster)
+    primary = cluster.nodes[0]
+    await primary.terminate()
+    node = start_replica(cluster, "postgres", gossip=False, primary=[primary.address])
+    await wait_until_not_ready(node, "never created")
+    await asyncio.sleep(1)
+    primary.start()
+    await wait_until_not_ready(node, MISMATCH)
+    await create_schema(cluster.pair.primary_uri("postgres"))
+    await until(lambda: node.count_in_log(MISMATCH) > 1, node.log_tail)
+    await wait_until_not_ready(node, MISMATCH)
+    assert_never_ready(node)
+
+
+async def test_only_one_host_needs_to_reveal_a_mistake(cluster: Cluster) -> None:
+    await create_index(cluster)
+    await cluster.pair.standby.stop()
+    wrong = start_replica(cluster, "nowhere")
+    right = start_replica(cluster, DATABASE)
+    await right.wait_started()
+    await wait_for_text(right, "/status.txt", "syncing from a primary database")
+    await wait_until_not_ready(wrong, MISMATCH)
+    assert_never_ready(wrong)
+
+
 async def test_node_with_a_served_cache_does_not_wait_for_the_check(cluster: Cluster) -> None:
     await create_index(cluster)
     primary = cluster.nodes[0]
@@ -138,7 +164,8 @@ async def test_node_with_a_served_cache_does_not_wait_for_the_check(cluster: Clu
     await node.terminate()
     primary.freeze()
     node.start()
-    await node.wait_ready(CALL_TIMEOUT_SECONDS - 1)
+    # The check would wait 5 s for the frozen node.
+    await node.wait_ready(4)
 
     # Without a cache, the node passes once the primary node has failed to respond.
     new_node = start_replica(cluster, DATABASE, gossip=False, primary=[primary.address])
