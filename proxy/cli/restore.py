@@ -81,7 +81,7 @@ async def restore_backup(
             return exit_status
 
         restorer = Restorer(database, display.update)
-        await restorer.check(plan)
+        location = await restorer.check(plan)
         plan.warnings.append(_STOP_WARNING)
         display.print("\n".join(_plan_lines(plan, newer_file, str(database.uri))))
         if not is_confirmed:
@@ -94,23 +94,21 @@ async def restore_backup(
             "database": str(database.uri),
         }
         await _apply(restorer, plan, audit_fields)
-        display.print(
-            "\nThe restore is committed. If the rest is interrupted, run `metastore-proxy migrate`."
-        )
-        has_sync_indexes = await restorer.optimize()
-    _report_result(plan, has_sync_indexes=has_sync_indexes)
+        migrate = f"run `metastore-proxy migrate` on {location}, as the tables' owner"
+        display.print(f"\nThe restore is committed. If the rest is interrupted, {migrate}.")
+        if not await restorer.optimize():
+            display.print(f"To build the sync indexes, {migrate}.")
+    _report_result(plan)
     return 0
 
 
-def _report_result(plan: RestorePlan, *, has_sync_indexes: bool) -> None:
+def _report_result(plan: RestorePlan) -> None:
     """Print a summary, and raise `BackupError` if an index or a split was left out."""
     click.echo("Next, continue with docs/recovery.md.")
     click.echo(
         f"Restored {len(plan.restorable):,} of {len(plan.indexes):,} indexes: "
         f"{sum(index.split_count for index in plan.indexes):,} splits added."
     )
-    if not has_sync_indexes:
-        click.echo("Run `metastore-proxy migrate` as the tables' owner to build the sync indexes.")
     if any(map(describe_omission, plan.indexes)):
         raise BackupError("some indexes or splits were not restored, for the reasons given above")
 

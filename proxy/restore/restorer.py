@@ -13,7 +13,7 @@ from proxy.postgres import Database, migrations
 from proxy.postgres.connector import close_quietly
 from proxy.postgres.errors import describe
 from proxy.postgres.migrations import DeferredOutcome, ProgressCallback
-from proxy.postgres.schema import inspect_schema, translate_schema_errors
+from proxy.postgres.schema import SchemaLocation, inspect_schema, translate_schema_errors
 from proxy.restore import BackupError, metadata
 from proxy.restore.plan import RestorePlan, SplitProgress
 from proxy.restore.target import Target
@@ -44,10 +44,15 @@ class Restorer:
         self._database = database
         self._on_progress = on_progress
 
-    async def check(self, plan: RestorePlan) -> None:
-        """Check that the database would accept a plan, and add what depends on the database."""
+    async def check(self, plan: RestorePlan) -> SchemaLocation:
+        """Check that the database would accept a plan, and add what depends on the database.
+
+        Returns:
+            The database and schema that would receive the rows.
+        """
         schema = await inspect_schema(self._database)
-        if schema.problem is not None and not schema.is_empty:
+        is_usable = schema.is_empty and not schema.location.is_probably_wrong
+        if schema.problem is not None and not is_usable:
             raise BackupError(f"cannot restore into this database: {schema.problem.detail}")
         plan.creates_schema = schema.is_empty
         stored_ids: Collection[str] = ()
@@ -69,6 +74,7 @@ class Restorer:
                 f"the target will still lack {_list_indexes(missing)}, whose queued documents "
                 "Quickwit discards: restore every index that you need before you start it"
             )
+        return schema.location
 
     async def apply(self, plan: RestorePlan) -> None:
         """Insert all indexes that have no error, or none of them. `check` must have passed."""
