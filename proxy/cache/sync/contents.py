@@ -40,8 +40,8 @@ class CacheContents:
         defect: Why the file must be replaced, if it must. Until then, it serves what it can.
         has_evidence_of_loss: Whether the database was found replaced, rolled back or incomplete.
             Only a decision to follow it resets this.
-        is_loss_suspected: Whether the connected server may lack data, because it is being compared
-            or is unexpectedly far behind. This says nothing once the connection has failed.
+        is_loss_suspected: Whether the connected server may lack data, because it is being compared,
+            or is behind the cache although it appears fresh. A sync failure resets this.
         newest_split: See `CacheStatus.newest_split`.
     """
 
