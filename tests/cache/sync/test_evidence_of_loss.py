@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from proxy.cache.sync.inventory import Inventory
+from proxy.problems import ProblemCode
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.state.cache_status import DataLoss
 from tests.cache.replacement import dump, restore
@@ -84,6 +85,7 @@ async def test_missing_split_counts_as_lost_however_old_the_next_write_is(
     await harness.execute(backdate)
     async with harness.synced_cache() as cache:
         await until_saved(cache, DataLoss(indexes=0, splits=1, documents=1))
+        assert cache.status.saved[0].problem.code is ProblemCode.CACHE_SAVED
 
 
 async def test_latest_change_depends_only_on_writes(harness: CacheHarness, tmp_path: Path) -> None:
