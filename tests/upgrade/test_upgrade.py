@@ -44,7 +44,7 @@ RESTORED_ROWS: Final = {
     # Reads take `create_timestamp` from its column, and ignore the document's.
     "splits": """jsonb_build_array(split_id, split_state, date_trunc('second', create_timestamp),
         split_metadata_json::jsonb - 'create_timestamp')""",
-    "shards": "to_jsonb(shards) - 'update_timestamp'",
+    "shards": "to_jsonb(shards) - 'update_timestamp' - 'shard_state'",
     "delete_tasks": "to_jsonb(delete_tasks)",
     "index_templates": "to_jsonb(index_templates)",
 }
@@ -329,3 +329,5 @@ async def test_backup_of_an_earlier_release_is_restored(cluster: Cluster, versio
         original = await cluster.pair.primary.value(query, database=DATABASE)
         assert original, table
         assert await cluster.pair.primary.value(query, database="restored") == original
+    query = "SELECT shard_state::text FROM shards"
+    assert await cluster.pair.primary.value(query, database="restored") == "closed"
