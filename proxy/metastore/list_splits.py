@@ -20,6 +20,7 @@ from proxy.metastore.statements import BIGINT_MAX, statement
 from proxy.metastore.tag_filter import TagGroup, TagMatcher, normalize
 from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.telemetry.calls import current_call
 
 DEFAULT_MAX_MESSAGE_SIZE: Final = 20 * 1024 * 1024
 # Quickwit's error message for a corrupt row.
@@ -64,6 +65,8 @@ async def list_splits(
     splits_per_message = _INITIAL_SPLITS_PER_MESSAGE
     async with aclosing(_find_splits(database, decode_query(request))) as batches:
         async for rows in batches:
+            if (call := current_call.get()) is not None:
+                call.buffered_bytes = sum(len(row.split_metadata_json) for row in rows)
             for message in _encode_messages(rows, splits_per_message, max_message_size):
                 yield message
             splits_per_message = _SPLITS_PER_MESSAGE

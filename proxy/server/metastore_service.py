@@ -57,12 +57,11 @@ RESPONSE_BUDGET_BYTES: Final = 96 * 1024 * 1024
 _COPIES_PER_MESSAGE: Final = 3
 # A message of this size takes about as much memory as the call itself, and is not counted.
 SMALL_RESPONSE_BYTES: Final = 16 * 1024
-# An open stream also holds the rows for its next messages. Beyond this much of the response
-# budget, stalled streams are closed early to free them.
+# Beyond this much of the response budget, stalled streams are closed early to free their buffers.
 _UNCONTENDED_RESPONSE_BYTES: Final = RESPONSE_BUDGET_BYTES // 2
 # This leaves the caller time to try another node.
 _BUDGET_TIMEOUT_SECONDS: Final = QUICKWIT_TIMEOUT_SECONDS / 2
-# For Quickwit, which does not retry a rejection, and for forwarded streams, of which few fit.
+# For Quickwit, which does not retry a rejection, and for streams with a buffer, of which few fit.
 _LONG_BUDGET_TIMEOUT_SECONDS: Final = 30.0
 
 

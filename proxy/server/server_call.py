@@ -68,8 +68,6 @@ class ServerCall(CallRecord):
         has_waited_for_budget: Whether the read is being run again, now that there is room for it.
         queued_bytes: The size of the messages that the handler holds for later, which count toward
             the reservation too.
-        buffered_bytes: The memory that a forwarded stream can take for messages that it has
-            received but not relayed yet, including gRPC's receive window.
         is_source_responsive: Checks whether the cache, database or node that the call is waiting
             for responds at all. None until the call has selected one.
         initial_metadata: Sent before the first response message.
@@ -85,7 +83,6 @@ class ServerCall(CallRecord):
     reservation: Reservation | None = None
     has_waited_for_budget: bool = False
     queued_bytes: int = 0
-    buffered_bytes: int = 0
     is_source_responsive: Callable[[], Awaitable[bool]] | None = None
     initial_metadata: Metadata = ()
     trailing_metadata: Metadata = ()

@@ -38,6 +38,8 @@ class CallRecord:
         rows: Rows read from the database.
         messages: Response messages sent.
         sent_bytes: The total size of those messages.
+        buffered_bytes: The memory that a list takes for data that it has not sent yet: a batch of
+            rows, or a forwarded stream's buffer and receive window.
         attempts: Attempts to forward the call to another node.
         has_left_node: Whether the call has had a database connection, or has been forwarded. Until
             then, a write has certainly changed nothing.
@@ -53,6 +55,7 @@ class CallRecord:
     rows: int = 0
     messages: int = 0
     sent_bytes: int = 0
+    buffered_bytes: int = 0
     attempts: int = 0
     has_left_node: bool = False
     served_by: str = ""

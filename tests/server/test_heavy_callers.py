@@ -136,6 +136,21 @@ async def test_unread_lists_do_not_block_other_callers(deployment: ServingNodes,
     assert "Traceback" not in node.log_tail(1000)
 
 
+async def test_rows_of_unread_lists_count_toward_the_budget(deployment: ServingNodes) -> None:
+    node = deployment.nodes["sql"]
+    # These fit in one batch, so a list holds all of its rows but no connection.
+    index_uid = await create_splits(node.address, deployment.database, "one-batch", 2000, 20)
+    async with unbuffered_channel(node.address) as channel:
+        unread = []
+        is_waiting = False
+        while not is_waiting:
+            assert len(unread) < 50
+            unread.append(start_search(channel, index_uid, metadata=NO_EARLY_HEADERS))
+            started = asyncio.create_task(unread[-1].initial_metadata())
+            await asyncio.wait([started], timeout=2)
+            is_waiting = not started.done()
+
+
 @pytest.mark.timing
 @pytest.mark.parametrize("path", ["cached", "sql", "forwarded"])
 async def test_ten_large_lists_survive_a_pause(deployment: ServingNodes, path: str) -> None:
