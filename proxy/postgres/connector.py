@@ -51,6 +51,7 @@ class Connector:
     """Opens every connection to a database, whether or not it belongs to the pool.
 
     Attributes:
+        uri: The database's address and credentials.
         selector: Chooses among the URI's hosts.
         unavailable_at: Monotonic time at which an attempt last found the server down or full.
     """
@@ -72,7 +73,7 @@ class Connector:
             has_connections=lambda: bool(self.open_connections),
         )
         self.unavailable_at = 0.0
-        self._uri = uri
+        self.uri = uri
         self._max_lifetime = settings.max_lifetime
         self._read_only = read_only
         self._needs_primary = needs_primary
@@ -148,7 +149,7 @@ class Connector:
         Args:
             on_result: Called after each attempt, with its error if it failed.
         """
-        is_multi_host = len(self._uri.hosts) > 1
+        is_multi_host = len(self.uri.hosts) > 1
         interval = MULTI_HOST_FOLLOW_INTERVAL_SECONDS if is_multi_host else FOLLOW_INTERVAL_SECONDS
         while True:
             # Jitter keeps a round-robin balancer from always assigning the same server.
@@ -172,9 +173,9 @@ class Connector:
 
     def describe_failure(self, error: BaseException) -> str:
         """Describe a failed connection attempt without revealing secrets."""
-        reason = redact(explain(error, self._uri.user, read_only=self._read_only))
+        reason = redact(explain(error, self.uri.user, read_only=self._read_only))
         # The server quotes the startup options that it rejects.
-        return f"cannot connect to {self._uri}: {redact_words(reason, self._uri.option_values)}"
+        return f"cannot connect to {self.uri}: {redact_words(reason, self.uri.option_values)}"
 
     @contextmanager
     def translate_errors(self) -> Iterator[None]:
@@ -205,8 +206,8 @@ class Connector:
 
         Losing `search_path`, for example, would make the node serve a different schema.
         """
-        settings = self._uri.requested_settings
-        if self._read_only and not self._uri.is_pooled:
+        settings = self.uri.requested_settings
+        if self._read_only and not self.uri.is_pooled:
             settings["default_transaction_read_only"] = "on"
         if not settings:
             return

@@ -199,7 +199,7 @@ class ConnectionPool:
         """Acquire a connection for the duration of the context.
 
         Args:
-            writes: Whether the caller will write. If so, the connection is always pinged first,
+            writes: Whether the caller will write. If so, the connection is checked first,
                 because a frozen server would run the write on resuming, after the caller gave up.
             fail_fast: Decides whether to wait for an unavailable server.
             check: Runs on the connection first. If it raises, the connection is released.
@@ -302,7 +302,7 @@ class ConnectionPool:
         try:
             # The proxy raises `InterfaceError` if the connection is closed during the checks.
             is_new = connection.opened_at >= started
-            is_usable = await self._is_usable(connection, writes=writes, is_new=is_new)
+            is_usable = await self._is_usable(connection, writes=writes)
             if is_new:
                 self._check_failure = None
         except DRIVER_ERRORS as error:
@@ -323,15 +323,15 @@ class ConnectionPool:
         self._check_failure = _CheckFailure(reason, time.monotonic(), backoff)
         return reason
 
-    async def _is_usable(
-        self, connection: TrackedConnection, *, writes: bool, is_new: bool
-    ) -> bool:
+    async def _is_usable(self, connection: TrackedConnection, *, writes: bool) -> bool:
         was_idle = connection.idle_seconds(time.monotonic()) > PING_AFTER_IDLE_SECONDS
         connection.mark_acquired()
         if await self._is_expired(connection):
             return False
-        if writes or (was_idle and not self._connector.is_login_rejected):
-            await self._ping(connection, is_new=is_new)
+        # Behind a pooler, every write is in a transaction, whose `BEGIN` serves as the ping.
+        needs_ping = writes and not self._connector.uri.is_pooled
+        if needs_ping or (was_idle and not self._connector.is_login_rejected):
+            await self._ping(connection)
         return not await self._replace_if_lagging(connection) and not connection.is_closed()
 
     async def _replace_if_lagging(self, connection: TrackedConnection) -> bool:
@@ -356,11 +356,11 @@ class ConnectionPool:
             return False
         return True
 
-    async def _ping(self, connection: TrackedConnection, *, is_new: bool) -> None:
+    async def _ping(self, connection: TrackedConnection) -> None:
         started = time.monotonic()
-        # Wait longer if the connection cannot be replaced, or its replacement would be no faster.
-        is_last_resort = is_new or self._connector.is_login_rejected
-        timeout = OUTAGE_WAIT_SECONDS if is_last_resort else PING_TIMEOUT_SECONDS
+        # Wait longer if the connection cannot be replaced, or the ping may be in a pooler's queue.
+        waits_longer = self._connector.is_login_rejected or self._connector.uri.is_pooled
+        timeout = OUTAGE_WAIT_SECONDS if waits_longer else PING_TIMEOUT_SECONDS
         try:
             async with asyncio.timeout(timeout):
                 if self._meter is None:

@@ -13,6 +13,7 @@ from proxy.config import PoolSettings, parse_postgres_uri
 from proxy.postgres import Database, QueryRunner, migrations
 from proxy.postgres.errors import to_metastore_error
 from proxy.postgres.parameters import session_settings
+from proxy.postgres.pool import PING_AFTER_IDLE_SECONDS, PING_TIMEOUT_SECONDS
 from proxy.roles import Role
 from tests.postgres.pgbouncer import pgbouncer
 from tests.postgres.support import database_at, opened
@@ -45,6 +46,22 @@ async def test_nodes_work_through_a_pooler(fresh_database: ScratchDatabase) -> N
         await until(lambda: replica.report.heartbeat_at)
         assert replica.report.identity == primary.report.identity != ""
         assert await QueryRunner(database).fetchval("SHOW TimeZone") == "UTC"
+
+
+async def test_wait_in_the_poolers_queue_does_not_cost_a_connection(
+    fresh_database: ScratchDatabase,
+) -> None:
+    async with (
+        pgbouncer(fresh_database.primary_uri, pool_size=1) as (uri,),
+        opened(uri, PoolSettings(min_connections=2, max_connections=2)) as database,
+    ):
+        connections = set(database.connector.open_connections)
+        async with QueryRunner(database).transaction() as connection:
+            await asyncio.sleep(PING_AFTER_IDLE_SECONDS)
+            write = asyncio.create_task(QueryRunner(database, writes=True).execute("SELECT 1"))
+            await connection.execute("SELECT pg_sleep($1)", 1.5 * PING_TIMEOUT_SECONDS)
+        await write
+        assert set(database.connector.open_connections) == connections
 
 
 async def test_concurrent_clients_leave_no_session_state(

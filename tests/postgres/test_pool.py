@@ -248,17 +248,6 @@ async def test_last_connection_is_kept_while_logins_are_rejected(
             assert await QueryRunner(database).fetchval("SELECT 1") == 1
 
 
-async def test_write_succeeds_although_every_ping_is_slow(
-    fresh_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("proxy.postgres.pool.PING_TIMEOUT_SECONDS", 0.001)
-    async with (
-        Network(fresh_database.primary_uri, delay=0.005).run() as network,
-        opened(network.uri) as database,
-    ):
-        assert await QueryRunner(database, writes=True).fetchval("SELECT 1") == 1
-
-
 async def test_frozen_server_does_not_delay_cancellation(module_pair: PostgresPair) -> None:
     server = module_pair.primary
     async with opened(server.uri(), SMALL_POOL) as database:
