@@ -11,6 +11,7 @@ from proxy.roles import Role
 from tests.quickwit.conftest import QuickwitLauncher, Reporter
 from tests.quickwit.workload import INDEX_CONFIG, INDEX_ID, Phase, searches_at_fixed_rate
 from tests.support.cluster import DATABASE, Cluster
+from tests.support.quickwit import QuickwitError
 from tests.support.waiting import until
 
 # Listing the index `slow-N` takes N seconds, and finds nothing. The monitor's probes stay fast.
@@ -47,7 +48,7 @@ async def test_slow_lists_neither_fail_nor_delay_other_searches(
         cluster.add_replica(proxy={"cache": {"enabled": False}, "forward": False})
     await cluster.start()
     control_plane = await quickwit.start(cluster, "control_plane")
-    for index_id in (INDEX_ID, "slow-1", "slow-4", "slow-12"):
+    for index_id in (INDEX_ID, "slow-1", "slow-4", "slow-12", "slow-600"):
         config = {**INDEX_CONFIG, "index_id": index_id}
         await control_plane.request("POST", "/api/v1/indexes", json=config)
     await cluster.pair.primary.execute(SLOW_INDEXES, database=DATABASE)
@@ -70,7 +71,11 @@ async def test_slow_lists_neither_fail_nor_delay_other_searches(
     assert not cheap.failures
     assert not delayed
 
+    stuck = asyncio.create_task(searcher.request("GET", "/api/v1/slow-600/search?query=*"))
     assert min((await search("slow-12", users=1)).seconds) > 12
+    with pytest.raises(QuickwitError, match="the list did not start within 30 s"):
+        await stuck
+
     # These exceed the limits of all roles, unless most of them wait in the searcher.
     await search("slow-1", users=50)
 
