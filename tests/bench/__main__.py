@@ -19,6 +19,7 @@ from tests.bench import (
     client_failover,
     client_lists,
     crash_detection,
+    crash_loop,
     daily_indexes,
     large_deployment,
     large_splits,
@@ -59,6 +60,7 @@ SUITES: Final = DEFAULT_SUITES | {
     "client-failover": client_failover.run,
     "large-deployment": large_deployment.run,
     "crash-detection": crash_detection.run,
+    "crash-loop": crash_loop.run,
     "router-streams": router_streams.run,
 }
 
@@ -100,8 +102,8 @@ SUITES: Final = DEFAULT_SUITES | {
 def main(suites: Sequence[str], output: Path, baseline_python: Path | None, **sizes: int) -> None:
     """Run the given benchmark suites, and fail if a result exceeds its limit.
 
-    By default, all suites run except for client-failover, crash-detection, large-deployment and
-    router-streams.
+    By default, all suites run except for client-failover, crash-detection, crash-loop,
+    large-deployment and router-streams.
 
     Requires Linux and an otherwise idle machine. Quickwit's own node is included if QUICKWIT_BIN
     is set or `quickwit` is on PATH.

@@ -51,7 +51,7 @@ async def run(environment: Environment, report: Report) -> None:
             uri = deployment.postgres.uri(deployment.database)
             paths = {}
             if splits == min(LARGE_INDEX_SPLITS):
-                await _ingest_small_index(binary, deployment.cluster, uri)
+                await ingest_small_index(binary, deployment.cluster, uri)
                 paths["term search of 10 splits"] = f"{INDEX_ID}/search?query=number:3"
             start = corpus.last_hour(splits)
             hour = f"start_timestamp={start}&end_timestamp={start + corpus.HOUR_SECONDS}"
@@ -77,9 +77,12 @@ async def _fill(connection: asyncpg.Connection, splits: int) -> None:
     await corpus.insert_splits(connection, [corpus.LARGE_INDEX], splits)
 
 
-async def _ingest_small_index(binary: Path, cluster: Cluster, uri: str) -> None:
+async def ingest_small_index(binary: Path, cluster: Cluster, uri: str) -> None:
+    """Create an index with split files, using a temporary Quickwit node."""
     services = ["metastore", "control_plane", "indexer"]
-    async with _running(binary, cluster, services, metastore_uri=uri, peer_seeds=[]) as node:
+    async with running_quickwit(
+        binary, cluster, services, metastore_uri=uri, peer_seeds=[]
+    ) as node:
         config = INDEX_CONFIG | {"indexing_settings": {"merge_policy": {"type": "no_merge"}}}
         await node.request("POST", "/api/v1/indexes", json=config)
         for number in range(SMALL_INDEX_SPLITS):
@@ -100,7 +103,7 @@ async def _searcher(
     ):
 
         async def start(service: str, **config: Any) -> QuickwitProcess:
-            node = _running(binary, cluster, [service], **shared, **config)
+            node = running_quickwit(binary, cluster, [service], **shared, **config)
             return await stack.enter_async_context(node)
 
         await start("metastore", metastore_uri=uri, gossip_listen_port=seed_port)
@@ -114,9 +117,10 @@ async def _searcher(
 
 
 @asynccontextmanager
-async def _running(
+async def running_quickwit(
     binary: Path, cluster: Cluster, services: Sequence[str], **config: Any
 ) -> AsyncIterator[QuickwitProcess]:
+    """Run a Quickwit node, which is ready when the block starts."""
     node = QuickwitProcess(binary, cluster, services[0].replace("_", "-"), services, **config)
     node.start()
     try:
@@ -126,8 +130,8 @@ async def _running(
         await node.kill()
 
 
-async def _can_search(searcher: QuickwitProcess, path: str) -> bool:
-    """A searcher is ready slightly before it has discovered itself."""
+async def can_search(searcher: QuickwitProcess, path: str) -> bool:
+    """Try a search, because a searcher is ready slightly before it has discovered itself."""
     with suppress(QuickwitError):
         return bool(await searcher.request("GET", f"/api/v1/{path}"))
     return False
@@ -138,7 +142,7 @@ async def _median_latencies_ms(
 ) -> list[float]:
     """Alternate between the searchers, and check that they all find the same hits or splits."""
     for searcher in searchers:
-        await until(partial(_can_search, searcher, path), searcher.log_tail)
+        await until(partial(can_search, searcher, path), searcher.log_tail)
     samples: list[list[float]] = [[] for _ in searchers]
     result_sizes = set()
     for _ in range(WARM_UP_SEARCHES + rounds * SEARCHES_PER_ROUND):
