@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Collection
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -163,6 +163,11 @@ async def come_back_empty(recovery: Recovery) -> None:
             return "already exist" in str(error)
 
     async def has_published() -> bool:
+        # The searcher routes to the discarded shard until another node has opened a new one.
+        with suppress(QuickwitError):
+            path = f"/api/v1/{recovery.first.index_id}/ingest"
+            await incident.indexer.request("POST", path, data="probe")
+        await asyncio.sleep(1)
         return await incident.last_published(recovery.first) >= 0
 
     await until(is_recreated, incident.control_plane.log_tail, timeout=TIMEOUT_SECONDS)
@@ -223,6 +228,7 @@ async def test_splits_of_one_index_were_marked_by_mistake(
             path = f"/api/v1/indexes/{index_id}/splits/mark-for-deletion"
             marked = sorted(split_files(incident.cluster, index_id))
             await incident.indexer.request("PUT", path, json={"split_ids": marked})
+            await incident.publish_batch(recovery.first)
             await asyncio.sleep(DAMAGED_SECONDS)
         await recovery.kill_writers()
         await recovery.save_newer_cache()

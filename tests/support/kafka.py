@@ -58,6 +58,11 @@ class Kafka:
         """Make a consumer group rebalance twice, without committing any offset."""
         await self._call("join", topic, 0, group)
 
+    async def wait_until_idle(self) -> None:
+        """Wait for the calls that were canceled to finish."""
+        async with self._lock:
+            pass
+
     async def _call(self, *fields: object) -> int:
         # A canceled call must not leave its result for the next one.
         return await asyncio.shield(self._exchange("\t".join(map(str, fields))))
@@ -102,7 +107,9 @@ async def kafka_broker(directory: Path) -> AsyncIterator[Kafka]:
     command = java_command(Path(__file__).with_name("KafkaClient.java"), address)
     client = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE)
     try:
-        yield Kafka(address, client)
+        kafka = Kafka(address, client)
+        yield kafka
+        await kafka.wait_until_idle()
     finally:
         await process.wait(0)
         if client.returncode is None:
