@@ -62,6 +62,7 @@ proxy:
 
   # The services that the router always advertises to Quickwit. With `metastore_read_replica`, searchers
   # use the router like a replica node. With `metastore`, all Quickwit nodes use it like a primary node.
-  # You can list both. With `none`, Quickwit uses the router only for `searcher_fallback`.
+  # Avoid listing both, because searches would then fail while there is no primary node. With `none`,
+  # Quickwit uses the router only for `searcher_fallback`.
   router:
     advertise_as: none
