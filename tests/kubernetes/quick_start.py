@@ -29,6 +29,16 @@ def read_commands(page: str) -> list[str]:
     return "".join(scripts).replace("\\\n", "").splitlines()
 
 
+def _find_in_guide(text: str) -> str:
+    (command,) = (command for command in read_commands("docs/kubernetes.md") if text in command)
+    return command
+
+
+def _fill_in_uri(command: str, database: str) -> str:
+    command = command.replace("USER:PASSWORD", f"quickwit_owner:{PASSWORD}")
+    return command.replace("DATABASE", database).replace("@replica:", "@standby:")
+
+
 @dataclass(frozen=True)
 class QuickStart:
     """A shell in a clone of the repository, for a Quickwit release in `namespace`."""
@@ -41,8 +51,7 @@ class QuickStart:
         assert len(commands) <= MAX_COMMANDS
         build, create_secret, install, *_ = commands
         assert build.startswith("docker build --push -f config/docker/Dockerfile ")
-        create_secret = create_secret.replace("USER:PASSWORD", f"quickwit_owner:{PASSWORD}")
-        self._run(create_secret.replace("DATABASE", database).replace("@replica:", "@standby:"))
+        self._run(_fill_in_uri(create_secret, database))
         image = image_values(PROXY_IMAGE)
         install = install.replace("registry.example.org/metastore-proxy", image["repository"])
         self._run(f"{install.replace('tag=dev', 'tag=' + image['tag'])} --timeout={timeout}s")
@@ -53,8 +62,11 @@ class QuickStart:
 
     def turn_setting_off(self) -> None:
         """Follow the Kubernetes guide."""
-        commands = read_commands("docs/kubernetes.md")
-        self._upgrade_quickwit(next(command for command in commands if "value=false" in command))
+        self._upgrade_quickwit(_find_in_guide("value=false"))
+
+    def create_sync_indexes(self, database: str) -> None:
+        """Follow the production checklist."""
+        self._run(_fill_in_uri(_find_in_guide("metastore-proxy migrate"), database))
 
     def check_status(self) -> str:
         """Follow step 4, and return the output."""

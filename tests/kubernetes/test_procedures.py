@@ -196,8 +196,7 @@ def test_production_checklist(main: Installation) -> None:
     """Persistent volumes are left out, because not every cluster can provision them."""
     with main.phase("read-only user, sync indexes and heartbeat"):
         main.create_secret()
-        variable = f"QW_METASTORE_URI={main.primary.uri('quickwit_owner')}"
-        main.namespace.execute("client", "env", variable, "metastore-proxy", "migrate")
+        QuickStart(main.namespace).create_sync_indexes("quickwit")
         main.proxy.upgrade({"heartbeat": {"enabled": True}})
         wait_until_healthy(main)
 
