@@ -71,7 +71,7 @@ class NodeClient:
             call = method(
                 request.SerializeToString(),
                 timeout=timeout or rpc.default_timeout,
-                metadata=[(consistency.FORWARDED, "client")],
+                metadata=[(consistency.FORWARDED, consistency.CLIENT_HOP)],
             )
             async with aclosing(aiter(call)) as messages:
                 async for message in messages:

@@ -272,5 +272,5 @@ def _request_metadata(
     is_forwarded = any(key == consistency.FORWARDED for key, _ in metadata)
     is_replica = candidate.kind is CandidateKind.REPLICA_NODE
     if is_replica and limits.preferred_lag is not None and not is_forwarded:
-        metadata.append((consistency.FORWARDED, "client"))
+        metadata.append((consistency.FORWARDED, consistency.CLIENT_HOP))
     return metadata

@@ -98,6 +98,12 @@ class ServerCall(CallRecord):
         return consistency.FORWARDED in dict(self.metadata)
 
     @property
+    def is_from_node(self) -> bool:
+        """Whether the sender is another of our nodes, whose connection carries many callers."""
+        hops = dict(self.metadata).get(consistency.FORWARDED)
+        return hops not in (None, consistency.CLIENT_HOP)
+
+    @property
     def may_be_from_quickwit(self) -> bool:
         """Whether the sender, like Quickwit, sets no deadline or uses tonic. Ours does neither."""
         return self.deadline == math.inf or "tonic" in str(dict(self.metadata).get("user-agent"))
