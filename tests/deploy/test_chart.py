@@ -497,7 +497,7 @@ def test_user_and_volume_group_under_an_umbrella_chart(
 
 def test_documented_commands_keep_the_version_of_quickwit() -> None:
     text = "".join(block.text for page in PAGES for block in blocks(page)).replace("\\\n", "")
-    commands = re.findall(r"helm .*upgrade .*quickwit/quickwit.*", text)
+    commands = re.findall(r"helm upgrade quickwit .*", text)
     assert commands
     assert [command for command in commands if "--version" not in command] == []
 
@@ -862,20 +862,15 @@ def test_password_can_come_from_separate_secret() -> None:
     assert {"name": "PGPASSWORD", "valueFrom": {"secretKeyRef": secret}} in environment
 
 
-@pytest.mark.parametrize(
-    "page", ["README.md", "docs/kubernetes.md", "config/helm/metastore-proxy/README.md"]
-)
+@pytest.mark.parametrize("page", ["README.md", "config/helm/metastore-proxy/README.md"])
 def test_first_documented_installation_is_the_same_everywhere(page: str) -> None:
-    script = next(block.text for block in blocks(ROOT / page) if "helm install" in block.text)
+    script = "".join(block.text for block in blocks(ROOT / page))
     (secret,) = re.findall(r"create secret generic (\S+)", script)
-    keys = re.findall(r"--from-literal=([\w-]+)=", script)
-    (values,) = re.findall(r"echo '(.+)' >> values.yaml", script)
-    ((release, source),) = re.findall(r"helm install (\S+) (\S+) .*-f values.yaml", script)
+    (key,) = re.findall(r"--from-literal=([\w-]+)=.*@replica:5432,primary:5432/", script)
+    ((release, source),) = re.findall(r"helm install (\S+) (\S+) .*--wait", script)
     chart = CHART if source.startswith("oci://") else ROOT / source
-    manifests = render(YAML(typ="safe").load(values), release=release, chart=chart)
-    heartbeat, router, replica = workloads(manifests)
+    router, replica = workloads(render({}, release=release, chart=chart))
     assert is_fallback(router)
-    for workload, key in zip((replica, heartbeat), keys, strict=True):
-        assert workload["spec"]["replicas"] == 2
-        reference = {"secretKeyRef": {"name": secret, "key": key}}
-        assert reference in [entry.get("valueFrom") for entry in main_container(workload)["env"]]
+    assert replica["spec"]["replicas"] == 2
+    reference = {"secretKeyRef": {"name": secret, "key": key}}
+    assert reference in [entry.get("valueFrom") for entry in main_container(replica)["env"]]

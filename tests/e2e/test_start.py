@@ -105,5 +105,8 @@ async def test_forwarding_does_not_hide_database_access_error(password: str, cau
         cluster.add_metastore()
         uri = cluster.pair.standby_uri(DATABASE, user="reader", password=password)
         replica = cluster.add("replica-1", Role.READ_REPLICA, uri)
-        await cluster.start()
+        for node in cluster.nodes:
+            node.start()
+        # The cluster has no indexes, so nothing shows that this is the wrong database.
+        await replica.wait_ready()
         await wait_for_error(replica, cause)

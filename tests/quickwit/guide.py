@@ -29,7 +29,7 @@ TIMEOUT_SECONDS: Final = 240
 FLUSH_AFTER_SECONDS: Final = 10
 RESTART_AFTER_SECONDS: Final = 60
 DOCUMENTED_URI: Final = "postgresql://quickwit:secret@primary:5432/quickwit"
-DOCUMENTED_REPLICA_URI: Final = "postgresql://quickwit:secret@replica:5432/quickwit"
+DOCUMENTED_REPLICA_URI: Final = "postgresql://quickwit:secret@replica:5432,primary:5432/quickwit"
 
 
 def guide_script(text: str) -> str:
