@@ -25,7 +25,7 @@ from tests.support.waiting import until
 SplitStream = grpc.aio.UnaryStreamCall[bytes, bytes]
 
 # With this metadata, the arrival of the headers shows that a list has its first message.
-NO_EARLY_HEADERS = ((consistency.FORWARDED, "test"),)
+NO_EARLY_HEADERS = ((consistency.FORWARDED, consistency.CLIENT_HOP),)
 
 _INSERT_SPLITS = """
 INSERT INTO splits (
