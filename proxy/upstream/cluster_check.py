@@ -94,7 +94,11 @@ class ClusterCheck:
         """Whether a new node must stay unready. In an outage, it can forward searches instead."""
         if self._verdict is _Verdict.MISMATCH:
             return not self._has_cache_file
-        return self._verdict is _Verdict.PENDING and not self.passed.is_set()
+        if self.passed.is_set() or self._verdict is _Verdict.OUTAGE:
+            return False
+        # Otherwise a node that cannot use its database would become ready by forwarding, as soon as
+        # a primary node appears and before the next comparison.
+        return self._verdict is _Verdict.PENDING or bool(self._primaries.addresses)
 
     async def run(self) -> None:
         """Compare until the database and a primary node have an index in common."""

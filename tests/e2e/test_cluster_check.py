@@ -145,6 +145,16 @@ async def test_node_that_could_not_use_its_database_has_not_passed(cluster: Clus
     assert_never_ready(node)
 
 
+async def test_node_on_a_database_without_tables_stays_unready_before_the_first_index(
+    cluster: Cluster,
+) -> None:
+    wrong = start_replica(cluster, "postgres")
+    await until(lambda: wrong.count_in_log("(primary, serving)"), wrong.log_tail)
+    await start_replica(cluster, DATABASE).wait_started()
+    await wait_until_not_ready(wrong, "never created")
+    assert_never_ready(wrong)
+
+
 async def test_only_one_host_needs_to_reveal_a_mistake(cluster: Cluster) -> None:
     await create_index(cluster)
     await cluster.pair.standby.stop()
