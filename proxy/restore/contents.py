@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import UTC, timedelta
 from enum import Enum, auto
 from typing import Final
 
@@ -30,8 +30,8 @@ class Origin(Enum):
 
     Attributes:
         FIRST: In the first file. It is restored.
-        NEWER: Only in the newer file, and published after the first file's last sync. It is
-            restored.
+        NEWER: Only in the newer file, and published after the last change that the first file
+            saw. It is restored.
         OUTDATED: Only in the newer file, but published earlier. An old dump lists splits that were
             later merged or expired, and whose files may be gone, so it is left out.
         REPEATED: In the newer file, after it was found in the first.
@@ -60,7 +60,8 @@ class IndexContents:
         index: The index to create.
         newer: The newer file's index with the same ID, if its split files are in the same place.
         is_added: Whether only the newer file has usable metadata for the index.
-        is_moved: Whether the newer file has an index with the same ID in another place.
+        is_moved: Whether the newer file has an index with the same ID in another place, or in an
+            unknown one.
     """
 
     file: BackupFile
@@ -226,8 +227,12 @@ def _parse_all(file: BackupFile) -> Iterator[metadata.Metadata]:
                 yield metadata.parse(file.index_metadata(index.index_uid))
 
 
+def _index_uri(index: metadata.Metadata) -> str:
+    return (index.index_config.index_uri or "").rstrip("/")
+
+
 def _storage_root(index: metadata.Metadata) -> str:
-    return (index.index_config.index_uri or "").rstrip("/").rpartition("/")[0]
+    return _index_uri(index).rpartition("/")[0]
 
 
 def _has_same_storage(file: BackupFile, index: SavedIndex, newer: NewerIndex) -> bool:
@@ -235,19 +240,24 @@ def _has_same_storage(file: BackupFile, index: SavedIndex, newer: NewerIndex) ->
         with suppress(errors.JsonDeserializeError):
             first = metadata.parse(file.index_metadata(index.index_uid))
             second = metadata.parse(newer.file.index_metadata(newer.index.index_uid))
-            return first.index_config.index_uri == second.index_config.index_uri
+            return _index_uri(first) == _index_uri(second)
     return index.index_uid == newer.index.index_uid
 
 
 def _published_after(file: BackupFile, newer_file: BackupFile) -> int:
-    """Return the time after which a split of the newer file counts as new."""
-    synced_at = file.header.backup.complete_until
+    """Return the time after which a split of the newer file counts as new.
+
+    The last sync alone can be too late, because a cache may keep syncing from the old server after
+    Quickwit has moved to the damaged one.
+    """
+    latest_change = file.header.latest_change.replace(tzinfo=UTC)
+    cutoff = min(file.header.backup.complete_until, latest_change)
     lineage = file.header.lineage
     newer_lineage = newer_file.header.lineage
     if newer_lineage.has_same_history(lineage) and not newer_lineage.is_restored_since(lineage):
         # The database was not rolled back, so none of its splits are outdated.
-        synced_at -= COMMIT_MARGIN
-    return to_postgres_time(synced_at)
+        cutoff -= COMMIT_MARGIN
+    return to_postgres_time(cutoff)
 
 
 def _delete_tasks(file: BackupFile, index: SavedIndex) -> dict[int, Row]:

@@ -134,7 +134,7 @@ def plan_restore(
     ]
     plan.warnings += [
         f"index `{item.index.index_id}`: the newer file's splits are left out, because its index "
-        "has another `index_uri`"
+        "has another `index_uri`, or malformed metadata"
         for item in contents
         if item.is_moved
     ]
@@ -201,10 +201,12 @@ def _describe_metadata(plan: IndexPlan) -> Iterator[str]:
 def _describe_splits_and_tasks(plan: IndexPlan) -> Iterator[str]:
     contents = plan.contents
     if count := plan.splits[Origin.OUTDATED]:
-        yield f"{count:,} of the newer file's splits predate the last sync, and are left out"
+        yield f"{count:,} of the newer file's splits predate the first file, and are left out"
     if opstamps := sorted(contents.delete_tasks()):
         yield f"Quickwit will apply its delete tasks {opstamps}"
-    if plan.splits[Origin.NEWER] and (opstamps := contents.unshared_tasks()):
+    if plan.splits[Origin.NEWER] and (unshared := contents.unshared_tasks()):
+        # Raising a split's opstamp also skips every earlier task.
+        opstamps = sorted(opstamp for opstamp in contents.delete_tasks() if opstamp <= unshared[-1])
         yield f"its delete tasks {opstamps} skip the newer splits: resubmit them if necessary"
     if opstamps := contents.later_tasks():
         yield f"the newer file's delete tasks {opstamps} are left out: resubmit the intended ones"

@@ -15,7 +15,7 @@ from proxy.postgres.errors import describe
 from proxy.postgres.migrations import DeferredOutcome, ProgressCallback
 from proxy.postgres.schema import SchemaLocation, inspect_schema, translate_schema_errors
 from proxy.restore import BackupError, metadata
-from proxy.restore.plan import RestorePlan, SplitProgress
+from proxy.restore.plan import IndexPlan, RestorePlan, SplitProgress
 from proxy.restore.target import Target
 
 APPLICATION_NAME: Final = "metastore-proxy-restore"
@@ -95,8 +95,7 @@ class Restorer:
                 # Quickwit or another restore may have written since the plan was checked.
                 _check_indexes(plan, await target.index_uids())
                 for item in indexes:
-                    text = item.contents.restored_metadata()
-                    await target.add_index(item.index, text, metadata.parse(text).create_timestamp)
+                    await _add_index(target, item)
                 for item in indexes:
                     splits = progress.track(item.contents.splits())
                     await target.add_splits(item.index.index_uid, splits)
@@ -135,16 +134,29 @@ class Restorer:
             await close_quietly(connection)
 
 
+async def _add_index(target: Target, item: IndexPlan) -> None:
+    text = item.contents.restored_metadata()
+    try:
+        await target.add_index(item.index, text, metadata.parse(text).create_timestamp)
+    except asyncpg.UniqueViolationError:
+        # A partial restore takes no table lock, which would block the other indexes' publishes.
+        raise _taken_error([item.index.index_id]) from None
+
+
+def _taken_error(index_ids: Collection[str]) -> BackupError:
+    return BackupError(
+        f"the target already has {_list_indexes(index_ids)}, and a restore never changes "
+        f"existing indexes. {_REFUSAL_ADVICE}"
+    )
+
+
 def _check_indexes(plan: RestorePlan, stored: dict[str, str]) -> None:
     """Refuse a target, given the UIDs of its indexes by ID, unless the plan only adds to it."""
     taken_ids = set(stored)
     if plan.is_partial:
         taken_ids.intersection_update(item.index.index_id for item in plan.indexes)
     if taken_ids:
-        raise BackupError(
-            f"the target already has {_list_indexes(taken_ids)}, and a restore never changes "
-            f"existing indexes. {_REFUSAL_ADVICE}"
-        )
+        raise _taken_error(taken_ids)
     if stored and {index.index_uid for index in plan.file.indexes()}.isdisjoint(stored.values()):
         raise BackupError(
             f"the target already has {_list_indexes(stored)}, but shares no index UID with the "

@@ -44,9 +44,20 @@ async def test_old_dump_contributes_only_its_later_splits(scenario: Scenario) ->
 
     out = (await scenario.restore("--yes", scenario.newer)).out
     assert re.search(r"^logs +3 +30 +1 +7$", out, re.MULTILINE)
-    assert "`logs`: 2 of the newer file's splits predate the last sync" in out
+    assert "`logs`: 2 of the newer file's splits predate the first file" in out
     assert "`deleted`: its config comes from the newer file" in out
     assert await scenario.published() == {"merged", "shared", "input", "output", "first"}
+
+
+async def test_first_cache_kept_syncing_from_the_old_server(scenario: Scenario) -> None:
+    uid = await scenario.original.create_index()
+    await scenario.load(await scenario.dump())
+    await scenario.original.publish(uid, "lost")
+    await scenario.target.publish(uid, "before-the-last-sync")
+    await scenario.save()
+    await scenario.save_newer()
+    await scenario.restore("--yes", scenario.newer)
+    assert await scenario.published() == {"lost", "before-the-last-sync"}
 
 
 async def test_shards_advance_but_checkpoints_do_not(scenario: Scenario) -> None:
@@ -115,6 +126,18 @@ async def test_later_delete_tasks_reach_every_restored_split(scenario: Scenario)
     assert (await scenario.target.write("CreateDeleteTask", index_uid=uid)).opstamp > 7
 
 
+async def test_note_names_every_delete_task_that_skips_the_newer_splits(scenario: Scenario) -> None:
+    uid = await scenario.original.create_index()
+    await scenario.original.write("CreateDeleteTask", index_uid=uid, query_ast="shared")
+    await scenario.load(await scenario.dump())
+    await scenario.original.write("CreateDeleteTask", index_uid=uid, query_ast="lost")
+    await scenario.save()
+    await scenario.target.publish(uid, "new")
+    await scenario.save_newer()
+    out = (await scenario.restore("--yes", scenario.newer)).out
+    assert "its delete tasks [1, 2] skip the newer splits" in out
+
+
 async def test_longer_retention_is_kept(scenario: Scenario) -> None:
     # The retention period in the first file, in the newer file, and after the restore.
     periods = {
@@ -170,15 +193,19 @@ async def test_newer_file_supplies_metadata_that_the_first_lacks(scenario: Scena
     assert await scenario.published() == {"old", "new"}
 
 
-async def test_splits_in_another_place_are_left_out(scenario: Scenario) -> None:
+@pytest.mark.parametrize(("index_uri", "is_moved"), [("s3://a/c", True), ("s3://a/b/", False)])
+async def test_splits_in_another_place_are_left_out(
+    scenario: Scenario, index_uri: str, *, is_moved: bool
+) -> None:
     await scenario.original.publish(
         await create_index_at(scenario.original, "logs", "s3://a/b"), "a"
     )
     await scenario.save()
-    await scenario.target.publish(await create_index_at(scenario.target, "logs", "s3://a/c"), "b")
+    await scenario.target.publish(await create_index_at(scenario.target, "logs", index_uri), "b")
     await scenario.save_newer()
-    assert "has another `index_uri`" in (await scenario.restore("--yes", scenario.newer)).out
-    assert await scenario.published() == {"a"}
+    out = (await scenario.restore("--yes", scenario.newer)).out
+    assert ("has another `index_uri`" in out) == is_moved
+    assert await scenario.published() == ({"a"} if is_moved else {"a", "b"})
 
 
 @pytest.mark.parametrize("evidence", ["age", "storage"])

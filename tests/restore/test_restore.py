@@ -197,7 +197,7 @@ async def test_index_that_is_created_after_the_plan_is_noticed(
         await connection.execute("INSERT INTO indexes VALUES ('uid', '{}', now(), $1)", index_id)
         restore = asyncio.create_task(scenario.restore("--yes", *options, status=1))
         await until_blocked(scenario)
-    await restore
+    assert f"the target already has the index `{index_id}`" in (await restore).err
     assert await select(scenario.target, "SELECT index_uid FROM indexes") == [("uid",)]
     assert not await scenario.published()
 
