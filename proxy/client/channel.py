@@ -14,6 +14,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from proxy.client.options import NODE_RECEIVE_WINDOW_BYTES, ClientOptions
 from proxy.client.runtime import track_channel
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
+from proxy.routing.consistency import USER_AGENT
 from proxy.rpcs import MAX_GRPC_OPTION, PROXY_SERVICE, Metadata, Rpc
 from proxy.tls import TlsFiles
 
@@ -182,6 +183,7 @@ def create_channel(
         ("grpc.use_local_subchannel_pool", 1),
         # Connect directly, even if the environment configures an HTTP proxy.
         ("grpc.enable_http_proxy", 0),
+        ("grpc.primary_user_agent", USER_AGENT),
     ]
     if not options.is_application:
         # Bandwidth probing would grow the window of every stream to many megabytes.

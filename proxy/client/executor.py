@@ -40,6 +40,9 @@ _MIN_TIMEOUT_SECONDS: Final = 0.09
 # at most this share of the call's timeout, which leaves time for another node.
 _MAX_SILENCE_SECONDS: Final = 15.0
 _MAX_SILENCE_SHARE: Final = 0.25
+# A write stops waiting for a backend after this share of its timeout, so that a router's caller
+# still learns that the write was never sent.
+_WRITE_CONNECT_SHARE: Final = 0.9
 
 
 class CallExecutor:
@@ -254,7 +257,8 @@ class BackendCall:
             connect_timeout: Seconds to wait for a backend to connect.
             min_timeout: Seconds that a read must have waited to count toward a demotion.
         """
-        self.connect_deadline = min(call.started_at + connect_timeout, call.deadline)
+        max_wait = call.timeout if call.rpc.is_read else _WRITE_CONNECT_SHARE * call.timeout
+        self.connect_deadline = call.started_at + min(connect_timeout, max_wait)
         self.busy_timeout = min(executor.options.busy_timeout, call.timeout)
         self._executor = executor
         self._call = call
@@ -266,7 +270,7 @@ class BackendCall:
         self._max_silence = POLL_TIMEOUT_SECONDS
         if executor.options.is_application:
             self._max_silence = min(_MAX_SILENCE_SECONDS, _MAX_SILENCE_SHARE * call.timeout)
-        self._progress = StreamProgress(call.started_at, self._max_silence)
+        self._progress = StreamProgress(self._max_silence)
 
     def peers(self) -> Peers:
         """Return the backends, or none if one has failed the call while retries are throttled."""
@@ -281,7 +285,7 @@ class BackendCall:
         if now >= call.deadline:
             raise AttemptError(Failure.DEADLINE, call.timeout_error())
         self._executor.check_open()
-        self._progress = StreamProgress(now, self._max_silence)
+        self._progress = StreamProgress(self._max_silence)
         await self._executor.require_connection(candidate.name, call.deadline - now)
         if self._failures:
             self._executor.observer.retried(call.rpc)

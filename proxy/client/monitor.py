@@ -245,12 +245,14 @@ class TopologyMonitor:
         due_at = time.monotonic() + self._options.resolve_interval
         self._lookup_due_at = min(self._lookup_due_at, due_at)
         await self.discovery.resolve_names()
+        interval = due_at - time.monotonic()
+        if self.discovery.dns_errors:
+            interval = _RETRY_INTERVAL_SECONDS
+            # Calls must not keep waiting for a DNS server that is down.
+            due_at = time.monotonic() + interval + self._options.resolve_interval
         self._lookup_due_at = due_at
         self._sync_watchers()
-        if self.discovery.dns_errors:
-            await self._wait_for_rediscovery(_RETRY_INTERVAL_SECONDS)
-        else:
-            await self._wait_for_rediscovery(due_at - time.monotonic())
+        await self._wait_for_rediscovery(interval)
 
     async def _query_cluster(self) -> None:
         def can_query() -> bool:

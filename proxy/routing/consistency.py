@@ -34,6 +34,8 @@ CONSISTENCY: Final = "x-metastore-consistency"
 FORWARDED: Final = "x-metastore-forwarded"  # the nodes that forwarded the call, to detect loops
 # The value of `FORWARDED` on a call that comes straight from a client.
 CLIENT_HOP: Final = "client"
+# The start of the routing client's `user-agent`.
+USER_AGENT: Final = "metastore-proxy"
 
 _SECONDS_PATTERN: Final = re.compile(r"[0-9]{1,12}(\.[0-9]{0,12})?|\.[0-9]{1,12}")
 # About 30 years. Sent in place of larger limits, including infinity.

@@ -17,9 +17,8 @@ class StreamProgress:
     be silent therefore depends on how long its earlier messages took.
     """
 
-    def __init__(self, started_at: float, max_silence: float) -> None:
+    def __init__(self, max_silence: float) -> None:
         """Track an attempt that counts as stalled after at most `max_silence` seconds."""
-        self._started_at = started_at
         self._max_silence = max_silence
         self._headers_at: float | None = None
         self._message_at: float | None = None
@@ -31,8 +30,10 @@ class StreamProgress:
 
     def record_message(self, now: float) -> None:
         """Record the arrival of a whole message."""
-        waiting_since = self._started_at if self._message_at is None else self._message_at
-        self._longest_wait = max(self._longest_wait, now - waiting_since)
+        # The time before the headers is the query's, and says nothing about the link.
+        waiting_since = self._headers_at if self._message_at is None else self._message_at
+        if waiting_since is not None:
+            self._longest_wait = max(self._longest_wait, now - waiting_since)
         self._message_at = now
 
     def is_receiving(self, now: float, *, is_node_responsive: bool) -> bool:

@@ -74,8 +74,8 @@ class ResponseHeaders:
         self._has_timeout = call.method.is_streaming and call.may_be_from_quickwit
         timeout = FIRST_MESSAGE_TIMEOUT_SECONDS if self._has_timeout else None
         self.first_message_timeout = asyncio.timeout(timeout)
-        # Our own nodes have no use for early headers.
-        if call.method.is_streaming and not call.is_forwarded:
+        # The routing client would mistake early headers for a response that is on its way.
+        if call.method.is_streaming and not call.is_from_routing_client:
             self._timer = asyncio.get_running_loop().call_later(HEADER_DELAY_SECONDS, self._on_slow)
 
     async def send(self) -> None:

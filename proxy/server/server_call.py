@@ -104,6 +104,12 @@ class ServerCall(CallRecord):
         return hops not in (None, consistency.CLIENT_HOP)
 
     @property
+    def is_from_routing_client(self) -> bool:
+        """Whether the sender is our client, in an application or in another node."""
+        user_agent = str(dict(self.metadata).get("user-agent"))
+        return self.is_forwarded or user_agent.startswith(consistency.USER_AGENT)
+
+    @property
     def may_be_from_quickwit(self) -> bool:
         """Whether the sender, like Quickwit, sets no deadline or uses tonic. Ours does neither."""
         return self.deadline == math.inf or "tonic" in str(dict(self.metadata).get("user-agent"))

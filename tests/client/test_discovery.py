@@ -87,6 +87,27 @@ async def test_each_resolved_address_becomes_a_backend(monkeypatch: pytest.Monke
             await client.rpc.index_metadata(REQUEST)
 
 
+@pytest.mark.timing
+async def test_dns_outage_does_not_keep_delaying_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(discovery, "resolve_host", FakeResolver("127.0.0.1").resolve)
+    observer = create_autospec(ClientObserver, instance=True)
+    async with (
+        FakeNode("primary") as node,
+        MetastoreClient(
+            primaries=f"dns:///primary:{node.port}", allow_writes=True, observer=observer
+        ) as client,
+    ):
+        monkeypatch.setattr(discovery, "resolve_host", hang)
+        while not observer.resolve_failed.called:
+            await client.rpc.delete_index(pb.DeleteIndexRequest())
+            await asyncio.sleep(0.1)
+        # This covers most of the next lookup.
+        for _ in range(40):
+            async with asyncio.timeout(0.5):
+                await client.rpc.delete_index(pb.DeleteIndexRequest())
+            await asyncio.sleep(0.1)
+
+
 async def test_hung_dns_does_not_block_the_default_executor(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

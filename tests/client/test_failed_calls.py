@@ -136,14 +136,15 @@ async def test_write_that_the_client_never_sent_is_retryable() -> None:
 
 
 @pytest.mark.slow
-async def test_write_that_a_router_never_sent_is_retryable() -> None:
+@pytest.mark.parametrize("timeout", [None, 8.0])
+async def test_write_that_a_router_never_sent_is_retryable(timeout: float | None) -> None:
     config = local_config("router", Role.ROUTER, gossip=False, primary=("127.0.0.1:1",))
     async with (
         running(config, is_ready=False) as router,
         MetastoreClient(address(router), allow_writes=True) as client,
     ):
         with pytest.raises(errors.Unavailable) as caught:
-            await client.rpc.create_index(WRITE, timeout=30.0)
+            await client.rpc.create_index(WRITE, timeout=timeout)
         assert caught.value.__cause__ is not None
         assert outcome(caught.value) == RETRYABLE
 

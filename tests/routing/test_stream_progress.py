@@ -21,7 +21,7 @@ from proxy.routing.stream_progress import StreamProgress
 def test_silence_depends_on_earlier_messages(
     messages_at: list[float], max_silence: float, stalled_at: float
 ) -> None:
-    progress = StreamProgress(0.0, max_silence)
+    progress = StreamProgress(max_silence)
     progress.record_headers(0.0)
     for now in messages_at:
         progress.record_message(now)
@@ -29,8 +29,15 @@ def test_silence_depends_on_earlier_messages(
     assert not progress.is_receiving(stalled_at + 0.01, is_node_responsive=False)
 
 
+def test_slow_query_does_not_extend_the_silence() -> None:
+    progress = StreamProgress(15.0)
+    progress.record_headers(5.0)
+    progress.record_message(5.1)
+    assert not progress.is_receiving(7.7, is_node_responsive=False)
+
+
 def test_neither_a_request_nor_early_headers_are_progress() -> None:
-    progress = StreamProgress(0.0, 15.0)
+    progress = StreamProgress(15.0)
     assert not progress.is_receiving(0.1, is_node_responsive=False)
     progress.record_headers(0.1)
     assert not progress.is_receiving(0.2, is_node_responsive=True)

@@ -104,16 +104,19 @@ async def test_every_role_sends_the_headers_of_a_slow_list(
                 assert consistency.SERVED_BY in listing.metadata
 
 
-async def test_client_learns_the_origin_despite_early_headers() -> None:
+async def test_routing_client_gets_no_early_headers() -> None:
     async with routed() as (primary, plain, router), MetastoreClient(router) as client:
         stream = client.rpc.list_splits(pb.ListSplitsRequest())
         first = asyncio.ensure_future(anext(stream))
         await until(lambda: primary.gate.waiting)
-        assert await has_headers(start_list(plain))
+        plain_stream = start_list(plain)
+        assert await has_headers(plain_stream)
         primary.gate.is_open.set()
         await first
         assert (stream.info.served_by, stream.info.lag) == ("primary", 0.25)
-        assert ("x-custom", "1") in stream.info.trailing_metadata
+        assert ("x-custom", "1") in stream.info.initial_metadata
+        assert [message async for message in plain_stream] == [b""]
+        assert ("x-custom", "1") in tuple(await plain_stream.trailing_metadata())
 
 
 @pytest.mark.parametrize(
