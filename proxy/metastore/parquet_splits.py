@@ -22,7 +22,7 @@ from proxy.metastore.parquet_documents import (
 from proxy.metastore.publish import publish_transaction
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.split_query import SplitState
-from proxy.metastore.splits import SplitTable, delete_marked, modify_in_slices
+from proxy.metastore.splits import SplitTable, delete_marked, mark_in_use
 from proxy.metastore.statements import statement
 from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -140,8 +140,7 @@ async def mark_splits_for_deletion(
     table: SplitTable, database: QueryRunner, request: _MarkRequest
 ) -> None:
     """Mark splits for deletion, ignoring unknown and already marked ones."""
-    sql = statement("splits/mark", table=table)
-    await modify_in_slices(database, sql, required_index_uid(request), request.split_ids)
+    await mark_in_use(database, table, required_index_uid(request), request.split_ids)
 
 
 async def delete_splits(table: SplitTable, database: QueryRunner, request: _DeleteRequest) -> None:

@@ -12,7 +12,7 @@ import math
 import time
 from collections.abc import Sequence
 from enum import StrEnum
-from typing import Annotated, Final, TypeAlias, cast
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 from msgspec import Meta
@@ -192,8 +192,7 @@ async def mark_splits_for_deletion(
         NotFound: No incarnation of the index exists.
     """
     index_uid = required_index_uid(request)
-    sql = statement("splits/mark", table=SplitTable.DOCUMENTS)
-    if not await modify_in_slices(database, sql, index_uid, request.split_ids):
+    if not await mark_in_use(database, SplitTable.DOCUMENTS, index_uid, request.split_ids):
         await _require_index(database, "splits/index_id_exists", index_id_of(index_uid))
 
 
@@ -228,6 +227,17 @@ async def update_splits_delete_opstamp(
         await _require_index(database, "splits/index_uid_exists", index_uid)
 
 
+async def mark_in_use(
+    database: QueryRunner, table: SplitTable, index_uid: str, split_ids: Sequence[str]
+) -> bool:
+    """Mark staged and published splits in `table`, and return whether any were marked."""
+    if len(split_ids) > _MIN_SLICE_IDS:
+        # A retry would otherwise spend its time on the slices that have been committed.
+        split_ids, _ = await _group_by_use(database, table, index_uid, split_ids)
+    sql = statement("splits/mark", table=table)
+    return await modify_in_slices(database, sql, index_uid, split_ids)
+
+
 async def delete_marked(
     database: QueryRunner, table: SplitTable, index_uid: str, split_ids: Sequence[str]
 ) -> bool:
@@ -237,15 +247,22 @@ async def delete_marked(
         FailedPrecondition: A split is staged or published. Nothing is deleted.
     """
     # Marking is irreversible, so this check remains valid for all the slices below.
-    sql = statement("splits/in_use", table=table)
-    in_use = cast("list[str] | None", await database.fetchval(sql, index_uid, list(split_ids)))
+    in_use, marked = await _group_by_use(database, table, index_uid, split_ids)
     if in_use:
         raise errors.FailedPrecondition(
             errors.splits(in_use), f"splits `{', '.join(in_use)}` are not deletable"
         )
-    return await modify_in_slices(
-        database, statement("splits/delete", table=table), index_uid, split_ids
-    )
+    sql = statement("splits/delete", table=table)
+    return await modify_in_slices(database, sql, index_uid, marked)
+
+
+async def _group_by_use(
+    database: QueryRunner, table: SplitTable, index_uid: str, split_ids: Sequence[str]
+) -> tuple[list[str], list[str]]:
+    """Return the IDs of the staged or published splits, and those of the marked ones."""
+    sql = statement("splits/by_use", table=table)
+    (row,) = await database.fetch(sql, index_uid, list(split_ids))
+    return row["in_use"] or [], row["marked"] or []
 
 
 async def modify_in_slices(

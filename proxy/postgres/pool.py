@@ -331,7 +331,7 @@ class ConnectionPool:
         # Behind a pooler, every write is in a transaction, whose `BEGIN` serves as the ping.
         needs_ping = writes and not self._connector.uri.is_pooled
         if needs_ping or (was_idle and not self._connector.is_login_rejected):
-            await self._ping(connection)
+            await self._ping(connection, was_idle=was_idle)
         return not await self._replace_if_lagging(connection) and not connection.is_closed()
 
     async def _replace_if_lagging(self, connection: TrackedConnection) -> bool:
@@ -356,10 +356,12 @@ class ConnectionPool:
             return False
         return True
 
-    async def _ping(self, connection: TrackedConnection) -> None:
+    async def _ping(self, connection: TrackedConnection, *, was_idle: bool) -> None:
         started = time.monotonic()
-        # Wait longer if the connection cannot be replaced, or the ping may be in a pooler's queue.
-        waits_longer = self._connector.is_login_rejected or self._connector.uri.is_pooled
+        # Wait longer if the connection has just worked, because replacing it would burden a slow
+        # server further. Also if it cannot be replaced, or the ping may be in a pooler's queue.
+        connector = self._connector
+        waits_longer = not was_idle or connector.is_login_rejected or connector.uri.is_pooled
         timeout = OUTAGE_WAIT_SECONDS if waits_longer else PING_TIMEOUT_SECONDS
         try:
             async with asyncio.timeout(timeout):

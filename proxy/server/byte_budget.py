@@ -40,7 +40,8 @@ class ByteBudget:
         used = self.used - reservation.size
         held = self._used_by_connection[reservation.connection] - reservation.size
         if held and reservation.connection is not None:
-            return used + size + _HEADROOM_FACTOR * held <= self.capacity // 2
+            headroom = 0 if reservation.is_from_node else _HEADROOM_FACTOR * held
+            return used + size + headroom <= self.capacity // 2
         return used + min(size, self.capacity) <= self.capacity
 
     async def acquire(self, reservation: Reservation, size: int, timeout: float) -> None:
@@ -85,9 +86,12 @@ class Reservation:
 
     Attributes:
         connection: The caller's address, or None if the budget is not divided among connections.
+        is_from_node: Whether the connection carries the calls of another node's many callers. It
+            may use the whole shared half, so that one stalled caller does not block the others.
         size: The reserved bytes.
     """
 
-    def __init__(self, connection: str | None = None) -> None:
+    def __init__(self, connection: str | None = None, *, is_from_node: bool = False) -> None:
         self.connection = connection
+        self.is_from_node = is_from_node
         self.size = 0

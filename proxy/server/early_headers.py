@@ -114,11 +114,12 @@ class ResponseHeaders:
         if self._is_closed or not self._call.may_be_from_quickwit:
             return None
         if isinstance(error, errors.TooManyRequests):
-            # Quickwit does not retry this error. Without the early headers of other lists, the
-            # read might still be queued in its searcher, so it waits here instead.
+            # Quickwit does not retry this error, and its own node never rejects a list. Any other
+            # read might still be queued in its searcher, but for the early headers of lists.
+            may_wait = self._call.method.is_streaming or self._quota.used > 0
             elapsed = time.monotonic() - self._started_at
             has_time = self._were_sent_early or elapsed < QUICKWIT_TIMEOUT_SECONDS
-            return _OVERLOAD_BACKOFF_SECONDS if self._quota.used and has_time else None
+            return _OVERLOAD_BACKOFF_SECONDS if may_wait and has_time else None
         if self._were_sent_early and error.is_transient:
             return next(self._backoffs, None)
         return None

@@ -283,8 +283,7 @@ class MetastoreService:
     def _reservation(self, call: ServerCall, context: Context) -> Reservation:
         """Return the call's reservation, which lasts until grpcio has sent the whole response."""
         if call.reservation is None:
-            # A node limits the share of each of its callers, so that one cannot block the others.
-            reservation = Reservation(None if call.is_from_node else call.peer)
+            reservation = Reservation(call.peer, is_from_node=call.is_from_node)
             call.reservation = reservation
             # grpc-stubs declares the callback as a class rather than a protocol.
             context.add_done_callback(lambda _: self._response_budget.release(reservation))  # type: ignore[arg-type]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -37,6 +38,12 @@ SLOW_TRIGGERS = """
     CREATE TRIGGER pause BEFORE UPDATE OR DELETE ON splits FOR EACH ROW EXECUTE FUNCTION pause();
     CREATE TRIGGER pause BEFORE UPDATE OR DELETE ON metrics_splits
         FOR EACH ROW EXECUTE FUNCTION pause()
+"""
+ADD_LARGER_INDEX = """
+    INSERT INTO indexes (index_uid, index_id, index_metadata_json) VALUES ('big:0', 'big', '{}');
+    INSERT INTO splits (index_uid, split_id, split_state, tags, node_id, split_metadata_json)
+    SELECT 'big:0', split_id || '-' || n, split_state, tags, node_id, split_metadata_json
+    FROM splits, generate_series(1, 10) AS n
 """
 SLOW_STATEMENTS = """
     CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS
@@ -132,6 +139,45 @@ async def test_slow_statements_do_not_shrink_the_slices(
     assert await runner.fetchval("SELECT count(DISTINCT xmin::text) FROM splits") == statements
 
 
+@pytest.mark.parametrize("rpc", ["MarkSplitsForDeletion", "DeleteSplits"])
+async def test_retry_skips_the_committed_slices(runner: QueryRunner, rpc: str) -> None:
+    """If every statement is slow, repeating them could use up each retry's time."""
+    split_ids = numbered_ids(4000)
+    state = "MarkedForDeletion" if rpc == "DeleteSplits" else "Published"
+    await insert_splits(runner, split_ids[-10:], state)
+    await runner.execute("""
+        CREATE SEQUENCE statements;
+        CREATE FUNCTION count_statement() RETURNS trigger LANGUAGE plpgsql AS
+            $$ BEGIN PERFORM nextval('statements'); RETURN NULL; END $$;
+        CREATE TRIGGER counter BEFORE UPDATE OR DELETE ON splits EXECUTE FUNCTION count_statement()
+    """)
+    try:
+        request = RPCS[rpc].request_type(index_uid=INDEX, split_ids=split_ids)
+        await call_unary(Metastore(runner.database), RPCS[rpc], request)
+        assert await runner.fetchval("SELECT last_value FROM statements WHERE is_called") == 1
+    finally:
+        await runner.execute("DROP FUNCTION count_statement CASCADE; DROP SEQUENCE statements")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("query", "analyzed_state", "state"),
+    [("delete", "Published", "MarkedForDeletion"), ("mark", "MarkedForDeletion", "Published")],
+)
+async def test_plan_is_not_quadratic_if_the_states_have_changed_since_analyze(
+    runner: QueryRunner, query: str, analyzed_state: str, state: str
+) -> None:
+    await runner.execute("TRUNCATE splits")
+    await insert_splits(runner, numbered_ids(1500), analyzed_state, padding="x" * 1000)
+    await runner.execute(ADD_LARGER_INDEX)
+    await runner.execute("ANALYZE splits")
+    await runner.execute("UPDATE splits SET split_state = $1 WHERE index_uid = $2", state, UID)
+    sql = f"EXPLAIN (ANALYZE, FORMAT JSON) {statement(f'splits/{query}', table='splits')}"
+    plan = await runner.fetchval(sql, UID, numbered_ids(1000))
+    removed_rows = re.findall(r'"Rows Removed by Join Filter": (\d+)', str(plan))
+    assert sum(map(int, removed_rows)) < 10_000, plan
+
+
 async def clear_statistics(runner: QueryRunner) -> None:
     """Make the table look as if it had never been analyzed."""
     await runner.execute("DELETE FROM pg_statistic WHERE starelid = 'splits'::regclass")
@@ -156,7 +202,7 @@ async def analyze_small_indexes(runner: QueryRunner) -> None:
 @pytest.mark.parametrize(
     ("query", "values"),
     [
-        ("in_use", "$1, $2"),
+        ("by_use", "$1, $2"),
         ("mark", "$1, $2"),
         ("delete", "$1, $2"),
         ("update_opstamp", "$1, $2, 7"),

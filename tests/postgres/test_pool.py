@@ -248,6 +248,20 @@ async def test_last_connection_is_kept_while_logins_are_rejected(
             assert await QueryRunner(database).fetchval("SELECT 1") == 1
 
 
+async def test_busy_connection_survives_a_slow_ping(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("proxy.postgres.pool.PING_AFTER_IDLE_SECONDS", 600)
+    monkeypatch.setattr("proxy.postgres.pool.PING_TIMEOUT_SECONDS", 0.001)
+    async with (
+        Network(migrated_database.primary_uri, delay=0.01).run() as network,
+        opened(network.uri, PoolSettings(max_connections=1, acquire_timeout=2)) as database,
+    ):
+        sql = "SELECT pg_backend_pid()"
+        pid = await QueryRunner(database).fetchval(sql)
+        assert await QueryRunner(database, writes=True).fetchval(sql) == pid
+
+
 async def test_frozen_server_does_not_delay_cancellation(module_pair: PostgresPair) -> None:
     server = module_pair.primary
     async with opened(server.uri(), SMALL_POOL) as database:

@@ -79,14 +79,19 @@ async def create_splits(
 
 
 def start_search(
-    channel: grpc.aio.Channel, index_uid: str, *, metadata: Metadata = (), **filters: object
+    channel: grpc.aio.Channel,
+    index_uid: str,
+    *,
+    metadata: Metadata = (),
+    timeout: float | None = 60,
+    **filters: object,
 ) -> SplitStream:
     """Send the `ListSplits` request of a searcher without reading the response."""
     query = split_query(index_uids=[index_uid], split_states=["Published"], **filters)
     request = pb.ListSplitsRequest(query_json=compact(query))
     method: grpc.aio.UnaryStreamMultiCallable[bytes, bytes]
     method = channel.unary_stream(RPCS["ListSplits"].path)
-    return method(request.SerializeToString(), timeout=60, metadata=metadata)
+    return method(request.SerializeToString(), timeout=timeout, metadata=metadata)
 
 
 async def read_listing(stream: SplitStream) -> SplitListing:

@@ -31,6 +31,14 @@ def test_stalled_connections_leave_room_for_others_but_never_exceed_the_budget()
     assert budget.used == CAPACITY
 
 
+def test_frozen_node_takes_only_the_shared_half() -> None:
+    budget = ByteBudget(CAPACITY)
+    while budget.has_room(reservation := Reservation("router", is_from_node=True), MESSAGE):
+        budget.resize(reservation, MESSAGE)
+    assert budget.used == CAPACITY // 2
+    assert fill(budget, "searcher")
+
+
 def test_message_larger_than_the_budget_is_sent_alone() -> None:
     budget = ByteBudget(CAPACITY)
     assert budget.has_room(Reservation("first"), 2 * CAPACITY)

@@ -209,6 +209,26 @@ async def test_burst_of_slow_lists_waits_instead_of_failing() -> None:
         assert [await stream.read() for stream in streams] == [b""] * 6
 
 
+async def test_simultaneous_lists_beyond_the_database_limit_wait(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # All of them arrive before any has sent early headers.
+    monkeypatch.setattr(early_headers, "HEADER_DELAY_SECONDS", 60)
+    database = migrated_database
+    async with (
+        running(local_config("primary", Role.METASTORE, database)) as node,
+        PlainClient(address(node)) as client,
+        database.pair.primary.connection(database.name) as session,
+    ):
+        index_uid = await create_splits(address(node), database, "logs", 3)
+        async with session.transaction():
+            await session.execute("LOCK splits")
+            streams = [start_search(client.channel, index_uid, timeout=None) for _ in range(30)]
+            await asyncio.sleep(SILENCE_SECONDS)
+        for listing in await asyncio.gather(*map(read_listing, streams)):
+            assert len(listing.split_ids) == 3
+
+
 async def test_canceled_lists_return_their_quota() -> None:
     async with routed(fallback_concurrency=2) as (_, client, _):
         for _ in range(3):

@@ -5,12 +5,13 @@
 -- - `index_uids` is an array, so the planner expects several splits and uses the primary key. For a
 --   scalar it expects a single split if most indexes have only one.
 -- - The LIMIT caps the row estimate, which is far too high for a table without statistics.
--- - The state condition is negated, so the planner cannot start with a lookup by state.
+-- - The state is in an expression, so the planner can neither start with a lookup by state, nor
+--   conclude from outdated statistics that only one split matches.
 WITH locked AS MATERIALIZED (
     SELECT ARRAY[splits.index_uid] AS index_uids, splits.split_id
     FROM (SELECT DISTINCT unnest($2::text[]) AS split_id) AS requested
     INNER JOIN {table} AS splits ON splits.index_uid = $1 AND splits.split_id = requested.split_id
-    WHERE splits.split_state NOT IN ('MarkedForDeletion', 'ScheduledForDeletion')
+    WHERE splits.split_state || '' NOT IN ('MarkedForDeletion', 'ScheduledForDeletion')
     ORDER BY splits.split_id
     LIMIT cardinality($2::text[])
     FOR UPDATE OF splits
