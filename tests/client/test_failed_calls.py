@@ -186,13 +186,13 @@ async def test_bulk_write_that_fails_in_a_later_part_is_in_doubt(
         await create_sample_index(node)
         index = await client.get_index("hdfs-logs")
         split_ids = ["split-0", *(f"unknown-{number}" for number in range(10_000)), "z\0"]
-        request = pb.MarkSplitsForDeletionRequest(
-            index_uid=index_uid_message(index.uid), split_ids=split_ids
+        request = pb.UpdateSplitsDeleteOpstampRequest(
+            index_uid=index_uid_message(index.uid), split_ids=split_ids, delete_opstamp=7
         )
         with pytest.raises(errors.InvalidArgument) as caught:
-            await client.rpc.mark_splits_for_deletion(request)
+            await client.rpc.update_splits_delete_opstamp(request)
         assert outcome(caught.value) == IN_DOUBT
-        assert [split.split_id async for split in client.list_splits(index)] == ["split-1"]
+        assert await migrated_database.value("SELECT max(delete_opstamp) FROM splits") == 7
 
         with pytest.raises(errors.InvalidArgument) as caught:
             await client.rpc.mark_splits_for_deletion(pb.MarkSplitsForDeletionRequest())

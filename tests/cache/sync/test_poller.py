@@ -255,7 +255,12 @@ async def test_polls_without_the_sync_indexes_stay_within_the_cpu_budget(
         # Start from a full budget, and then run one slow poll.
         clock.monotonic_shift += 600
         await harness.create_index("other")
-        await until(lambda: cache.status.index_count == 3)
+        try:
+            await asyncio.wait_for(until(lambda: cache.status.index_count == 3), 5)
+        except TimeoutError:
+            # A poll used up the budget before the index had been replicated.
+            clock.monotonic_shift += 600
+            await until(lambda: cache.status.index_count == 3)
         await harness.write("DeleteIndex", index_uid=slow_uid)
         await harness.execute(MARK, ["a"])
         await harness.pair.wait_caught_up()
