@@ -135,6 +135,10 @@ class Incident:
     async def publish_batch(self, feed: Feed) -> None:
         """Send a batch, and wait until it is published."""
         await until(feed.send_batch, self.indexer.log_tail, timeout=TIMEOUT_SECONDS)
+        await self.wait_until_published(feed)
+
+    async def wait_until_published(self, feed: Feed) -> None:
+        """Wait until the last acknowledged document is published."""
         number = max(feed.acknowledged)
 
         async def is_published() -> bool:

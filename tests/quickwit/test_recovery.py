@@ -39,6 +39,7 @@ class Recovery:
     second: Feed
     topic: Feed
     required: dict[str, set[int]] = field(default_factory=dict)
+    is_first_recreated: bool = False
 
     @property
     def feeds(self) -> tuple[Feed, ...]:
@@ -75,6 +76,8 @@ class Recovery:
         """Follow step 1."""
         if flushes:
             await self.incident.operator.flush(self.first.send_batch)
+        if self.is_first_recreated:
+            await self.incident.wait_until_published(self.first)
         await self.incident.control_plane.kill()
         await self.incident.indexer.kill()
 
@@ -171,6 +174,7 @@ async def come_back_empty(recovery: Recovery) -> None:
         return await incident.last_published(recovery.first) >= 0
 
     await until(is_recreated, incident.control_plane.log_tail, timeout=TIMEOUT_SECONDS)
+    recovery.is_first_recreated = True
     await until(has_published, incident.indexer.log_tail, timeout=TIMEOUT_SECONDS)
     await recovery.use_damaged_database()
 

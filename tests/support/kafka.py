@@ -37,6 +37,8 @@ class Kafka:
 
     async def create_topic(self, topic: str, partitions: int, **settings: str) -> None:
         await self._call("create", topic, partitions, *itertools.chain(*settings.items()))
+        # This waits until the broker knows the topic, which Quickwit checks when it adds a source.
+        await self.count(topic)
 
     async def send(self, topic: str, lines: str, partition: int = 0) -> None:
         """Send one message per line, which is also its key."""
