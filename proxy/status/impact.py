@@ -93,18 +93,14 @@ def _describe_replica_use(status: Status, source: str) -> Impact:
     # Nodes round the time down to the minute.
     if status.time - last_search < (RECENT_SEARCH_MINUTES + 1) * 60:
         return Impact(f"Searches are served {source}.")
-    if any(node.last_search is None for node in _running_replicas(status)):
+    replicas = status.nodes_of(NodeKind.REPLICA)
+    if any(node.last_search is None and node.condition in _SERVING_CONDITIONS for node in replicas):
         return Impact(f"Searches can be served {source}.")
     period = f"in the last {RECENT_SEARCH_MINUTES} minutes" if last_search else "yet"
     return Impact(
         f"Searches can be served {source}, but no searcher has used a replica node {period}. "
         "Searchers need `use_metastore_read_replica: true`."
     )
-
-
-def _running_replicas(status: Status) -> list[NodeStatus]:
-    replicas = status.nodes_of(NodeKind.REPLICA)
-    return [node for node in replicas if node.condition not in _UNREADY]
 
 
 def write_impact(status: Status) -> Impact:

@@ -81,6 +81,17 @@ def test_only_observed_searches_count_as_served(last_search: str, expected: str)
     assert status.diagnostics == []
 
 
+def test_members_of_an_uninstalled_release_do_not_hide_the_missing_setting() -> None:
+    node = ScriptedNode()
+    node.metrics.last_search = 0.0
+    node.update(backends=[PRIMARY, FRESH])
+    node.set_members(
+        member("replica-1", keys={reports.LAST_SEARCH: "0"}),
+        member("replica-9", status=MemberStatus.UNKNOWN, keys={reports.LAST_SEARCH: ""}),
+    )
+    assert SETTING in node.status_after(AFTER_STARTUP).summary
+
+
 @pytest.mark.parametrize(
     ("backends", "searches", "writes", "expected"),
     [
