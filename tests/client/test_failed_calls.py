@@ -135,7 +135,7 @@ async def test_write_that_the_client_never_sent_is_retryable() -> None:
         assert await write_outcome(client) == RETRYABLE
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.parametrize("timeout", [None, 8.0])
 async def test_write_that_a_router_never_sent_is_retryable(timeout: float | None) -> None:
     config = local_config("router", Role.ROUTER, gossip=False, primary=("127.0.0.1:1",))

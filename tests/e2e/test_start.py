@@ -107,6 +107,7 @@ async def test_forwarding_does_not_hide_database_access_error(password: str, cau
         replica = cluster.add("replica-1", Role.READ_REPLICA, uri)
         for node in cluster.nodes:
             node.start()
-        # The cluster has no indexes, so nothing shows that this is the wrong database.
-        await replica.wait_ready()
+        await until(lambda: replica.count_in_log("(primary, serving)"), replica.log_tail)
+        await replica.wait_status(503)
         await wait_for_error(replica, cause)
+        assert replica.count_in_log("node is ready") == 0

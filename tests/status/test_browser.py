@@ -40,7 +40,8 @@ async def test_healthy_replica_node(fresh_database: ScratchDatabase) -> None:
 
     assert page.text("diagnostics") == (
         "● No problems detected. "
-        "Searches are served by 1 replica node. Writes are served by 1 primary node."
+        "Searches can be served by 1 replica node, but no searcher has used a replica node yet. "
+        "Searchers need `use_metastore_read_replica: true`. Writes are served by 1 primary node."
     )
     assert re.fullmatch(
         r"Cache ● available Hit ratio, last minute 100% No misses "
