@@ -38,6 +38,8 @@ _SplitFields: TypeAlias = Annotated[documents.Fields, Meta(max_length=1000)]
 _SLICES: Final = 4
 _MIN_SLICE_IDS: Final = 1000
 _MAX_SLICE_IDS: Final = 10_000
+# A huge mark looks up this many splits at a time, so that it commits some before it times out.
+_MAX_LOOKUP_IDS: Final = 100_000
 
 # Keys that old Quickwit versions wrote under another name.
 _RENAMED_KEYS: Final = {"index_id": "index_uid", "size_in_bytes": "uncompressed_docs_size_in_bytes"}
@@ -231,11 +233,16 @@ async def mark_in_use(
     database: QueryRunner, table: SplitTable, index_uid: str, split_ids: Sequence[str]
 ) -> bool:
     """Mark staged and published splits in `table`, and return whether any were marked."""
-    if len(split_ids) > _MIN_SLICE_IDS:
-        # A retry would otherwise spend its time on the slices that have been committed.
-        split_ids, _ = await _group_by_use(database, table, index_uid, split_ids)
     sql = statement("splits/mark", table=table)
-    return await modify_in_slices(database, sql, index_uid, split_ids)
+    has_marked = False
+    for start in range(0, len(split_ids), _MAX_LOOKUP_IDS):
+        pending_ids = split_ids[start : start + _MAX_LOOKUP_IDS]
+        if len(pending_ids) > _MIN_SLICE_IDS:
+            # A retry would otherwise spend its time on the slices that have been committed.
+            pending_ids, _ = await _group_by_use(database, table, index_uid, pending_ids)
+        if await modify_in_slices(database, sql, index_uid, pending_ids):
+            has_marked = True
+    return has_marked
 
 
 async def delete_marked(

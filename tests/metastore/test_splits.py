@@ -159,6 +159,29 @@ async def test_retry_skips_the_committed_slices(runner: QueryRunner, rpc: str) -
         await runner.execute("DROP FUNCTION count_statement CASCADE; DROP SEQUENCE statements")
 
 
+async def test_huge_mark_commits_before_it_has_looked_up_every_split(
+    runner: QueryRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On a slow database, the lookup alone could use up each attempt's time."""
+    split_ids = numbered_ids(50)
+    await insert_splits(runner, split_ids)
+    count_marked = "SELECT count(*) FROM splits WHERE split_state = 'MarkedForDeletion'"
+    marked_at_lookups = []
+    fetch = runner.fetch
+
+    async def record_lookup(sql: str, *parameters: object) -> object:
+        marked_at_lookups.append(await runner.fetchval(count_marked))
+        return await fetch(sql, *parameters)
+
+    monkeypatch.setattr(splits, "_MIN_SLICE_IDS", 5)
+    monkeypatch.setattr(splits, "_MAX_LOOKUP_IDS", 20)
+    monkeypatch.setattr(runner, "fetch", record_lookup)
+    request = pb.MarkSplitsForDeletionRequest(index_uid=INDEX, split_ids=split_ids)
+    await splits.mark_splits_for_deletion(runner, request)
+    assert marked_at_lookups == [0, 20, 40]
+    assert await runner.fetchval(count_marked) == 50
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "analyzed_state", "state"),
