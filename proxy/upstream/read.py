@@ -149,7 +149,7 @@ def explain_upstream(upstream: Upstream, requirements: Requirements) -> errors.M
 
 
 def name_database(upstream: Upstream, error: errors.MetastoreError) -> errors.MetastoreError:
-    """Turn a retryable error into `Unavailable` that names one of `proxy.databases`."""
+    """Turn a transient error into `Unavailable` that names one of `proxy.databases`."""
     if not upstream.name or not error.is_transient:
         return error
     reason = error.message if isinstance(error, errors.Unavailable) else str(error)
