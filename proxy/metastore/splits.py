@@ -38,7 +38,7 @@ _SplitFields: TypeAlias = Annotated[documents.Fields, Meta(max_length=1000)]
 _SLICES: Final = 4
 _MIN_SLICE_IDS: Final = 1000
 _MAX_SLICE_IDS: Final = 10_000
-# A huge mark looks up this many splits at a time, so that it commits some before it times out.
+# Splits to be marked are looked up this many at a time, so that some commit before a timeout.
 _MAX_LOOKUP_IDS: Final = 100_000
 
 # Keys that old Quickwit versions wrote under another name.

@@ -159,7 +159,7 @@ async def test_retry_skips_the_committed_slices(runner: QueryRunner, rpc: str) -
         await runner.execute("DROP FUNCTION count_statement CASCADE; DROP SEQUENCE statements")
 
 
-async def test_huge_mark_commits_before_it_has_looked_up_every_split(
+async def test_marking_commits_before_it_has_looked_up_every_split(
     runner: QueryRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On a slow database, the lookup alone could use up each attempt's time."""
