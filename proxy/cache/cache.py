@@ -36,7 +36,7 @@ from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.errors import DRIVER_ERRORS
 from proxy.postgres.replacement import ConnectionReplacer
 from proxy.postgres.server_info import read_server_info
-from proxy.problems import Problem, ProblemCode
+from proxy.problems import Problem, ProblemCode, ProblemKind
 from proxy.routing.freshness import Freshness
 from proxy.state.cache_status import CacheState, CacheStatus
 
@@ -53,14 +53,6 @@ _OVERDUE: Final = Problem(
     ProblemCode.CACHE_RECONCILIATION_OVERDUE, "reconciliation is taking much longer than expected"
 )
 _SLOW: Final = Problem(ProblemCode.DATABASE_SLOW, "cache sync reads splits very slowly")
-_STORAGE_PROBLEMS: Final = (
-    ProblemCode.CACHE_DIRECTORY_UNUSABLE,
-    ProblemCode.CACHE_FILE_LOCKED,
-    ProblemCode.CACHE_FILE_SYSTEM_UNSUPPORTED,
-    ProblemCode.CACHE_STORAGE_FAILED,
-    ProblemCode.CACHE_TOO_LARGE,
-)
-_WAITING_PROBLEMS: Final = (ProblemCode.CACHE_AHEAD_OF_STANDBY, ProblemCode.CACHE_WAITING)
 _TABLES_UNREADABLE: Final = (asyncpg.UndefinedTableError, asyncpg.InsufficientPrivilegeError)
 _TABLES_MISSING: Final = (asyncpg.UndefinedTableError, asyncpg.InvalidCatalogNameError)
 
@@ -135,10 +127,14 @@ class Cache:
         if contents is not None:
             size_bytes += contents.store.size_bytes
         defect = None if contents is None else contents.defect
-        if defect is not None and (problem is None or problem.code not in _WAITING_PROBLEMS):
+        if defect is not None and (
+            problem is None or problem.code.kind is not ProblemKind.CACHE_PAUSED
+        ):
             problem = Problem(ProblemCode.CACHE_REBUILD_PENDING, str(defect))
         if contents is None or contents.reader is None:
-            has_storage_problem = problem is not None and problem.code in _STORAGE_PROBLEMS
+            has_storage_problem = (
+                problem is not None and problem.code.kind is ProblemKind.CACHE_STORAGE
+            )
             return CacheStatus(
                 state=CacheState.UNAVAILABLE if has_storage_problem else CacheState.LOADING,
                 problem=problem or _LOADING,
@@ -492,7 +488,8 @@ class Cache:
             self._contents.find_newest_split()
         if problem != self._problem:
             # The database monitor already warns about outages.
-            level = logging.WARNING if problem.code in _STORAGE_PROBLEMS else logging.INFO
+            is_storage_problem = problem.code.kind is ProblemKind.CACHE_STORAGE
+            level = logging.WARNING if is_storage_problem else logging.INFO
             log.log(level, "cache sync failed", extra={"reason": problem.detail})
         self._problem = problem
 

@@ -14,7 +14,7 @@ from proxy.config import NodeConfig
 from proxy.gossip.membership import Availability
 from proxy.gossip.reports import MemberReport
 from proxy.node.components import Components
-from proxy.problems import WRITE_ACCESS_PROBLEMS, Problem, ProblemCode
+from proxy.problems import WRITE_ACCESS_PROBLEMS, Problem, ProblemCode, ProblemKind
 from proxy.roles import Role
 from proxy.routing.backends import NO_PEERS, Backend, Peers
 from proxy.routing.freshness import lag_seconds
@@ -33,16 +33,6 @@ log = logging.getLogger(__name__)
 FROZEN_PEER_TIMEOUT_SECONDS: Final = 30.0
 # Lag grows and timeouts expire without any component reporting a change.
 REFRESH_INTERVAL_SECONDS: Final = 0.5
-
-# A starting node is not in an outage: it will shortly be able to serve, and callers should wait.
-_OUTAGES: Final = frozenset(
-    {
-        ProblemCode.DATABASE_UNREACHABLE,
-        ProblemCode.LOGIN_REJECTED,
-        ProblemCode.PRIVILEGES_MISSING,
-        ProblemCode.TIMELINE_SUPERSEDED,
-    }
-)
 
 
 class StateTracker:
@@ -254,7 +244,8 @@ def gossip_availability(state: NodeState, role: Role) -> Availability:
     """Return the availability that the node announces through gossip."""
     if state.is_ready:
         return Availability.READY
-    is_outage = state.failure is not None and state.failure.code in _OUTAGES
+    # A starting node is not in an outage: it will serve shortly, and callers should wait.
+    is_outage = state.failure is not None and state.failure.code.kind is ProblemKind.DATABASE_OUTAGE
     if role is Role.METASTORE and is_outage and not state.is_draining:
         return Availability.DATABASE_OUTAGE
     return Availability.NOT_READY

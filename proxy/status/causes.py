@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from proxy.problems import ProblemCode
+from proxy.problems import ProblemCode, ProblemKind, codes_of
 from proxy.status.model import Severity
 
 
@@ -30,20 +30,10 @@ class Cause:
     symptoms: frozenset[ProblemCode] = frozenset()
 
 
-STALENESS: Final = frozenset({ProblemCode.DATA_STALE, ProblemCode.LAG_UNKNOWN})
+STALENESS: Final = codes_of(ProblemKind.STALENESS)
 # Problems that prevent a node from using its database at all.
-DATABASE_FAILURES: Final = frozenset(
-    {
-        ProblemCode.DATABASE_UNREACHABLE,
-        ProblemCode.LOGIN_REJECTED,
-        ProblemCode.PRIVILEGES_MISSING,
-        ProblemCode.SCHEMA_INCOMPLETE,
-        ProblemCode.SCHEMA_TOO_OLD,
-        ProblemCode.TIMELINE_SUPERSEDED,
-    }
-)
-# Problems of a node that searchers cannot find.
-ISOLATION: Final = frozenset({ProblemCode.NO_PEERS, ProblemCode.NO_QUICKWIT})
+DATABASE_FAILURES: Final = codes_of(ProblemKind.DATABASE_OUTAGE, ProblemKind.DATABASE_UNUSABLE)
+ISOLATION: Final = codes_of(ProblemKind.ISOLATION)
 _DATABASE_SYMPTOMS: Final = STALENESS | {
     ProblemCode.CACHE_BACKUP_INCOMPLETE,
     ProblemCode.CACHE_LOADING,

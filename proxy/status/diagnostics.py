@@ -17,7 +17,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from proxy.problems import ProblemCode
+from proxy.problems import ProblemCode, ProblemKind, codes_of
 from proxy.roles import Role
 from proxy.status.causes import CAUSES, DATABASE_FAILURES, ISOLATION, STALENESS
 from proxy.status.impact import search_impact, write_impact
@@ -64,16 +64,7 @@ _EARLY_SIGNS: Final = (
     ProblemCode.NO_PRIMARY,
 )
 _DETECTION_DELAY_SECONDS: Final = 10.0
-_DISCOVERY_FAILURES: Final = frozenset(
-    {
-        ProblemCode.CLUSTER_ID_MISMATCH,
-        ProblemCode.DUPLICATE_NODE_ID,
-        ProblemCode.LOOPBACK_ADDRESS,
-        ProblemCode.NO_PEERS,
-        ProblemCode.NO_QUICKWIT,
-        ProblemCode.PEER_NOT_DISCOVERED,
-    }
-)
+_DISCOVERY_FAILURES: Final = codes_of(ProblemKind.ISOLATION, ProblemKind.MEMBERSHIP)
 _SHUT_DOWN: Final = frozenset({NodeCondition.DRAINING, NodeCondition.STOPPED})
 _MAX_DETAILS: Final = 10
 _FALLBACK_ADVICE: Final = (

@@ -62,7 +62,8 @@ class NodeGauges(Collector):
         """Yield metrics with the name of the database that they describe, which may be empty."""
         yield "", [labeled_metric("metastore_proxy_problem", [])]
         for database, code in sorted({(item.database, item.code) for item in state.problems}):
-            yield database, [labeled_metric("metastore_proxy_problem", [((code.value,), 1)])]
+            labels = (code.value, code.kind.value)
+            yield database, [labeled_metric("metastore_proxy_problem", [(labels, 1)])]
         for upstream in self.upstreams:
             yield upstream.name, self._pool(upstream.database)
         for upstream_state in state.upstreams:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from proxy.problems import ProblemCode
+from proxy.problems import ProblemCode, ProblemKind, codes_of
 from proxy.routing.backends import Backend, BackendDatabase, BackendRole, BackendState, Peers
 from proxy.routing.freshness import Freshness, LagSource
 from proxy.routing.ranking import LagLimits, best_candidates
@@ -20,9 +20,7 @@ from proxy.status.text import format_lag
 RECENT_SEARCH_MINUTES: Final = 5
 
 # A primary node with one of these problems is ready, but none of its writes succeed.
-_WRITE_BLOCKERS: Final = frozenset(
-    {ProblemCode.DATABASE_READ_ONLY, ProblemCode.SYNCHRONOUS_STANDBY_MISSING}
-)
+_WRITE_BLOCKERS: Final = codes_of(ProblemKind.WRITES_REJECTED, ProblemKind.WRITES_STALLED)
 _ROLES: Final = {NodeKind.PRIMARY: BackendRole.PRIMARY, NodeKind.REPLICA: BackendRole.REPLICA}
 _SERVING_CONDITIONS: Final = frozenset(
     {NodeCondition.READY, NodeCondition.STALE, NodeCondition.CACHE_ONLY, NodeCondition.IN_RECOVERY}

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from pathlib import Path
 from string import Template
 
 from ruamel.yaml import YAML
+
+from tests.support.programs import find_program
 
 CONFIG_DIRECTORY = Path(__file__).parents[2] / "config"
 PROMETHEUS_DIRECTORY = CONFIG_DIRECTORY / "prometheus"
@@ -38,3 +41,12 @@ def expand_variables(expression: str) -> str:
     return Template(expression).substitute(
         __rate_interval="1m", namespace=".*", job=".+", instance=".+"
     )
+
+
+def run_promtool(*arguments: str) -> None:
+    """Run promtool and assert that it succeeds. Skips the test if promtool is not installed."""
+    command = [find_program("promtool"), *arguments]
+    result = subprocess.run(
+        command, cwd=PROMETHEUS_DIRECTORY, capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 0, result.stdout + result.stderr

@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 from pathlib import Path
 
 import pytest
 
-from proxy.problems import ProblemCode
-from proxy.status.causes import CAUSES
-from proxy.status.model import Severity
 from proxy.telemetry.metrics import SERIES
 from tests.monitoring.definitions import (
     ALERTS,
@@ -22,8 +18,8 @@ from tests.monitoring.definitions import (
     RULES,
     RUNBOOK,
     expand_variables,
+    run_promtool,
 )
-from tests.support.programs import find_program
 
 SELECTOR = re.compile(r"\b([a-zA-Z_][\w:]*)(?![\w:])(?!\s*\()(?:\{([^}]*)\})?")
 GROUPING = re.compile(r"\b(?:by|without|on|ignoring|group_left)\s*\(([^)]*)\)")
@@ -104,28 +100,6 @@ def test_rules_and_panels_use_exported_metrics() -> None:
             check_expression(f"metastore_proxy_{unknown}")
 
 
-def test_rules_use_existing_problem_codes_and_cover_every_error() -> None:
-    expressions = " ".join(rule["expr"] for rule in RULES)
-    matchers = re.findall(r'problem=~?"([^"]+)"', expressions)
-    codes = set("|".join(matchers).split("|"))
-    assert codes <= set(ProblemCode)
-    errors = {code for code, cause in CAUSES.items() if cause.severity is Severity.ERROR}
-    # The alerts for these use other metrics.
-    assert errors - codes == {
-        ProblemCode.CACHE_SAVED,
-        ProblemCode.CERTIFICATE_EXPIRED,
-        ProblemCode.FALLBACK_LIMIT_REACHED,
-    }
-
-
-def test_runbook_explains_the_problems_that_warnings_name() -> None:
-    for rule in ALERTS:
-        if "$labels.problem" in rule["annotations"]["summary"]:
-            section = RUNBOOK.partition(f"## {rule['alert']}\n")[2].partition("\n## ")[0]
-            codes = "|".join(re.findall(r'problem=~?"([^"]+)"', rule["expr"])).split("|")
-            assert set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) == set(codes)
-
-
 def test_every_alert_has_promtool_test() -> None:
     scenarios = "".join(path.read_text() for path in PROMETHEUS_DIRECTORY.glob("tests/*.yml"))
     for rule in ALERTS:
@@ -158,15 +132,6 @@ def test_runbook_matches_alerts() -> None:
     for dashboard in DASHBOARDS.values():
         linked = re.findall(r"Runbook: (\w+)", json.dumps(dashboard))
         assert set(linked) <= {*sections, "Alerts"}
-
-
-def run_promtool(*arguments: str) -> None:
-    """Run promtool and assert that it succeeds. Skips the test if promtool is not installed."""
-    command = [find_program("promtool"), *arguments]
-    result = subprocess.run(
-        command, cwd=PROMETHEUS_DIRECTORY, capture_output=True, text=True, check=False
-    )
-    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.slow

@@ -124,6 +124,8 @@ async def test_gauges_reflect_the_current_state() -> None:
         "metastore_proxy_cache_repaired_rows_total": 4,
     }
     assert {name: await scrape(node.metrics, name) for name in expected} == expected
+    labels = {"problem": "config_warning", "kind": "advisory"}
+    assert await scrape(node.metrics, "metastore_proxy_problem", **labels) == 1
     assert math.isnan(await scrape(node.metrics, "metastore_proxy_heartbeat_age_seconds") or 0)
 
     node.update(fallback_limit=None, cache=CacheStatus(load_progress=0.4))

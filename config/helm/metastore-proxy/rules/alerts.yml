@@ -126,8 +126,8 @@ groups:
         expr: |
           count by (namespace, job, database, problem) (
             (
-              metastore_proxy_problem{problem=~"lock_wait|new_connections_rejected|privileges_incomplete|schema_changed|schema_newer|sync_index_missing|heartbeat_failed|standby_promoted|database_diverged|clock_skew|no_matching_index"}
-              or last_over_time(metastore_proxy_problem{problem="database_slow"}[3m])
+              metastore_proxy:problem{kind=~"database_degraded|partial_access|divergence"}
+              or last_over_time(metastore_proxy:problem{problem="database_slow", kind="database_degraded"}[3m])
             )
             unless on (namespace, job, instance, database) metastore_proxy:database_unavailable
             unless on (namespace, job) metastore_proxy:writes_unavailable
@@ -144,10 +144,10 @@ groups:
         expr: |
           count by (namespace, job, database) (
             group by (namespace, job, instance, database) (
-              metastore_proxy_problem{problem=~"data_stale|lag_unknown"} or (metastore_proxy_replica_lag_seconds > 300) < +Inf
+              metastore_proxy:problem{kind="staleness"} or (metastore_proxy_replica_lag_seconds > 300) < +Inf
             )
             unless on (namespace, job, instance, database) metastore_proxy:database_unavailable
-            unless on (namespace, job, instance, database) metastore_proxy_problem{problem=~"database_diverged|cache_waiting|cache_ahead_of_standby"}
+            unless on (namespace, job, instance, database) metastore_proxy:problem{kind=~"divergence|cache_paused"}
             unless on (namespace, job, instance, database) metastore_proxy:heartbeat_stopped
             unless on (namespace, job) metastore_proxy:writes_unavailable
           )
@@ -175,9 +175,9 @@ groups:
         expr: |
           count by (namespace, job, database, problem) (
             (
-              metastore_proxy_problem{problem=~"cache_waiting|cache_ahead_of_standby"}
+              metastore_proxy:problem{kind="cache_paused"}
               or (
-                metastore_proxy_problem{problem=~"cache_backup_incomplete|cache_sync_failed|cache_storage_failed|cache_rebuild_pending|cache_reconciliation_overdue"}
+                metastore_proxy:problem{kind=~"cache_degraded|cache_storage"}
                 unless on (namespace, job, instance, database) metastore_proxy:database_unreadable
               )
             )
@@ -239,7 +239,7 @@ groups:
       - alert: MetastoreProxyMembershipProblem
         expr: |
           count by (namespace, job, problem) (
-            metastore_proxy_problem{problem=~"cluster_id_mismatch|duplicate_node_id|loopback_address|peer_not_discovered|no_peers|no_quickwit"}
+            metastore_proxy:problem{kind=~"isolation|membership"}
             unless on (namespace, job) metastore_proxy:writes_unavailable
             unless on (namespace, job) metastore_proxy:node_unavailable
           )

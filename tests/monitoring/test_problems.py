@@ -1,0 +1,129 @@
+"""Checks that each problem code reaches the right alert, and that the runbook explains it."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from proxy.problems import ProblemCode, ProblemKind, codes_of
+from proxy.status.causes import CAUSES
+from proxy.status.model import Severity
+from tests.monitoring.definitions import ALERTS, RULE_FILES, RULES, RUNBOOK, run_promtool
+
+ALERT_BY_KIND = {
+    ProblemKind.DATABASE_OUTAGE: "MetastoreProxyDatabaseUnavailable",
+    ProblemKind.DATABASE_UNUSABLE: "MetastoreProxyDatabaseUnavailable",
+    ProblemKind.DATABASE_DEGRADED: "MetastoreProxyDatabaseDegraded",
+    ProblemKind.PARTIAL_ACCESS: "MetastoreProxyDatabaseDegraded",
+    ProblemKind.WRITES_REJECTED: "MetastoreProxyWritesFailing",
+    ProblemKind.WRITES_STALLED: "MetastoreProxyWritesFailing",
+    ProblemKind.DIVERGENCE: "MetastoreProxyDatabaseDegraded",
+    ProblemKind.STALENESS: "MetastoreProxyReplicationLag",
+    ProblemKind.CACHE_PAUSED: "MetastoreProxyCacheDegraded",
+    ProblemKind.CACHE_STORAGE: "MetastoreProxyCacheDegraded",
+    ProblemKind.CACHE_DEGRADED: "MetastoreProxyCacheDegraded",
+    ProblemKind.ISOLATION: "MetastoreProxyMembershipProblem",
+    ProblemKind.MEMBERSHIP: "MetastoreProxyMembershipProblem",
+}
+# The codes of the kind `OTHER` that no rule names, and the alerts that use other metrics.
+ALERT_BY_CODE = {
+    ProblemCode.CACHE_LOADING: "MetastoreProxyCacheUnavailable",
+    ProblemCode.CACHE_SAVED: "MetastoreProxyDatabaseLostData",
+    ProblemCode.CERTIFICATE_EXPIRED: "MetastoreProxyCertificateExpiring",
+    ProblemCode.CERTIFICATE_EXPIRING: "MetastoreProxyCertificateExpiring",
+    ProblemCode.FALLBACK_LIMIT_REACHED: "MetastoreProxyReadsOnPrimary",
+    ProblemCode.NO_BACKEND: "MetastoreProxyNodeUnavailable",
+    ProblemCode.PEER_CACHE_WAITING: "MetastoreProxyNodeUnavailable",
+    ProblemCode.REQUESTS_FAILING: "MetastoreProxyHighErrorRate",
+    ProblemCode.SEARCHER_FALLBACK: "MetastoreProxyReadsOnPrimary",
+    ProblemCode.STARTING: "MetastoreProxyNodeUnavailable",
+}
+KIND_RULE = next(rule for rule in RULES if rule.get("record") == "metastore_proxy:problem")
+EXPRESSIONS = " ".join(rule["expr"] for rule in RULES if rule is not KIND_RULE)
+# The kind that the rules give to each code of version 0.9, which does not export it.
+KINDS_IN_0_9 = {
+    code: kind
+    for codes, kind in re.findall(r'problem=~"([^"]+)"\}, "kind", "(\w+)"', KIND_RULE["expr"])
+    for code in codes.split("|")
+}
+
+
+def selected_values(label: str) -> set[str]:
+    """Return the values of a label that the rules select."""
+    return set("|".join(re.findall(rf'\b{label}=~?"([^"]+)"', EXPRESSIONS)).split("|"))
+
+
+def runbook_section(alert: str) -> str:
+    return RUNBOOK.partition(f"## {alert}\n")[2].partition("\n## ")[0]
+
+
+def test_rules_select_groups_of_codes_by_kind() -> None:
+    assert "problem=~" not in EXPRESSIONS
+    assert selected_values("problem") <= set(ProblemCode)
+    # The exported label is missing on version 0.9, and can be displaced by a target's.
+    assert not re.search(r"metastore_proxy_problem\{[^}]*kind", EXPRESSIONS)
+    assert selected_values("kind") == ALERT_BY_KIND.keys()
+    without_alert = {ProblemKind.ADVISORY, ProblemKind.OBSERVED, ProblemKind.OTHER}
+    assert set(ProblemKind) - ALERT_BY_KIND.keys() == without_alert
+
+
+def test_every_code_alerts_unless_it_is_declared_harmless() -> None:
+    assert codes_of(ProblemKind.OTHER) - selected_values("problem") == ALERT_BY_CODE.keys()
+    assert set(ALERT_BY_CODE.values()) <= {rule["alert"] for rule in ALERTS}
+    for code in codes_of(ProblemKind.ADVISORY, ProblemKind.OBSERVED):
+        assert CAUSES[code].severity is not Severity.ERROR, code
+    for code in codes_of(ProblemKind.ADVISORY):
+        assert not CAUSES[code].is_disruptive, code
+
+
+def test_rules_give_codes_of_version_0_9_their_declared_kind() -> None:
+    assert set(KINDS_IN_0_9.values()) == ALERT_BY_KIND.keys()
+    for code in ProblemCode:
+        assert KINDS_IN_0_9.get(code, code.kind) == code.kind, code
+
+
+def test_runbook_explains_every_code_that_alerts_by_kind() -> None:
+    for code in codes_of(*ALERT_BY_KIND):
+        text = runbook_section(ALERT_BY_KIND[code.kind])
+        if code.kind is ProblemKind.CACHE_STORAGE:
+            # These usually make the cache unavailable, and that alert takes precedence.
+            text = runbook_section("MetastoreProxyCacheUnavailable")
+        assert f"`{code}`" in text, code
+
+
+def test_runbook_lists_no_code_under_the_wrong_alert() -> None:
+    for alert in set(ALERT_BY_KIND.values()):
+        kinds = [kind for kind, name in ALERT_BY_KIND.items() if name == alert]
+        listed = re.findall(r"^\| `(\w+)` \|", runbook_section(alert), re.MULTILINE)
+        assert set(listed) <= codes_of(*kinds), alert
+
+
+@pytest.mark.slow
+def test_each_kind_fires_only_its_alert(tmp_path: Path) -> None:
+    cases = [(f'problem="{code}"', ProblemKind(kind)) for code, kind in KINDS_IN_0_9.items()]
+    cases += [
+        (f'problem="{code}", kind="{code.kind}"', code.kind) for code in codes_of(*ALERT_BY_KIND)
+    ]
+    for kind in ALERT_BY_KIND:
+        cases.append((f'problem="added_later", kind="{kind}"', kind))
+        cases.append((f'problem="added_later", kind="pod", exported_kind="{kind}"', kind))
+    series = []
+    expected = []
+    # Each case is a cluster of its own.
+    for job, (labels, kind) in enumerate(cases):
+        name = f'metastore_proxy_problem{{job="{job}", instance="node", {labels}}}'
+        series.append({"series": name, "values": "1x15"})
+        alert = f'{{job="{job}", alertname="{ALERT_BY_KIND[kind]}"}}'
+        expected.append({"labels": alert, "value": 1})
+    check = {
+        "expr": 'count by (job, alertname) (ALERTS{alertstate="firing"})',
+        "eval_time": "15m",
+        "exp_samples": expected,
+    }
+    scenario = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
+    path = tmp_path / "kinds.yml"
+    path.write_text(json.dumps({"rule_files": list(map(str, RULE_FILES)), "tests": [scenario]}))
+    run_promtool("test", "rules", str(path))
