@@ -118,62 +118,62 @@ class Cache:
     @property
     def status(self) -> CacheStatus:
         """The current state of the cache. Reading it performs no I/O."""
+        contents = self._contents
+        session = self._session
+        store = None if contents is None else contents.store
+        # The contents, if they can serve reads.
+        served = None if self.reader is None else contents
+        header = None if served is None else served.store.header
+        size_limit = self._options.size_limit
+        saved = self._saved_files.status
+        problem = self._find_problem()
+        state = CacheState.LOADING
+        load_progress = session.load_progress if session else 0.0
+        if served is not None:
+            state = CacheState.AVAILABLE
+            load_progress = 1.0
+        elif problem is not None and problem.code.kind is ProblemKind.CACHE_STORAGE:
+            state = CacheState.UNAVAILABLE
+        return CacheStatus(
+            state=state,
+            problem=problem,
+            freshness=served.freshness if served else None,
+            index_count=len(served.store.index_versions) if served else 0,
+            split_count=store.split_count if store else 0,
+            size_bytes=sum(file.size_bytes for file in saved) + (store.size_bytes if store else 0),
+            max_size_bytes=size_limit.max_bytes,
+            size_warning=size_limit.warning(served.store.reusable_bytes) if served else None,
+            load_progress=load_progress,
+            last_reconciliation=header.last_reconciliation if header else None,
+            repaired_rows=self._repaired_rows,
+            is_syncing=session is not None and session.is_syncing,
+            has_synced=served is not None and self._has_synced,
+            is_waiting=served is not None and served.is_waiting,
+            latest_change=served.latest_change if served else 0.0,
+            newest_split=served.newest_split if served else None,
+            saved=saved,
+        )
+
+    def _find_problem(self) -> Problem | None:
+        """Return the most important of the cache's current problems."""
         problem = self._problem
         contents = self._contents
         session = self._session
-        is_syncing = session is not None and session.is_syncing
-        saved = self._saved_files.status
-        size_bytes = sum(file.size_bytes for file in saved)
-        if contents is not None:
-            size_bytes += contents.store.size_bytes
-        defect = None if contents is None else contents.defect
-        if defect is not None and (
-            problem is None or problem.code.kind is not ProblemKind.CACHE_PAUSED
-        ):
-            problem = Problem(ProblemCode.CACHE_REBUILD_PENDING, str(defect))
+        is_paused = problem is not None and problem.code.kind is ProblemKind.CACHE_PAUSED
+        if contents is not None and contents.defect is not None and not is_paused:
+            return Problem(ProblemCode.CACHE_REBUILD_PENDING, str(contents.defect))
+        if problem is not None:
+            return problem
         if contents is None or contents.reader is None:
-            has_storage_problem = (
-                problem is not None and problem.code.kind is ProblemKind.CACHE_STORAGE
-            )
-            return CacheStatus(
-                state=CacheState.UNAVAILABLE if has_storage_problem else CacheState.LOADING,
-                problem=problem or _LOADING,
-                split_count=contents.store.split_count if contents else 0,
-                size_bytes=size_bytes,
-                max_size_bytes=self._options.size_limit.max_bytes,
-                load_progress=session.load_progress if session else 0.0,
-                repaired_rows=self._repaired_rows,
-                is_syncing=is_syncing,
-                saved=saved,
-            )
-        store = contents.store
-        is_overdue = session is not None and session.is_reconciliation_overdue
-        if problem is None and session is not None and session.is_database_slow:
-            problem = _SLOW
-        if problem is None and is_overdue:
-            problem = _OVERDUE
-        if problem is None and store.header and store.header.backup.unreadable_tables:
-            detail = store.header.backup.describe_unreadable()
-            problem = Problem(ProblemCode.CACHE_BACKUP_INCOMPLETE, detail)
-        return CacheStatus(
-            state=CacheState.AVAILABLE,
-            problem=problem,
-            freshness=contents.freshness,
-            index_count=len(store.index_versions),
-            split_count=store.split_count,
-            size_bytes=size_bytes,
-            max_size_bytes=self._options.size_limit.max_bytes,
-            size_warning=self._options.size_limit.warning(store.reusable_bytes),
-            load_progress=1.0,
-            last_reconciliation=store.header.last_reconciliation if store.header else None,
-            repaired_rows=self._repaired_rows,
-            is_syncing=is_syncing,
-            has_synced=self._has_synced,
-            is_waiting=contents.is_waiting,
-            latest_change=contents.latest_change,
-            newest_split=contents.newest_split,
-            saved=saved,
-        )
+            return _LOADING
+        if session is not None and session.is_database_slow:
+            return _SLOW
+        if session is not None and session.is_reconciliation_overdue:
+            return _OVERDUE
+        header = contents.store.header
+        if header is not None and header.backup.unreadable_tables:
+            return Problem(ProblemCode.CACHE_BACKUP_INCOMPLETE, header.backup.describe_unreadable())
+        return None
 
     async def verify(self) -> AsyncGenerator[VerifyEvent, None]:
         """Compare every cached row with the database, while sync and reads continue.
