@@ -461,6 +461,14 @@ def test_persistent_cache_uses_stateful_set() -> None:
     assert autoscaler["spec"]["scaleTargetRef"]["kind"] == "StatefulSet"
 
 
+def test_only_autoscaling_deletes_the_volumes_of_removed_pods() -> None:
+    values = {"readReplica": {"cache": {"persistence": {"enabled": True}}}}
+    key = "persistentVolumeClaimRetentionPolicy"
+    assert key not in find_manifest(render(values), "StatefulSet")["spec"]
+    autoscaled = find_manifest(render({**values, **AUTOSCALED}), "StatefulSet")
+    assert autoscaled["spec"][key] == {"whenScaled": "Delete", "whenDeleted": "Retain"}
+
+
 @pytest.mark.parametrize(
     ("is_openshift", "context", "expected"),
     [

@@ -210,6 +210,7 @@ securityContext:
 
 # Scale replica nodes and routers with load. `replicaCount` becomes the minimum. Helm then leaves the
 # number of pods to the autoscaler, so turning this on briefly scales an existing release to one pod.
+# With `readReplica.cache.persistence`, scaling in deletes the volumes of the removed pods.
 autoscaling:
   enabled: false
   maxReplicas: 8

@@ -50,6 +50,10 @@ spec:
   serviceName: {{ $name }}-{{ $component }}
   # An unready pod must not prevent the others from starting. Updates still replace one pod at a time.
   podManagementPolicy: Parallel
+  {{- if $autoscaled }}
+  # A cache that returns after a long time can mistake garbage collection for data loss.
+  persistentVolumeClaimRetentionPolicy: {whenScaled: Delete, whenDeleted: Retain}
+  {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: cache
