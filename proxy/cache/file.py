@@ -33,6 +33,8 @@ from proxy.routing.freshness import Freshness
 FORMAT_VERSION: Final = 3
 DIRECTORY_NAME: Final = "metastore-proxy-cache"
 SAVED_DIRECTORY_NAME: Final = "saved"
+# Version 0.8 saved such a copy when it guessed that missing data had been deleted on purpose.
+_ROUTINE_COPY_PREFIX: Final = "routine."
 _MAX_LABEL_LENGTH: Final = 40
 _NAME_HASH_LENGTH: Final = 16
 
@@ -100,9 +102,8 @@ def list_saved_files(path: Path) -> list[Path]:
     """
     directory = path.parent / SAVED_DIRECTORY_NAME
     pattern = f"{path.stem}-*.sqlite"
-    # Version 0.8 made a copy with this prefix when it guessed that missing data had been deleted
-    # on purpose. The copy comes last, so that `cache save` prefers the file of a definite loss.
-    return [*sorted(directory.glob(pattern)), *directory.glob(f"routine.{pattern}")]
+    # A routine copy comes last, so that `cache save` prefers the file of a definite loss.
+    return [*sorted(directory.glob(pattern)), *directory.glob(f"{_ROUTINE_COPY_PREFIX}{pattern}")]
 
 
 def _hash_settings(uri: PostgresUri, *others: object) -> str:
@@ -223,11 +224,21 @@ def claim_file(path: Path) -> Iterator[CacheFile]:
 def find_unused_files(data_dir: Path, uris: Iterable[PostgresUri]) -> list[Path]:
     """Return the cache files that belong to none of these databases and that no process is using.
 
-    Inaccessible files are omitted.
+    This includes saved files. Inaccessible files are omitted.
     """
+    directory = data_dir / DIRECTORY_NAME
     configured = {cache_path(data_dir, uri) for uri in uris}
+    # The cache that each file belongs to.
+    owners = {}
+    with suppress(OSError):
+        for path in sorted(directory.glob("*.sqlite")):
+            owners[path] = path
+        for path in sorted(directory.glob(f"{SAVED_DIRECTORY_NAME}/*-*.sqlite")):
+            stem, _, _ = path.name.removeprefix(_ROUTINE_COPY_PREFIX).rpartition("-")
+            owners[path] = directory / f"{stem}.sqlite"
     unused = []
-    for path in sorted(set((data_dir / DIRECTORY_NAME).glob("*.sqlite")) - configured):
-        with suppress(FileLockedError, UnsupportedFileSystemError, OSError), claim_file(path):
-            unused.append(path)
+    for path, owner in owners.items():
+        if owner not in configured:
+            with suppress(FileLockedError, UnsupportedFileSystemError, OSError), claim_file(owner):
+                unused.append(path)
     return unused

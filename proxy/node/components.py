@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 
 from proxy.cache import CacheOptions
+from proxy.cache.unused_files import UnusedFileCheck
 from proxy.client import ClientOptions, MetastoreClient
 from proxy.config import NodeConfig
 from proxy.gossip import Membership
@@ -84,7 +85,11 @@ class Components:
         ]
         self.union_check = None
         if config.proxy.databases:
-            self.union_check = UnionCheck(self.upstreams, cache_options.data_dir)
+            self.union_check = UnionCheck(self.upstreams)
+        self.unused_file_check = None
+        if config.role is Role.READ_REPLICA:
+            uris = [upstream.database.uri for upstream in self.upstreams]
+            self.unused_file_check = UnusedFileCheck(cache_options.data_dir, uris)
         self.traffic = TrafficHistory(self.metrics, time.monotonic(), config)
 
     @property

@@ -109,6 +109,8 @@ class Node:
                 self._spawn(coroutine)
         if components.union_check is not None:
             self._spawn(components.union_check.run())
+        if components.unused_file_check is not None:
+            self._spawn(components.unused_file_check.run())
         self._spawn(self._tracker.run(self.grpc.health))
         self._spawn(components.metrics.watch_event_loop())
         self._spawn(self.status.run())

@@ -109,6 +109,8 @@ class StateTracker:
             warnings.append(components.traffic.problem)
         if components.union_check is not None:
             warnings += components.union_check.problems
+        if (check := components.unused_file_check) is not None and check.problem is not None:
+            warnings.append(check.problem)
         upstreams = self.get_upstream_reports()
         role = self._config.role
         if role is Role.METASTORE:

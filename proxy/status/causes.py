@@ -432,6 +432,14 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         is_disruptive=True,
         symptoms=STALENESS,
     ),
+    ProblemCode.CACHE_FILE_UNUSED: Cause(
+        title="The cache of a database URI that is no longer configured still takes up disk space.",
+        advice=(
+            "Once the database is known to be complete, delete the files listed on the affected "
+            "node's status page. If it has lost data, they may be the only copy: see "
+            "docs/recovery.md."
+        ),
+    ),
     ProblemCode.CACHE_DIRECTORY_UNUSABLE: Cause(
         title="The cache directory is unusable, so searches depend on PostgreSQL.",
         advice="Set `data_dir` to a writable directory with enough free space.",
@@ -456,8 +464,11 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         advice="Do not delete it. It is rebuilt automatically once PostgreSQL is available.",
     ),
     ProblemCode.CACHE_TOO_LARGE: Cause(
-        title="The cache exceeds its size limit, so searches depend on PostgreSQL.",
-        advice="Raise `proxy.cache.max_size`, and enlarge the volume if necessary.",
+        title="The cache exceeds its size limit or its volume, so searches depend on PostgreSQL.",
+        advice=(
+            "The affected node's status page says which. If the volume is full, free up space or "
+            "enlarge the volume. Otherwise, raise `proxy.cache.max_size`."
+        ),
     ),
     ProblemCode.CACHE_NEARLY_FULL: Cause(
         title="The cache is close to its size limit, beyond which searches depend on PostgreSQL.",
@@ -479,10 +490,6 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
             "Check that `shards`, `delete_tasks`, `index_templates` and `kv` are not locked, and "
             "grant the node's role `SELECT` on them."
         ),
-    ),
-    ProblemCode.CACHE_FILE_UNUSED: Cause(
-        title="The cache of a database that is no longer configured still takes up disk space.",
-        advice="Delete the files listed on the affected node's status page.",
     ),
     ProblemCode.CACHE_LOADING: Cause(
         title="The cache is loading. Searches use PostgreSQL until it is complete.",

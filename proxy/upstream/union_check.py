@@ -1,4 +1,4 @@
-"""Finds mistakes in `proxy.databases` that only the databases and their cache files reveal."""
+"""Finds mistakes in `proxy.databases` that only the databases reveal."""
 
 from __future__ import annotations
 
@@ -7,11 +7,9 @@ import logging
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import combinations
-from pathlib import Path
 from typing import Final
 
 from proxy import errors
-from proxy.cache.file import find_unused_files
 from proxy.ids import index_id_of
 from proxy.postgres.health import read_index_uids
 from proxy.problems import Problem, ProblemCode
@@ -27,23 +25,21 @@ log = logging.getLogger(__name__)
 
 
 class UnionCheck:
-    """Compares the databases' index UIDs whenever they change, and looks for unused cache files.
+    """Compares the databases' index UIDs whenever they change.
 
     Attributes:
         problems: What the latest check found.
     """
 
-    def __init__(self, upstreams: Sequence[Upstream], data_dir: Path) -> None:
+    def __init__(self, upstreams: Sequence[Upstream]) -> None:
         self.problems: Sequence[Problem] = ()
         self._upstreams = upstreams
-        self._data_dir = data_dir
         # The last known UIDs. A database is absent until they have been read once.
         self._index_uids: dict[Upstream, frozenset[str]] = {}
         self._next_query_at = dict.fromkeys(upstreams, 0.0)
 
     async def run(self) -> None:
         """Check periodically until canceled, and log each new problem."""
-        index_problems: list[Problem] = []
         while True:
             await asyncio.sleep(CHECK_INTERVAL_SECONDS)
             index_uids = {}
@@ -53,18 +49,11 @@ class UnionCheck:
             # This is cheap, because a cache returns the same object until its UIDs change.
             if index_uids != self._index_uids:
                 self._index_uids = index_uids
-                index_problems = await asyncio.to_thread(list, _find_problems(index_uids))
-                for problem in index_problems:
+                problems = await asyncio.to_thread(list, _find_problems(index_uids))
+                for problem in problems:
                     if problem not in self.problems:
                         log.warning(problem.detail, extra={"problem": problem.code.value})
-            self.problems = await self._check_files() + index_problems
-
-    async def _check_files(self) -> list[Problem]:
-        """Report the caches of removed databases. They are kept, because a rollback needs them."""
-        uris = [upstream.database.uri for upstream in self._upstreams]
-        paths = await asyncio.to_thread(find_unused_files, self._data_dir, uris)
-        detail = ", ".join(f"{path.with_suffix('')}.*" for path in paths)
-        return [Problem(ProblemCode.CACHE_FILE_UNUSED, detail)] if paths else []
+                self.problems = problems
 
     async def _read_uids(self, upstream: Upstream) -> frozenset[str] | None:
         if upstream.cache is not None and (cached := upstream.cache.index_uids) is not None:

@@ -108,6 +108,19 @@ def test_unused_files_belong_to_no_database_and_no_process(tmp_path: Path) -> No
         assert find_unused_files(tmp_path, uris[:1]) == [removed]
 
 
+def test_saved_files_of_an_unused_cache_are_unused_too(tmp_path: Path) -> None:
+    uris = [parse_postgres_uri(f"postgres://{user}@host/db") for user in ("ours", "busy", "old")]
+    ours, busy, old = (cache_path(tmp_path, uri) for uri in uris)
+    for path in (ours, busy, old):
+        saved = new_saved_path(path, 0)
+        saved.parent.mkdir(parents=True, exist_ok=True)
+        saved.touch()
+        saved.with_name(f"routine.{saved.name}").touch()
+
+    with claim_file(busy):
+        assert find_unused_files(tmp_path, uris[:1]) == list_saved_files(old)
+
+
 def test_saved_files_are_listed_by_database_and_never_share_a_path(tmp_path: Path) -> None:
     ours, other = (cache_path(tmp_path, parse_postgres_uri(f"postgres://a/{db}")) for db in "xy")
     assert list_saved_files(ours) == []
