@@ -177,12 +177,25 @@ class Problem:
     Attributes:
         detail: Supporting text, such as the server's error message. Never parsed or gossiped.
         database: The name in `proxy.databases` that it concerns, if any.
+        finding: If `detail` advises running migrations, the same text without that advice.
     """
 
     code: ProblemCode
     detail: str = ""
     database: str = ""
+    finding: str = ""
 
     def of_database(self, name: str) -> Problem:
         """Attribute the problem to one of several databases. An empty name changes nothing."""
-        return Problem(self.code, f"database `{name}`: {self.detail}", name) if name else self
+        if not name:
+            return self
+        prefix = f"database `{name}`: "
+        finding = prefix + self.finding if self.finding else ""
+        return Problem(self.code, prefix + self.detail, name, finding)
+
+    def after_loss(self) -> Problem:
+        """Withdraw any advice to migrate, which would let Quickwit use an empty metastore."""
+        if not self.finding:
+            return self
+        advice = "a cache is waiting for lost data, so see docs/recovery.md first"
+        return Problem(self.code, f"{self.finding}; {advice}", self.database)

@@ -120,6 +120,15 @@ class Membership:
         )
 
     @property
+    def has_waiting_peer(self) -> bool:
+        """Whether another node's cache is waiting for a database that may have lost data."""
+        return self.view is not None and any(
+            ProblemCode.CACHE_WAITING in MemberReport.from_keys(member.keys).problems
+            for member in self.view.members
+            if member.is_replica and member.is_live and not member.is_self
+        )
+
+    @property
     def is_fallback_active(self) -> bool:
         """Whether searchers read from this node because no replica node is ready."""
         view = self.view

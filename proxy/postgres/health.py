@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import closing
+from dataclasses import replace
 from typing import Final
 
 import asyncpg
@@ -106,7 +107,7 @@ class SchemaHealth:
         if not self.is_ready or self.status is None:
             return
         if self._schema_problem is not None:
-            self.warnings.append(Problem(ProblemCode.SCHEMA_CHANGED, self._schema_problem.detail))
+            self.warnings.append(replace(self._schema_problem, code=ProblemCode.SCHEMA_CHANGED))
         if self.status.version_problem is not None:
             self.warnings.append(self.status.version_problem)
         if self._needs_sync_indexes and self.status.index_problem is not None:

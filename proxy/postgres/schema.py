@@ -76,8 +76,9 @@ class SchemaLocation:
         if not self.other_schemas:
             return (
                 f"Quickwit's tables were never created in {self}: if Quickwit already runs, use "
-                "the database of its `metastore_uri`; only for a new cluster, run "
-                "`metastore-proxy migrate` or start a metastore node on the primary"
+                "the database of its `metastore_uri`; if that database was lost, see "
+                "docs/recovery.md; only for a new cluster, run `metastore-proxy migrate` or start "
+                "a metastore node on the primary"
             )
         names = " and ".join(f"`{name}`" for name in self.other_schemas)
         return (
@@ -182,20 +183,23 @@ class SchemaStatus:
             for migration in relevant
             if migration.state is MigrationState.MISSING
         ]
+        finding = ""
         if (conflict := find_conflict(relevant)) is not None:
             detail = conflict
         elif self.is_empty:
             detail = self.location.describe_missing_tables()
+            if not self.location.other_schemas:
+                finding = f"Quickwit's tables are missing from {self.location}"
         elif is_from_quickwit_0_8(self.migrations):
             return Problem(ProblemCode.SCHEMA_TOO_OLD, self.location.describe_quickwit_0_8())
         elif missing:
+            finding = f"missing required migration {', '.join(missing)} in {self.location}"
             detail = (
-                f"missing required migration {', '.join(missing)} in {self.location}: run "
-                "`metastore-proxy migrate` or start a metastore node on the primary"
+                f"{finding}: run `metastore-proxy migrate` or start a metastore node on the primary"
             )
         else:
             return None
-        return Problem(ProblemCode.SCHEMA_INCOMPLETE, detail)
+        return Problem(ProblemCode.SCHEMA_INCOMPLETE, detail, finding=finding)
 
     @property
     def version_problem(self) -> Problem | None:
@@ -216,9 +220,11 @@ class SchemaStatus:
         if not unusable:
             return None
         detail = ", ".join(f"index {name} is {self.indexes[name]}" for name in unusable)
-        if IndexState.BUILDING not in self.indexes.values():
-            detail += f" in {self.location}: run `metastore-proxy migrate` against the primary"
-        return Problem(ProblemCode.SYNC_INDEX_MISSING, detail)
+        if IndexState.BUILDING in self.indexes.values():
+            return Problem(ProblemCode.SYNC_INDEX_MISSING, detail)
+        finding = f"{detail} in {self.location}"
+        detail = f"{finding}: run `metastore-proxy migrate` against the primary"
+        return Problem(ProblemCode.SYNC_INDEX_MISSING, detail, finding=finding)
 
 
 @cache

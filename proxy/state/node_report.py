@@ -25,6 +25,7 @@ class NodeReport:
             never had write access.
         is_starting: Whether it is in its first seconds, and has yet to reach its peers or database.
         has_writable_peer: Whether it is a primary node, and another one is ready and can write.
+        has_waiting_peer: Whether another node reports `cache_waiting` through gossip.
         has_wrong_cluster_id: Whether its seeds reject it, so that no searcher can find it.
         is_draining: Whether the node is shutting down.
         max_lag: The lag in seconds beyond which data is stale, or None for no limit.
@@ -38,6 +39,7 @@ class NodeReport:
     is_new: bool = False
     is_starting: bool = False
     has_writable_peer: bool = False
+    has_waiting_peer: bool = False
     has_wrong_cluster_id: bool = False
     is_draining: bool = False
     max_lag: float | None = None

@@ -82,6 +82,11 @@ def evaluate(report: NodeReport, now: float) -> NodeState:
     failure = next((upstream.failure for upstream in upstreams if upstream.failure), None)
     if not upstreams and readiness is Readiness.CANNOT_SERVE:
         failure = _no_backend(backends)
+    problems = list(_collect_problems(report, upstreams, failure, readiness))
+    is_waiting = any(problem.code is ProblemCode.CACHE_WAITING for problem in problems)
+    if is_waiting or report.has_waiting_peer:
+        problems = [problem.after_loss() for problem in problems]
+        failure = None if failure is None else failure.after_loss()
     return NodeState(
         report=report,
         upstreams=upstreams,
@@ -89,7 +94,7 @@ def evaluate(report: NodeReport, now: float) -> NodeState:
         is_ready=readiness is Readiness.READY,
         has_primary=peers.has_primary,
         failure=failure,
-        problems=tuple(_collect_problems(report, upstreams, failure, readiness)),
+        problems=tuple(problems),
     )
 
 

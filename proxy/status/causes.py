@@ -64,6 +64,16 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         ),
         severity=Severity.ERROR,
     ),
+    ProblemCode.CACHE_WAITING: Cause(
+        title="A cache is waiting for a database that may have lost some of its data.",
+        advice=(
+            "Keep the replica nodes and their volumes, because they may have the newest copy, and "
+            "see docs/recovery.md. If the database was reset on purpose, delete the file listed on "
+            "each node's status page."
+        ),
+        is_disruptive=True,
+        symptoms=STALENESS,
+    ),
     # Database
     ProblemCode.WRONG_DATABASE: Cause(
         title="A replica node finds none of the cluster's indexes in its database.",
@@ -411,16 +421,6 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         advice="Grant `EXECUTE` on `pg_control_system`.",
     ),
     # Cache
-    ProblemCode.CACHE_WAITING: Cause(
-        title="A cache is waiting for a database that may have lost some of its data.",
-        advice=(
-            "Keep the replica nodes and their volumes, because they may have the newest copy, and "
-            "see docs/recovery.md. If the database was reset on purpose, delete the file listed on "
-            "each node's status page."
-        ),
-        is_disruptive=True,
-        symptoms=STALENESS,
-    ),
     ProblemCode.PEER_CACHE_WAITING: Cause(
         title="Another node's cache may have data that the database lacks.",
         advice="Keep that node and its volume, and check its status.",

@@ -4,13 +4,89 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
+import pytest
+
 from proxy.cache.file import cache_path
+from proxy.node.lifecycle import Node
+from proxy.postgres import health
+from proxy.postgres.schema import SYNC_INDEXES
 from proxy.problems import ProblemCode
 from proxy.roles import Role
+from proxy.status.model import Severity
 from tests.node.test_rollout import wait_for_problem, with_uri
-from tests.support.local import local_config, running
+from tests.server.support import create_splits, wait_until_cached
+from tests.support.local import address, local_config, running
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until
+
+EMPTY_SCHEMA = "DROP SCHEMA public CASCADE; CREATE SCHEMA public"
+
+
+def leads_with_loss(node: Node) -> bool:
+    """Return whether the status starts with the loss, and does not advise `migrate`."""
+    status = node.status.read()
+    has_advice = b"metastore-proxy migrate" in msgspec.json.encode(status)
+    codes = [diagnostic.code for diagnostic in status.diagnostics]
+    return codes[:1] == [ProblemCode.CACHE_WAITING] and not has_advice
+
+
+@pytest.mark.slow
+async def test_recreated_database_is_reported_as_a_loss_by_every_node(
+    migrated_database: ScratchDatabase,
+) -> None:
+    database = migrated_database
+    async with (
+        running(local_config("primary", Role.METASTORE, database)) as primary,
+        running(local_config("replica", Role.READ_REPLICA, database, primary)) as replica,
+    ):
+        index_uid = await create_splits(address(primary), database, "logs", 3)
+        await wait_until_cached(address(replica), index_uid, 3)
+        await database.execute(EMPTY_SCHEMA)
+
+        new_config = local_config("new", Role.READ_REPLICA, database, primary)
+        async with running(new_config, is_ready=False) as new:
+            nodes = (primary, replica, new)
+            for node in nodes:
+                await wait_for_problem(node, ProblemCode.SCHEMA_INCOMPLETE)
+            await until(
+                lambda: all(leads_with_loss(node) for node in nodes),
+                lambda: [node.status.read().diagnostics for node in nodes],
+            )
+            for node in nodes:
+                assert node.status.read().diagnostics[0].severity is Severity.ERROR
+                assert "tables are missing" in node.state.failure.detail
+
+
+@pytest.mark.parametrize(
+    ("statement", "code"),
+    [
+        ("DELETE FROM _sqlx_migrations WHERE version = 25", ProblemCode.SCHEMA_CHANGED),
+        (f"DROP INDEX {next(iter(SYNC_INDEXES))}", ProblemCode.SYNC_INDEX_MISSING),
+    ],
+    ids=["older schema", "no sync index"],
+)
+async def test_advice_to_migrate_is_withdrawn_only_while_a_cache_waits(
+    migrated_database: ScratchDatabase,
+    monkeypatch: pytest.MonkeyPatch,
+    statement: str,
+    code: ProblemCode,
+) -> None:
+    monkeypatch.setattr(health, "SCHEMA_CHECK_INTERVAL_SECONDS", 0.1)
+    database = migrated_database
+    async with (
+        running(local_config("primary", Role.METASTORE, database)) as primary,
+        running(local_config("replica", Role.READ_REPLICA, database, primary)) as replica,
+    ):
+        index_uid = await create_splits(address(primary), database, "logs", 3)
+        await wait_until_cached(address(replica), index_uid, 3)
+        await database.execute(statement)
+        await wait_for_problem(replica, code)
+        assert b"metastore-proxy migrate" in msgspec.json.encode(replica.status.read())
+
+        await database.execute("TRUNCATE splits")
+        await until(lambda: leads_with_loss(replica), lambda: replica.status.read().diagnostics)
+        await wait_for_problem(replica, code)
 
 
 async def test_cache_file_of_the_previous_user_is_named_and_kept(

@@ -215,6 +215,33 @@ def test_unusable_database_is_an_error_even_if_the_node_can_forward(code: Proble
     assert outline(status) == [f"error {code} local"]
 
 
+@pytest.mark.parametrize("code", sorted(DATABASE_FAILURES))
+def test_waiting_cache_comes_before_any_other_error(code: ProblemCode) -> None:
+    node = ScriptedNode(Role.METASTORE)
+    node.set_members(member("replica-1", MemberStatus.READY, ProblemCode.CACHE_WAITING))
+    assert outline(node.status_after()) == ["warning cache_waiting replica-1"]
+
+    node.update(database=DatabaseReport(problem=Problem(code)))
+    assert outline(node.status_after()) == ["error cache_waiting replica-1", f"error {code} local"]
+
+
+def test_unused_file_comes_before_the_lack_of_space_that_it_causes() -> None:
+    node = ScriptedNode(Role.METASTORE)
+    codes = (ProblemCode.CACHE_TOO_LARGE, ProblemCode.CACHE_FILE_UNUSED)
+    node.set_members(member("replica-1", MemberStatus.READY, *codes))
+    assert outline(node.status_after()) == [
+        "warning cache_file_unused replica-1",
+        "warning cache_too_large replica-1",
+    ]
+
+
+def test_code_that_only_another_release_has_does_not_hide_the_others() -> None:
+    node = ScriptedNode(Role.METASTORE)
+    keys = {reports.PROBLEMS: f"added_later:{NOW:.0f},cache_too_large:{NOW:.0f}"}
+    node.set_members(member("replica-1", keys=keys))
+    assert outline(node.status_after()) == ["warning cache_too_large replica-1"]
+
+
 @pytest.mark.parametrize(
     "code", [ProblemCode.DATABASE_READ_ONLY, ProblemCode.SYNCHRONOUS_STANDBY_MISSING]
 )
