@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from proxy.cache import unused_files
 from proxy.cache.file import cache_path
 from proxy.node.lifecycle import Node
 from proxy.postgres import health
@@ -90,8 +91,9 @@ async def test_advice_to_migrate_is_withdrawn_only_while_a_cache_waits(
 
 
 async def test_cache_file_of_the_previous_user_is_named_and_kept(
-    migrated_database: ScratchDatabase, readonly_user: Credentials
+    migrated_database: ScratchDatabase, readonly_user: Credentials, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(unused_files, "CHECK_INTERVAL_SECONDS", 0.05)
     config = local_config("replica", Role.READ_REPLICA, migrated_database)
     async with running(config) as node:
         await until(lambda: node.state.report.upstreams[0].has_cache)
