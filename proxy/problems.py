@@ -105,7 +105,6 @@ class ProblemCode(StrEnum):
     SCHEMA_INCOMPLETE = "schema_incomplete", ProblemKind.DATABASE_UNUSABLE
     SCHEMA_TOO_OLD = "schema_too_old", ProblemKind.DATABASE_UNUSABLE
     TIMELINE_SUPERSEDED = "timeline_superseded", ProblemKind.DATABASE_OUTAGE
-    WRONG_DATABASE = "wrong_database", ProblemKind.DATABASE_UNUSABLE
 
     # Database, while it still serves requests
     DATABASE_CERTIFICATE_UNVERIFIED = "database_certificate_unverified", ProblemKind.ADVISORY
@@ -124,6 +123,7 @@ class ProblemCode(StrEnum):
 
     # Replication
     CLOCK_SKEW = "clock_skew", ProblemKind.DATABASE_DEGRADED
+    CLUSTER_CHECK_FAILED = "cluster_check_failed", ProblemKind.ADVISORY
     DATA_STALE = "data_stale", ProblemKind.STALENESS
     DATABASE_DIVERGED = "database_diverged", ProblemKind.DIVERGENCE
     DATABASE_IDENTITY_UNAVAILABLE = "database_identity_unavailable", ProblemKind.ADVISORY

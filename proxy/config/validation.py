@@ -143,8 +143,9 @@ def collect_warnings(config: NodeConfig) -> Iterator[str]:
             "`proxy.heartbeat_interval` should be at most a third of `proxy.max_lag`, or replica "
             "nodes treat current data as stale"
         )
-    if config.role.is_read_only and proxy.forward and tls is not None and not tls.ca_path:
+    needs_peers = proxy.forward or not proxy.search_only
+    if config.role.is_read_only and needs_peers and tls is not None and not tls.ca_path:
         yield (
-            "`grpc.tls.ca_path` is not set, so other nodes cannot be verified and request "
-            "forwarding is disabled"
+            "`grpc.tls.ca_path` is not set, so other nodes cannot be verified: request forwarding "
+            "is disabled, and the cluster check cannot detect a wrong database"
         )

@@ -42,6 +42,7 @@ class LagReading:
         heartbeat: The heartbeat that the connection sees, if any.
         is_wrong_database: Whether the cluster's primary nodes write to a different database.
         clock_skew: Seconds by which the primary database's clock is ahead of this server's.
+        missing_split: `LagMeter.missing_split` at the time of the measurement.
     """
 
     freshness: Freshness | None
@@ -49,6 +50,7 @@ class LagReading:
     heartbeat: Heartbeat | None = None
     is_wrong_database: bool = False
     clock_skew: float = 0.0
+    missing_split: str | None = None
 
 
 class LagMeter:
@@ -57,6 +59,8 @@ class LagMeter:
     Attributes:
         max_lag: The lag in seconds beyond which data is stale, or None for no limit.
         lag_threshold: The lag at which a connection is replaced, before its data becomes stale.
+        missing_split: Set by the cluster check while the database has diverged, to the name of a
+            split that shows it. The lag of every connection is then unknown.
     """
 
     def __init__(
@@ -70,6 +74,7 @@ class LagMeter:
         """
         self.max_lag = max_lag
         self.lag_threshold = DEFAULT_THRESHOLD_SECONDS if max_lag is None else max_lag / 2
+        self.missing_split: str | None = None
         self._get_primary = get_primary
         # Both are keyed by the server's incarnation.
         self._skews: defaultdict[str, ClockSkew] = defaultdict(ClockSkew)
@@ -89,7 +94,9 @@ class LagMeter:
         row = await _read_heartbeat_if_allowed(connection)
         heartbeat = row.heartbeat
         primary = self.primary
-        is_wrong_database = _is_wrong_database(heartbeat, connection.identity, primary)
+        is_wrong_database = self.missing_split is not None or _is_wrong_database(
+            heartbeat, connection.identity, primary
+        )
         skew = self._skews[row.incarnation]
         freshness: Freshness | None
         if is_wrong_database or (heartbeat is None and primary.has_heartbeat):
@@ -104,7 +111,9 @@ class LagMeter:
             freshness = Freshness(requested_at, LagSource.ESTIMATE)
         connection.record_freshness(freshness)
         clock_skew = 0.0 if heartbeat is None else skew.seconds
-        return LagReading(freshness, row.incarnation, heartbeat, is_wrong_database, clock_skew)
+        return LagReading(
+            freshness, row.incarnation, heartbeat, is_wrong_database, clock_skew, self.missing_split
+        )
 
     async def estimate_standby(
         self, connection: TrackedConnection, incarnation: str, requested_at: float

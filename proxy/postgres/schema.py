@@ -33,11 +33,11 @@ MIGRATIONS_TABLE: Final = "_sqlx_migrations"
 CHECK_FAILED_MESSAGE: Final = "failed to validate PostgreSQL migrations"
 LAST_QUICKWIT_0_8_MIGRATION: Final = 16
 
+UPDATE_TIMESTAMP_INDEX: Final = "metastore_proxy_splits_update_timestamp_idx"
 # The statement that creates each index, by name.
 SYNC_INDEXES: Final = {
-    "metastore_proxy_splits_update_timestamp_idx": (
-        "CREATE INDEX CONCURRENTLY metastore_proxy_splits_update_timestamp_idx "
-        "ON splits (update_timestamp)"
+    UPDATE_TIMESTAMP_INDEX: (
+        f"CREATE INDEX CONCURRENTLY {UPDATE_TIMESTAMP_INDEX} ON splits (update_timestamp)"
     ),
     "metastore_proxy_splits_staged_idx": (
         "CREATE INDEX CONCURRENTLY metastore_proxy_splits_staged_idx "

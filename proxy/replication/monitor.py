@@ -55,6 +55,14 @@ _SLOW: Final = "the database reads splits very slowly, so searches use the cache
 _TABLES_LOCKED: Final = Problem(
     ProblemCode.LOCK_WAIT, "another session holds an exclusive lock on the metastore's tables"
 )
+# The server is up, but has no metastore for this URI. Any other error may be an outage.
+_WRONG_URI_ERRORS: Final = (
+    asyncpg.InsufficientPrivilegeError,
+    asyncpg.InvalidAuthorizationSpecificationError,
+    asyncpg.InvalidCatalogNameError,
+    asyncpg.UndefinedColumnError,
+    asyncpg.UndefinedTableError,
+)
 _MIGRATION_METRIC_LABELS: Final = {
     MigrationState.APPLIED: "applied",
     MigrationState.MISSING: "pending",
@@ -100,8 +108,7 @@ class DatabaseMonitor:
         self._schema = SchemaHealth(database, needs_sync_indexes=config.proxy.cache.enabled)
         self._stopped_heartbeat = StoppedHeartbeatDetector(database.meter)
         self._problem: Problem | None = Problem(ProblemCode.STARTING, "waiting for the database")
-        self._cluster_problem: Problem | None = None
-        self._is_withheld = False
+        self._is_uri_rejected = False
         self._warnings: dict[ProblemCode, Problem] = {}
         self._sample: ServerSample | None = None
         self._is_probe_failing = False
@@ -146,12 +153,6 @@ class DatabaseMonitor:
         """Make each probe time a sample of `splits`, until one finds that the database is fast."""
         self._may_be_slow = True
 
-    def record_cluster_check(self, problem: Problem | None, *, is_withheld: bool) -> None:
-        """Report what `ClusterCheck` has found, as a warning unless it withholds the database."""
-        self._cluster_problem = problem
-        self._is_withheld = is_withheld
-        self._publish()
-
     async def is_responsive(self) -> bool:
         """Return whether the database responds now. Concurrent calls share one query."""
         if self.report.problem is not None:
@@ -182,7 +183,7 @@ class DatabaseMonitor:
             try:
                 await operation()
             except errors.Connection as error:
-                self._problem = _connection_problem(error)
+                self._record_error(error)
                 self._publish()
                 await _sleep_with_jitter(STARTUP_RETRY_INTERVAL_SECONDS)
             else:
@@ -204,11 +205,12 @@ class DatabaseMonitor:
                 # If requests still get responses, only the probe is failing.
                 is_responding = self._database.pool.last_response_at >= failures[0]
                 if (is_persistent and not is_responding) or self._problem is not None:
-                    self._problem = _connection_problem(error)
+                    self._record_error(error)
                 # The database may come back empty.
                 self._schema.invalidate()
             else:
                 self._is_probe_failing = self._is_locked
+                self._is_uri_rejected = self._schema.problem is not None
                 if not self._is_locked:
                     failures.clear()
                     self._problem = self._schema.problem
@@ -253,6 +255,10 @@ class DatabaseMonitor:
         if reading.heartbeat is not None and reading.freshness is not None:
             self._on_heartbeat(reading.heartbeat, reading.freshness.lag(time.monotonic()))
 
+    def _record_error(self, error: errors.MetastoreError) -> None:
+        self._problem = _connection_problem(error)
+        self._is_uri_rejected = isinstance(error.__cause__, _WRONG_URI_ERRORS)
+
     def _record_login(self, error: errors.Connection | None) -> None:
         """Warn about failing logins before the node loses the connections that it still has."""
         self._set_warning(ProblemCode.NEW_CONNECTIONS_REJECTED, None)
@@ -294,16 +300,12 @@ class DatabaseMonitor:
         is_lock_reported = any(warning.code is ProblemCode.LOCK_WAIT for warning in warnings)
         if self._is_locked and not is_lock_reported and self._problem is not _TABLES_LOCKED:
             warnings.append(_TABLES_LOCKED)
-        problem = self._problem
-        if problem is None and self._is_withheld:
-            problem = self._cluster_problem
-        elif self._cluster_problem and self._cluster_problem.code is ProblemCode.WRONG_DATABASE:
-            warnings.append(self._cluster_problem)
         self.report = DatabaseReport(
-            problem=problem,
+            problem=self._problem,
+            is_uri_rejected=self._is_uri_rejected,
             is_probe_failing=self._is_probe_failing,
             warnings=tuple(warnings),
-            is_schema_ready=self._schema.is_ready and not self._is_withheld,
+            is_schema_ready=self._schema.is_ready,
             migration_counts=_count_migrations(self._schema.status),
             writes_heartbeat=self._writes_heartbeat,
         )

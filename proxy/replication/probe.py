@@ -85,7 +85,13 @@ async def sample_server(database: Database, connection: TrackedConnection) -> Se
 def _find_warnings(
     database: Database, server: ServerInfo, reading: LagReading, sessions: list[SessionActivity]
 ) -> Iterator[Problem]:
-    if reading.is_wrong_database:
+    if reading.missing_split is not None:
+        detail = (
+            f"the primary node has {reading.missing_split}, but {database.uri} does not: check "
+            "that it is replicating, and is the database and schema of Quickwit's `metastore_uri`"
+        )
+        yield Problem(ProblemCode.DATABASE_DIVERGED, detail)
+    elif reading.is_wrong_database:
         yield _WRONG_DATABASE
     if database.read_only and reading.clock_skew > CLOCK_SKEW_WARNING_SECONDS:
         yield _CLOCK_SKEW

@@ -76,6 +76,10 @@ def _local_candidates(
 ) -> Iterator[Candidate]:
     name = upstream.name
     cache = upstream.cache
+    # Without a limit, an unknown lag counts as fresh, and would not move reads elsewhere.
+    is_unlimited = requirements.limits.preferred_lag is None
+    if is_unlimited and upstream.has_diverged and not upstream.is_cache_waiting:
+        return
     if cache is not None and cache.is_available and requirements.allows_cache:
         is_frozen = not cache.is_syncing
         yield Candidate(CandidateKind.CACHE, cache.lag(now), name=name, is_frozen=is_frozen)

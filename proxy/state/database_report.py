@@ -16,6 +16,8 @@ class DatabaseReport:
     Attributes:
         problem: Why the database cannot serve requests, or None if it can. A failing probe becomes
             a problem only if it persists, so that readiness does not flap.
+        is_uri_rejected: Whether the server is up, but rejects the login, or lacks the database, the
+            tables or the privileges.
         is_probe_failing: Whether the latest attempt to read `indexes` and `splits` failed.
         warnings: Problems that degrade the service without stopping it.
         freshness: How current the data is on the monitor's connection, or None if unknown.
@@ -32,6 +34,7 @@ class DatabaseReport:
     """
 
     problem: Problem | None = None
+    is_uri_rejected: bool = False
     is_probe_failing: bool = False
     warnings: tuple[Problem, ...] = ()
     freshness: Freshness | None = None

@@ -108,6 +108,8 @@ def _collect_problems(
         yield Problem(ProblemCode.DRAINING, "the node is shutting down")
     elif readiness is Readiness.STARTING and failure is None:
         yield Problem(ProblemCode.STARTING, "discovering the other nodes")
+    elif readiness is Readiness.UNVERIFIED_DATABASE and failure is None:
+        yield from (own.readiness_problem for own in report.upstreams if own.readiness_problem)
     elif readiness is Readiness.PEER_HAS_LOADED_CACHE:
         yield _describe_warm_up(report.upstreams)
     elif readiness is Readiness.PEER_HAS_NEWER_CACHE:

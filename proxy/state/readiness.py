@@ -56,7 +56,8 @@ def _check_gate(node: NodeReport) -> Readiness | None:
     """
     if node.is_starting:
         return Readiness.STARTING
-    if any(own.blocks_readiness for own in node.upstreams):
+    # A waiting cache must serve, because the primary database may be the one that has lost data.
+    if any(own.readiness_problem and not own.is_cache_waiting for own in node.upstreams):
         return Readiness.UNVERIFIED_DATABASE
     peers = node.peers or NO_PEERS
     lacks_a_database = any(_lacks_database(node, own) for own in node.upstreams)

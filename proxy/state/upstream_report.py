@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from proxy.problems import ProblemCode
+from proxy.problems import Problem, ProblemCode
 from proxy.state.cache_status import CacheState, CacheStatus
 from proxy.state.database_report import DatabaseReport
 
@@ -17,13 +17,15 @@ class UpstreamReport:
         database: The monitor's latest report.
         cache: The state of the cache, or None if it is disabled.
         name: The key in `proxy.databases`, or empty on a node without that setting.
-        blocks_readiness: Whether the database has yet to pass the cluster check, and is not down.
+        readiness_problem: Why the cluster check keeps a new node unready, if it does.
+        check_warning: Set while the cluster check cannot run.
     """
 
     database: DatabaseReport
     cache: CacheStatus | None = None
     name: str = ""
-    blocks_readiness: bool = False
+    readiness_problem: Problem | None = None
+    check_warning: Problem | None = None
 
     @property
     def has_cache(self) -> bool:
@@ -38,8 +40,12 @@ class UpstreamReport:
     @property
     def has_access(self) -> bool:
         """Whether the database can be read, and is not known to differ from the primary nodes'."""
-        is_wrong = self.database.has_warning(ProblemCode.DATABASE_DIVERGED)
-        return self.database.problem is None and not is_wrong
+        return self.database.problem is None and not self.has_diverged
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether the database is known to differ from the primary nodes'."""
+        return self.database.has_warning(ProblemCode.DATABASE_DIVERGED)
 
     @property
     def is_database_slow(self) -> bool:

@@ -57,7 +57,7 @@ class UpstreamState:
         if is_frozen or not self.has_database:
             # The data is falling behind for real, which this warning would explain away.
             warnings = [item for item in warnings if item.code is not ProblemCode.HEARTBEAT_STOPPED]
-        problems = [database.problem, self.staleness, *warnings]
+        problems = [database.problem, self.staleness, *warnings, self.report.check_warning]
         if cache is not None:
             problems += [cache.problem, cache.size_warning]
             problems += [saved.problem for saved in cache.saved]

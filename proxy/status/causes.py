@@ -46,7 +46,6 @@ _DATABASE_SYMPTOMS: Final = STALENESS | {
     ProblemCode.PRIVILEGES_INCOMPLETE,
     ProblemCode.SYNCHRONOUS_STANDBY_MISSING,
 }
-_ACCESS_SYMPTOMS: Final = _DATABASE_SYMPTOMS | {ProblemCode.WRONG_DATABASE}
 _GRANT_ADVICE: Final = (
     "Run the `GRANT` statement, or disable the row-level security, as shown on the affected node's "
     "status page."
@@ -75,17 +74,6 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         symptoms=STALENESS,
     ),
     # Database
-    ProblemCode.WRONG_DATABASE: Cause(
-        title="A replica node finds none of the cluster's indexes in its database.",
-        advice=(
-            "Point `metastore_read_replica_uri` at the database and schema of Quickwit's "
-            "`metastore_uri`. If it already names them, check that the standby is replicating, and "
-            "that the primary database has not been replaced."
-        ),
-        severity=Severity.ERROR,
-        is_disruptive=True,
-        symptoms=_DATABASE_SYMPTOMS | {ProblemCode.DATABASE_DIVERGED, ProblemCode.FOREIGN_DATABASE},
-    ),
     ProblemCode.DATABASE_UNREACHABLE: Cause(
         title="PostgreSQL has been unreachable{scope} since {since}.",
         advice=(
@@ -112,14 +100,14 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         advice="Check the user, password and database name in the URI, and `pg_hba.conf`.",
         severity=Severity.ERROR,
         is_disruptive=True,
-        symptoms=_ACCESS_SYMPTOMS,
+        symptoms=_DATABASE_SYMPTOMS,
     ),
     ProblemCode.PRIVILEGES_MISSING: Cause(
         title="The database role lacks privileges on Quickwit's tables.",
         advice=_GRANT_ADVICE,
         severity=Severity.ERROR,
         is_disruptive=True,
-        symptoms=_ACCESS_SYMPTOMS,
+        symptoms=_DATABASE_SYMPTOMS,
     ),
     ProblemCode.SCHEMA_INCOMPLETE: Cause(
         title="The database schema is missing or incomplete.",
@@ -349,10 +337,22 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     # Replication
     ProblemCode.DATABASE_DIVERGED: Cause(
         title="A replica node's database is not following the primary database.",
-        advice="Point `metastore_read_replica_uri` at the current primary or one of its standbys.",
+        advice=(
+            "Point `metastore_read_replica_uri` at the database and schema of Quickwit's "
+            "`metastore_uri`, or at a standby of it. If it already leads there, check that the "
+            "standby is replicating, and that the primary database has not been replaced."
+        ),
         severity=Severity.ERROR,
         is_disruptive=True,
-        symptoms=STALENESS,
+        symptoms=STALENESS | {ProblemCode.FOREIGN_DATABASE, ProblemCode.STARTING},
+    ),
+    ProblemCode.CLUSTER_CHECK_FAILED: Cause(
+        title="{nodes_are} unable to check the database against a primary node.",
+        advice=(
+            "A wrong or outdated database can go unnoticed. Check that a primary node is in gossip "
+            "or in `proxy.primary`, and that its gRPC port is reachable. In a cluster without "
+            "primary nodes, set `proxy.search_only`."
+        ),
     ),
     ProblemCode.FOREIGN_DATABASE: Cause(
         title="{nodes_are} connected to another cluster's database.",

@@ -1,174 +1,204 @@
-"""Checks that a replica node's database is the one that the cluster's primary nodes use.
+"""Checks continuously that a replica node's database has the splits that the primary nodes list.
 
-Quickwit's nodes do not report their database, so the check compares index UIDs, which are random.
-See "The cluster check" in `docs/internals/routing.md`.
+`proxy.state.divergence` has the rule. See "The cluster check" in `docs/internals/routing.md`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from enum import Enum, auto
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
 from typing import Final
 
-import asyncpg
-
 from proxy import errors
-from proxy.backoff import next_backoff
-from proxy.client.quickwit_probe import PROBE_INDEX_ID
-from proxy.ids import index_id_of
 from proxy.postgres import Database
-from proxy.postgres.health import read_index_uids
+from proxy.postgres.connection import TrackedConnection
+from proxy.postgres.dedicated import DedicatedConnection
+from proxy.postgres.queries import read_query
+from proxy.postgres.schema import UPDATE_TIMESTAMP_INDEX
 from proxy.problems import Problem, ProblemCode
 from proxy.replication.monitor import DatabaseMonitor
-from proxy.upstream.primary_nodes import PrimaryNodes
-
-INITIAL_BACKOFF_SECONDS: Final = 0.25
-MAX_BACKOFF_SECONDS: Final = 5.0
-_SAMPLE_SIZE: Final = 5
-_SAMPLE_TIMEOUT_SECONDS: Final = 5.0
-_LIST_TIMEOUT_SECONDS: Final = 30.0
-_POLL_INTERVAL_SECONDS: Final = 0.05
-
-_COMPARING: Final = Problem(ProblemCode.STARTING, "comparing the database with the primary node's")
-# The server is up, but has no metastore for this URI. Any other error may be an outage.
-_WRONG_URI_ERRORS: Final = (
-    asyncpg.InsufficientPrivilegeError,
-    asyncpg.InvalidAuthorizationSpecificationError,
-    asyncpg.InvalidCatalogNameError,
-    asyncpg.UndefinedColumnError,
-    asyncpg.UndefinedTableError,
+from proxy.state.divergence import (
+    CheckState,
+    Lookup,
+    Sample,
+    decide,
+    is_found,
+    is_overdue,
+    without_evidence,
 )
+from proxy.upstream.primary_nodes import PrimaryNodes, SplitWindow
 
-
-class _Verdict(Enum):
-    """The result of one comparison.
-
-    Attributes:
-        PENDING: Another comparison is needed.
-        MATCH: The database has one of the primary nodes' indexes.
-        MISMATCH: It has none of them.
-        NO_EVIDENCE: The primary nodes have no indexes, or none has ever responded.
-        OUTAGE: The database is unreachable.
-    """
-
-    PENDING = auto()
-    MATCH = auto()
-    MISMATCH = auto()
-    NO_EVIDENCE = auto()
-    OUTAGE = auto()
+INTERVAL_SECONDS: Final = 10.0
+# The interval after a failure, and between the lookups of a missing split.
+RETRY_INTERVAL_SECONDS: Final = 1.0
+# How long a new node waits for a primary node's first response.
+FIRST_RESPONSE_SECONDS: Final = 2.0
+# After this long without a comparison, the node reports that it is not being checked.
+WARN_AFTER_SECONDS: Final = 30.0
+# Without the sync index, the search for a recent split scans `splits` in both databases. Waiting
+# this many times as long keeps it to 1% of a core, although the primary may scan in parallel.
+SCAN_PACING_FACTOR: Final = 150
+# How many of its own newest splits the node compares with the primary node's.
+WINDOW_SPLITS: Final = 500
+# This outlasts the `statement_timeout` in `prepare.sql`.
+_SCAN_TIMEOUT_SECONDS: Final = 65.0
+_POLL_INTERVAL_SECONDS: Final = 0.05
 
 
 class ClusterCheck:
-    """Withholds a database from a new node while it lacks all of the primary nodes' indexes.
-
-    A usable database passes if it has one of those indexes, or if there are none to compare with.
-    In the second case, the check continues, but a node that has been ready only reports a mismatch.
-
-    Attributes:
-        passed: Set once the node may use the database. The cache file is not created earlier, so a
-            node that starts with one has passed before.
-    """
+    """Compares a database with the primary nodes', and tells its `LagMeter` if it has diverged."""
 
     def __init__(
-        self,
-        database: Database,
-        monitor: DatabaseMonitor,
-        primaries: PrimaryNodes,
-        *,
-        has_cache_file: bool,
+        self, database: Database, monitor: DatabaseMonitor, primaries: PrimaryNodes
     ) -> None:
-        self.passed = asyncio.Event()
-        if has_cache_file:
-            self.passed.set()
-        self._has_cache_file = has_cache_file
         self._database = database
         self._monitor = monitor
         self._primaries = primaries
-        # The latest response. It is kept while no primary node responds, so a rejection stands.
-        self._cluster_uids: frozenset[str] = frozenset()
-        self._verdict = _Verdict.PENDING
+        self._connection = DedicatedConnection(database, "metastore-proxy-check")
+        self._state = CheckState(blocks_readiness=True)
+        # While a request to the primary nodes is unanswered, when a new node stops waiting for it.
+        self._response_deadline = math.inf
+        self._next_scan_at = 0.0
+        self._is_scan_cheap = False
+        self._warn_at = math.inf
+        self._failure = ""
+
+    def readiness_problem(self, *, has_cache: bool) -> Problem | None:
+        """Return why a new node must stay unready. In an outage, it can forward searches."""
+        report = self._monitor.report
+        if report.problem is not None:
+            return report.problem if report.is_uri_rejected and not has_cache else None
+        if not self._state.blocks_readiness or time.monotonic() > self._response_deadline:
+            return None
+        detail = "comparing the database with the primary node's"
+        if self._state.missing is not None:
+            detail += f": it lacks {self._state.missing}"
+        return Problem(ProblemCode.STARTING, detail)
 
     @property
-    def blocks_readiness(self) -> bool:
-        """Whether a new node must stay unready. In an outage, it can forward searches instead."""
-        if self._verdict is _Verdict.MISMATCH:
-            return not self._has_cache_file
-        if self.passed.is_set() or self._verdict is _Verdict.OUTAGE:
-            return False
-        # Otherwise a node that cannot use its database would become ready by forwarding, as soon as
-        # a primary node appears and before the next comparison.
-        return self._verdict is _Verdict.PENDING or bool(self._primaries.addresses)
+    def warning(self) -> Problem | None:
+        """The problem to report if the database is in use, but cannot be compared."""
+        if time.monotonic() < self._warn_at:
+            return None
+        reason = self._failure or "no primary node responds"
+        detail = f"the database is not being compared with the primary node's: {reason}"
+        return Problem(ProblemCode.CLUSTER_CHECK_FAILED, detail)
 
     async def run(self) -> None:
-        """Compare until the database and a primary node have an index in common."""
-        self._publish()
+        """Compare until canceled."""
         await self._primaries.discover()
-        backoff = 0.0
+        with closing(self._connection):
+            while True:
+                await self._wait_for_database()
+                started_at = time.monotonic()
+                self._warn_at = min(self._warn_at, started_at + WARN_AFTER_SECONDS)
+                try:
+                    await self._compare(started_at + INTERVAL_SECONDS)
+                except errors.MetastoreError as error:
+                    self._failure = str(error)
+                    if self._state.missing is None:
+                        self._record(without_evidence(self._state))
+                    await asyncio.sleep(RETRY_INTERVAL_SECONDS)
+                    continue
+                self._failure = ""
+                self._warn_at = math.inf
+                if self._state.missing is None:
+                    # Behind a load balancer, the next comparison can then reach another server.
+                    self._connection.close()
+                await asyncio.sleep(started_at + INTERVAL_SECONDS - time.monotonic())
+
+    async def _wait_for_database(self) -> None:
+        """Leave the primary nodes alone while there is nothing to compare with."""
+        while self._monitor.report.problem is not None:
+            self._warn_at = math.inf
+            await asyncio.sleep(_POLL_INTERVAL_SECONDS)
+
+    async def _compare(self, deadline: float) -> None:
+        """Look for a split until it is found or overdue, or until a monotonic deadline."""
+        sample = self._state.missing or await self._take_sample()
+        if sample is None:
+            return
+        max_lag = self._database.meter.max_lag
         while True:
-            self._verdict = await self._compare()
-            if self._verdict is _Verdict.MATCH:
-                self.passed.set()
-                self._publish()
-                return
-            self._publish()
-            backoff = next_backoff(backoff, INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
-            retry_at = time.monotonic() + backoff
-            if self._verdict is _Verdict.NO_EVIDENCE:
-                await self._pass_when_usable(retry_at)
-            await asyncio.sleep(retry_at - time.monotonic())
+            lookup = await self._look_up(sample)
+            # Its index may have been deleted since, so a split is no evidence until confirmed.
+            is_conclusive = is_overdue(sample, lookup, max_lag) and not self._state.has_diverged
+            if is_found(sample, lookup) or is_conclusive or lookup.at >= deadline:
+                break
+            self._record(decide(self._state, sample, lookup, max_lag, is_listed=True))
+            await asyncio.sleep(RETRY_INTERVAL_SECONDS)
+        is_listed = is_found(sample, lookup) or await self._primaries.all_list(sample)
+        self._record(decide(self._state, sample, lookup, max_lag, is_listed=is_listed))
 
-    async def _pass_when_usable(self, deadline: float) -> None:
-        """Let the database pass once nothing else is wrong with it, if that happens in time."""
-        while not self.passed.is_set() and time.monotonic() < deadline:
-            if self._monitor.report.problem is _COMPARING:
-                self.passed.set()
-                self._publish()
-            else:
-                await asyncio.sleep(_POLL_INTERVAL_SECONDS)
+    async def _take_sample(self) -> Sample | None:
+        """Return a split that the database lacks, or record that the primary node has none."""
+        if not self._state.has_diverged:
+            self._response_deadline = time.monotonic() + FIRST_RESPONSE_SECONDS
+        address, first = await self._primaries.find_first_split()
+        self._response_deadline = math.inf
+        if first is not None and not is_found(first, await self._look_up(first)):
+            return first
+        if first is None or time.monotonic() < self._next_scan_at:
+            self._record(without_evidence(self._state))
+            return None
+        recent = await self._find_recent_split(address)
+        if recent is None:
+            self._record(CheckState())
+        return recent
 
-    async def _compare(self) -> _Verdict:
-        earlier_uids = self._cluster_uids
-        if not earlier_uids and not self._primaries.addresses:
-            return _Verdict.NO_EVIDENCE
-        own_uids = await self._read_own_uids()
-        if own_uids is None:
-            return _Verdict.MISMATCH if self._verdict is _Verdict.MISMATCH else _Verdict.OUTAGE
-
-        # Asking for a few indexes usually spares the primary node from listing all of them.
-        sample = [index_id_of(uid) for uid in sorted(own_uids)[:_SAMPLE_SIZE]] or [PROBE_INDEX_ID]
-        sampled_uids = await self._primaries.list_index_uids(sample, _SAMPLE_TIMEOUT_SECONDS)
-        if sampled_uids is not None:
-            if own_uids & sampled_uids:
-                return _Verdict.MATCH
-            listed_uids = await self._primaries.list_index_uids(["*"], _LIST_TIMEOUT_SECONDS)
-            if listed_uids is None and not earlier_uids:
-                return _Verdict.PENDING
-            self._cluster_uids = earlier_uids if listed_uids is None else listed_uids
-
-        if not self._cluster_uids:
-            return _Verdict.NO_EVIDENCE
-        if own_uids & self._cluster_uids:
-            return _Verdict.MATCH
-        # An index that is in only the latest response may not have been replicated yet.
-        return _Verdict.MISMATCH if earlier_uids & self._cluster_uids else _Verdict.PENDING
-
-    async def _read_own_uids(self) -> frozenset[str] | None:
-        """Return the index UIDs that the node can see in its database, or None in an outage."""
+    async def _find_recent_split(self, address: str) -> Sample | None:
+        """Ask a primary node for a recently published split that the database does not have."""
+        started_at = time.monotonic()
         try:
-            return await read_index_uids(self._database)
-        except errors.MetastoreError as error:
-            # The database monitor reports the error.
-            return frozenset() if isinstance(error.__cause__, _WRONG_URI_ERRORS) else None
+            async with self._transaction() as connection:
+                await connection.execute(_query("prepare"))
+                (row,) = await connection.fetch(
+                    _query("newest_splits"),
+                    WINDOW_SPLITS,
+                    UPDATE_TIMESTAMP_INDEX,
+                    timeout=_SCAN_TIMEOUT_SECONDS,
+                )
+            self._is_scan_cheap = row["is_indexed"] or len(row["split_ids"]) < WINDOW_SPLITS
+            window = SplitWindow(row["since"], row["until"], row["split_ids"])
+            return await self._primaries.find_other_split(address, window)
+        finally:
+            now = time.monotonic()
+            self._next_scan_at = now
+            if not self._is_scan_cheap:
+                self._next_scan_at += SCAN_PACING_FACTOR * (now - started_at)
 
-    def _publish(self) -> None:
-        is_withheld = not self.passed.is_set()
-        problem = _COMPARING if is_withheld else None
-        if self._verdict is _Verdict.MISMATCH:
-            detail = (
-                f"the primary node has indexes such as `{min(self._cluster_uids)}`, but this node "
-                f"finds none of them in {self._database.uri}: set `metastore_read_replica_uri` to "
-                "the database and schema of Quickwit's `metastore_uri`"
-            )
-            problem = Problem(ProblemCode.WRONG_DATABASE, detail)
-        self._monitor.record_cluster_check(problem, is_withheld=is_withheld)
+    async def _look_up(self, sample: Sample) -> Lookup:
+        async with self._transaction() as connection:
+            reading = await self._database.meter.read(connection)
+            (row,) = await connection.fetch(_query("find_split"), sample.index_uid, sample.split_id)
+        return Lookup(
+            state=row["state"],
+            has_index=row["has_index"],
+            freshness=reading.freshness,
+            at=time.monotonic(),
+            unix_time=min(time.time(), row["clock"]),
+        )
+
+    @asynccontextmanager
+    async def _transaction(self) -> AsyncIterator[TrackedConnection]:
+        """Run statements on one server, even behind a pooler."""
+        async with (
+            self._connection.acquire() as connection,
+            connection.transaction(isolation="read_committed", readonly=True),
+        ):
+            yield connection
+
+    def _record(self, state: CheckState) -> None:
+        self._state = state
+        meter = self._database.meter
+        if not state.has_diverged:
+            meter.missing_split = None
+        elif state.missing is not None:
+            meter.missing_split = str(state.missing)
+
+
+def _query(name: str) -> str:
+    return read_query("proxy.postgres", f"cluster_check/{name}")

@@ -1,4 +1,4 @@
-"""Asks a cluster's primary nodes which indexes they have.
+"""Asks a cluster's primary nodes for single splits, on behalf of the cluster check.
 
 This does not use the routing client, because a node that never forwards requests has none.
 """
@@ -6,42 +6,81 @@ This does not use the routing client, because a node that never forwards request
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, Final
 
 import grpc
 import msgspec
-import zstandard
 from google.protobuf.message import DecodeError
 
+from proxy import errors
 from proxy.addresses import parse_target
+from proxy.client.arguments import split_query
 from proxy.client.channel import create_channel
-from proxy.client.models import decompress
 from proxy.client.options import ClientOptions
 from proxy.config import NodeConfig
 from proxy.gossip import Membership
 from proxy.gossip.discovery import find_backends
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.backends import BackendRole
+from proxy.routing.consistency import CONSISTENCY, Consistency
 from proxy.rpcs import RPCS
+from proxy.state.divergence import Sample
 from proxy.tls import TlsFiles
 
 # The longest that a new node waits for its peers and its database before it compares itself.
 DISCOVERY_TIMEOUT_SECONDS: Final = 5.0
 _DISCOVERY_POLL_INTERVAL_SECONDS: Final = 0.05
 _MAX_QUERIED_NODES: Final = 3
+# A blocked call is left to finish, because canceling it would not free Quickwit's connection.
+_CALL_TIMEOUT_SECONDS: Final = 60.0
+# Once one node has responded, how long to wait for the others.
+_OTHER_NODES_TIMEOUT_SECONDS: Final = 1.0
+# A split ID is a ULID, in base 32, so this many IDs can differ in only the last character.
+_MAX_SIBLING_SPLITS: Final = 32
+# The address in `proxy.primary` may be a router's, which would otherwise ask a replica node.
+_METADATA: Final = ((CONSISTENCY, Consistency.PRIMARY.value),)
 
-log = logging.getLogger(__name__)
 
-
-class _IndexMetadata(msgspec.Struct):
+class _Split(msgspec.Struct):
     index_uid: str
+    split_id: str
+    split_state: str
+    update_timestamp: int
+
+    def to_sample(self, *, is_recent: bool) -> Sample:
+        return Sample(
+            index_uid=self.index_uid,
+            split_id=self.split_id,
+            is_staged=self.split_state == "Staged",
+            updated_at=self.update_timestamp,
+            seen_at=time.monotonic(),
+            is_recent=is_recent,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class SplitWindow:
+    """The splits that a database has published within a range of time.
+
+    Attributes:
+        since: The first Unix second of the range.
+        until: The first Unix second after it.
+    """
+
+    since: int
+    until: int
+    split_ids: Sequence[str]
 
 
 class PrimaryNodes:
-    """The primary nodes, ours or Quickwit's, that are in `proxy.primary` or ready in gossip."""
+    """The primary nodes, ours or Quickwit's, that are in `proxy.primary` or ready in gossip.
+
+    The queries raise `Unavailable` if no node responds.
+    """
 
     def __init__(self, config: NodeConfig, membership: Membership, tls: TlsFiles | None) -> None:
         self._config = config
@@ -69,30 +108,77 @@ class PrimaryNodes:
                 return
             await asyncio.sleep(_DISCOVERY_POLL_INTERVAL_SECONDS)
 
-    async def list_index_uids(
-        self, patterns: Sequence[str], timeout: float
-    ) -> frozenset[str] | None:
-        """Return the UIDs of the indexes that match ID patterns, or None if no node responds."""
-        request = pb.ListIndexesMetadataRequest(index_id_patterns=patterns).SerializeToString()
-        addresses = self.addresses[:_MAX_QUERIED_NODES]
-        calls = [self._call(address, request, timeout) for address in addresses]
-        responses = [uids for uids in await asyncio.gather(*calls) if uids is not None]
-        return frozenset[str]().union(*responses) if responses else None
+    async def find_first_split(self) -> tuple[str, Sample | None]:
+        """Return the address of a node that responds, and its first split by primary key."""
+        responses = await self._ask(self.addresses, split_query(sort_by="IndexUid", limit=1))
+        address, splits = next(iter(responses.items()))
+        return address, splits[0].to_sample(is_recent=False) if splits else None
 
-    async def _call(self, address: str, request: bytes, timeout: float) -> list[str] | None:
+    async def find_other_split(self, address: str, window: SplitWindow) -> Sample | None:
+        """Return a split that was created and published within a window, but is not part of it.
+
+        Without the sync index, this scans `splits`.
+        """
+        times = {"start": {"Included": window.since}, "end": {"Excluded": window.until}}
+        filters = {
+            "update_timestamp": times,
+            # Otherwise this could keep finding an older split that a delete task has changed.
+            "create_timestamp": times,
+            "excluded_split_ids": window.split_ids,
+        }
+        responses = await self._ask([address], split_query("Published", limit=1) | filters)
+        splits = responses[address]
+        return splits[0].to_sample(is_recent=True) if splits else None
+
+    async def all_list(self, sample: Sample) -> bool:
+        """Return whether every node that responds has a split, in any state.
+
+        One primary node on the wrong database must not make every replica node reject its own.
+        """
+        # Quickwit 0.9.0 cannot filter by split ID, but can start a page just before it.
+        page = {"after_split": [sample.index_uid, sample.split_id[:-1]]}
+        query = split_query(sort_by="IndexUid", limit=_MAX_SIBLING_SPLITS) | page
+        key = (sample.index_uid, sample.split_id)
+        return all(
+            any((split.index_uid, split.split_id) == key for split in splits)
+            for splits in (await self._ask(self.addresses, query)).values()
+        )
+
+    async def _ask(
+        self, addresses: Sequence[str], query: Mapping[str, object]
+    ) -> dict[str, list[_Split]]:
+        """Send a query to the first few nodes, and return the responses in order of arrival."""
+        request = pb.ListSplitsRequest(query_json=msgspec.json.encode(query).decode())
+        responses: dict[str, list[_Split]] = {}
+        failures: list[str] = []
+        timeout = asyncio.timeout(None)
+
+        async def ask(address: str) -> None:
+            try:
+                responses[address] = await self._list_splits(address, request)
+            except grpc.aio.AioRpcError as error:
+                failures.append(f"{address} failed with {error.code().name}")
+            except (DecodeError, msgspec.DecodeError):
+                failures.append(f"{address} sent a malformed response")
+            else:
+                if timeout.when() is None:
+                    now = asyncio.get_running_loop().time()
+                    timeout.reschedule(now + _OTHER_NODES_TIMEOUT_SECONDS)
+
+        with suppress(TimeoutError):
+            async with timeout:
+                await asyncio.gather(*map(ask, addresses[:_MAX_QUERIED_NODES]))
+        if not responses:
+            raise errors.Unavailable(", ".join(failures) or "no primary node is known")
+        return responses
+
+    async def _list_splits(self, address: str, request: pb.ListSplitsRequest) -> list[_Split]:
         options = ClientOptions.from_config(self._config)
-        try:
-            async with create_channel(address, options, tls=self._tls) as channel:
-                method: Any = channel.unary_unary(RPCS["ListIndexesMetadata"].path)
-                payload = await method(request, timeout=timeout)
-            return await asyncio.to_thread(_parse_index_uids, payload)
-        except (grpc.RpcError, DecodeError, zstandard.ZstdError, msgspec.DecodeError) as error:
-            log.debug("cannot list the indexes", extra={"backend": address, "reason": str(error)})
-            return None
-
-
-def _parse_index_uids(payload: bytes) -> list[str]:
-    response = pb.ListIndexesMetadataResponse.FromString(payload)
-    text = decompress(response.indexes_metadata_json_zstd) or response.indexes_metadata_json_opt
-    indexes = msgspec.json.decode(text or "[]", type=list[_IndexMetadata])
-    return [index.index_uid for index in indexes]
+        splits = []
+        async with create_channel(address, options, tls=self._tls) as channel:
+            method: Any = channel.unary_stream(RPCS["ListSplits"].path)
+            payload = request.SerializeToString()
+            async for message in method(payload, timeout=_CALL_TIMEOUT_SECONDS, metadata=_METADATA):
+                text = pb.ListSplitsResponse.FromString(message).splits_serialized_json
+                splits += msgspec.json.decode(text, type=list[_Split])
+        return splits

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 
 from proxy.cache import Cache, CacheOptions
-from proxy.cache.file import cache_path
 from proxy.config import DatabaseSettings, NodeConfig
 from proxy.metastore import Metastore
 from proxy.postgres import Database
@@ -91,11 +89,7 @@ class Upstream:
         self._cluster_check: ClusterCheck | None = None
         # A search-only cluster is expected to read another cluster's database.
         if is_replica and not config.proxy.search_only:
-            # Unlike `Path.exists`, this does not raise an error for an inaccessible directory.
-            has_cache_file = os.path.exists(cache_path(cache_options.data_dir, self.database.uri))
-            self._cluster_check = ClusterCheck(
-                self.database, self.monitor, primaries, has_cache_file=has_cache_file
-            )
+            self._cluster_check = ClusterCheck(self.database, self.monitor, primaries)
 
     def background_tasks(self, writer: HeartbeatWriter) -> list[Coroutine[object, object, None]]:
         """Return the coroutines that the node must run, and cancel before calling `close`."""
@@ -103,7 +97,7 @@ class Upstream:
         if self._cluster_check is not None:
             tasks.append(self._run(self._cluster_check.run))
         if self.cache is not None:
-            tasks.append(self._run(partial(self._run_cache, self.cache)))
+            tasks.append(self._run(self.cache.run))
         return tasks
 
     async def close(self) -> None:
@@ -113,13 +107,11 @@ class Upstream:
     def report(self) -> UpstreamReport:
         """Return the current state of the database and the cache, without any I/O."""
         cache = None if self.cache is None else self.cache.status
-        blocks_readiness = self._cluster_check is not None and self._cluster_check.blocks_readiness
-        return UpstreamReport(self.monitor.report, cache, self.name, blocks_readiness)
-
-    async def _run_cache(self, cache: Cache) -> None:
-        if self._cluster_check is not None:
-            await self._cluster_check.passed.wait()
-        await cache.run()
+        check = self._cluster_check
+        if check is None:
+            return UpstreamReport(self.monitor.report, cache, self.name)
+        problem = check.readiness_problem(has_cache=cache is not None and cache.is_available)
+        return UpstreamReport(self.monitor.report, cache, self.name, problem, check.warning)
 
     async def _run(self, task: Callable[[], Awaitable[None]]) -> None:
         current_database.set(self.name)

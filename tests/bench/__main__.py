@@ -18,6 +18,7 @@ from tests.bench import (
     charts,
     client_failover,
     client_lists,
+    cluster_check,
     crash_detection,
     crash_loop,
     daily_indexes,
@@ -59,6 +60,7 @@ DEFAULT_SUITES: Final = {
 SUITES: Final = DEFAULT_SUITES | {
     "client-failover": client_failover.run,
     "large-deployment": large_deployment.run,
+    "cluster-check": cluster_check.run,
     "crash-detection": crash_detection.run,
     "crash-loop": crash_loop.run,
     "router-streams": router_streams.run,

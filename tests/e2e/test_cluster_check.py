@@ -1,14 +1,16 @@
-"""A new replica node serves only from a database that has the cluster's indexes."""
+"""A replica node serves only from a database that has the splits of the cluster's primary nodes."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any, Final
 
 import pytest
 
 from proxy.cli.demo.processes import HOST, scratch_directory
+from proxy.client.models import decompress
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.consistency import CACHE, SERVED_BY
@@ -18,10 +20,10 @@ from tests.support.cluster import (
     DATABASE,
     Cluster,
     cluster_with_postgres,
-    create_index_request,
     dedicated_cluster,
 )
 from tests.support.endpoints import read_metric, read_text, wait_for_metric, wait_for_text
+from tests.support.local import create_sample_index
 from tests.support.plain import PlainClient
 from tests.support.postgres import create_schema
 from tests.support.processes import NodeProcess
@@ -29,7 +31,8 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
-MISMATCH: Final = "the primary node has indexes such as `web-logs:"
+MISMATCH: Final = "split `split-0` of index `web-logs:"
+DIVERGED: Final = "database is not following the primary database"
 LIST_ALL: Final = pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
 
 
@@ -46,8 +49,7 @@ async def cluster() -> AsyncIterator[Cluster]:
 
 
 async def create_index(cluster: Cluster) -> None:
-    async with PlainClient(cluster.nodes[0].address) as client:
-        await client.call("CreateIndex", create_index_request("web-logs"))
+    await create_sample_index(cluster.nodes[0].address, "web-logs")
     await cluster.pair.wait_caught_up()
 
 
@@ -70,7 +72,6 @@ async def read_trailers(node: NodeProcess) -> dict[str, str | bytes]:
 
 def assert_never_ready(node: NodeProcess) -> None:
     assert node.count_in_log("node is ready") == 0, node.log_tail()
-    assert not list(node.data_dir.rglob("*.sqlite"))
 
 
 async def test_node_on_any_wrong_database_stays_unready(cluster: Cluster) -> None:
@@ -91,9 +92,8 @@ async def test_node_on_any_wrong_database_stays_unready(cluster: Cluster) -> Non
         start_replica(cluster, DATABASE, "wrong-secret"): "password authentication failed",
     }
     for node, reason in nodes.items():
-        await wait_until_not_ready(node, MISMATCH)
         await wait_until_not_ready(node, reason)
-    await wait_for_text(primary, "/status.txt", "finds none of the cluster's indexes")
+    await wait_for_text(primary, "/status.txt", DIVERGED)
 
     restarted, *_ = nodes
     restarted.kill()
@@ -111,8 +111,7 @@ async def test_node_on_any_wrong_database_stays_unready(cluster: Cluster) -> Non
 
 async def test_node_becomes_ready_once_its_standby_has_the_first_index(cluster: Cluster) -> None:
     await cluster.pair.pause_replay()
-    async with PlainClient(cluster.nodes[0].address) as client:
-        await client.call("CreateIndex", create_index_request("web-logs"))
+    await create_sample_index(cluster.nodes[0].address, "web-logs")
     node = cluster.add_replica()
     node.start()
     await wait_until_not_ready(node, MISMATCH)
@@ -121,13 +120,46 @@ async def test_node_becomes_ready_once_its_standby_has_the_first_index(cluster: 
     await wait_for_text(node, "/status.txt", "No problems detected")
 
 
-async def test_mismatch_after_a_start_without_indexes_is_only_reported(cluster: Cluster) -> None:
-    node = start_replica(cluster, "other")
-    await node.wait_started()
+async def test_node_on_a_stale_standby_starts_and_forwards(cluster: Cluster) -> None:
     await create_index(cluster)
-    await wait_for_metric(node, "metastore_proxy_problem", 1, problem="wrong_database")
-    assert "ERROR" in await read_text(node, "/status.txt")
-    assert node.count_in_log("node is not ready") == 0
+    await cluster.pair.pause_replay()
+    await create_sample_index(cluster.nodes[0].address, "zoo")
+    node = cluster.add_replica(proxy={"max_lag": "1s"})
+    node.start()
+    await node.wait_ready()
+    await wait_for_metric(node, "metastore_proxy_problem", 1, problem="data_stale")
+    assert (await read_trailers(node))[SERVED_BY] == cluster.nodes[0].node_id
+    assert DIVERGED not in await read_text(node, "/status.txt")
+
+
+async def test_reads_leave_a_second_host_of_another_cluster_and_return() -> None:
+    """As next to Quickwit's own metastore, there is no heartbeat to reveal the mistake."""
+    settings = {"heartbeat_interval": "none"}
+    async with dedicated_cluster() as cluster, dedicated_cluster() as foreign:
+        for each, index_id in ((cluster, "web-logs"), (foreign, "foreign")):
+            each.add_metastore(proxy=settings)
+            await each.start()
+            await create_sample_index(each.nodes[0].address, index_id)
+            await each.pair.wait_caught_up()
+        server, _, name = cluster.pair.standby_uri(DATABASE).rpartition("/")
+        uri = f"{server},{HOST}:{foreign.pair.primary.port}/{name}"
+        node = cluster.add("replica", Role.READ_REPLICA, uri, proxy={"max_lag": "2s"})
+        await cluster.start()
+
+        async def serves_own_index(node_id: str) -> bool:
+            async with PlainClient(node.address) as client:
+                response, trailers = await client.call("ListIndexesMetadata", LIST_ALL)
+            is_own = b"web-logs" in decompress(response.indexes_metadata_json_zstd)
+            return is_own and trailers[SERVED_BY] == node_id
+
+        assert await serves_own_index(node.node_id)
+        await cluster.pair.standby.stop()
+        await until(lambda: node.count_in_log(MISMATCH), node.log_tail, timeout=40)
+        await until(partial(serves_own_index, cluster.nodes[0].node_id), node.log_tail)
+        assert DIVERGED in await read_text(node, "/status.txt")
+
+        await cluster.pair.standby.start()
+        await until(partial(serves_own_index, node.node_id), node.log_tail, timeout=60)
 
 
 async def test_node_that_could_not_use_its_database_has_not_passed(cluster: Cluster) -> None:
@@ -138,9 +170,8 @@ async def test_node_that_could_not_use_its_database_has_not_passed(cluster: Clus
     await wait_until_not_ready(node, "never created")
     await asyncio.sleep(1)
     primary.start()
-    await wait_until_not_ready(node, MISMATCH)
+    await until(lambda: node.count_in_log("(primary, serving)"), node.log_tail)
     await create_schema(cluster.pair.primary_uri("postgres"))
-    await until(lambda: node.count_in_log(MISMATCH) > 1, node.log_tail)
     await wait_until_not_ready(node, MISMATCH)
     assert_never_ready(node)
 
@@ -162,11 +193,11 @@ async def test_only_one_host_needs_to_reveal_a_mistake(cluster: Cluster) -> None
     right = start_replica(cluster, DATABASE)
     await right.wait_started()
     await wait_for_text(right, "/status.txt", "syncing from a primary database")
-    await wait_until_not_ready(wrong, MISMATCH)
+    await wait_until_not_ready(wrong, "does not exist")
     assert_never_ready(wrong)
 
 
-async def test_node_with_a_served_cache_does_not_wait_for_the_check(cluster: Cluster) -> None:
+async def test_frozen_primary_node_does_not_hold_up_a_start(cluster: Cluster) -> None:
     await create_index(cluster)
     primary = cluster.nodes[0]
     node = start_replica(cluster, DATABASE, gossip=False, forward=False, primary=[primary.address])
@@ -174,7 +205,6 @@ async def test_node_with_a_served_cache_does_not_wait_for_the_check(cluster: Clu
     await node.terminate()
     primary.freeze()
     node.start()
-    # The check would wait 5 s for the frozen node.
     await node.wait_ready(4)
 
     # Without a cache, the node passes once the primary node has failed to respond.
@@ -196,7 +226,7 @@ async def test_node_forwards_during_an_outage_and_checks_afterward(cluster: Clus
 
     await cluster.pair.standby.start()
     await wait_for_metric(right, "metastore_proxy_cache_available", 1)
-    await wait_for_text(wrong, "/status.txt", MISMATCH)
+    await wait_for_text(wrong, "/status.txt", DIVERGED)
     assert (await read_trailers(wrong))[SERVED_BY] != wrong.node_id
     assert wrong.count_in_log("node is not ready") == 0
 

@@ -50,8 +50,6 @@ async def test_nodes_with_wrong_cluster_id_stay_unready(clean_database: ScratchD
                     await until(lambda node=node: node.state.report.has_wrong_cluster_id)
                     assert not node.state.is_ready
                     assert "is not in cluster `typo`" in not_ready_reason(node.state)
-                # A cache file would exempt the node from the cluster check after a restart.
-                assert second.state.report.upstreams[0].cache.size_bytes == 0
 
 
 async def test_node_that_finds_quickwit_is_ready_despite_a_foreign_seed(

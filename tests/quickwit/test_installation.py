@@ -88,13 +88,18 @@ async def test_wrong_database_fails_loudly(installation: Installation) -> None:
     assert status == 0
     assert f"creating a new, empty metastore in database `{DATABASE}`" in output
 
-    nodes = [await installation.start_replica(name) for name in (DATABASE, "postgres", "typo")]
+    reasons = {
+        DATABASE: "the primary node has split `",
+        "postgres": "were never created",
+        "typo": "does not exist",
+    }
+    nodes = {await installation.start_replica(name): reason for name, reason in reasons.items()}
     for _ in range(2):
-        for node in nodes:
-            await wait_until_not_ready(node, f"the primary node has indexes such as `{INDEX_ID}:")
+        for node, reason in nodes.items():
+            await wait_until_not_ready(node, reason)
             status, output = await run_command("status", "--node", node.address)
             assert status == 1
-            assert "finds none of the cluster's indexes" in output
+            assert reason in " ".join(output.split())
         await asyncio.sleep(DISCOVERY_TIMEOUT_SECONDS)
         for node in nodes:
             await node.terminate()

@@ -172,10 +172,8 @@ async def test_newer_documents_and_empty_filters_are_served(
 async def test_unknown_requests_reach_a_newer_peer(cluster: UpgradedCluster, node_id: str) -> None:
     received: list[bytes] = []
 
-    async def respond(name: str, request: bytes, _context: object) -> bytes:
-        # A replica node lists the indexes for its cluster check.
-        if name != "ListIndexesMetadata":
-            received.append(request)
+    async def respond(_name: str, request: bytes, _context: object) -> bytes:
+        received.append(request)
         return b""
 
     async def list_splits(request: bytes, _context: object) -> AsyncIterator[bytes]:

@@ -46,6 +46,8 @@ SYNC_FAILED = Problem(ProblemCode.CACHE_SYNC_FAILED)
 NEARLY_FULL = Problem(ProblemCode.CACHE_NEARLY_FULL)
 REBUILDING = available_cache(aged(1), problem=Problem(ProblemCode.CACHE_REBUILD_PENDING))
 DIVERGED = DatabaseReport(warnings=(Problem(ProblemCode.DATABASE_DIVERGED),))
+COMPARING = Problem(ProblemCode.STARTING)
+WAITING_CACHE = available_cache(aged(1), is_waiting=True)
 LOADED = changed(LOADING, cache=available_cache(aged(1), latest_change=100))
 HALF_CONNECTED = report_of(
     upstreams=[UpstreamReport(FRESH, name="payments"), UpstreamReport(UNREACHABLE, name="platform")]
@@ -248,9 +250,29 @@ CASES = {
         "",
     ),
     "wrong database, unlike a peer": (
-        changed(LOADED, database=DIVERGED, backends=[REPLICA]),
+        changed(LOADED, database=DIVERGED, backends=[REPLICA], max_lag=10),
         "database",
         "database_diverged",
+    ),
+    "wrong database without a lag limit": (
+        changed(LOADED, database=DIVERGED, backends=[PRIMARY], is_new=False),
+        "ready primary",
+        "database_diverged",
+    ),
+    "held by the cluster check": (
+        report_of(upstreams=[UpstreamReport(FRESH, readiness_problem=COMPARING)], is_new=True),
+        "database",
+        "starting",
+    ),
+    "held by the cluster check, but with a waiting cache": (
+        report_of(upstreams=[UpstreamReport(FRESH, WAITING_CACHE, "", COMPARING)], is_new=True),
+        "ready database",
+        "",
+    ),
+    "running nodes are not held": (
+        report_of(upstreams=[UpstreamReport(FRESH, readiness_problem=COMPARING)]),
+        "ready database",
+        "",
     ),
     "cache was loaded before the monitor or a newer peer reconnected": (
         changed(

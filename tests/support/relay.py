@@ -35,6 +35,10 @@ class Relay:
 
     async def __aexit__(self, *_: object) -> None:
         self._server.close()
+        await self.disconnect()
+
+    async def disconnect(self) -> None:
+        """Close all current connections."""
         for connection in self._connections:
             connection.cancel()
         await asyncio.gather(*self._connections, return_exceptions=True)

@@ -42,6 +42,7 @@ class CacheContents:
             Only a decision to follow it resets this.
         is_loss_suspected: Whether the connected server may lack data, because it is being compared,
             or is behind the cache although it appears fresh. A sync failure resets this.
+        has_diverged: Whether the cluster check had rejected the database at the last commit.
         newest_split: See `CacheStatus.newest_split`.
     """
 
@@ -52,6 +53,7 @@ class CacheContents:
         self.defect: UnusableFileError | None = None
         self.has_evidence_of_loss = False
         self.is_loss_suspected = False
+        self.has_diverged = False
         self.newest_split: float | None = None
         self._scan: asyncio.Task[None] | None = None
         self._file = file
@@ -93,8 +95,11 @@ class CacheContents:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the database lacks, or may lack, indexes or splits that the file has."""
-        return self.has_evidence_of_loss or self.is_loss_suspected
+        """Whether the database lacks, or may lack, indexes or splits that the file has.
+
+        A copy of a diverged database does not wait, because it must not outrank the right one.
+        """
+        return (self.has_evidence_of_loss or self.is_loss_suspected) and not self.has_diverged
 
     @property
     def latest_change(self) -> float:

@@ -261,6 +261,7 @@ class SyncSession:
             latest_change=self._latest_change,
         )
         await self._contents.publish(header)
+        self._contents.has_diverged = self._applied_lag.missing_split is not None
         self._lineage = lineage
         self._lineage_xmax = xmax
 

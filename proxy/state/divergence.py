@@ -1,0 +1,120 @@
+"""The rule of the cluster check: a database that appears fresh must have what Quickwit has.
+
+`proxy.upstream.cluster_check` runs the queries. See "The cluster check" in
+`docs/internals/routing.md`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from proxy.routing.freshness import Freshness, is_stale
+
+# The limit that applies if `proxy.max_lag` is `none`.
+DEFAULT_MAX_LAG_SECONDS: Final = 10.0
+# A standby that has paused for the whole lag limit needs this much longer to catch up.
+CATCH_UP_SECONDS: Final = 5.0
+# However old a split's timestamp is, its transaction may have committed only just now.
+REPLICATION_SECONDS: Final = 2.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sample:
+    """A split that a primary node has listed.
+
+    Attributes:
+        is_staged: Whether it had not been published yet.
+        updated_at: Unix time of its latest change, by the primary database's clock.
+        seen_at: Monotonic time at which the response arrived.
+        is_recent: Whether it was selected for being new to this node. Otherwise it is the first
+            split of all, which even a standby that is far behind is likely to have.
+    """
+
+    index_uid: str
+    split_id: str
+    is_staged: bool
+    updated_at: float
+    seen_at: float
+    is_recent: bool
+
+    def __str__(self) -> str:
+        """Name the split for a message."""
+        return f"split `{self.split_id}` of index `{self.index_uid}`"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Lookup:
+    """What the node's own database says about a sample.
+
+    Attributes:
+        state: The split's state, or None if the database does not have it.
+        has_index: Whether the database has the split's index.
+        freshness: How current the database claims to be, or None if unknown.
+        at: Monotonic time of the lookup.
+        unix_time: The same moment by the node's or the database's clock, whichever is earlier.
+    """
+
+    state: str | None
+    has_index: bool
+    freshness: Freshness | None
+    at: float
+    unix_time: float
+
+
+@dataclass(frozen=True, slots=True)
+class CheckState:
+    """What the comparisons have shown so far.
+
+    Attributes:
+        missing: A split that the database lacks, and that is looked for again.
+        has_diverged: Whether a split has been overdue, and no comparison has succeeded since.
+        blocks_readiness: Whether a new node must wait for another comparison.
+    """
+
+    missing: Sample | None = None
+    has_diverged: bool = False
+    blocks_readiness: bool = False
+
+
+def is_found(sample: Sample, lookup: Lookup) -> bool:
+    """Return whether the database has the split, and its publication if there has been one."""
+    return lookup.state is not None and (sample.is_staged or lookup.state != "Staged")
+
+
+def is_overdue(sample: Sample, lookup: Lookup, max_lag: float | None) -> bool:
+    """Return whether the database claims to be so current that it should have the split.
+
+    An estimated lag misses a stalled connection, so a split may take the whole lag limit to arrive.
+    Wall clocks only determine how much of that had passed before the sample was taken.
+    """
+    if lookup.freshness is None:
+        return False
+    age = lookup.unix_time - sample.updated_at - (lookup.at - sample.seen_at)
+    allowance = (max_lag or DEFAULT_MAX_LAG_SECONDS) + CATCH_UP_SECONDS - max(0.0, age)
+    return lookup.freshness.as_of >= sample.seen_at + max(REPLICATION_SECONDS, allowance)
+
+
+def decide(
+    state: CheckState, sample: Sample, lookup: Lookup, max_lag: float | None, *, is_listed: bool
+) -> CheckState:
+    """Return the state after a comparison.
+
+    Args:
+        max_lag: The node's `proxy.max_lag`, in seconds.
+        is_listed: Whether the primary nodes still listed the split after the lookup.
+    """
+    if is_found(sample, lookup):
+        return CheckState()
+    if not is_listed:
+        return without_evidence(state)
+    has_diverged = state.has_diverged or is_overdue(sample, lookup, max_lag)
+    # A node on a standby that is merely behind may start, because it forwards searches.
+    is_related = sample.is_recent or lookup.has_index
+    is_behind = is_stale(lookup.freshness, max_lag or DEFAULT_MAX_LAG_SECONDS, lookup.at)
+    return CheckState(sample, has_diverged, has_diverged or not (is_related and is_behind))
+
+
+def without_evidence(state: CheckState) -> CheckState:
+    """Return the state if the primary nodes have no splits, or no longer have the missing one."""
+    return CheckState(None, state.has_diverged, blocks_readiness=state.has_diverged)

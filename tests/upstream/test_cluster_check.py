@@ -1,0 +1,349 @@
+"""The cluster check's queries and their effects, with in-process nodes and short intervals."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import pytest
+from msgspec.structs import replace
+
+from proxy.cli.demo.processes import free_port
+from proxy.config import CacheSettings, NodeConfig, parse_postgres_uri
+from proxy.node.lifecycle import Node
+from proxy.node.state_tracker import not_ready_reason
+from proxy.problems import ProblemCode
+from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.roles import Role
+from proxy.routing.consistency import SERVED_BY
+from proxy.state import divergence
+from proxy.upstream import cluster_check
+from proxy.upstream.primary_nodes import PrimaryNodes
+from tests.client.fake_node import FakeNode
+from tests.support.documents import ULID_TEXT, compact, split_metadata
+from tests.support.local import address, local_config, running
+from tests.support.plain import PlainClient
+from tests.support.postgres import ScratchDatabase, scratch_database
+from tests.support.processes import PostgresPair
+from tests.support.waiting import until
+
+INDEX_UID: Final = f"web-logs:{ULID_TEXT}"
+WINDOW_SPLITS: Final = 3
+DIVERGED: Final = ProblemCode.DATABASE_DIVERGED
+ADD_SPLIT: Final = """
+    WITH new_index AS (
+        INSERT INTO indexes (index_uid, index_id, index_metadata_json)
+        VALUES ($1::text, split_part($1::text, ':', 1), '{}')
+        ON CONFLICT DO NOTHING
+    )
+    INSERT INTO splits (
+        index_uid, split_id, split_state, split_metadata_json, tags, node_id, create_timestamp,
+        update_timestamp
+    )
+    SELECT $1::text, $2, $3, $4, '{}', 'indexer', at, at
+    FROM timezone('UTC', to_timestamp($5)) AS at
+"""
+
+
+@pytest.fixture(autouse=True)
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster_check, "INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr(cluster_check, "RETRY_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr(cluster_check, "FIRST_RESPONSE_SECONDS", 60.0)
+    monkeypatch.setattr(cluster_check, "WINDOW_SPLITS", WINDOW_SPLITS)
+    monkeypatch.setattr(cluster_check, "SCAN_PACING_FACTOR", 0)
+    monkeypatch.setattr(divergence, "REPLICATION_SECONDS", 0.1)
+
+
+@dataclass
+class Setup:
+    """A primary node on the database `right`, and the database `own` for a replica node.
+
+    Attributes:
+        queries: The name of each `PrimaryNodes` method that has returned, in order.
+    """
+
+    right: ScratchDatabase
+    own: ScratchDatabase
+    primary: Node
+    queries: list[str] = field(default_factory=list)
+    started_at: float = field(default_factory=lambda: time.time() // 1)
+
+    async def add_split(
+        self,
+        split_id: str,
+        *databases: ScratchDatabase,
+        age: float = 60.0,
+        state: str = "Published",
+        index_uid: str = INDEX_UID,
+    ) -> None:
+        """Add a split to each database. At the default age, a missing one is overdue."""
+        document = compact(split_metadata(split_id))
+        for database in databases:
+            at = self.started_at - age
+            await database.value(ADD_SPLIT, index_uid, split_id, state, document, at)
+            await database.pair.wait_caught_up()
+
+    async def add_history(self) -> None:
+        """Give both databases more splits than one comparison covers."""
+        for number in range(WINDOW_SPLITS + 1):
+            await self.add_split(f"common-{number}", self.own, self.right, age=1000 - number)
+
+    def config(self, **proxy: Any) -> NodeConfig:
+        proxy = {"gossip": False, "primary": (address(self.primary),), **proxy}
+        return local_config("replica", Role.READ_REPLICA, self.own, **proxy)
+
+    @asynccontextmanager
+    async def replica(self, **proxy: Any) -> AsyncIterator[Node]:
+        async with running(self.config(**proxy)) as node:
+            yield node
+
+    async def wait_for(self, query: str, count: int = 3) -> None:
+        """Wait until a query has been repeated, so that its first result has had its effect."""
+        total = self.queries.count(query) + count
+        await until(lambda: self.queries.count(query) >= total, lambda: self.queries[-10:])
+
+
+@pytest.fixture
+async def setup(
+    pg: PostgresPair,
+    migrated_database: ScratchDatabase,
+    migrated_template: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> AsyncIterator[Setup]:
+    def record(name: str) -> None:
+        method = getattr(PrimaryNodes, name)
+
+        async def recording(*arguments: Any) -> Any:
+            result = await method(*arguments)
+            setup.queries.append(name)
+            return result
+
+        monkeypatch.setattr(PrimaryNodes, name, recording)
+
+    config = local_config("primary", Role.METASTORE, migrated_database, gossip=False)
+    async with scratch_database(pg, template=migrated_template) as own, running(config) as primary:
+        setup = Setup(migrated_database, own, primary)
+        for name in ("find_first_split", "find_other_split", "all_list"):
+            record(name)
+        yield setup
+
+
+def codes(node: Node) -> set[ProblemCode]:
+    return {problem.code for problem in node.state.problems}
+
+
+async def served_by(node: Node) -> str | bytes:
+    request = pb.ListIndexesMetadataRequest(index_id_patterns=["none"])
+    async with PlainClient(address(node)) as client:
+        _, trailers = await client.call("ListIndexesMetadata", request)
+    return trailers[SERVED_BY]
+
+
+async def wait_until_served_by(node: Node, node_id: str) -> None:
+    async def is_served() -> bool:
+        return await served_by(node) == node_id
+
+    await until(is_served, lambda: node.state.problems)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"cache": CacheSettings(enabled=False)}, {"max_lag": None}],
+    ids=["cache", "no cache", "no lag limit"],
+)
+async def test_reads_leave_a_database_while_it_lacks_a_publish(
+    setup: Setup, settings: dict[str, Any]
+) -> None:
+    await setup.add_split("common", setup.own, setup.right)
+    async with setup.replica(**settings) as node:
+        assert await served_by(node) == "replica"
+        await setup.add_split("new", setup.own, state="Staged")
+        await setup.add_split("new", setup.right)
+        await until(lambda: DIVERGED in codes(node))
+        await wait_until_served_by(node, "primary")
+        assert node.state.is_ready
+        assert any("split `new`" in problem.detail for problem in node.state.problems)
+
+        await setup.own.execute("UPDATE splits SET split_state = 'Published'")
+        await until(lambda: DIVERGED not in codes(node))
+        await wait_until_served_by(node, "replica")
+
+
+async def test_nothing_hides_a_missing_split(setup: Setup) -> None:
+    await setup.add_history()
+    await setup.add_split("imported", setup.own, setup.right, age=-86_400)
+    await setup.add_split("same-second", setup.own, setup.right, age=60.9)
+    # A delete task has changed an old split, but only on the primary.
+    await setup.right.execute(
+        "UPDATE splits SET update_timestamp = update_timestamp + interval '900 s' "
+        "WHERE split_id = 'common-0'"
+    )
+    async with setup.replica() as node:
+        await setup.wait_for("find_other_split")
+        assert DIVERGED not in codes(node)
+        # This database is a copy with an indexer of its own.
+        await setup.add_split("staging", setup.own, age=30)
+        await setup.add_split("unknown", setup.right, age=60.1)
+        await until(lambda: DIVERGED in codes(node))
+
+
+async def test_split_that_the_primary_deletes_is_no_evidence(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    all_list = PrimaryNodes.all_list
+
+    async def delete_first(primaries: PrimaryNodes, sample: divergence.Sample) -> bool:
+        await setup.right.execute("DELETE FROM splits WHERE split_id = 'split-1'")
+        return await all_list(primaries, sample)
+
+    monkeypatch.setattr(PrimaryNodes, "all_list", delete_first)
+    monkeypatch.setattr(cluster_check, "INTERVAL_SECONDS", 0.5)
+    for split_id in ("split-0", "split-2"):
+        await setup.add_split(split_id, setup.own, setup.right)
+    await setup.add_split("split-1", setup.right)
+    async with setup.replica() as node:
+        assert "all_list" in setup.queries
+        assert DIVERGED not in codes(node)
+        assert node.components.upstreams[0].database.meter.missing_split is None
+
+
+async def test_one_primary_node_on_another_database_is_no_evidence(setup: Setup) -> None:
+    await setup.add_split("foreign", setup.right)
+    async with running(local_config("other", Role.METASTORE, setup.own, gossip=False)) as other:
+        config = setup.config(primary=(address(setup.primary), address(other)))
+        async with running(config) as node:
+            primaries = PrimaryNodes(config, node.components.membership, None)
+            sample = divergence.Sample(
+                index_uid=INDEX_UID,
+                split_id="foreign",
+                is_staged=False,
+                updated_at=0,
+                seen_at=0,
+                is_recent=False,
+            )
+            assert not await primaries.all_list(sample)
+            await other.close()
+            assert await primaries.all_list(sample)
+
+
+@pytest.mark.parametrize("is_copy", [False, True], ids=["another cluster's", "an older copy"])
+async def test_new_node_on_a_wrong_database_stays_unready(setup: Setup, is_copy: bool) -> None:
+    if is_copy:
+        await setup.add_history()
+    config = setup.config()
+    # A cache file is no exemption.
+    async with running(config) as node:
+        await until(lambda: node.state.report.upstreams[0].has_cache)
+    await setup.add_split("new", setup.right)
+    async with running(config, is_ready=False) as node:
+        await until(lambda: DIVERGED in codes(node) or node.state.is_ready)
+        assert "split `new`" in not_ready_reason(node.state)
+        await setup.primary.close()
+        await until(lambda: not node.state.has_primary)
+        assert node.state.report.is_new
+        assert not node.state.is_ready
+
+
+async def test_empty_primary_is_no_evidence(setup: Setup) -> None:
+    await setup.add_split("lost", setup.own)
+    async with setup.replica() as node:
+        await setup.wait_for("find_first_split")
+        assert await served_by(node) == "replica"
+        assert "find_other_split" not in setup.queries
+
+
+async def test_check_catches_up_with_a_primary_node_that_was_away(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster_check, "WARN_AFTER_SECONDS", 0.2)
+    await setup.add_split("new", setup.right)
+    port = free_port()
+    async with setup.replica(primary=(f"127.0.0.1:{port}",)) as node:
+        await until(lambda: ProblemCode.CLUSTER_CHECK_FAILED in codes(node))
+        assert await served_by(node) == "replica"
+        async with running(replace(setup.primary.config, grpc_listen_port=port)):
+            await until(lambda: DIVERGED in codes(node))
+            await wait_until_served_by(node, "primary")
+            await until(lambda: ProblemCode.CLUSTER_CHECK_FAILED not in codes(node))
+
+
+async def test_new_node_does_not_wait_for_a_blocked_primary_node(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster_check, "FIRST_RESPONSE_SECONDS", 0.2)
+    async with setup.right.pair.primary.connection(setup.right.name) as session:
+        await session.execute("BEGIN; LOCK splits")
+        async with setup.replica():
+            assert not setup.queries
+
+
+async def test_rejected_uri_keeps_a_node_unready_and_costs_the_primary_nothing(
+    setup: Setup,
+) -> None:
+    pair = setup.own.pair
+    for uri in (
+        pair.standby_uri(setup.own.name, password="wrong"),
+        pair.standby_uri("nowhere"),
+        pair.standby_uri("postgres"),
+    ):
+        config = replace(setup.config(), metastore_read_replica_uri=parse_postgres_uri(uri))
+        async with running(config, is_ready=False) as node:
+            await until(lambda: node.state.has_primary and not node.state.report.is_starting)
+            assert not node.state.is_ready
+    assert not setup.queries
+
+
+async def test_scans_are_paced_only_without_the_sync_index(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster_check, "SCAN_PACING_FACTOR", 1e9)
+    await setup.add_history()
+    await setup.own.execute(f"DROP INDEX IF EXISTS {cluster_check.UPDATE_TIMESTAMP_INDEX}")
+    await setup.own.pair.wait_caught_up()
+    async with setup.replica() as node:
+        await setup.wait_for("find_first_split")
+        assert setup.queries.count("find_other_split") == 1
+        # Another cluster's database is still noticed, because that takes no scan.
+        await setup.add_split("first", setup.right, index_uid=f"a:{ULID_TEXT}")
+        await until(lambda: DIVERGED in codes(node))
+
+    await setup.right.execute("DELETE FROM splits WHERE split_id = 'first'")
+    await setup.own.execute(
+        f"CREATE INDEX {cluster_check.UPDATE_TIMESTAMP_INDEX} ON splits (update_timestamp)"
+    )
+    await setup.own.pair.wait_caught_up()
+    async with setup.replica():
+        await setup.wait_for("find_other_split")
+
+
+async def test_copy_of_a_diverged_database_does_not_wait(setup: Setup) -> None:
+    """The URI leads back to the right database, which lacks all of the cache's splits."""
+    foreign_uid = f"foreign:{ULID_TEXT}"
+    await setup.add_split("foreign", setup.own, index_uid=foreign_uid)
+    async with setup.replica() as node:
+        await until(lambda: node.state.report.upstreams[0].has_cache)
+        await setup.add_split("old", setup.right, age=1000)
+        await until(lambda: DIVERGED in codes(node))
+        await until(lambda: node.state.report.upstreams[0].cache.freshness is None)
+
+        await setup.own.execute("TRUNCATE indexes CASCADE")
+        await until(lambda: ProblemCode.CACHE_WAITING in codes(node))
+        assert await served_by(node) == "primary"
+
+
+async def test_malformed_response_is_reported(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def list_splits(_request: bytes, _context: object) -> AsyncIterator[bytes]:
+        yield pb.ListSplitsResponse(splits_serialized_json=json.dumps([{}])).SerializeToString()
+
+    monkeypatch.setattr(cluster_check, "WARN_AFTER_SECONDS", 0.0)
+    async with FakeNode("broken", is_quickwit=True) as primary:
+        primary.stream = list_splits
+        async with setup.replica(primary=(primary.address,)) as node:
+            await until(lambda: any("malformed" in item.detail for item in node.state.problems))
