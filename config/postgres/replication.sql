@@ -7,22 +7,77 @@
 -- invalidated slot.
 
 \set ON_ERROR_STOP on
+-- Otherwise, a database's owner could define a function or an operator that runs with our privileges.
+SET search_path = pg_catalog, pg_temp;
 -- Start with empty values, which are kept for environment variables that are not set.
 \set slot
 \set password
 \getenv slot REPLICATION_SLOT
 \getenv password REPLICATION_PASSWORD
 -- Treat empty variables as unset.
-SELECT coalesce(nullif(:'slot', ''), 'replica_1') AS slot, nullif(:'password', '') AS password
+SELECT coalesce(nullif(:'slot', ''), 'replica_1') AS slot
 \gset
 
 -- The role has no database privileges, but the WAL that it receives contains all data.
 SELECT 'CREATE ROLE quickwit_replication LOGIN REPLICATION NOSUPERUSER NOCREATEDB NOCREATEROLE'
 WHERE NOT EXISTS (SELECT FROM pg_roles WHERE rolname = 'quickwit_replication')
 \gexec
-\if :{?password}
-ALTER ROLE quickwit_replication PASSWORD :'password';
-\endif
+
+-- Stop this session from recording statements, as far as the user may. Trying each setting also works
+-- on managed services, whose administrators can have rights that has_parameter_privilege does not show.
+DO $$
+DECLARE
+    parameter record;
+BEGIN
+    FOR parameter IN
+        SELECT name, quiet, setting = revealing AS is_revealing
+        FROM pg_settings JOIN (VALUES
+            ('pg_stat_statements.track', 'none', 'all'),
+            ('pg_stat_statements.track_utility', 'off', NULL),
+            ('track_activities', 'off', NULL),
+            ('log_statement', 'none', 'all'),
+            ('log_min_duration_statement', '-1', '0'),
+            ('log_min_duration_sample', '-1', '0'),
+            ('log_transaction_sample_rate', '0', '1'),
+            ('log_min_error_statement', 'panic', NULL),
+            -- Also silences extensions, such as auto_explain, and the context of warnings.
+            ('log_min_messages', 'panic', NULL),
+            ('debug_print_parse', 'off', NULL),
+            ('debug_print_rewritten', 'off', NULL),
+            ('debug_print_plan', 'off', NULL),
+            ('md5_password_warnings', 'off', NULL)
+        ) AS parameters (name, quiet, revealing) USING (name)
+    LOOP
+        BEGIN
+            PERFORM set_config(parameter.name, parameter.quiet, false);
+        EXCEPTION WHEN insufficient_privilege THEN
+            IF parameter.is_revealing THEN
+                RAISE WARNING 'this user cannot turn off %, so the server may record the passwords', parameter.name
+                USING HINT = 'Replace them with psql''s \password command, which sends only a hash.';
+            END IF;
+        END;
+    END LOOP;
+END
+$$;
+
+-- Any user can keep a password out of a DDL log and, by default, out of pg_stat_statements: pass it as a
+-- constant of a SELECT, which pg_stat_statements removes, to an ALTER ROLE that is nested.
+SELECT FROM set_config('metastore_proxy.password', :'password', false)
+\gset
+DO $$
+DECLARE
+    password text := current_setting('metastore_proxy.password');
+BEGIN
+    IF password <> '' THEN
+        EXECUTE format('ALTER ROLE quickwit_replication PASSWORD %L', password);
+    END IF;
+EXCEPTION WHEN OTHERS OR query_canceled THEN
+    -- The original error's context would quote the statement.
+    RAISE EXCEPTION 'cannot set the password: %', SQLERRM;
+END
+$$;
+RESET ALL;
+SET search_path = pg_catalog, pg_temp;
 
 -- Drop the slot if max_slot_wal_keep_size has invalidated it. Since PostgreSQL 18, such a slot cannot
 -- even be used for a new base backup.

@@ -6,12 +6,15 @@
 -- Run as a superuser or the database owner. METASTORE_DATABASE defaults to `quickwit`.
 
 \set ON_ERROR_STOP on
+-- Otherwise, a database's owner could define a function or an operator that runs with our privileges.
+SET search_path = pg_catalog, pg_temp;
 -- Start with empty values, which are kept for environment variables that are not set.
 \set database
 \getenv database METASTORE_DATABASE
 SELECT coalesce(nullif(:'database', ''), 'quickwit') AS database
 \gset
 \connect :"database"
+SET search_path = pg_catalog, pg_temp;
 
 REVOKE ALL ON DATABASE :"database" FROM PUBLIC;
 REVOKE ALL ON SCHEMA public FROM PUBLIC;

@@ -13,7 +13,7 @@
 --     psql -h primary -d postgres -f roles.sql
 --
 -- The script never revokes privileges; see revoke_public.sql for that. Rerunning it only updates the
--- passwords whose variables are set.
+-- passwords whose variables are set. All databases of a server share these roles and their passwords.
 --
 -- If Quickwit already runs, set these to the database and the user of its `metastore_uri`:
 --
@@ -25,6 +25,8 @@
 -- may be using one of those. Set NEW_METASTORE=true if it is not.
 
 \set ON_ERROR_STOP on
+-- Otherwise, a database's owner could define a function or an operator that runs with our privileges.
+SET search_path = pg_catalog, pg_temp;
 -- Start with empty values, which are kept for environment variables that are not set.
 \set database
 \set schema
@@ -42,10 +44,7 @@
 \getenv read_only_password READ_ONLY_PASSWORD
 -- Treat empty variables as unset.
 SELECT coalesce(nullif(:'database', ''), 'quickwit') AS database,
-    coalesce(nullif(:'owner', ''), 'quickwit_owner') AS owner,
-    nullif(:'owner_password', '') AS owner_password,
-    nullif(:'read_write_password', '') AS read_write_password,
-    nullif(:'read_only_password', '') AS read_only_password
+    coalesce(nullif(:'owner', ''), 'quickwit_owner') AS owner
 \gset
 
 SELECT EXISTS (SELECT FROM pg_database WHERE datname = :'database') AS has_database,
@@ -74,6 +73,7 @@ WHERE datname <> :'database' AND NOT datistemplate AND (
 
 \if :has_database
 \connect :"database"
+SET search_path = pg_catalog, pg_temp;
 \endif
 
 -- Fail before making any changes if the variables do not lead to exactly one metastore.
@@ -112,7 +112,7 @@ SELECT
 FROM found
 \gset
 \if :{?problem}
-SELECT format('DO $do$ BEGIN RAISE EXCEPTION USING MESSAGE = %L; END $do$', :'problem')
+SELECT format('DO %L', format('BEGIN RAISE EXCEPTION USING MESSAGE = %L; END', :'problem'))
 \gexec
 \endif
 
@@ -121,17 +121,67 @@ FROM unnest(ARRAY[:'owner', 'quickwit_rw', 'quickwit_ro']) AS name
 WHERE NOT EXISTS (SELECT FROM pg_roles WHERE rolname = name)
 \gexec
 
-\if :{?read_write_password}
-ALTER ROLE quickwit_rw PASSWORD :'read_write_password';
-\endif
-\if :{?read_only_password}
-ALTER ROLE quickwit_ro PASSWORD :'read_only_password';
-\endif
-\if :manages_owner
-\if :{?owner_password}
-ALTER ROLE :"owner" PASSWORD :'owner_password';
-\endif
-\endif
+-- Stop this session from recording statements, as far as the user may. Trying each setting also works
+-- on managed services, whose administrators can have rights that has_parameter_privilege does not show.
+DO $$
+DECLARE
+    parameter record;
+BEGIN
+    FOR parameter IN
+        SELECT name, quiet, setting = revealing AS is_revealing
+        FROM pg_settings JOIN (VALUES
+            ('pg_stat_statements.track', 'none', 'all'),
+            ('pg_stat_statements.track_utility', 'off', NULL),
+            ('track_activities', 'off', NULL),
+            ('log_statement', 'none', 'all'),
+            ('log_min_duration_statement', '-1', '0'),
+            ('log_min_duration_sample', '-1', '0'),
+            ('log_transaction_sample_rate', '0', '1'),
+            ('log_min_error_statement', 'panic', NULL),
+            -- Also silences extensions, such as auto_explain, and the context of warnings.
+            ('log_min_messages', 'panic', NULL),
+            ('debug_print_parse', 'off', NULL),
+            ('debug_print_rewritten', 'off', NULL),
+            ('debug_print_plan', 'off', NULL),
+            ('md5_password_warnings', 'off', NULL)
+        ) AS parameters (name, quiet, revealing) USING (name)
+    LOOP
+        BEGIN
+            PERFORM set_config(parameter.name, parameter.quiet, false);
+        EXCEPTION WHEN insufficient_privilege THEN
+            IF parameter.is_revealing THEN
+                RAISE WARNING 'this user cannot turn off %, so the server may record the passwords', parameter.name
+                USING HINT = 'Replace them with psql''s \password command, which sends only a hash.';
+            END IF;
+        END;
+    END LOOP;
+END
+$$;
+
+-- Any user can keep a password out of a DDL log and, by default, out of pg_stat_statements: pass it as a
+-- constant of a SELECT, which pg_stat_statements removes, to an ALTER ROLE that is nested.
+SELECT FROM set_config('metastore_proxy.passwords', json_build_object(
+    'quickwit_rw', :'read_write_password',
+    'quickwit_ro', :'read_only_password',
+    :'owner', CASE WHEN :'manages_owner' THEN :'owner_password' END
+)::text, false)
+\gset
+DO $$
+DECLARE
+    login record;
+BEGIN
+    FOR login IN
+        SELECT * FROM json_each_text(current_setting('metastore_proxy.passwords')::json) WHERE value <> ''
+    LOOP
+        EXECUTE format('ALTER ROLE %I PASSWORD %L', login.key, login.value);
+    END LOOP;
+EXCEPTION WHEN OTHERS OR query_canceled THEN
+    -- The original error's context would quote the statement.
+    RAISE EXCEPTION 'cannot set a password: %', SQLERRM;
+END
+$$;
+RESET ALL;
+SET search_path = pg_catalog, pg_temp;
 
 -- A non-superuser must be a member of a role to act on its behalf.
 SELECT format('GRANT %I TO CURRENT_USER', :'owner')
@@ -143,6 +193,7 @@ WHERE NOT pg_has_role(:'owner', 'USAGE')
 -- The C locale makes index order independent of the C library, which may differ on a standby.
 CREATE DATABASE :"database" OWNER :"owner" TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C';
 \connect :"database"
+SET search_path = pg_catalog, pg_temp;
 \endif
 
 GRANT CONNECT ON DATABASE :"database" TO :"owner", quickwit_rw, quickwit_ro;

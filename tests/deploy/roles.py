@@ -34,9 +34,11 @@ async def run_script(
     script: str,
     database: str,
     login: Credentials | None = None,
+    *,
+    connect_to: str = "postgres",
     **variables: str,
-) -> None:
-    """Run a script with psql, as the superuser by default.
+) -> str:
+    """Run a script with psql, as the superuser by default, and return its warnings.
 
     Raises:
         ScriptError: psql exited with an error.
@@ -45,7 +47,7 @@ async def run_script(
     process = await asyncio.create_subprocess_exec(
         str(pair.binaries / "psql"),
         "--no-psqlrc",
-        f"--dbname={pair.primary_uri(user=login.user, password=login.password)}",
+        f"--dbname={pair.primary_uri(connect_to, user=login.user, password=login.password)}",
         f"--file={POSTGRES_CONFIG_DIRECTORY / script}",
         env={"METASTORE_DATABASE": database, **variables},
         stdout=asyncio.subprocess.DEVNULL,
@@ -54,6 +56,7 @@ async def run_script(
     _, stderr = await process.communicate()
     if process.returncode:
         raise ScriptError(stderr.decode())
+    return stderr.decode()
 
 
 @asynccontextmanager
