@@ -17,6 +17,7 @@ from collections.abc import Sequence
 import click
 
 from proxy.cli.commands import cli
+from proxy.cli.terminal import print_lines
 from proxy.redaction import redact
 
 
@@ -38,7 +39,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         failure = describe_failure(error)
         if failure is None:
             raise
-        click.echo(f"metastore-proxy: {redact(failure.message)}", err=True)
+        message = f"metastore-proxy: {redact(failure.message)}"
+        lines = message.split("\n") if failure.is_multiline else [message]
+        print_lines(*lines, err=True)
         return failure.exit_status
     finally:
         gc.enable()

@@ -16,6 +16,7 @@ from typing import Final
 
 from proxy.addresses import join_address
 from proxy.config import ConfigError, NodeConfig, config_path, load_config
+from proxy.escaping import escape_controls
 from proxy.tls import create_context
 
 _TIMEOUT_SECONDS: Final = 3.0
@@ -33,10 +34,10 @@ def main() -> int:
     try:
         config = load_config(config_path(_config_argument(arguments)), is_node=False)
     except ConfigError as error:
-        sys.stdout.write(f"{error}\n")
+        _print(str(error))
         return 1
     if arguments[:1] == ["heartbeat"] and not config.health_listen_port:
-        sys.stdout.write("set `health.listen_port` to check a heartbeat writer\n")
+        _print("set `health.listen_port` to check a heartbeat writer")
         return 0
     port = config.health_listen_port or config.rest_listen_port
     address = join_address(config.local_address, port)
@@ -46,10 +47,14 @@ def main() -> int:
             response = connection.getresponse()
             body = response.read().decode("utf-8", "replace")
     except (OSError, ValueError, HTTPException) as error:
-        sys.stdout.write(f"no response from {address}: {error}\n")
+        _print(f"no response from {address}: {error}")
         return 1
-    sys.stdout.write(f"{body.strip()}\n")
+    _print(body.strip())
     return 0 if response.status == 200 else 1
+
+
+def _print(text: str) -> None:
+    sys.stdout.writelines(f"{escape_controls(line)}\n" for line in text.split("\n"))
 
 
 def _main_arguments() -> list[str]:

@@ -17,6 +17,7 @@ from proxy.cache.file import cache_path, list_saved_files
 from proxy.cli.node_client import NodeClient, find_grpc_address
 from proxy.cli.progress import ProgressDisplay
 from proxy.cli.restore import describe_age, describe_omission
+from proxy.cli.terminal import print_lines
 from proxy.config import NodeConfig, config_path, load_config
 from proxy.proto.metastore_proxy.v1.proxy_pb2 import CacheDifference
 from proxy.restore import BackupError
@@ -59,7 +60,7 @@ async def verify_cache(node: Target | None, config_file: str | None, database: s
 
     for prefix, row_count in (checked_rows or {"": 0}).items():
         outcome = f"{differences[prefix]:,} repaired" if differences[prefix] else "no differences"
-        click.echo(f"{prefix}{row_count:,} rows checked, {outcome}")
+        print_lines(f"{prefix}{row_count:,} rows checked, {outcome}")
     return 1 if differences else 0
 
 
@@ -88,7 +89,7 @@ async def save_cache(
     split_count = sum(item.index.split_count for item in indexes)
     noun = "index" if len(indexes) == 1 else "indexes"
     summary = f"Saved {len(indexes):,} {noun} and {split_count:,} splits, {describe_age(copy)}."
-    click.echo(summary, err=True)
+    print_lines(summary, err=True)
     omissions = list(filter(None, map(describe_omission, indexes)))
     if copy.header.backup.unreadable_tables:
         omissions.append(copy.header.backup.describe_unreadable())
@@ -119,7 +120,7 @@ def _select_file(config: NodeConfig, database: str, *, live: bool) -> Path:
     path = cache_path(Path(config.data_dir), databases[database].required_uri)
     saved_files = list_saved_files(path)
     if saved_files and not live:
-        click.echo(
+        print_lines(
             f"Exporting {saved_files[0]}, the oldest file that the node saved by itself, because "
             "the live cache may have followed a damaged database. Use --live for the live cache.",
             err=True,

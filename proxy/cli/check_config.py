@@ -5,9 +5,8 @@ from __future__ import annotations
 import socket
 from collections.abc import Sequence
 
-import click
-
 from proxy import errors
+from proxy.cli.terminal import print_lines
 from proxy.config import ConfigError, NodeConfig, config_path, load_config, render
 from proxy.gossip.advertised_address import find_advertise_address, resolve_setting
 from proxy.telemetry.traces import export_spans
@@ -21,7 +20,7 @@ async def print_config(config_file: str | None, services: Sequence[str]) -> int:
     """
     config = load_config(config_path(config_file), services=services)
     for warning in config.warnings:
-        click.echo(f"warning: {warning}", err=True)
+        print_lines(f"warning: {warning}", err=True)
     if config.grpc.tls is not None:
         TlsFiles(config.grpc.tls, "grpc.tls", TlsServer.GRPC).load()
     if config.rest_tls is not None:
@@ -31,7 +30,7 @@ async def print_config(config_file: str | None, services: Sequence[str]) -> int:
         async with export_spans(config):
             pass
     await _check_addresses(config)
-    click.echo(render(config), nl=False)
+    print_lines(*render(config).removesuffix("\n").split("\n"))
     return 0
 
 

@@ -145,7 +145,8 @@ def heartbeat(config_file: str | None) -> int:
       QW_METASTORE_URI=postgresql://user:password@primary/quickwit metastore-proxy heartbeat
 
     \b
-    Once the heartbeat stops, replica nodes treat their data as stale. To stop for good, also run:
+    Once the heartbeat stops, replica nodes treat their data as stale. To stop for good, also run
+    this as the same database user:
       DELETE FROM kv WHERE key = 'metastore-proxy/heartbeat'
     """
     from proxy.cli.heartbeat import write_heartbeats

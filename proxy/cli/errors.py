@@ -25,10 +25,15 @@ _HINTS: Final[dict[type[errors.MetastoreError], str]] = {
 
 @dataclass(frozen=True)
 class CommandFailure:
-    """The message to print for a failed command, and the status to exit with."""
+    """The message to print for a failed command, and the status to exit with.
+
+    Attributes:
+        is_multiline: The message's line breaks are its own layout, and do not come from data.
+    """
 
     message: str
     exit_status: int
+    is_multiline: bool = False
 
 
 def describe_origin(
@@ -52,7 +57,7 @@ def describe_failure(error: Exception) -> CommandFailure | None:
         reason = error.format_message().removesuffix(".")
         return CommandFailure(f"{reason} (see `{command} --help`)", _EXIT_USAGE)
     if isinstance(error, ConfigError | TlsError):
-        return CommandFailure(str(error), _EXIT_USAGE)
+        return CommandFailure(str(error), _EXIT_USAGE, is_multiline=True)
     if isinstance(error, OSError | BackupError):
         return CommandFailure(str(error), _EXIT_FAILURE)
     if not isinstance(error, errors.MetastoreError):

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import click
-
 from proxy.cli.progress import ProgressDisplay
+from proxy.cli.terminal import print_lines
 from proxy.config import config_path, load_config
 from proxy.errors import UPGRADE_HINT
 from proxy.postgres import Database, migrations
@@ -44,15 +43,15 @@ async def check_schema(config_file: str | None) -> int:
         if migration.state is MigrationState.UNKNOWN:
             kind = "-"
         state = migration.state.value
-        click.echo(f"{migration.version:>4}  {state:<8}  {kind:<8}  {migration.description}")
+        print_lines(f"{migration.version:>4}  {state:<8}  {kind:<8}  {migration.description}")
     for name, index_state in schema.indexes.items():
         detail = SYNC_INDEXES[name] if index_state is IndexState.MISSING else name
-        click.echo(f"{'-':>4}  {index_state.value:<8}  {'index':<8}  {detail}")
+        print_lines(f"{'-':>4}  {index_state.value:<8}  {'index':<8}  {detail}")
 
     if schema.version_problem is not None:
-        click.echo(f"{schema.version_problem.detail}: {UPGRADE_HINT}", err=True)
+        print_lines(f"{schema.version_problem.detail}: {UPGRADE_HINT}", err=True)
     problem = schema.problem or schema.index_problem
     if problem is None:
         return 0
-    click.echo(problem.detail, err=True)
+    print_lines(problem.detail, err=True)
     return 1

@@ -8,13 +8,14 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final, Literal, TypeAlias
 
-import click
 import msgspec
 from google.protobuf.message import Message
 from rich.console import Console
 from rich.table import Table
 
 from proxy.cli.messages import JsonObject, message_to_json
+from proxy.cli.terminal import json_lines, print_lines
+from proxy.escaping import escape_controls
 from proxy.ids import index_id_of
 
 # Cell values by column header.
@@ -106,20 +107,21 @@ class ResponsePrinter:
         if not self._is_list:
             if len(document) == 1 and isinstance(content, dict):
                 document = content
-            click.echo(msgspec.json.format(msgspec.json.encode(document)).decode())
+            print_lines(*json_lines(document))
         elif content:
             if self._build_row is None:
-                click.echo(msgspec.json.Encoder().encode_lines(content).decode(), nl=False)
+                print_lines(*(msgspec.json.encode(item).decode() for item in content))
             else:
                 self._print_table([self._build_row(item) for item in content])
             self._item_count += len(content)
 
     def print_summary(self, origin: str) -> None:
         """Print the number of items and the origin of the response to standard error."""
-        click.echo(f"{self._item_count:,} found, {origin}" if self._is_list else origin, err=True)
+        print_lines(f"{self._item_count:,} found, {origin}" if self._is_list else origin, err=True)
 
     def _print_table(self, rows: list[_TableRow]) -> None:
         """Print a batch of rows, wrapping the widest cells if the terminal is too narrow."""
+        rows = [{header: escape_controls(cell) for header, cell in row.items()} for row in rows]
         widths = self._column_widths
         for header in rows[0]:
             # Starting from the previous batch's width keeps the rows lined up under one header.

@@ -6,10 +6,12 @@ import sys
 import time
 from typing import Final, Self
 
-import click
 from rich import progress
 from rich.console import Console
 from rich.table import Column
+
+from proxy.cli.terminal import print_lines
+from proxy.escaping import escape_controls
 
 _PLAIN_INTERVAL_SECONDS: Final = 5.0
 
@@ -55,13 +57,13 @@ class ProgressDisplay:
             self._step = step
             self._next_line_at = 0.0
             self._bar.remove_task(self._task)
-            self._task = self._bar.add_task(step, completed=completed, total=total)
+            self._task = self._bar.add_task(escape_controls(step), completed=completed, total=total)
         if self._is_terminal:
             self._bar.update(self._task, completed=completed, total=total)
         elif has_just_finished or time.monotonic() >= self._next_line_at:
             self._next_line_at = time.monotonic() + _PLAIN_INTERVAL_SECONDS
-            click.echo(f"{step} ({completed:,} of {total:,})" if total else step, err=True)
+            print_lines(f"{step} ({completed:,} of {total:,})" if total else step, err=True)
 
-    def print(self, line: str) -> None:
-        """Print a line to standard output without disturbing the progress bar."""
-        click.echo(line, file=sys.stdout)
+    def print(self, *lines: str) -> None:
+        """Print lines to standard output without disturbing the progress bar."""
+        print_lines(*lines)

@@ -14,6 +14,7 @@ from typing import Final
 import click
 
 from proxy.cli.progress import ProgressDisplay
+from proxy.cli.terminal import print_lines
 from proxy.config import config_path, load_config
 from proxy.postgres import Database
 from proxy.restore import BackupError
@@ -76,16 +77,16 @@ async def restore_backup(
             plan.warnings.append(_JANITOR_WARNING)
         exit_status = 1 if any(map(describe_omission, plan.indexes)) else 0
         if database is None:
-            display.print("\n".join(_plan_lines(plan, newer_file, "none")))
-            display.print("\nThe file is intact. Set QW_METASTORE_URI to plan a restore.")
+            display.print(*_plan_lines(plan, newer_file, "none"))
+            display.print("", "The file is intact. Set QW_METASTORE_URI to plan a restore.")
             return exit_status
 
         restorer = Restorer(database, display.update)
         location = await restorer.check(plan)
         plan.warnings.append(_STOP_WARNING)
-        display.print("\n".join(_plan_lines(plan, newer_file, str(database.uri))))
+        display.print(*_plan_lines(plan, newer_file, str(database.uri)))
         if not is_confirmed:
-            display.print("\nNothing was changed. Add --yes to restore.")
+            display.print("", "Nothing was changed. Add --yes to restore.")
             return exit_status
         audit_fields = {
             "file": _absolute(name),
@@ -95,7 +96,7 @@ async def restore_backup(
         }
         await _apply(restorer, plan, audit_fields)
         migrate = f"run `metastore-proxy migrate` on {location}, as the tables' owner"
-        display.print(f"\nThe restore is committed. If the rest is interrupted, {migrate}.")
+        display.print("", f"The restore is committed. If the rest is interrupted, {migrate}.")
         if not await restorer.optimize():
             display.print(f"To build the sync indexes, {migrate}.")
     _report_result(plan)
@@ -104,8 +105,8 @@ async def restore_backup(
 
 def _report_result(plan: RestorePlan) -> None:
     """Print a summary, and raise `BackupError` if an index or a split was left out."""
-    click.echo("Next, continue with docs/recovery.md.")
-    click.echo(
+    print_lines("Next, continue with docs/recovery.md.")
+    print_lines(
         f"Restored {len(plan.restorable):,} of {len(plan.indexes):,} indexes: "
         f"{sum(index.split_count for index in plan.indexes):,} splits added."
     )

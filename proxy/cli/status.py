@@ -6,10 +6,10 @@ import asyncio
 from typing import Final, NoReturn
 
 import click
-import msgspec
 
 from proxy.addresses import Target
 from proxy.cli.http_status import fetch_http_status
+from proxy.cli.terminal import json_lines, print_lines
 from proxy.config import NodeConfig, config_path, load_config
 from proxy.status.model import Status
 from proxy.status.text import render_text
@@ -21,7 +21,7 @@ async def show_status(node: Target | None, config_file: str | None, *, as_json: 
     """Print a node's status, and return 0 if the node is healthy."""
     config = load_config(config_path(config_file), is_node=False)
     status = await _fetch_status(node, config)
-    click.echo(_format_status(status, as_json=as_json))
+    print_lines(*_format_status(status, as_json=as_json))
     return 0 if status.is_healthy else 1
 
 
@@ -30,11 +30,11 @@ async def watch_status(node: Target | None, config_file: str | None, *, as_json:
     config = load_config(config_path(config_file), is_node=False)
     while True:
         try:
-            text = _format_status(await _fetch_status(node, config), as_json=as_json)
+            lines = _format_status(await _fetch_status(node, config), as_json=as_json)
         except ConnectionError as error:
-            text = str(error)
+            lines = [str(error)]
         click.clear()
-        click.echo(text)
+        print_lines(*lines)
         await asyncio.sleep(_WATCH_INTERVAL_SECONDS)
 
 
@@ -58,7 +58,5 @@ async def _fetch_status(node: Target | None, config: NodeConfig) -> Status:
             raise ConnectionError(f"{http_error}. {grpc_error}") from None
 
 
-def _format_status(status: Status, *, as_json: bool) -> str:
-    if as_json:
-        return msgspec.json.format(msgspec.json.encode(status)).decode()
-    return render_text(status)
+def _format_status(status: Status, *, as_json: bool) -> list[str]:
+    return json_lines(status) if as_json else render_text(status).split("\n")

@@ -378,9 +378,9 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         title="The heartbeat has stopped, so data counts as stale although it appears current.",
         advice=(
             "Start a primary node or `metastore-proxy heartbeat` on the primary database, or stop "
-            "measuring lag with `DELETE FROM kv WHERE key = 'metastore-proxy/heartbeat'`. If one "
-            "is running, this database no longer receives its writes: check the URI, and every "
-            "standby between it and the primary."
+            "measuring lag with `DELETE FROM kv WHERE key = 'metastore-proxy/heartbeat'`, as the "
+            "table's owner. If a writer is running, this database no longer receives its writes: "
+            "check the URI, and every standby between it and the primary."
         ),
         is_disruptive=True,
         symptoms=STALENESS,

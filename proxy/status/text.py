@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from itertools import chain
 from typing import Final
 
+from proxy.escaping import escape_controls
 from proxy.state.cache_status import CacheState
 from proxy.status.causes import CAUSES
 from proxy.status.model import BusyKey, CacheSummary, NodeCondition, NodeKind, NodeStatus, Status
@@ -28,7 +29,7 @@ def render_text(status: Status) -> str:
         _busiest_lines("busiest indexes", status.busiest_indexes),
         _busiest_lines("busiest callers", status.busiest_callers),
     ]
-    return "\n\n".join("\n".join(lines) for lines in sections if lines)
+    return "\n\n".join("\n".join(map(escape_controls, lines)) for lines in sections if lines)
 
 
 def format_duration(seconds: float) -> str:
@@ -207,5 +208,6 @@ def _format_size(size_bytes: int) -> str:
 
 def format_table(rows: Sequence[Sequence[str]]) -> list[str]:
     """Return the lines of a table with left-aligned columns."""
+    rows = [[escape_controls(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]

@@ -15,6 +15,7 @@ from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Final
 
+from proxy.escaping import escape_controls
 from proxy.redaction import redact
 from proxy.telemetry.calls import current_call
 from proxy.telemetry.log_queue import AUDIT_LOGGER
@@ -132,9 +133,10 @@ class _Formatter(logging.Formatter):
             header = {"timestamp": timestamp, "level": level, "target": record.name}
             return _to_json({**header, "message": message, **fields})
 
-        line = f"{timestamp} {level:<5} {record.name}: {_escape(message)}"
+        line = f"{timestamp} {level:<5} {record.name}: {message}"
         line += "".join(f" {key}={_quote(str(value))}" for key, value in fields.items())
-        return line if traceback is None else f"{line}\n{traceback}"
+        lines = [line] if traceback is None else [line, *traceback.split("\n")]
+        return "\n".join(map(escape_controls, lines))
 
     def _redact_field(self, value: object) -> object:
         if value is None or isinstance(value, bool | int | float):
@@ -151,12 +153,7 @@ def _extra_fields(record: logging.LogRecord) -> dict[str, object]:
 
 def _to_json(value: object) -> str:
     """Encode `value` on one line. JSON itself allows Unicode line breaks such as U+2028."""
-    text = json.dumps(value, ensure_ascii=False)
-    return text if text.isprintable() else json.dumps(value)
-
-
-def _escape(text: str) -> str:
-    return text if text.isprintable() else _to_json(text)[1:-1]
+    return escape_controls(json.dumps(value, ensure_ascii=False))
 
 
 def _quote(text: str) -> str:

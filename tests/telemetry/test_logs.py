@@ -155,3 +155,9 @@ async def test_abandoned_release_of_a_connection_logs_no_traceback(
         del query
     gc.collect()
     assert "Traceback" not in stream.getvalue(), stream.getvalue()
+
+
+def test_console_format_escapes_controls_in_tracebacks(stream: io.StringIO) -> None:
+    configure_logs(handler=logging.StreamHandler(stream))
+    log.error("failed", exc_info=ValueError("\x1b[2J\x9b\u202e"))
+    assert stream.getvalue().endswith("\nValueError: \\u001b[2J\\u009b\\u202e\n")
