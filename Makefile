@@ -7,7 +7,7 @@ VENV ?= .venv
 WORKERS ?= 4
 # Installs the programs that `make test-all` needs. Without it, tests search PATH or are skipped.
 CONDA ?= $(shell command -v micromamba || command -v conda)
-CONDA_PACKAGES := actionlint=1.7 docker-compose=5 kubernetes-helm=4 postgresql=18
+CONDA_PACKAGES := actionlint=1.7 docker-compose=5 kubernetes-client=1 kubernetes-helm=4 postgresql=18
 NEWEST_PYTHON := 3.15
 
 BIN := $(VENV)/bin

@@ -25,6 +25,15 @@ QUICKWIT_CHART: Final = os.getenv(
 TIMEOUT_SECONDS: Final = 600
 # Equal for all pods, so that none is starved, and small enough for all to fit on two cores.
 RESOURCES: Final = {"resources": {"requests": {"cpu": "25m"}}}
+# What the `restricted` Pod Security level requires of a container.
+RESTRICTED: Final = {
+    "securityContext": {
+        "runAsNonRoot": True,
+        "allowPrivilegeEscalation": False,
+        "capabilities": {"drop": ["ALL"]},
+        "seccompProfile": {"type": "RuntimeDefault"},
+    }
+}
 
 
 class CommandError(Exception):
@@ -84,8 +93,8 @@ class Namespace:
 
     def start_pod(self, name: str, container: Manifest, **spec: Any) -> None:
         """Start a pod with one container, and wait until it is ready."""
-        containers = [{"name": name, "imagePullPolicy": "IfNotPresent", **RESOURCES, **container}]
-        spec |= {"containers": containers, "terminationGracePeriodSeconds": 1}
+        defaults = {"name": name, "imagePullPolicy": "IfNotPresent", **RESOURCES, **RESTRICTED}
+        spec |= {"containers": [defaults | container], "terminationGracePeriodSeconds": 1}
         self.apply("Pod", name, spec=spec)
         self.kubectl(
             "wait", f"pod/{name}", "--for=condition=Ready", f"--timeout={TIMEOUT_SECONDS}s"

@@ -38,11 +38,13 @@ def create_installation() -> Iterator[Callable[[str], Installation]]:
     prefix = f"proxy-test-{secrets.token_hex(3)}"
     with ExitStack() as stack:
 
-        def create_namespace(suffix: str) -> Namespace:
+        def create_namespace(suffix: str, security_level: str) -> Namespace:
             namespace = Namespace(f"{prefix}-{suffix}")
             run("kubectl", "create", "namespace", namespace.name)
             stack.callback(run, "kubectl", "delete", "namespace", namespace.name, "--wait=false")
             NAMESPACES.append(namespace)
+            label = f"pod-security.kubernetes.io/enforce={security_level}"
+            run("kubectl", "label", "namespace", namespace.name, label)
             namespace.kubectl("wait", "serviceaccount/default", "--for=create")
             return namespace
 
@@ -50,7 +52,8 @@ def create_installation() -> Iterator[Callable[[str], Installation]]:
         wait_until(untainted_nodes, "the cluster has a node without taints")
         node = untainted_nodes()[0]
         storage = SharedStorage(node, f"/var/lib/{prefix}")
-        owner = create_namespace("storage")
+        owner = create_namespace("storage", "privileged")
+        stack.enter_context(storage.claim(owner))
         container = {"image": PROXY_IMAGE, "command": ["sleep", "infinity"]}
         owner.start_pod(
             "storage",
@@ -59,7 +62,13 @@ def create_installation() -> Iterator[Callable[[str], Installation]]:
         )
         owner.execute("storage", "chmod", "1777", "/shared")
         stack.callback(owner.execute, "storage", "find", "/shared", "-mindepth", "1", "-delete")
-        yield lambda suffix: Installation(create_namespace(suffix), storage, PHASES)
+
+        def create(suffix: str) -> Installation:
+            namespace = create_namespace(suffix, "restricted")
+            stack.enter_context(storage.claim(namespace))
+            return Installation(namespace, storage, PHASES)
+
+        yield create
 
 
 @pytest.hookimpl(wrapper=True)

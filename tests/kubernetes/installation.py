@@ -20,12 +20,13 @@ from tests.kubernetes.cluster import (
     QUICKWIT_CHART,
     QUICKWIT_IMAGE,
     RESOURCES,
+    RESTRICTED,
     Namespace,
     Release,
     image_values,
     wait_until,
 )
-from tests.kubernetes.postgres import Server
+from tests.kubernetes.postgres import CA_VALUES, VERIFY_FULL, Server, create_certificates
 
 INDEX_ID: Final = "docs"
 # On a busy machine, the default of one second restarts healthy pods.
@@ -97,11 +98,29 @@ class SharedStorage:
         """Fields with the same name and format in a pod spec and in Quickwit's values."""
         requirement = {"key": "metadata.name", "operator": "In", "values": [self.node]}
         terms = {"nodeSelectorTerms": [{"matchFields": [requirement]}]}
-        host_path = {"path": self.path, "type": "DirectoryOrCreate"}
         return {
             "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}},
-            "volumes": [{"name": "shared", "hostPath": host_path}],
+            "volumes": [{"name": "shared", "persistentVolumeClaim": {"claimName": "shared"}}],
         }
+
+    @contextmanager
+    def claim(self, namespace: Namespace) -> Iterator[None]:
+        """Provide the directory as a claim, because a `restricted` pod cannot use `hostPath`."""
+        size = {"storage": "1Gi"}
+        common = {"accessModes": ["ReadWriteMany"], "storageClassName": ""}
+        volume = {
+            "capacity": size,
+            "hostPath": {"path": self.path, "type": "DirectoryOrCreate"},
+            "claimRef": {"namespace": namespace.name, "name": "shared"},
+        }
+        namespace.apply("PersistentVolume", namespace.name, spec=common | volume)
+        try:
+            claim = {"resources": {"requests": size}, "volumeName": namespace.name}
+            namespace.apply("PersistentVolumeClaim", "shared", spec=common | claim)
+            yield
+        finally:
+            # Kubernetes keeps the volume until its claim has gone with the namespace.
+            namespace.kubectl("delete", "persistentvolume", namespace.name, "--wait=false")
 
 
 STORAGE_MOUNTS: Final = [{"name": "shared", "mountPath": "/shared"}]
@@ -122,10 +141,11 @@ class Installation:
         self.primary = Server(namespace, "primary")
         self.standby = Server(namespace, "standby")
         roles = dict.fromkeys(("readReplica", "metastore", "router"), RESOURCES)
-        proxy_values = {"image": image_values(PROXY_IMAGE), **roles}
+        proxy_values = {"image": image_values(PROXY_IMAGE), **roles, **CA_VALUES}
         self.proxy = Release(namespace, "metastore-proxy", CHART, proxy_values)
         quickwit_values = {
             **storage.pod_fields,
+            **RESTRICTED,
             "volumeMounts": STORAGE_MOUNTS,
             "image": image_values(QUICKWIT_IMAGE),
             "environment": [
@@ -147,6 +167,7 @@ class Installation:
             },
         }
         self.quickwit = Release(namespace, "quickwit", QUICKWIT_CHART, quickwit_values)
+        create_certificates(namespace)
         namespace.start_pod("client", {"image": PROXY_IMAGE, "command": ["sleep", "infinity"]})
 
     def create_databases(self) -> None:
@@ -157,13 +178,12 @@ class Installation:
     def create_secret(self) -> None:
         """Create or extend the chart's Secret, with the users from roles.sql."""
         standby_uri = self.standby.uri("quickwit_ro")
+        replica_uri = standby_uri.replace(":5432", f":5432,primary.{self.namespace.name}:5432")
         uris = {
             "owner-uri": self.primary.uri("quickwit_owner"),
             "primary-uri": self.primary.uri("quickwit_rw"),
             "heartbeat-uri": self.primary.uri("quickwit_rw"),
-            "replica-uri": standby_uri.replace(
-                ":5432", f":5432,primary.{self.namespace.name}:5432"
-            ),
+            "replica-uri": replica_uri + VERIFY_FULL,
             "standby-uri": standby_uri,
             "wrong-uri": self.standby.uri("no_such_user"),
         }

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+import trustme
+
 from tests.deploy.containers import ROOT
 from tests.kubernetes.cluster import POSTGRES_IMAGE, Namespace, wait_until
 
@@ -18,10 +20,31 @@ echo 'host replication all all trust' >> $PGDATA/pg_hba.conf
 """
 INITIALIZE_STANDBY: Final = "until pg_basebackup -h primary -R -c fast -D $PGDATA; do sleep 1; done"
 SERVE: Final = """
+install -m 600 /tls/server.crt /tls/server.key $PGDATA
 while sleep 1; do
-    [ -e /data/stopped ] || postgres -h '*' -k /data -c fsync=off -c hot_standby_feedback=on
+    [ -e /data/stopped ] ||
+        postgres -h '*' -k /data -c fsync=off -c hot_standby_feedback=on -c ssl=on
 done
 """
+# As in the guide's values for CloudNativePG.
+VERIFY_FULL: Final = "?sslmode=verify-full&sslrootcert=/pg-ca/ca.crt"
+CA_VALUES: Final = {
+    "extraVolumes": [{"name": "pg-ca", "secret": {"secretName": "pg-ca"}}],
+    "extraVolumeMounts": [{"name": "pg-ca", "mountPath": "/pg-ca", "readOnly": True}],
+}
+
+
+def create_certificates(namespace: Namespace) -> None:
+    """Create the Secrets with the servers' certificate and its CA."""
+    authority = trustme.CA()
+    names = ("primary", "standby")
+    server = authority.issue_cert(*names, *(f"{name}.{namespace.name}" for name in names))
+    files = {
+        "server.crt": server.cert_chain_pems[0].bytes().decode(),
+        "server.key": server.private_key_pem.bytes().decode(),
+    }
+    namespace.apply("Secret", "pg-server", stringData=files)
+    namespace.apply("Secret", "pg-ca", stringData={"ca.crt": authority.cert_pem.bytes().decode()})
 
 
 @dataclass(frozen=True)
@@ -51,10 +74,16 @@ class Server:
                 "image": POSTGRES_IMAGE,
                 "command": ["sh", "-c", script + SERVE],
                 "env": [{"name": name, "value": value} for name, value in environment.items()],
-                "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+                "volumeMounts": [
+                    {"name": "data", "mountPath": "/data"},
+                    {"name": "tls", "mountPath": "/tls"},
+                ],
                 "readinessProbe": {"tcpSocket": {"port": 5432}, "periodSeconds": 1},
             },
-            volumes=[{"name": "data", "emptyDir": {}}],
+            volumes=[
+                {"name": "data", "emptyDir": {}},
+                {"name": "tls", "secret": {"secretName": "pg-server"}},
+            ],
             securityContext={"runAsUser": USER_ID},
         )
         self.start()

@@ -30,8 +30,14 @@ def read_commands(page: str) -> list[str]:
 
 
 def _find_in_guide(text: str) -> str:
-    (command,) = (command for command in read_commands("docs/kubernetes.md") if text in command)
-    return command
+    (block,) = (block for block in blocks(ROOT / "docs" / "kubernetes.md") if text in block.text)
+    return block.text.rstrip()
+
+
+def create_users_script(pod: str, database: str) -> str:
+    """Return the first command of the production checklist, for the owner from roles.sql."""
+    script = _find_in_guide("roles.sql").replace("POSTGRES_POD", pod)
+    return script.replace("'DATABASE'", database).replace("'USER'", "quickwit_owner")
 
 
 def _fill_in_uri(command: str, database: str) -> str:
@@ -63,6 +69,10 @@ class QuickStart:
     def turn_setting_off(self) -> None:
         """Follow the Kubernetes guide."""
         self._upgrade_quickwit(_find_in_guide("value=false"))
+
+    def create_users(self, database: str) -> str:
+        """Follow the production checklist, and return the output."""
+        return self._run(create_users_script("primary", database))
 
     def create_sync_indexes(self, database: str) -> None:
         """Follow the production checklist."""

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from tests.docs.pages import ROOT, blocks
 from tests.kubernetes.cluster import CONTEXT_VARIABLE, Namespace, wait_until
+from tests.kubernetes.postgres import VERIFY_FULL
 from tests.support.programs import find_program
 
 PAGE = ROOT / "docs" / "recovery.md"
@@ -44,15 +45,19 @@ class Runbook:
 
     def check_file(self) -> None:
         """Finish step 2, which starts the temporary pod."""
-        assert "The file is intact" in self._run(_block("run restore"))
+        self._run(_block("kind: Pod"))
+        assert "The file is intact" in self._run(_block("cat > /tmp/"))
 
     def restore(self) -> None:
         """Follow step 4, with the second file if there is one."""
-        script = _block("--newer").rstrip()
+        script = _block("QW_METASTORE_URI").replace(
+            ":5432/quickwit", f":5432/quickwit{VERIFY_FULL}"
+        )
+        assert VERIFY_FULL in script
         if not (self.directory / "newer.sqlite").exists():
             script = script.replace(" --newer /tmp/newer.sqlite", "")
         assert "Nothing was changed" in self._run(script)
-        output = self._run(f"{script} --yes")
+        output = self._run(script.replace("\nEOF", " --yes\nEOF"))
         assert re.search(r"Restored (\d+) of \1 indexes", output), output
 
     def start_writers(self) -> None:

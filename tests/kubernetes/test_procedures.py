@@ -195,8 +195,10 @@ def test_turning_the_setting_off_and_on_restarts_only_the_searchers(main: Instal
 def test_production_checklist(main: Installation) -> None:
     """Persistent volumes are left out, because not every cluster can provision them."""
     with main.phase("read-only user, sync indexes and heartbeat"):
+        quick_start = QuickStart(main.namespace)
+        assert "The users have access" in quick_start.create_users("quickwit")
+        quick_start.create_sync_indexes("quickwit")
         main.create_secret()
-        QuickStart(main.namespace).create_sync_indexes("quickwit")
         main.proxy.upgrade({"heartbeat": {"enabled": True}})
         wait_until_healthy(main)
 

@@ -38,7 +38,9 @@ async def test_savings_query_counts_the_statements_of_searches(
             await search_numbers(node)
         # Meanwhile, the router probes Quickwit's metastore.
         await until(lambda: connection.fetchval(HAS_PROBES))
-        calls = {row["traffic"]: row["calls"] for row in await connection.fetch(query.text)}
+        set_path, select = query.text.split(";", 1)
+        await connection.execute(set_path)
+        calls = {row["traffic"]: row["calls"] for row in await connection.fetch(select)}
 
     # The control plane may still have been loading the list of indexes.
     assert calls["search"] - SEARCHES * STATEMENTS_PER_SEARCH in (0, 1)
