@@ -7,7 +7,7 @@
 --                   `delete_tasks`, `index_templates` and `kv`
 --
 -- Run with psql 15 or newer on the primary, as a superuser or as a managed service's administrator
--- (with CREATEROLE and CREATEDB):
+-- (with CREATEROLE and CREATEDB). Do not use a connection pooler, because the script relies on its session:
 --
 --   OWNER_PASSWORD=... READ_WRITE_PASSWORD=... READ_ONLY_PASSWORD=... \
 --     psql -h primary -d postgres -f roles.sql
