@@ -192,7 +192,7 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         limits = self._requirements.limits
         own = self._candidates(NO_PEERS)
         caches = {part.name: part for part in own if part.is_cache and limits.admits(part.lag)}
-        if not caches:
+        if not caches or any(report.is_discredited for report in self._reports()):
             return None
         return best_usable([caches.get(part.name, part) for part in own], limits, self._databases)
 
@@ -222,14 +222,16 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         if self._requirements.allows_cache and not is_cacheable(self._rpc, self._request):
             self._requirements = replace(self._requirements, allows_cache=False)
 
+    def _reports(self) -> Sequence[UpstreamReport]:
+        return () if self._local is None else self._local.reports()
+
     def _peers(self) -> Peers:
         return NO_PEERS if self._remote is None else self._remote.peers()
 
     def _candidates(self, peers: Peers) -> list[Candidate]:
         """List the candidates, and apply what earlier calls and attempts have shown."""
-        upstreams = () if self._local is None else self._local.reports()
         now = time.monotonic()
-        candidates = list_candidates(self._requirements, upstreams, peers, now)
+        candidates = list_candidates(self._requirements, self._reports(), peers, now)
         if peers.is_application and self._rpc.is_read:
             candidates += list_relays(self._requirements, peers)
         for candidate in candidates:

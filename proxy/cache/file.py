@@ -50,6 +50,7 @@ class FileHeader:
         backup: What a restore needs to know.
         lineage: The database that the contents come from.
         latest_change: The latest `update_timestamp` that sync has seen in `splits`, in UTC.
+        has_diverged: Whether the cluster check had rejected the database.
     """
 
     synced_at: Instant
@@ -58,6 +59,7 @@ class FileHeader:
     backup: BackupState
     lineage: Lineage
     latest_change: datetime
+    has_diverged: bool = False
 
     def freshness_at(self, now: Instant) -> Freshness | None:
         """Translate the freshness to the monotonic clock of `now`, which may follow a reboot."""

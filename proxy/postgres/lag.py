@@ -60,7 +60,8 @@ class LagMeter:
         max_lag: The lag in seconds beyond which data is stale, or None for no limit.
         lag_threshold: The lag at which a connection is replaced, before its data becomes stale.
         missing_split: Set by the cluster check while the database has diverged, to the name of a
-            split that shows it. The lag of every connection is then unknown.
+            split that shows it. Every reading then has an unknown lag. A connection still records
+            what its server claims, so that the node can move to a server that is further ahead.
     """
 
     def __init__(
@@ -94,9 +95,7 @@ class LagMeter:
         row = await _read_heartbeat_if_allowed(connection)
         heartbeat = row.heartbeat
         primary = self.primary
-        is_wrong_database = self.missing_split is not None or _is_wrong_database(
-            heartbeat, connection.identity, primary
-        )
+        is_wrong_database = _is_wrong_database(heartbeat, connection.identity, primary)
         skew = self._skews[row.incarnation]
         freshness: Freshness | None
         if is_wrong_database or (heartbeat is None and primary.has_heartbeat):
@@ -111,6 +110,9 @@ class LagMeter:
             freshness = Freshness(requested_at, LagSource.ESTIMATE)
         connection.record_freshness(freshness)
         clock_skew = 0.0 if heartbeat is None else skew.seconds
+        if self.missing_split is not None:
+            freshness = None
+            is_wrong_database = True
         return LagReading(
             freshness, row.incarnation, heartbeat, is_wrong_database, clock_skew, self.missing_split
         )

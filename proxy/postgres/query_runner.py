@@ -178,8 +178,10 @@ class QueryRunner:
         if check is None:
             return
         freshness = connection.freshness
-        if self.database.uri.is_pooled or is_stale(freshness, check.max_lag, time.monotonic()):
-            freshness = (await self.database.meter.read(connection)).freshness
+        meter = self.database.meter
+        is_remembered = not self.database.uri.is_pooled and meter.missing_split is None
+        if not is_remembered or is_stale(freshness, check.max_lag, time.monotonic()):
+            freshness = (await meter.read(connection)).freshness
         check.accept(freshness)
 
     @asynccontextmanager

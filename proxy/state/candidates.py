@@ -28,8 +28,13 @@ def list_candidates(
     if backends and requirements.allows_cache:
         backends = _as_new_as_waiting_caches(backends, upstreams)
     candidates: list[Candidate] = []
+    # An unknown lag moves reads away from a diverged database, except in these two cases.
+    ignores_lag = requirements.limits.preferred_lag is None or (
+        _is_fallback_full(peers) and any(node.role is BackendRole.PRIMARY for node in backends)
+    )
     for upstream in upstreams:
-        candidates += _local_candidates(upstream, requirements, now)
+        if not (ignores_lag and upstream.is_discredited):
+            candidates += _local_candidates(upstream, requirements, now)
     for backend in backends:
         candidate = _peer_candidate(backend, peers, requirements, now)
         # Quickwit's nodes ignore the lag headers, so they are no last resort beyond a hard limit.
@@ -76,10 +81,6 @@ def _local_candidates(
 ) -> Iterator[Candidate]:
     name = upstream.name
     cache = upstream.cache
-    # Without a limit, an unknown lag counts as fresh, and would not move reads elsewhere.
-    is_unlimited = requirements.limits.preferred_lag is None
-    if is_unlimited and upstream.has_diverged and not upstream.is_cache_waiting:
-        return
     if cache is not None and cache.is_available and requirements.allows_cache:
         is_frozen = not cache.is_syncing
         yield Candidate(CandidateKind.CACHE, cache.lag(now), name=name, is_frozen=is_frozen)

@@ -83,16 +83,11 @@ def is_found(sample: Sample, lookup: Lookup) -> bool:
 
 
 def is_overdue(sample: Sample, lookup: Lookup, max_lag: float | None) -> bool:
-    """Return whether the database claims to be so current that it should have the split.
-
-    An estimated lag misses a stalled connection, so a split may take the whole lag limit to arrive.
-    Wall clocks only determine how much of that had passed before the sample was taken.
-    """
+    """Return whether the database claims to be so current that it should have the split."""
     if lookup.freshness is None:
         return False
-    age = lookup.unix_time - sample.updated_at - (lookup.at - sample.seen_at)
-    allowance = (max_lag or DEFAULT_MAX_LAG_SECONDS) + CATCH_UP_SECONDS - max(0.0, age)
-    return lookup.freshness.as_of >= sample.seen_at + max(REPLICATION_SECONDS, allowance)
+    due_at = max(sample.seen_at + REPLICATION_SECONDS, _end_of_allowance(sample, lookup, max_lag))
+    return lookup.freshness.as_of >= due_at
 
 
 def decide(
@@ -105,7 +100,9 @@ def decide(
         is_listed: Whether the primary nodes still listed the split after the lookup.
     """
     if is_found(sample, lookup):
-        return CheckState()
+        # A database that is constantly far behind also gets every split in the end.
+        is_late = lookup.at > _end_of_allowance(sample, lookup, max_lag)
+        return without_evidence(state) if is_late else CheckState()
     if not is_listed:
         return without_evidence(state)
     has_diverged = state.has_diverged or is_overdue(sample, lookup, max_lag)
@@ -116,5 +113,15 @@ def decide(
 
 
 def without_evidence(state: CheckState) -> CheckState:
-    """Return the state if the primary nodes have no splits, or no longer have the missing one."""
+    """Return the state after an inconclusive comparison, such as with an empty primary."""
     return CheckState(None, state.has_diverged, blocks_readiness=state.has_diverged)
+
+
+def _end_of_allowance(sample: Sample, lookup: Lookup, max_lag: float | None) -> float:
+    """Return the monotonic time by which a split arrives, if replication is within its limit.
+
+    An estimated lag misses a stalled connection, so a split may take the whole lag limit to arrive.
+    Wall clocks only determine how much of that had passed before the sample was taken.
+    """
+    written_at = min(sample.seen_at, lookup.at - (lookup.unix_time - sample.updated_at))
+    return written_at + (max_lag or DEFAULT_MAX_LAG_SECONDS) + CATCH_UP_SECONDS

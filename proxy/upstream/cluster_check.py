@@ -10,6 +10,7 @@ import math
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
+from dataclasses import replace
 from typing import Final
 
 from proxy import errors
@@ -43,6 +44,10 @@ WARN_AFTER_SECONDS: Final = 30.0
 SCAN_PACING_FACTOR: Final = 150
 # How many of its own newest splits the node compares with the primary node's.
 WINDOW_SPLITS: Final = 500
+# If scans are further apart than this, the node reports that too.
+MAX_SCAN_INTERVAL_SECONDS: Final = 900.0
+# A split that is missing from this latest period is preferred as the sample.
+_LATEST_SECONDS: Final = 10
 # This outlasts the `statement_timeout` in `prepare.sql`.
 _SCAN_TIMEOUT_SECONDS: Final = 65.0
 _POLL_INTERVAL_SECONDS: Final = 0.05
@@ -62,6 +67,8 @@ class ClusterCheck:
         # While a request to the primary nodes is unanswered, when a new node stops waiting for it.
         self._response_deadline = math.inf
         self._next_scan_at = 0.0
+        self._scan_interval = 0.0
+        self._last_scan_duration = 0.0
         self._is_scan_cheap = False
         self._warn_at = math.inf
         self._failure = ""
@@ -81,9 +88,12 @@ class ClusterCheck:
     @property
     def warning(self) -> Problem | None:
         """The problem to report if the database is in use, but cannot be compared."""
-        if time.monotonic() < self._warn_at:
+        if time.monotonic() >= self._warn_at:
+            reason = self._failure or "no primary node responds"
+        elif self._scan_interval > MAX_SCAN_INTERVAL_SECONDS:
+            reason = "that is too slow without the sync indexes, which `migrate` creates"
+        else:
             return None
-        reason = self._failure or "no primary node responds"
         detail = f"the database is not being compared with the primary node's: {reason}"
         return Problem(ProblemCode.CLUSTER_CHECK_FAILED, detail)
 
@@ -163,12 +173,23 @@ class ClusterCheck:
                 )
             self._is_scan_cheap = row["is_indexed"] or len(row["split_ids"]) < WINDOW_SPLITS
             window = SplitWindow(row["since"], row["until"], row["split_ids"])
-            return await self._primaries.find_other_split(address, window)
+            split = await self._primaries.find_other_split(address, window)
+            latest_since = row["clock"] - _LATEST_SECONDS
+            if split is None or split.updated_at >= latest_since:
+                return split
+            # The oldest missing split is the next to arrive, however far behind the database is.
+            latest = replace(window, since=latest_since)
+            return await self._primaries.find_other_split(address, latest) or split
         finally:
-            now = time.monotonic()
-            self._next_scan_at = now
-            if not self._is_scan_cheap:
-                self._next_scan_at += SCAN_PACING_FACTOR * (now - started_at)
+            self._schedule_scan(time.monotonic() - started_at)
+
+    def _schedule_scan(self, duration: float) -> None:
+        self._scan_interval = 0.0
+        if not self._is_scan_cheap:
+            # One scan that has waited for a lock or an outage must not suspend the check for hours.
+            self._scan_interval = SCAN_PACING_FACTOR * min(duration, self._last_scan_duration)
+        self._last_scan_duration = duration
+        self._next_scan_at = time.monotonic() + self._scan_interval
 
     async def _look_up(self, sample: Sample) -> Lookup:
         async with self._transaction() as connection:

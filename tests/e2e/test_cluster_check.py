@@ -162,6 +162,24 @@ async def test_reads_leave_a_second_host_of_another_cluster_and_return() -> None
         await until(partial(serves_own_index, node.node_id), node.log_tail, timeout=60)
 
 
+async def test_diverged_node_moves_to_another_host_once_the_stall_is_visible() -> None:
+    async with dedicated_cluster() as cluster:
+        primary = cluster.add_metastore(proxy={"heartbeat_interval": "none"})
+        await cluster.start()
+        node = start_replica(cluster, DATABASE, max_lag="2s")
+        await node.wait_started()
+        async with cluster.pair.frozen_wal_senders():
+            await create_sample_index(primary.address, "web-logs")
+            await until(lambda: node.count_in_log(MISMATCH), node.log_tail, timeout=40)
+            await cluster.pair.standby.execute("SELECT pg_wal_replay_pause()")
+
+        async def has_moved() -> bool:
+            is_local = (await read_trailers(node))[SERVED_BY] == node.node_id
+            return is_local and await read_metric(node, "metastore_proxy_cache_splits") == 2
+
+        await until(has_moved, node.log_tail, timeout=60)
+
+
 async def test_node_that_could_not_use_its_database_has_not_passed(cluster: Cluster) -> None:
     await create_index(cluster)
     primary = cluster.nodes[0]

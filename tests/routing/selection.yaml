@@ -609,3 +609,49 @@
   own_database: 0
   slow: true
   expect: [own database]
+
+# A diverged database
+- name: diverged database yields to the primary
+  backends: p1+
+  max_lag: 10
+  own_cache: 0
+  own_database: 0
+  diverged: true
+  expect: [p1 fallback]
+- name: diverged database yields even without a lag limit
+  backends: p1+
+  own_cache: 0
+  own_database: 0
+  diverged: true
+  expect: [p1 fallback]
+- name: diverged database does not absorb reads beyond the fallback limit
+  backends: p1+
+  max_lag: 10
+  fallbacks: 2
+  own_cache: 0
+  own_database: 0
+  diverged: true
+  expect: []
+- name: diverged database is the last resort
+  backends: p1-
+  max_lag: 10
+  fallbacks: 2
+  own_cache: 0
+  own_database: 0
+  diverged: true
+  expect: [own cache]
+- name: waiting cache serves although its database has diverged
+  backends: p1+
+  waiting: [own]
+  own_cache: 0
+  own_database: 0
+  diverged: true
+  expect: [own cache]
+- name: slow node is preferred to the cache of a diverged database
+  backends: p1+
+  max_lag: 10
+  slow_nodes: [p1]
+  own_cache: 0
+  own_database: 0
+  diverged: true
+  expect: [p1 fallback]

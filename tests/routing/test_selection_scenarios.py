@@ -6,8 +6,8 @@ Only `name`, `backends` and `expect` are required. Times are in seconds.
   see `ROLES` and `STATES`.
 - `zones`, `timeline`, `lag`, `in_flight`, `latest_change`: Values by backend name. Primaries have
   no lag by default.
-- `foreign`, `in_recovery`, `ejected`, `no_database`, `cached`, `waiting`, `estimated`: The backends
-  in that condition.
+- `foreign`, `in_recovery`, `ejected`, `no_database`, `cached`, `waiting`, `estimated`,
+  `slow_nodes`: The backends in that condition.
 - `quickwit`: The backends that are Quickwit's own nodes.
 - `rpc`, `consistency`, `allow_replica`, `max_lag`, `serve_stale`: The call and its requirements.
 - `failed`: Backends on which the call fails.
@@ -15,6 +15,7 @@ Only `name`, `backends` and `expect` are required. Times are in seconds.
 - `zone`, `fallbacks`: The client's zone, and its fallback reads in flight out of a limit of 2.
 - `own_cache`, `own_database`: The lags on the replica node that receives the call, which other
   fields call `own`. Its database is unreachable by default. With `slow`, it is known to be slow.
+  With `diverged`, the cluster check has rejected it, so both lags are unknown.
 - `expect`: All outcomes of many calls, as `<backend> <route>`, `own cache` or `own database`.
 """
 
@@ -40,6 +41,7 @@ from proxy.routing.consistency import Consistency, RequestHeaders
 from proxy.routing.freshness import NO_LAG, Freshness, LagSource
 from proxy.routing.ranking import LagLimits
 from proxy.routing.requirements import Requirements, resolve_requirements
+from proxy.routing.slow_reads import TIMEOUT_THRESHOLD
 from proxy.rpcs import RPCS
 from proxy.state.database_report import DatabaseReport
 from proxy.state.upstream_report import UpstreamReport
@@ -102,6 +104,9 @@ def build_traffic(backend: Backend, scenario: dict[str, Any]) -> BackendTraffic:
     traffic = BackendTraffic(in_flight=scenario.get("in_flight", {}).get(backend.address, 0))
     if backend.address in scenario.get("ejected", ()):
         traffic.breaker.open_until = NOW + 1.0
+    if backend.address in scenario.get("slow_nodes", ()):
+        for _ in range(TIMEOUT_THRESHOLD):
+            traffic.slow_reads["ListSplits"].record_timeout(NOW, NOW)
     if backend.role is BackendRole.PRIMARY:
         traffic.fallbacks = scenario.get("fallbacks", 0)
     return traffic
@@ -109,8 +114,9 @@ def build_traffic(backend: Backend, scenario: dict[str, Any]) -> BackendTraffic:
 
 def build_upstream(scenario: dict[str, Any]) -> UpstreamReport:
     is_waiting = "own" in scenario.get("waiting", ())
+    is_diverged = scenario.get("diverged", False)
     cache = available_cache(
-        aged(scenario["own_cache"]),
+        None if is_diverged else aged(scenario["own_cache"]),
         is_syncing=not is_waiting,
         is_waiting=is_waiting,
         latest_change=scenario.get("latest_change", {}).get("own", 0),
@@ -118,6 +124,9 @@ def build_upstream(scenario: dict[str, Any]) -> UpstreamReport:
     if "own_database" not in scenario:
         return UpstreamReport(UNREACHABLE, cache)
     warnings = (Problem(ProblemCode.DATABASE_SLOW),) if scenario.get("slow") else ()
+    if is_diverged:
+        warnings += (Problem(ProblemCode.DATABASE_DIVERGED),)
+        return UpstreamReport(DatabaseReport(warnings=warnings), cache)
     database = DatabaseReport(freshness=aged(scenario["own_database"]), warnings=warnings)
     return UpstreamReport(database, cache)
 

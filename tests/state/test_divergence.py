@@ -73,7 +73,10 @@ CASES: Final = {
     "a stale, unrelated database": Case(PENDING, lag=70, is_recent=False, has_index=False),
     "divergence makes the lag unknown": Case(DIVERGED, lag=None, had_diverged=True),
     "a deletion does not end it": Case("diverged blocks", is_listed=False, had_diverged=True),
-    "finding the split ends it": Case("", state="Published", lag=None, had_diverged=True),
+    "a timely split ends it": Case("", waited=14, state="Published", lag=None, had_diverged=True),
+    "a late split does not": Case(
+        "diverged blocks", age=10, waited=6, state="Published", lag=None, had_diverged=True
+    ),
 }
 
 

@@ -307,7 +307,9 @@ async def test_scans_are_paced_only_without_the_sync_index(
     await setup.own.pair.wait_caught_up()
     async with setup.replica() as node:
         await setup.wait_for("find_first_split")
-        assert setup.queries.count("find_other_split") == 1
+        await setup.wait_for("find_first_split")
+        assert setup.queries.count("find_other_split") == 2
+        await until(lambda: ProblemCode.CLUSTER_CHECK_FAILED in codes(node))
         # Another cluster's database is still noticed, because that takes no scan.
         await setup.add_split("first", setup.right, index_uid=f"a:{ULID_TEXT}")
         await until(lambda: DIVERGED in codes(node))
@@ -325,7 +327,8 @@ async def test_copy_of_a_diverged_database_does_not_wait(setup: Setup) -> None:
     """The URI leads back to the right database, which lacks all of the cache's splits."""
     foreign_uid = f"foreign:{ULID_TEXT}"
     await setup.add_split("foreign", setup.own, index_uid=foreign_uid)
-    async with setup.replica() as node:
+    config = setup.config()
+    async with running(config) as node:
         await until(lambda: node.state.report.upstreams[0].has_cache)
         await setup.add_split("old", setup.right, age=1000)
         await until(lambda: DIVERGED in codes(node))
@@ -334,6 +337,19 @@ async def test_copy_of_a_diverged_database_does_not_wait(setup: Setup) -> None:
         await setup.own.execute("TRUNCATE indexes CASCADE")
         await until(lambda: ProblemCode.CACHE_WAITING in codes(node))
         assert await served_by(node) == "primary"
+    async with running(config, is_ready=False) as node:
+        await until(lambda: {ProblemCode.CACHE_WAITING, DIVERGED} <= codes(node))
+        await wait_until_served_by(node, "primary")
+
+
+async def test_newest_missing_splits_are_sampled(setup: Setup) -> None:
+    """A database that is constantly behind would receive the oldest one in time."""
+    await setup.add_split("common", setup.own, setup.right, age=1000)
+    await setup.add_split("next", setup.right, age=120)
+    await setup.add_split("newest", setup.right, age=-60)
+    async with running(setup.config(), is_ready=False) as node:
+        await until(lambda: "it lacks split" in not_ready_reason(node.state))
+        assert "`newest`" in not_ready_reason(node.state)
 
 
 async def test_malformed_response_is_reported(

@@ -42,7 +42,6 @@ class CacheContents:
             Only a decision to follow it resets this.
         is_loss_suspected: Whether the connected server may lack data, because it is being compared,
             or is behind the cache although it appears fresh. A sync failure resets this.
-        has_diverged: Whether the cluster check had rejected the database at the last commit.
         newest_split: See `CacheStatus.newest_split`.
     """
 
@@ -53,7 +52,6 @@ class CacheContents:
         self.defect: UnusableFileError | None = None
         self.has_evidence_of_loss = False
         self.is_loss_suspected = False
-        self.has_diverged = False
         self.newest_split: float | None = None
         self._scan: asyncio.Task[None] | None = None
         self._file = file
@@ -99,7 +97,9 @@ class CacheContents:
 
         A copy of a diverged database does not wait, because it must not outrank the right one.
         """
-        return (self.has_evidence_of_loss or self.is_loss_suspected) and not self.has_diverged
+        if self.store.header is not None and self.store.header.has_diverged:
+            return False
+        return self.has_evidence_of_loss or self.is_loss_suspected
 
     @property
     def latest_change(self) -> float:

@@ -259,9 +259,9 @@ class SyncSession:
             ),
             lineage=lineage,
             latest_change=self._latest_change,
+            has_diverged=self._applied_lag.missing_split is not None,
         )
         await self._contents.publish(header)
-        self._contents.has_diverged = self._applied_lag.missing_split is not None
         self._lineage = lineage
         self._lineage_xmax = xmax
 

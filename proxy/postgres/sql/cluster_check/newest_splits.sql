@@ -21,5 +21,6 @@ SELECT
         ELSE 0
     END AS since,
     (SELECT extract(EPOCH FROM until)::bigint FROM bounds) AS until,
+    floor(extract(EPOCH FROM now()))::bigint AS clock,
     EXISTS (SELECT FROM pg_index WHERE indisvalid AND indexrelid = to_regclass($2::text)) AS is_indexed
 FROM newest
