@@ -379,7 +379,7 @@ def save(destination: str, config_file: str | None, database: str, live: bool) -
     "newer_name",
     metavar="FILE",
     type=click.Path(dir_okay=False, allow_dash=True),
-    help="A cache of the damaged database. Also restore what Quickwit has published there.",
+    help="A current cache of the database. Also restore what was published or restored there.",
 )
 @click.option(
     "--index",

@@ -176,11 +176,11 @@ def _describe_unreadable(*files: BackupFile | None) -> Iterator[str]:
 def _plan_lines(plan: RestorePlan, newer_file: BackupFile | None, target: str) -> Iterator[str]:
     yield f"File:    {plan.file.name}, {describe_age(plan.file)}"
     columns = ["INDEX", "SPLITS", "DOCUMENTS"]
-    origins = [Origin.FIRST]
+    origin_groups = [[Origin.FIRST]]
     if newer_file is not None:
         yield f"Newer:   {newer_file.name}, {describe_age(newer_file)}"
         columns += ["NEWER SPLITS", "NEWER DOCUMENTS"]
-        origins.append(Origin.NEWER)
+        origin_groups.append([Origin.NEWER, Origin.EARLIER])
     yield f"Target:  {target}"
     if plan.creates_schema:
         yield "         It has no tables, so the schema will be created."
@@ -188,8 +188,9 @@ def _plan_lines(plan: RestorePlan, newer_file: BackupFile | None, target: str) -
     rows = [tuple(columns)]
     for index in plan.indexes:
         cells = [index.index.index_id]
-        for origin in origins:
-            cells += [f"{index.splits[origin]:,}", f"{index.documents[origin]:,}"]
+        for origins in origin_groups:
+            for counts in (index.splits, index.documents):
+                cells.append(f"{sum(counts[origin] for origin in origins):,}")
         rows.append(tuple(cells))
     yield from format_table(rows)
     if messages := list(_messages(plan)):

@@ -16,7 +16,7 @@ from typing import Any, BinaryIO, Final, TypeAlias
 import msgspec
 
 from proxy.cache.file import FORMAT_VERSION, FileHeader
-from proxy.cache.records import BACKUP_TIMESTAMPS, IDENTITY_KEY, BackupTable
+from proxy.cache.records import BACKUP_TIMESTAMPS, IDENTITY_KEY, RESTORE_KEY, BackupTable
 from proxy.postgres import read_query
 from proxy.postgres.migrations import ProgressCallback
 from proxy.restore import BackupError
@@ -162,6 +162,11 @@ class BackupFile:
             sql = "SELECT count(*) FROM splits WHERE index_uid = ? AND split_id = ?"
             return bool(self._select_value(sql, index_uid, split_id))
 
+    def last_split_id(self) -> str:
+        """Return the greatest split ID of any index, or the empty string if there are no splits."""
+        with self._reading():
+            return str(self._select_value("SELECT coalesce(max(split_id), '') FROM splits"))
+
     def rows(self, table: BackupTable, index_uid: str = "") -> dict[str, Row]:
         """Return the rows of a table by key: those of one index, or those without an index."""
         with self._reading():
@@ -174,6 +179,10 @@ class BackupFile:
     def identity(self) -> str | None:
         """Return the cluster identity, if the database had one."""
         return self.rows(BackupTable.KV).get(IDENTITY_KEY, {}).get("value")
+
+    def restore_mark(self) -> str | None:
+        """Return the value that identifies the latest restore into the database, if any."""
+        return self.rows(BackupTable.KV).get(RESTORE_KEY, {}).get("value")
 
     def _select_value(self, sql: str, *parameters: str) -> Any:
         (value,) = self.sqlite.execute(sql, parameters).fetchone()

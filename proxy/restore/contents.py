@@ -3,6 +3,9 @@
 The *newer file* is a cache of the damaged database, and has what Quickwit published after the
 incident. A cache does not record which splits a merge replaced, so the newer file only ever adds
 splits. That can duplicate documents, but cannot lose any.
+
+If a restore is repeated, the newer file has what the earlier restore brought back, and either file
+may be the one from a damaged database.
 """
 
 from __future__ import annotations
@@ -10,19 +13,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, timedelta
 from enum import Enum, auto
-from typing import Final
 
 from proxy import errors
 from proxy.cache.records import BackupTable
 from proxy.metastore.checkpoints import position_order
 from proxy.restore import BackupError, metadata
-from proxy.restore.backup_file import BackupFile, Row, SavedIndex, SavedSplit, to_postgres_time
-
-# A row has the time at which its transaction began, so a publish from just before the last sync may
-# have committed after it. This is longer than Quickwit waits for a call, including retries.
-COMMIT_MARGIN: Final = timedelta(minutes=1)
+from proxy.restore.backup_file import BackupFile, Row, SavedIndex, SavedSplit
+from proxy.restore.history import History, compare_histories, was_restored_in_place_of
 
 
 class Origin(Enum):
@@ -32,15 +30,23 @@ class Origin(Enum):
         FIRST: In the first file. It is restored.
         NEWER: Only in the newer file, and published after the last change that the first file
             saw. It is restored.
-        OUTDATED: Only in the newer file, but published earlier. An old dump lists splits that were
-            later merged or expired, and whose files may be gone, so it is left out.
+        EARLIER: Only in the newer file, and published earlier, but the first file's database may
+            never have had it. It is restored.
+        OUTDATED: Only in the newer file, and published earlier, in a database that was rolled back.
+            The first file's database has since merged or removed it, so it is left out.
         REPEATED: In the newer file, after it was found in the first.
     """
 
     FIRST = auto()
     NEWER = auto()
+    EARLIER = auto()
     OUTDATED = auto()
     REPEATED = auto()
+
+    @property
+    def is_restored(self) -> bool:
+        """Whether such a split is inserted."""
+        return self not in (Origin.OUTDATED, Origin.REPEATED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +55,7 @@ class NewerIndex:
 
     file: BackupFile
     index: SavedIndex
+    history: History
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,9 +66,11 @@ class IndexContents:
         file: The first file.
         index: The index to create.
         newer: The newer file's index with the same ID, if its split files are in the same place.
-        is_added: Whether only the newer file has usable metadata for the index.
-        is_moved: Whether the newer file has an index with the same ID in another place, or in an
+        is_added: Whether the index and its metadata come from the newer file.
+        is_moved: Whether the other file has an index with the same ID in another place, or in an
             unknown one.
+        recreated: The first file's index with the same ID, if that was created again in a damaged
+            database. It supplies only splits.
     """
 
     file: BackupFile
@@ -69,6 +78,12 @@ class IndexContents:
     newer: NewerIndex | None = None
     is_added: bool = False
     is_moved: bool = False
+    recreated: SavedIndex | None = None
+
+    @property
+    def first_index(self) -> SavedIndex:
+        """The index under which the first file lists the splits, if it has any."""
+        return self.recreated or self.index
 
     @property
     def metadata_file(self) -> BackupFile:
@@ -95,33 +110,38 @@ class IndexContents:
         # An index that was created again may only have Quickwit's default config.
         if self._has_same_uid() and (newer_text := self.newer_metadata()) is not None:
             text = metadata.with_longer_retention(text, newer_text)
+            if self.newer is not None and self.newer.history.may_be_reversed:
+                text = metadata.with_earlier_checkpoints(text, newer_text)
         if self.metadata_file.header.backup.is_redacted:
             text = metadata.with_external_sources_disabled(text)
         return text
 
     def all_splits(self) -> Iterator[tuple[SavedSplit, Origin]]:
         """Yield the splits of both files, without holding either in memory."""
-        index_uid = self.index.index_uid
+        index_uid = self.first_index.index_uid
         for split in self.file.splits(index_uid):
             yield split, Origin.FIRST
         if self.newer is None:
             return
-        published_after = _published_after(self.file, self.newer.file)
+        history = self.newer.history
         # These tasks would otherwise erase matching documents that arrived after the incident.
         min_opstamp = max(self.unshared_tasks(), default=0)
         for split in self.newer.file.splits(self.newer.index.index_uid):
             if self.file.has_split(index_uid, split.split_id):
                 yield split, Origin.REPEATED
-            elif split.published_at > published_after:
-                split.delete_opstamp = max(split.delete_opstamp, min_opstamp)
+                continue
+            split.delete_opstamp = max(split.delete_opstamp, min_opstamp)
+            if not history.predates_first_file(split):
                 yield split, Origin.NEWER
-            else:
+            elif history.is_rollback:
                 yield split, Origin.OUTDATED
+            else:
+                yield split, Origin.EARLIER
 
     def splits(self) -> Iterator[SavedSplit]:
         """Yield the splits to insert."""
         for split, origin in self.all_splits():
-            if origin in (Origin.FIRST, Origin.NEWER) and split.metadata_json is not None:
+            if origin.is_restored and split.metadata_json is not None:
                 yield split
 
     def shards(self) -> Collection[Row]:
@@ -131,7 +151,7 @@ class IndexContents:
         shard whose position is behind its queue.
         """
         rows = list(self.file.rows(BackupTable.SHARDS, self.index.index_uid).values())
-        if self.newer is not None and self._has_same_uid():
+        if self.newer is not None:
             rows += self.newer.file.rows(BackupTable.SHARDS, self.index.index_uid).values()
         rows.sort(key=lambda row: position_order(row["publish_position_inclusive"]))
         shards = {(row["source_id"], row["shard_id"]): row for row in rows}
@@ -163,6 +183,10 @@ class IndexContents:
             return []
         return _difference(_delete_tasks(self.newer.file, self.newer.index), self.delete_tasks())
 
+    def recreated_tasks(self) -> list[int]:
+        """Return the opstamps of the delete tasks of `recreated`."""
+        return [] if self.recreated is None else sorted(_delete_tasks(self.file, self.recreated))
+
     def _has_same_uid(self) -> bool:
         return self.newer is not None and self.newer.index.index_uid == self.index.index_uid
 
@@ -175,31 +199,37 @@ def list_contents(file: BackupFile, newer_file: BackupFile | None) -> list[Index
     """
     if newer_file is None:
         return [IndexContents(file, index) for index in file.indexes()]
-    _check_newer_file(file, newer_file)
+    history = compare_histories(file, newer_file)
+    _check_same_cluster(file, newer_file)
     # Of two indexes with the same ID, at most one has metadata. That one comes last, and is kept.
     unpaired = {
-        index.index_id: NewerIndex(newer_file, index)
+        index.index_id: NewerIndex(newer_file, index, history)
         for index in sorted(newer_file.indexes(), key=lambda index: index.error is None)
     }
     contents = {}
     for index in file.indexes():
         newer = unpaired.pop(index.index_id, None) if index.error is None else None
-        is_moved = newer is not None and not _has_same_storage(file, index, newer)
-        contents[index.index_uid] = IndexContents(
-            file, index, None if is_moved else newer, is_moved=is_moved
-        )
+        item = IndexContents(file, index) if newer is None else _pair(file, index, newer)
+        contents[item.index.index_uid] = item
     for newer in unpaired.values():
         contents[newer.index.index_uid] = IndexContents(file, newer.index, newer, is_added=True)
     return sorted(contents.values(), key=lambda item: item.index.index_id)
 
 
-def _check_newer_file(file: BackupFile, newer_file: BackupFile) -> None:
-    synced_at = file.header.backup.complete_until
-    if newer_file.header.backup.complete_until <= synced_at:
-        raise BackupError(
-            f"{newer_file.name} is not newer than {file.name}: check the order of the files, or "
-            "omit --newer if Quickwit has not written to the damaged database"
+def _pair(file: BackupFile, index: SavedIndex, newer: NewerIndex) -> IndexContents:
+    """Combine two indexes with the same ID. If one was created again, keep the original."""
+    is_moved = not _has_same_storage(file, index, newer)
+    # UIDs sort by creation time.
+    is_recreated = newer.history.may_be_reversed and newer.index.index_uid < index.index_uid
+    if is_recreated and newer.index.error is None:
+        recreated = None if is_moved else index
+        return IndexContents(
+            file, newer.index, newer, is_added=True, is_moved=is_moved, recreated=recreated
         )
+    return IndexContents(file, index, None if is_moved else newer, is_moved=is_moved)
+
+
+def _check_same_cluster(file: BackupFile, newer_file: BackupFile) -> None:
     index_uids = {index.index_uid for index in file.indexes()}
     if any(index.index_uid in index_uids for index in newer_file.indexes()):
         return
@@ -207,16 +237,16 @@ def _check_newer_file(file: BackupFile, newer_file: BackupFile) -> None:
         return
     # If the database came back empty, Quickwit created its indexes afterward, in the usual place.
     newer_indexes = list(_parse_all(newer_file))
-    has_older_index = any(
-        index.create_timestamp < int(synced_at.timestamp()) for index in newer_indexes
-    )
+    synced_at = int(file.header.backup.complete_until.timestamp())
+    has_older_index = any(index.create_timestamp < synced_at for index in newer_indexes)
+    is_too_old = has_older_index and not was_restored_in_place_of(newer_file, file)
     newer_roots = set(map(_storage_root, newer_indexes))
     is_elsewhere = newer_roots and newer_roots.isdisjoint(map(_storage_root, _parse_all(file)))
-    if has_older_index or is_elsewhere:
+    if is_too_old or is_elsewhere:
         raise BackupError(
             f"{newer_file.name} may belong to another Quickwit cluster, because it shares no index "
             f"with {file.name}, and its indexes predate that file or are stored elsewhere: save "
-            "the damaged database's cache as docs/recovery.md describes, or omit --newer"
+            "the damaged database's cache as docs/recovery.md describes"
         )
 
 
@@ -242,22 +272,6 @@ def _has_same_storage(file: BackupFile, index: SavedIndex, newer: NewerIndex) ->
             second = metadata.parse(newer.file.index_metadata(newer.index.index_uid))
             return _index_uri(first) == _index_uri(second)
     return index.index_uid == newer.index.index_uid
-
-
-def _published_after(file: BackupFile, newer_file: BackupFile) -> int:
-    """Return the time after which a split of the newer file counts as new.
-
-    The last sync alone can be too late, because a cache may keep syncing from the old server after
-    Quickwit has moved to the damaged one.
-    """
-    latest_change = file.header.latest_change.replace(tzinfo=UTC)
-    cutoff = min(file.header.backup.complete_until, latest_change)
-    lineage = file.header.lineage
-    newer_lineage = newer_file.header.lineage
-    if newer_lineage.has_same_history(lineage) and not newer_lineage.is_restored_since(lineage):
-        # The database was not rolled back, so none of its splits are outdated.
-        cutoff -= COMMIT_MARGIN
-    return to_postgres_time(cutoff)
 
 
 def _delete_tasks(file: BackupFile, index: SavedIndex) -> dict[int, Row]:

@@ -13,6 +13,7 @@ import msgspec
 
 from proxy.config.values import parse_duration
 from proxy.metastore import documents
+from proxy.metastore.checkpoints import position_order
 from proxy.metastore.documents import Fields
 from proxy.metastore.index_metadata import STRUCT_NAME, LockedIndex
 
@@ -61,6 +62,10 @@ class _Settings(msgspec.Struct):
     sources: list[dict[str, object]] = []
 
 
+class _Positions(msgspec.Struct):
+    checkpoint: dict[str, dict[str, str]] = {}
+
+
 def parse(text: str) -> Metadata:
     """Parse a rendered document."""
     return documents.decode(text, Metadata, STRUCT_NAME)
@@ -88,6 +93,27 @@ def with_longer_retention(text: str, other_text: str) -> str:
     index = _edit(text)
     index.config["retention"] = _edit(other_text).config.get("retention", documents.raw(None))
     return index.to_json()
+
+
+def with_earlier_checkpoints(text: str, other_text: str) -> str:
+    """Move each partition of a source that both documents have to its earlier position.
+
+    A partition that only one of them has read loses its position.
+    """
+    checkpoint = documents.decode(text, _Positions, STRUCT_NAME).checkpoint
+    other_checkpoint = documents.decode(other_text, _Positions, STRUCT_NAME).checkpoint
+    earlier = {}
+    for source_id, positions in checkpoint.items():
+        others = other_checkpoint.get(source_id, positions)
+        earlier[source_id] = {
+            partition: min(position, others[partition], key=position_order)
+            for partition, position in positions.items()
+            if partition in others
+        }
+    if earlier == checkpoint:
+        return text
+    fields = documents.decode(text, Fields, STRUCT_NAME)
+    return documents.encode({**fields, "checkpoint": earlier})
 
 
 def with_external_sources_disabled(text: str) -> str:

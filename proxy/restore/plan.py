@@ -18,6 +18,10 @@ from proxy.restore.backup_file import BackupFile, Row, SavedIndex, SavedSplit
 from proxy.restore.contents import IndexContents, Origin, list_contents
 
 PROGRESS_INTERVAL_SPLITS: Final = 2000
+ERASED_ADVICE: Final = "so erased documents may be back: resubmit the intended tasks"
+_REPLACED_WARNING: Final = (
+    "any that Quickwit has merged, rewritten or removed may be duplicated, or have no file"
+)
 
 T = TypeVar("T")
 
@@ -51,7 +55,12 @@ class IndexPlan:
     @property
     def split_count(self) -> int:
         """The number of splits to insert."""
-        return self.splits[Origin.FIRST] + self.splits[Origin.NEWER]
+        return self.splits[Origin.FIRST] + self.newer_split_count
+
+    @property
+    def newer_split_count(self) -> int:
+        """The number of those splits that only the newer file has."""
+        return self.splits[Origin.NEWER] + self.splits[Origin.EARLIER]
 
 
 @dataclass(slots=True)
@@ -60,6 +69,7 @@ class RestorePlan:
 
     Attributes:
         file: The first file.
+        newer_file: The second file, if any.
         is_partial: Whether the operator has selected indexes.
         indexes: A plan for each selected index.
         identity: The cluster identity to store, if any.
@@ -70,6 +80,7 @@ class RestorePlan:
     """
 
     file: BackupFile
+    newer_file: BackupFile | None
     is_partial: bool
     indexes: list[IndexPlan] = field(default_factory=list)
     identity: str | None = None
@@ -77,6 +88,11 @@ class RestorePlan:
     creates_schema: bool = False
     notes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+
+    @property
+    def files(self) -> list[BackupFile]:
+        """The one or two files."""
+        return [self.file] if self.newer_file is None else [self.file, self.newer_file]
 
     @property
     def restorable(self) -> list[IndexPlan]:
@@ -122,7 +138,7 @@ def plan_restore(
         raise BackupError(
             f"{file.name} has no index `{min(unknown)}`: omit --index to list its indexes"
         )
-    plan = RestorePlan(file, is_partial=bool(index_ids))
+    plan = RestorePlan(file, newer_file, is_partial=bool(index_ids))
     if plan.is_partial:
         contents = [item for item in contents if item.index.index_id in index_ids]
     else:
@@ -133,15 +149,19 @@ def plan_restore(
         for template_id in sorted(plan.templates)
     ]
     plan.warnings += [
-        f"index `{item.index.index_id}`: the newer file's splits are left out, because its index "
-        "has another `index_uri`, or malformed metadata"
+        f"index `{item.index.index_id}`: the {'first' if item.is_added else 'newer'} file's splits "
+        "are left out, because its index has another `index_uri`, or malformed metadata"
         for item in contents
         if item.is_moved
     ]
     total = sum(item.index.split_count for item in contents if not item.is_added)
+    total += sum(item.recreated.split_count for item in contents if item.recreated is not None)
     total += sum(item.newer.index.split_count for item in contents if item.newer is not None)
     progress = SplitProgress(on_progress, "checking splits", total)
     plan.indexes = [_plan_index(item, progress) for item in contents]
+    if newer_file is not None:
+        for index in plan.restorable:
+            index.notes += _describe_differences(index)
     return plan
 
 
@@ -154,7 +174,7 @@ def _plan_index(contents: IndexContents, progress: SplitProgress) -> IndexPlan:
     try:
         # This reveals damage before anything is written.
         contents.shards()
-        plan.notes = [*_describe_metadata(plan), *_describe_splits_and_tasks(plan)]
+        plan.notes = [*_describe_metadata(plan), *_describe_sources(plan), *_describe_tasks(plan)]
     except errors.JsonDeserializeError as error:
         return IndexPlan(contents, error=f"its metadata is not understood ({error})")
     return plan
@@ -165,7 +185,7 @@ def _count_split(plan: IndexPlan, split: SavedSplit, origin: Origin) -> None:
         plan.splits[origin] += 1
         plan.documents[origin] += split.num_docs
         plan.max_opstamp = max(plan.max_opstamp, split.delete_opstamp)
-    elif origin in (Origin.FIRST, Origin.NEWER):
+    elif origin.is_restored:
         plan.malformed_splits += 1
 
 
@@ -175,7 +195,9 @@ def _describe_metadata(plan: IndexPlan) -> Iterator[str]:
     newer_text = contents.newer_metadata()
     saved = metadata.parse(saved_text)
     retention = metadata.parse(contents.restored_metadata()).index_config.retention
-    if contents.is_added:
+    if contents.recreated is not None:
+        yield "its config comes from the newer file, because the first file has a recreated index"
+    elif contents.is_added:
         yield "its config comes from the newer file: if you had deleted it, delete it again"
     elif newer_text is not None and not metadata.has_same_settings(saved_text, newer_text):
         yield "the newer file has another config or other sources: repeat any intended changes"
@@ -183,6 +205,13 @@ def _describe_metadata(plan: IndexPlan) -> Iterator[str]:
         yield "it keeps the newer file's retention policy, which deletes less"
     if retention is not None:
         yield f"Quickwit will delete splits past its retention of {retention.period}"
+
+
+def _describe_sources(plan: IndexPlan) -> Iterator[str]:
+    contents = plan.contents
+    saved = metadata.parse(contents.saved_metadata())
+    if metadata.parse(contents.restored_metadata()).checkpoint != saved.checkpoint:
+        yield "its sources resume from the newer file's positions wherever those are earlier"
     if contents.metadata_file.header.backup.is_redacted:
         for source in saved.sources:
             if source.needs_credentials:
@@ -198,15 +227,41 @@ def _describe_metadata(plan: IndexPlan) -> Iterator[str]:
         )
 
 
-def _describe_splits_and_tasks(plan: IndexPlan) -> Iterator[str]:
+def _describe_tasks(plan: IndexPlan) -> Iterator[str]:
     contents = plan.contents
-    if count := plan.splits[Origin.OUTDATED]:
-        yield f"{count:,} of the newer file's splits predate the first file, and are left out"
     if opstamps := sorted(contents.delete_tasks()):
         yield f"Quickwit will apply its delete tasks {opstamps}"
-    if plan.splits[Origin.NEWER] and (unshared := contents.unshared_tasks()):
+    if plan.newer_split_count and (unshared := contents.unshared_tasks()):
         # Raising a split's opstamp also skips every earlier task.
         opstamps = sorted(opstamp for opstamp in contents.delete_tasks() if opstamp <= unshared[-1])
-        yield f"its delete tasks {opstamps} skip the newer splits: resubmit them if necessary"
+        yield f"its delete tasks {opstamps} skip the newer splits, {ERASED_ADVICE}"
+    if opstamps := contents.recreated_tasks():
+        yield f"the first file's delete tasks {opstamps} are left out, {ERASED_ADVICE}"
     if opstamps := contents.later_tasks():
-        yield f"the newer file's delete tasks {opstamps} are left out: resubmit the intended ones"
+        yield f"the newer file's delete tasks {opstamps} are left out, {ERASED_ADVICE}"
+
+
+def _describe_differences(plan: IndexPlan) -> Iterator[str]:
+    """Name the splits that only one file has. No file says whether they were lost or replaced."""
+    contents = plan.contents
+    splits = plan.splits
+    documents = plan.documents
+    if contents.newer is None and not contents.is_moved:
+        yield "the newer file lacks it: if Quickwit has deleted it, its splits have no file"
+    elif (count := splits[Origin.FIRST] - splits[Origin.REPEATED]) > 0:
+        document_count = documents[Origin.FIRST] - documents[Origin.REPEATED]
+        yield (
+            f"{count:,} of the first file's splits ({document_count:,} documents) are not in the "
+            f"newer file: {_REPLACED_WARNING}"
+        )
+    if count := splits[Origin.EARLIER]:
+        yield (
+            f"{count:,} of the newer file's splits ({documents[Origin.EARLIER]:,} documents) "
+            f"predate the first file, and are restored: {_REPLACED_WARNING}"
+        )
+    if count := splits[Origin.OUTDATED]:
+        yield (
+            f"{count:,} of the newer file's splits predate the first file, and are left out: if "
+            "the first file's database had also lost data, repeat the restore with the newer file "
+            "as the first"
+        )

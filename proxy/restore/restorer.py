@@ -15,7 +15,7 @@ from proxy.postgres.errors import describe
 from proxy.postgres.migrations import DeferredOutcome, ProgressCallback
 from proxy.postgres.schema import SchemaLocation, inspect_schema, translate_schema_errors
 from proxy.restore import BackupError, metadata
-from proxy.restore.plan import IndexPlan, RestorePlan, SplitProgress
+from proxy.restore.plan import ERASED_ADVICE, IndexPlan, RestorePlan, SplitProgress
 from proxy.restore.target import Target
 
 APPLICATION_NAME: Final = "metastore-proxy-restore"
@@ -68,7 +68,7 @@ class Restorer:
                     "this user is a superuser or does not own the database, so other users may be "
                     "unable to read the new tables: connect as their usual owner"
                 )
-        saved_ids = {index.index_id for index in plan.file.indexes()}
+        saved_ids = {index.index_id for file in plan.files for index in file.indexes()}
         if missing := saved_ids.difference(stored_ids, (i.index.index_id for i in plan.indexes)):
             plan.warnings.append(
                 f"the target will still lack {_list_indexes(missing)}, whose queued documents "
@@ -157,7 +157,8 @@ def _check_indexes(plan: RestorePlan, stored: dict[str, str]) -> None:
         taken_ids.intersection_update(item.index.index_id for item in plan.indexes)
     if taken_ids:
         raise _taken_error(taken_ids)
-    if stored and {index.index_uid for index in plan.file.indexes()}.isdisjoint(stored.values()):
+    saved_uids = {index.index_uid for file in plan.files for index in file.indexes()}
+    if stored and saved_uids.isdisjoint(stored.values()):
         raise BackupError(
             f"the target already has {_list_indexes(stored)}, but shares no index UID with the "
             "file, so it may belong to another Quickwit cluster, whose merges would delete this "
@@ -172,8 +173,15 @@ async def _describe_leftovers(plan: RestorePlan, target: Target) -> None:
         if opstamps := sorted(used_opstamps.intersection(item.contents.delete_tasks())):
             plan.warnings.append(
                 f"index `{item.index.index_id}`: its delete tasks {opstamps} are left out, because "
-                "other tasks now have those opstamps: resubmit them"
+                f"other tasks now have those opstamps, {ERASED_ADVICE}"
             )
+    marks = {file.restore_mark() for file in plan.files}
+    if await target.restore_mark() not in (None, *marks):
+        plan.warnings.append(
+            "an earlier restore wrote to the target, and no file was saved after it, so this "
+            'restore may lack what that one brought back: see "Repeating a restore" in '
+            "docs/recovery.md"
+        )
     if plan.is_partial:
         return
     for template_id in await target.template_ids():

@@ -102,9 +102,11 @@ class Target:
 
     async def identity(self) -> str | None:
         """Return the cluster identity, if there is one."""
-        sql = "SELECT value FROM kv WHERE key = $1"
-        value: str | None = await self._connection.fetchval(sql, IDENTITY_KEY)
-        return value
+        return await self._read_value(IDENTITY_KEY)
+
+    async def restore_mark(self) -> str | None:
+        """Return the value of the latest `announce_restore`, which survives emptying the target."""
+        return await self._read_value(RESTORE_KEY)
 
     async def set_identity(self, identity: str) -> None:
         """Store the cluster identity."""
@@ -128,7 +130,7 @@ class Target:
         await self._connection.execute(_sql("advance_opstamps"), opstamp)
 
     async def announce_restore(self) -> None:
-        """Make caches reconcile when this transaction commits."""
+        """Make caches reconcile when this transaction commits, and let later restores know."""
         value = datetime.now(UTC).isoformat()
         await self._connection.execute(_sql("put_value"), RESTORE_KEY, value)
 
@@ -173,6 +175,11 @@ class Target:
         await self._connection.copy_records_to_table(
             "splits", records=records, columns=_SPLIT_COLUMNS
         )
+
+    async def _read_value(self, key: str) -> str | None:
+        sql = "SELECT value FROM kv WHERE key = $1"
+        value: str | None = await self._connection.fetchval(sql, key)
+        return value
 
 
 def _sql(name: str) -> str:

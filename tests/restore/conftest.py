@@ -48,10 +48,11 @@ class Scenario:
         self.newer_path = directory / "newer.sqlite"
         self.run = run
 
-    async def dump(self) -> Dump:
-        """Take an ordinary backup of the original."""
+    async def dump(self, metastore: MetastoreWriter | None = None) -> Dump:
+        """Take an ordinary backup, by default of the original."""
         tables = {}
-        async with QueryRunner(self.original.primary.database).transaction() as connection:
+        database = (metastore or self.original).primary.database
+        async with QueryRunner(database).transaction() as connection:
             for table in TABLES:
                 output = io.BytesIO()
                 await connection.copy_from_table(table, output=output)
@@ -84,6 +85,11 @@ class Scenario:
 
     async def save_newer(self, status: int = 0) -> None:
         """Save a cache of the target, which plays the damaged database, and then empty it."""
+        await self.save_target(self.newer_path, status)
+        await self.target.execute("TRUNCATE indexes CASCADE")
+
+    async def save_target(self, path: Path, status: int = 0) -> None:
+        """Save a cache of the target."""
         database = self.target_database
         with TemporaryDirectory() as data_dir, pytest.MonkeyPatch.context() as patch:
             patch.setenv("QW_DATA_DIR", data_dir)
@@ -93,10 +99,9 @@ class Scenario:
                 damaged.synced_cache() as cache,
             ):
                 await damaged.sync(cache)
-                self.newer_path.unlink(missing_ok=True)
-                result = await self.run("cache", "save", str(self.newer_path))
+                path.unlink(missing_ok=True)  # noqa: ASYNC240
+                result = await self.run("cache", "save", str(path))
                 assert result.status == status, result
-        await self.target.execute("TRUNCATE indexes CASCADE")
 
     @property
     def newer(self) -> str:
@@ -108,6 +113,12 @@ class Scenario:
         result = await self.run("restore", str(self.path), *options)
         assert result.status == status, result
         return result
+
+    async def repeat(self, first: Path, *options: str) -> CommandResult:
+        """Empty the target, and restore a file together with the target's latest cache."""
+        await self.save_newer()
+        self.path = first
+        return await self.restore("--yes", self.newer, *options)
 
     async def refused(self, *options: str) -> str:
         """Check that a restore and its dry run are refused and change nothing. Return the error."""

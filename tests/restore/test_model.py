@@ -1,4 +1,4 @@
-"""Restores the cache of a random history, with interruptions.
+"""Restores the caches of random histories, with interruptions, incidents and repetitions.
 
 Set `METASTORE_PROXY_TEST_SEQUENCES` to change the number of histories.
 """
@@ -12,13 +12,15 @@ import os
 import re
 import time
 from collections.abc import Callable
+from pathlib import Path
 from random import Random
 from typing import Any
 
 import grpc
 import pytest
 
-from proxy.cache.records import BackupTable
+from proxy.cache.records import RESTORE_KEY, BackupTable
+from proxy.ids import new_ulid
 from proxy.restore import target
 from proxy.roles import Role
 from proxy.rpcs import RPCS
@@ -257,3 +259,110 @@ async def test_restore_matches_the_original(
                 raise
     # Guard against a weak generator.
     assert kills > 0
+
+
+class Deployment:
+    """A database that suffers incidents, and an operator who restores it. No document is deleted.
+
+    Attributes:
+        files: The caches that were saved and not yet restored, oldest first, with their documents.
+    """
+
+    def __init__(self, scenario: Scenario, rng: Random, empty: Dump) -> None:
+        self.files: list[tuple[Path, set[str]]] = []
+        self._scenario = scenario
+        self._metastore = scenario.target
+        self._rng = rng
+        self._dumps = [empty]
+        self._is_clock_slow = False
+        # A document is named after the split in which it was first published.
+        self._documents: dict[str, set[str]] = {}
+
+    async def documents(self) -> set[str]:
+        """Return the searchable documents."""
+        rows = await select(self._metastore, PUBLISHED_SPLITS)
+        return {document for _, split_id in rows for document in self._documents[split_id]}
+
+    async def work(self) -> None:
+        """Create missing indexes, publish and merge splits, and take dumps."""
+        for index_id in ("one", "two") * 2:
+            uids = dict(await select(self._metastore, "SELECT index_id, index_uid FROM indexes"))
+            index_uid = uids.get(index_id) or uid_text(await self._metastore.create_index(index_id))
+            await self._publish(index_uid, [])
+            rows = sorted(await select(self._metastore, PUBLISHED_SPLITS))
+            splits = [split_id for owner, split_id in rows if owner == index_id]
+            if inputs := [split_id for split_id in splits if self._rng.random() < 0.25]:
+                await self._publish(index_uid, inputs)
+            if self._rng.random() < 0.5:
+                self._dumps.append(await self._scenario.dump(self._metastore))
+
+    async def lose_data(self) -> None:
+        """Save a cache, and replace the database by any earlier state, even an abandoned one."""
+        path = self._scenario.newer_path.with_name(f"{new_ulid()}.sqlite")
+        await self._scenario.save_target(path)
+        self.files.append((path, await self.documents()))
+        await self._metastore.execute("TRUNCATE indexes CASCADE")
+        await self._scenario.load(self._rng.choice(self._dumps))
+        self._is_clock_slow = self._rng.random() < 0.3
+
+    async def restore_without_newer_file(self) -> None:
+        """Restore the oldest file alone. The node then sets the damaged database's cache aside."""
+        await self.lose_data()
+        self._scenario.path, _ = self.files.pop(0)
+        await self._metastore.execute("TRUNCATE indexes CASCADE")
+        await self._scenario.restore("--yes")
+
+    async def restore(self, path: Path) -> None:
+        """Restore a file with the current cache, either at once or index by index."""
+        if self._rng.random() < 0.7:
+            await self._scenario.repeat(path)
+        else:
+            await self._scenario.repeat(path, "--index=two")
+            await self._scenario.restore("--yes", self._scenario.newer, "--index=one")
+        if self._rng.random() < 0.3:
+            # The clock of the host that ran `restore` was wrong.
+            sql = "UPDATE kv SET value = overlay(value PLACING '2001' FROM 1) WHERE key = $1"
+            await self._metastore.execute(sql, RESTORE_KEY)
+
+    async def _publish(self, index_uid: str, inputs: list[str]) -> None:
+        split_id = new_ulid()
+        await self._metastore.publish(uid_message(index_uid), split_id, replaced=inputs)
+        merged = {document for replaced in inputs for document in self._documents[replaced]}
+        self._documents[split_id] = merged or {split_id}
+        if self._is_clock_slow:
+            sql = "UPDATE splits SET publish_timestamp = '2020-01-01' WHERE split_id = $1"
+            await self._metastore.execute(sql, split_id)
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get(SEQUENCES_VARIABLE, "4"))))
+@pytest.mark.parametrize("history", ["forgotten second file", "two incidents"])
+async def test_repeated_restores_lose_no_document(
+    scenario: Scenario, history: str, seed: int
+) -> None:
+    rng = Random(f"{history} {seed}")
+    deployment = Deployment(scenario, rng, await scenario.dump())
+    await deployment.work()
+    await deployment.lose_data()
+    await deployment.work()
+    files = list(deployment.files)
+    if history == "two incidents":
+        await deployment.lose_data()
+        await deployment.work()
+        # The first restore takes the oldest file, as `cache save` does.
+        oldest, _ = deployment.files.pop(0)
+        expected = await deployment.documents()
+        await deployment.restore(oldest)
+    else:
+        expected = set()
+        await deployment.restore_without_newer_file()
+    files += deployment.files
+    expected |= files[0][1]
+    assert await deployment.documents() >= expected
+
+    # Both files are restored again, in either order.
+    for path, documents in rng.sample(files, len(files)):
+        if rng.random() < 0.7:
+            await deployment.work()
+        expected = documents | await deployment.documents()
+        await deployment.restore(path)
+        assert await deployment.documents() == expected

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import re
+import sqlite3
+from contextlib import closing
+from pathlib import Path
 
 import pytest
 
+from proxy.ids import new_ulid
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from tests.cache.support import MetastoreWriter
 from tests.cache.sync.test_backup_poller import INSERT_SHARDS
+from tests.docs.pages import ROOT
 from tests.restore.conftest import Scenario, select
 from tests.restore.test_restore import SHARDS, advance, create_index, metadata
 from tests.support.documents import compact, index_config, offset, uid_text
@@ -25,6 +30,14 @@ async def set_retention(metastore: MetastoreWriter, uid: IndexUid, period: str |
     fields = {f"{section}_json": compact(config[section]) for section in sections}
     policy = None if period is None else compact({"period": period})
     await metastore.write("UpdateIndex", index_uid=uid, retention_policy_json_opt=policy, **fields)
+
+
+def edit_header(path: Path, member: str, value: object) -> None:
+    """Change a member of a file's header, and remove the file's checksum."""
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        connection.execute("PRAGMA application_id = 0")
+        sql = "UPDATE header SET json = CAST(json_set(CAST(json AS TEXT), ?, ?) AS BLOB)"
+        connection.execute(sql, (f"$.{member}", value))
 
 
 async def test_old_dump_contributes_only_its_later_splits(scenario: Scenario) -> None:
@@ -47,6 +60,84 @@ async def test_old_dump_contributes_only_its_later_splits(scenario: Scenario) ->
     assert "`logs`: 2 of the newer file's splits predate the first file" in out
     assert "`deleted`: its config comes from the newer file" in out
     assert await scenario.published() == {"merged", "shared", "input", "output", "first"}
+
+
+async def test_plan_names_what_may_be_duplicated_or_have_no_file(scenario: Scenario) -> None:
+    uids = {}
+    for index_id in ("merged", "deleted", "intact"):
+        uids[index_id] = await scenario.original.create_index(index_id)
+        await scenario.original.publish(uids[index_id], *(f"{index_id}-{n}" for n in range(3)))
+    await scenario.load(await scenario.dump())
+    await scenario.save()
+    await scenario.target.publish(uids["merged"], "output", replaced=["merged-0", "merged-1"])
+    await scenario.target.write("DeleteIndex", index_uid=uids["deleted"])
+    await scenario.target.publish(uids["intact"], "new")
+    await scenario.save_newer()
+    out = (await scenario.restore(scenario.newer)).out
+    notes = dict(re.findall(r"^note: index `(\w+)`: (.*no file)$", out, re.MULTILINE))
+    assert notes.keys() == {"merged", "deleted"}
+    assert notes["merged"].startswith("2 of the first file's splits (20 documents) are not in")
+    assert "may be duplicated" in notes["merged"]
+    assert "no file" not in (await scenario.restore()).out
+
+
+async def test_plan_and_guide_cover_a_task_that_had_finished(scenario: Scenario) -> None:
+    original = scenario.original
+    uid = await original.create_index()
+    await original.publish(uid, "input")
+    await scenario.load(await scenario.dump())
+    await original.write("CreateDeleteTask", index_uid=uid, query_ast="user:erased")
+    await original.publish(uid, "rewritten", replaced=["input"], delete_opstamp=1)
+    await scenario.save()
+    await scenario.target.publish(uid, "merged", replaced=["input"])
+    await scenario.save_newer()
+    out = (await scenario.restore(scenario.newer)).out
+    assert "its delete tasks [1] skip the newer splits, so erased documents may be back" in out
+
+    guide = (ROOT / "docs" / "recovery.md").read_text("utf-8")
+    (sql,) = re.findall('`sqlite3 -readonly FILE "(.*)"`', guide)
+    with closing(sqlite3.connect(scenario.path)) as connection:
+        ((task,),) = connection.execute(sql)
+    assert "user:erased" in task
+
+
+async def test_split_id_shows_that_the_database_clock_was_slow(scenario: Scenario) -> None:
+    uid = await scenario.original.create_index()
+    outdated = new_ulid()
+    await scenario.original.publish(uid, outdated)
+    await scenario.load(await scenario.dump())
+    merged = new_ulid()
+    await scenario.original.publish(uid, merged, replaced=[outdated])
+    await scenario.save()
+    new = new_ulid()
+    await scenario.target.publish(uid, new)
+    await scenario.target.execute("UPDATE splits SET publish_timestamp = '2020-01-01'")
+    await scenario.repeat(scenario.path)
+    assert await scenario.published() == {merged, new}
+
+
+@pytest.mark.parametrize(
+    ("member", "value"),
+    [
+        ("backup.complete_until", "2020-01-01T00:00:00Z"),
+        ("synced_at.unix_time", 0),
+        ("lineage.position.timeline", 0),
+    ],
+    ids=["slow database clock", "files in the wrong order", "former primary"],
+)
+async def test_nothing_is_left_out_if_the_newer_file_may_not_be_a_rollback(
+    scenario: Scenario, member: str, value: object
+) -> None:
+    uid = await scenario.original.create_index()
+    await scenario.load(await scenario.dump())
+    await scenario.target.publish(uid, "earlier")
+    await scenario.original.publish(uid, "later")
+    await scenario.save()
+    await scenario.save_newer()
+    edit_header(scenario.newer_path, member, value)
+    out = (await scenario.restore("--yes", scenario.newer)).out
+    assert re.search(r"^logs +1 +10 +1 +10$", out, re.MULTILINE)
+    assert await scenario.published() == {"earlier", "later"}
 
 
 async def test_first_cache_kept_syncing_from_the_old_server(scenario: Scenario) -> None:
@@ -171,7 +262,7 @@ async def test_mistake_is_undone_without_losing_a_publish_that_spans_the_last_sy
     first = scenario.path
     await original.publish(uid, "late")
     await original.execute(
-        "UPDATE splits SET publish_timestamp = publish_timestamp - '30 s'::interval"
+        "UPDATE splits SET publish_timestamp = publish_timestamp - '1 day'::interval"
     )
     await original.write("MarkSplitsForDeletion", index_uid=uid, split_ids=["marked"])
     scenario.path = scenario.newer_path
