@@ -46,16 +46,14 @@ class Runbook:
     def check_file(self) -> None:
         """Finish step 2, which starts the temporary pod."""
         self._run(_block("kind: Pod"))
-        assert "The file is intact" in self._run(_block("cat > /tmp/"))
+        assert "The file is intact" in self._run(self._for_saved_files(_block("cat > /tmp/")))
 
     def restore(self) -> None:
         """Follow step 4, with the second file if there is one."""
-        script = _block("QW_METASTORE_URI").replace(
+        script = self._for_saved_files(_block("QW_METASTORE_URI")).replace(
             ":5432/quickwit", f":5432/quickwit{VERIFY_FULL}"
         )
         assert VERIFY_FULL in script
-        if not (self.directory / "newer.sqlite").exists():
-            script = script.replace(" --newer /tmp/newer.sqlite", "")
         assert "Nothing was changed" in self._run(script)
         output = self._run(script.replace("\nEOF", " --yes\nEOF"))
         assert re.search(r"Restored (\d+) of \1 indexes", output), output
@@ -63,6 +61,11 @@ class Runbook:
     def start_writers(self) -> None:
         """Follow step 5."""
         self._run(_block("--replicas=1"))
+
+    def _for_saved_files(self, script: str) -> str:
+        if (self.directory / "newer.sqlite").exists():
+            return script
+        return script.replace(" --newer /tmp/newer.sqlite", "")
 
     def _indexer_restarts(self) -> int:
         (container,) = self.namespace.get("pod/quickwit-indexer-0")["status"]["containerStatuses"]

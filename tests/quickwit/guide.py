@@ -30,6 +30,8 @@ FLUSH_AFTER_SECONDS: Final = 10
 RESTART_AFTER_SECONDS: Final = 60
 DOCUMENTED_URI: Final = "postgresql://quickwit:secret@primary:5432/quickwit"
 DOCUMENTED_REPLICA_URI: Final = "postgresql://quickwit:secret@replica:5432,primary:5432/quickwit"
+# Imitates `aws s3 ls` for `file://` URIs.
+LOCAL_AWS: Final = 'aws() { ls -l "${3#file://}" 2> /dev/null || return 1; }\n'
 
 
 def guide_script(text: str) -> str:
@@ -113,12 +115,13 @@ class Operator:
     async def save_cache(self) -> None:
         """Save the first replica node's cache as `backup.sqlite`, and check the file."""
         await self._save("cache save backup.sqlite")
-        assert "The file is intact" in await self.run(guide_script("env -u"))
+        await self._check_files()
 
     async def save_newer_cache(self) -> None:
-        """Save the first replica node's live cache as `newer.sqlite`."""
+        """Save the first replica node's live cache as `newer.sqlite`, and check both files."""
         await self._cluster.wait_caught_up()
         await self._save("cache save newer.sqlite")
+        await self._check_files()
 
     # Step 3
 
@@ -173,10 +176,11 @@ class Operator:
     async def restore(self, *options: str) -> str:
         """Plan and run the restore, with the second file if there is one. Return the output."""
         output = ""
-        for text, expected in (("newer.sqlite\n", "Nothing was changed"), ("--yes", "Restored")):
-            script = " ".join([guide_script(text).rstrip(), *options])
-            if not (self._cluster.directory / "newer.sqlite").exists():
-                script = script.replace(" --newer newer.sqlite", "")
+        for text, expected in (
+            ("\nmetastore-proxy restore", "Nothing was changed"),
+            ("--yes", "Restored"),
+        ):
+            script = " ".join([self._restore_script(text).rstrip(), *options])
             output = await self.run(script)
             assert expected in output
         return output
@@ -220,6 +224,10 @@ class Operator:
         await until(passes, receivers[0].log_tail, timeout=TIMEOUT_SECONDS)
         return restarted
 
+    async def remove_splits_without_a_file(self) -> str:
+        """Run the script on the cluster's local storage, and return its output."""
+        return await self.run(LOCAL_AWS + guide_script("refuse()"))
+
     async def list_orphans(self, index_id: str) -> set[str]:
         """Return the IDs of an index's split files that the database does not list."""
         script = guide_script("comm -23").replace("aws s3 ls s3://bucket/", "ls -l ")
@@ -230,6 +238,15 @@ class Operator:
         output = await self.run(guide_script("-d probe").replace("localhost:7280", node.rest_url))
         statuses = re.findall(r'\S+ (\d+) +"num_published_docs": \d+', output)
         return statuses == ["200"] * await self.value("SELECT count(*) FROM indexes")
+
+    async def _check_files(self) -> None:
+        assert "The file is intact" in await self.run(self._restore_script("env -u"))
+
+    def _restore_script(self, text: str) -> str:
+        script = guide_script(text)
+        if (self._cluster.directory / "newer.sqlite").exists():
+            return script
+        return script.replace(" --newer newer.sqlite", "")
 
     async def _save(self, text: str) -> None:
         node = self._replicas()[0]

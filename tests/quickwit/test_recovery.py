@@ -14,7 +14,7 @@ import pytest
 
 from tests.quickwit.guide import TIMEOUT_SECONDS, start
 from tests.quickwit.incident import Feed, Incident, delete_marked_files, incident, split_files
-from tests.quickwit.workload import INDEX_CONFIG, search_numbers
+from tests.quickwit.workload import INDEX_CONFIG, Phase, search_numbers
 from tests.support.cluster import DATABASE
 from tests.support.kafka import Kafka, kafka_broker
 from tests.support.postgres import create_schema
@@ -281,3 +281,26 @@ async def test_partition_without_a_checkpoint_is_read_again(recovery: Recovery) 
     await incident.operator.empty_database()
     await incident.operator.restore()
     await recovery.resume_and_count(lossless=recovery.feeds)
+
+
+async def test_splits_without_a_file_are_removed(incident: Incident) -> None:
+    """The index has too few splits for a merge, and no search has cached any of them."""
+    feed = await incident.ingest_feed("logs")
+    await incident.publish_batch(feed)
+    lost = set(feed.acknowledged)
+    files = split_files(incident.cluster, feed.index_id)
+    await incident.publish_batch(feed)
+    for split_id in files:
+        (incident.cluster.directory / "indexes" / feed.index_id / f"{split_id}.split").unlink()
+    await incident.cluster.wait_caught_up()
+    with pytest.raises(QuickwitError):
+        await search_numbers(incident.searcher, feed.index_id)
+
+    assert f"DELETE {len(files)}" in await incident.operator.remove_splits_without_a_file()
+    attempts = Phase()
+    await until(
+        lambda: attempts.record(search_numbers(incident.searcher, feed.index_id)),
+        lambda: attempts.failures[-1],
+        timeout=TIMEOUT_SECONDS,
+    )
+    await incident.check(feed, may_be_lost=lost)
