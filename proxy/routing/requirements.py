@@ -112,7 +112,8 @@ def is_cacheable(rpc: Rpc, request: bytes) -> bool:
 def is_cacheable_list(request: ListSplitsRequest) -> bool:
     """Return whether a list selects published splits only by their indexes, time range and tags.
 
-    Routers and caches both decide by this. It does not validate the query.
+    Routers decide by this. It does not validate the query. A cache also checks for itself that it
+    applies every filter.
     """
     # PostgreSQL rejects a NUL, whereas SQLite's JSON functions would truncate the string.
     if "\\u0000" in request.query_json:

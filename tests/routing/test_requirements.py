@@ -85,6 +85,7 @@ def test_read_just_after_a_write_requires_the_primary() -> None:
         ({"limit": 0}, False),
         ({"node_id": "None"}, False),
         ({"node_id": ""}, False),
+        ({"included_split_ids": ["a"]}, False),
         ({"excluded_split_ids": ["a"]}, False),
         ({"mature": {"Included": 1}}, False),
         ({"sort_by": "IndexUid"}, False),

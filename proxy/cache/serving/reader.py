@@ -55,7 +55,9 @@ def to_cache_query(request: Message) -> CacheQuery | None:
     if not isinstance(request, pb.ListSplitsRequest):
         return None
     query = decode_query(request)
-    return SplitSearch(query) if is_cacheable_list(request) else None
+    if is_cacheable_list(request) and SplitSearch.supports(query):
+        return SplitSearch(query)
+    return None
 
 
 class CacheReader:

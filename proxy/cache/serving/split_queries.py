@@ -23,7 +23,7 @@ from proxy.cache.columns import encode_tags
 from proxy.cache.failures import DamagedFileError, check_document
 from proxy.metastore import documents
 from proxy.metastore.list_splits import INVALID_SPLIT, encode_response
-from proxy.metastore.split_query import ListSplitsQuery
+from proxy.metastore.split_query import UNBOUNDED, ListSplitsQuery
 from proxy.metastore.tag_filter import TagGroup, TagMatcher, normalize
 from proxy.postgres import read_query
 
@@ -54,6 +54,17 @@ _TAGS: Final = """coalesce(splits.tags, (
     SELECT json_extract(CAST(document AS TEXT), '$.tags')
     FROM documents WHERE documents.document_id = splits.document_id
 ), '[]')"""
+
+# What remains of a query that the cache can serve, without the filters that `SplitSearch` applies.
+_ALL_PUBLISHED: Final = ListSplitsQuery(
+    split_states=["Published"],
+    time_range=UNBOUNDED,
+    delete_opstamp=UNBOUNDED,
+    update_timestamp=UNBOUNDED,
+    create_timestamp=UNBOUNDED,
+    mature="Unbounded",
+    sort_by="None",
+)
 
 _I64_RANGE: Final = range(-(2**63), 2**63)
 _decode_integers: Final = msgspec.json.Decoder(list[int]).decode
@@ -104,7 +115,7 @@ class SplitPage(msgspec.Struct, frozen=True):
 
 
 class SplitSearch:
-    """A split query translated to SQLite.
+    """A split query translated to SQLite. The query must be one that `supports` accepts.
 
     Raises:
         JsonDeserializeError: The tag filter is nested too deeply.
@@ -128,6 +139,12 @@ class SplitSearch:
         self._tag_filter = "TRUE"
         if query.tags is not None:
             self._add_tag_filter(normalize(query.tags))
+
+    @staticmethod
+    def supports(query: ListSplitsQuery) -> bool:
+        """Return whether a search would apply all of a query's filters."""
+        remainder = msgspec.structs.replace(query, index_uids=None, time_range=UNBOUNDED, tags=None)
+        return query.index_uids is not None and remainder == _ALL_PUBLISHED
 
     def find_page(
         self, cursor: SplitCursor | None, max_bytes: int, connection: sqlite3.Connection
