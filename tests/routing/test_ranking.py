@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 import random
+from dataclasses import replace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -129,3 +131,35 @@ def test_frozen_cache_yields_only_to_a_working_candidate_that_is_no_older(
     other = Candidate(kind, 100 + other_lag)
     expected = other if other_lag <= cache_lag + EQUAL_LAG_SECONDS else cache
     assert best_candidates([cache, other], LagLimits(10.0)) == [expected]
+
+
+@pytest.mark.parametrize("databases", [("a", "b"), ("b", "a")])
+@pytest.mark.parametrize(
+    "worse",
+    [
+        {"lag": 5.0},
+        {"lag": None},
+        {"kind": CandidateKind.DATABASE},
+        {"condition": Condition.FAILING},
+        {"is_slow": True},
+        {"is_frozen": True},
+    ],
+    ids=str,
+)
+def test_several_databases_rank_as_their_worst(
+    databases: tuple[str, ...], worse: dict[str, object]
+) -> None:
+    best = Candidate(CandidateKind.CACHE, 1.0, name="a")
+    worst = replace(best, name="b", **worse)
+    (combined,) = best_candidates([best, worst], LagLimits(10.0), databases)
+    assert replace(combined, name="b", parts=()) == worst
+    assert tuple(part.name for part in combined.parts) == databases
+
+
+@pytest.mark.parametrize("lag", [11.0, None])
+def test_one_stale_database_moves_the_whole_read_to_a_fresh_node(lag: float | None) -> None:
+    fresh = Candidate(CandidateKind.CACHE, 1.0, name="a")
+    stale = Candidate(CandidateKind.CACHE, lag, name="b")
+    peer = Candidate(CandidateKind.REPLICA_NODE, 2.0, name="peer")
+    assert best_candidates([fresh, stale, peer], LagLimits(10.0), ("a", "b")) == [peer]
+    assert best_candidates([fresh, stale], LagLimits(10.0, 10.0), ("a", "b")) == []
