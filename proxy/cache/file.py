@@ -29,7 +29,8 @@ from proxy.cache.records import BackupState
 from proxy.config import PostgresUri
 from proxy.routing.freshness import Freshness
 
-# Increment this when the schema, the version hashes or the rendering of documents changes.
+# Increment this when the schema, the version hashes or the rendering of documents changes. Older
+# files must remain usable as backups: see "Changing the cache's format" in `docs/develop.md`.
 FORMAT_VERSION: Final = 3
 DIRECTORY_NAME: Final = "metastore-proxy-cache"
 SAVED_DIRECTORY_NAME: Final = "saved"

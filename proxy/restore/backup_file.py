@@ -21,6 +21,8 @@ from proxy.postgres import read_query
 from proxy.postgres.migrations import ProgressCallback
 from proxy.restore import BackupError
 
+# The format of version 0.5. Every release reads all formats since, so never raise this.
+OLDEST_FORMAT_VERSION: Final = 3
 # SQLite has no checksums, so an export stores one in the header's unused `application_id` field.
 CHECKSUM_OFFSET: Final = 68
 CHECKSUM_BYTES: Final = 4
@@ -98,7 +100,7 @@ class BackupFile:
         with self._reading():
             connection.executescript("PRAGMA temp_store = MEMORY; BEGIN")
             version = self._select_value("PRAGMA user_version")
-            if version != FORMAT_VERSION:
+            if not OLDEST_FORMAT_VERSION <= version <= FORMAT_VERSION:
                 raise BackupError(_describe_format(name, version))
             header_json = self._select_value("SELECT max(json) FROM header")
             if header_json is None:
@@ -114,7 +116,7 @@ class BackupFile:
         """Open a file without changing it.
 
         Raises:
-            BackupError: It is not a fully loaded cache in the current format.
+            BackupError: It is not a fully loaded cache in a supported format.
             OSError: It is missing or inaccessible.
         """
         # Otherwise SQLite would create a log, which fails in a read-only directory.
@@ -221,8 +223,8 @@ def _describe_format(name: str, version: object) -> str:
     if version == 0:
         return f"{name} is empty or is not a cache file: create one with `cache save`"
     return (
-        f"{name} has cache format {version}, but this version of metastore-proxy reads format "
-        f"{FORMAT_VERSION}: use the version that wrote it, which must be 0.5 or later"
+        f"{name} has cache format {version}, which this version of metastore-proxy cannot read: "
+        "use the version that wrote it, which must be 0.5 or later"
     )
 
 

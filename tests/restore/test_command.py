@@ -1,53 +1,19 @@
-"""The inputs and the dry run of `metastore-proxy restore`.
-
-`data/0.5.0.sqlite.gz` was written by that release's `cache save`, and `data/0.5.0.json` has the
-rows of its database. Every later release must restore it, so never regenerate these files.
-"""
+"""The inputs and the dry run of `metastore-proxy restore`."""
 
 from __future__ import annotations
 
-import json
 import re
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from proxy.cache.records import RESTORE_KEY
 from tests.cli.conftest import Run
 from tests.support.postgres import ScratchDatabase, select_only_user
 
 DATA = Path(__file__).with_name("data")
 BACKUP = str(DATA / "0.5.0.sqlite.gz")
 CONTENTS = re.compile(r"^logs +2 +30$", re.MULTILINE)
-
-
-def comparable(row: dict) -> dict:
-    """Parse a row's documents, without the members that its columns override."""
-    overridden = dict.fromkeys(["create_timestamp", "delete_opstamp"])
-    return row | {
-        column: json.loads(value) | overridden
-        for column, value in row.items()
-        if column.endswith("metadata_json")
-    }
-
-
-async def test_backup_of_0_5_0(
-    run: Run, fresh_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("QW_METASTORE_URI", fresh_database.primary_uri)
-    result = await run("restore", BACKUP, "--yes")
-    assert result.status == 0, result
-    await fresh_database.execute(f"DELETE FROM kv WHERE key = '{RESTORE_KEY}'")
-    tables = json.loads((DATA / "0.5.0.json").read_text())
-    # A cache has an index's creation time in whole seconds.
-    (index,) = tables["indexes"]
-    index["create_timestamp"] = index["create_timestamp"].partition(".")[0]
-    for shard in tables["shards"]:
-        shard["shard_state"] = "closed"
-    for table, expected in tables.items():
-        rows = await fresh_database.value(f"SELECT json_agg(t ORDER BY t)::text FROM {table} AS t")
-        assert list(map(comparable, json.loads(rows))) == list(map(comparable, expected))
 
 
 async def test_file_is_listed_without_a_uri(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

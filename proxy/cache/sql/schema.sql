@@ -1,4 +1,4 @@
--- The cache's SQLite schema. Increment FORMAT_VERSION in file.py when changing it.
+-- The cache's SQLite schema. To change it, follow "Changing the cache's format" in docs/develop.md.
 
 -- A single row, written with the schema. See `compute_fingerprint`.
 CREATE TABLE origin (
