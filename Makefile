@@ -44,7 +44,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Otherwise gRPC logs every connection that a test closes.
 export GRPC_VERBOSITY := NONE
 
-.PHONY: help demo bench bench-smoke coverage lint format proto check-proto lock clean
+.PHONY: help demo bench bench-smoke coverage mutate lint format proto check-proto lock clean
 .PHONY: test test-all test-compose test-faults test-kubernetes test-prometheus test-quickwit
 .PHONY: test-newest-python test-scale test-upgrade
 
@@ -97,6 +97,12 @@ coverage: $(INSTALLED) ## Measure branch coverage into build/coverage (COVERAGE_
 	@$(BIN)/coverage html --quiet --fail-under=0
 	@$(BIN)/coverage report
 
+# mutmut would reuse its earlier results, although a changed test can change any of them.
+mutate: $(VENV)/.mutate ## List the mutants of routing and state that their tests miss (MUTANTS=pattern for a subset)
+	@rm -rf build/mutants
+	@$(BIN)/mutmut run $(if $(MUTANTS),'$(MUTANTS)')
+	@$(BIN)/mutmut results | grep -v 'not checked' || true
+
 bench: $(VENV)/.bench ## Run the benchmarks (BENCH_ARGS=--help for options)
 	@$(BIN)/python -m tests.bench $(BENCH_ARGS)
 
@@ -132,6 +138,7 @@ lock: $(BIN)/uv ## Pin the dependencies in pyproject.toml (LOCK_ARGS=--upgrade t
 	@$(COMPILE) -c requirements.txt pyproject.toml --extra demo --group build -o $(LOCKS)/demo.txt
 	@$(COMPILE) -c requirements.txt --group build -o $(LOCKS)/build.txt
 	@$(COMPILE) -c requirements.txt --group bench -o $(LOCKS)/bench.txt
+	@$(COMPILE) -c requirements.txt --group mutate -o $(LOCKS)/mutate.txt
 
 clean: ## Remove the virtual environment, build output and tool caches
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis *.egg-info build
@@ -168,6 +175,11 @@ $(VENV)/.demo: pyproject.toml $(LOCKS)/demo.txt | $(BIN)/pip
 $(VENV)/.bench: $(LOCKS)/bench.txt $(INSTALLED)
 	@echo "Installing matplotlib into $(VENV) (first run only)"
 	@$(PIP_INSTALL) --quiet -r $(LOCKS)/bench.txt
+	@touch $@
+
+$(VENV)/.mutate: $(LOCKS)/mutate.txt $(INSTALLED)
+	@echo "Installing mutmut into $(VENV) (first run only)"
+	@$(PIP_INSTALL) --quiet -r $(LOCKS)/mutate.txt
 	@touch $@
 
 $(VENV)/.programs: Makefile | $(BIN)/pip

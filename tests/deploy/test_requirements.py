@@ -20,6 +20,7 @@ REQUIREMENTS_BY_LOCK_FILE = {
     "config/requirements/build.txt": GROUPS["build"],
     "config/requirements/demo.txt": RUNTIME + EXTRAS["demo"] + GROUPS["build"],
     "config/requirements/image.txt": RUNTIME + EXTRAS["otlp"],
+    "config/requirements/mutate.txt": GROUPS["mutate"],
 }
 
 
