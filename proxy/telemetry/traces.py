@@ -134,7 +134,7 @@ async def export_spans(config: NodeConfig, timeout: float = 3.0) -> AsyncIterato
     except ImportError as error:
         raise ConfigError(
             "tracing is enabled, but the OpenTelemetry SDK is not installed: "
-            "pip install 'metastore-proxy[otlp]'"
+            "run `pip install '.[otlp]'` in a clone of the repository"
         ) from error
     except Exception as error:
         # The SDK's errors for invalid settings have no common base class.

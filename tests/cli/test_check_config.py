@@ -41,7 +41,7 @@ async def test_tracing_requires_the_otlp_extra(run: Run, monkeypatch: pytest.Mon
     monkeypatch.setitem(sys.modules, "opentelemetry.sdk", None)
     result = await run("check-config")
     assert result.status == 2
-    assert "pip install 'metastore-proxy[otlp]'" in result.err
+    assert "pip install '.[otlp]'" in result.err
     assert await run("run") == result
 
 

@@ -876,8 +876,10 @@ def test_first_documented_installation_is_the_same_everywhere(page: str) -> None
     (secret,) = re.findall(r"create secret generic (\S+)", script)
     (key,) = re.findall(r"--from-literal=([\w-]+)=.*@replica:5432,primary:5432/", script)
     ((release, source),) = re.findall(r"helm install (\S+) (\S+) .*--wait", script)
-    chart = CHART if source.startswith("oci://") else ROOT / source
-    router, replica = workloads(render({}, release=release, chart=chart))
+    (image,) = re.findall(r"docker build --push .* -t (\S+)", script)
+    ((repository, tag),) = re.findall(r"--set image.repository=(\S+),image.tag=(\S+)", script)
+    assert f"{repository}:{tag}" == image
+    router, replica = workloads(render({}, release=release, chart=ROOT / source))
     assert is_fallback(router)
     assert replica["spec"]["replicas"] == 2
     reference = {"secretKeyRef": {"name": secret, "key": key}}

@@ -96,6 +96,16 @@ def test_deployment_files_use_valid_config_keys() -> None:
             )
 
 
+def test_examples_need_no_published_artifact() -> None:
+    """Nothing has been published, so anyone could claim the project's name in a registry."""
+    files = [*PAGES, *(ROOT / "proxy").rglob("*.py"), ROOT / "docker-compose.yml"]
+    files += [path for path in (ROOT / "config").rglob("*") if path.is_file()]
+    pattern = (
+        rb"(pipx?3? install|uvx|uv add) (-\S+ )*['\"]?metastore.proxy|(oci://|ghcr\.io/)\S*proxy"
+    )
+    assert [path for path in files if re.search(pattern, path.read_bytes())] == []
+
+
 def test_documented_paths_exist() -> None:
     for page in PAGES:
         text = page.read_text("utf-8")
