@@ -1,5 +1,6 @@
 # Pushing a tag such as v1.2.3 publishes the image and the Helm chart to the repository owner's
-# GitHub registry, and creates a release from the changelog entry.
+# GitHub registry, signs both, and creates a release from the changelog entry.
+# This workflow has only been linted, and tested with stubs. It has never run on GitHub.
 name: Release
 on:
   push:
@@ -30,10 +31,14 @@ jobs:
     permissions:
       contents: write
       packages: write
+      # Cosign signs with the workflow's identity, so there is no key to protect.
+      id-token: write
     env:
       GH_TOKEN: ${{ github.token }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
       - name: Check the version and extract the release notes
         run: |
           version=${GITHUB_REF_NAME#v}
@@ -44,6 +49,7 @@ jobs:
           { echo "VERSION=$version"; echo "REGISTRY=$registry"; } >> "$GITHUB_ENV"
       - uses: docker/setup-qemu-action@96fe6ef7f33517b61c61be40b68a1882f3264fb8 # v4.2.0
       - uses: docker/setup-buildx-action@37fe631027851001ddb9b187196cc803df7f5f0e # v4.3.0
+      - uses: sigstore/cosign-installer@6f9f17788090df1f26f669e9d70d6ae9567deba6 # v4.1.2
       - name: Log in to the registry
         run: |
           echo "$GH_TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
@@ -53,13 +59,21 @@ jobs:
           docker buildx build --file config/docker/Dockerfile --platform linux/amd64,linux/arm64 \
             --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" \
             --sbom=true --provenance=mode=max \
-            --tag "$REGISTRY/metastore-proxy:$VERSION" --push .
+            --tag "$REGISTRY/metastore-proxy:$VERSION" --push --metadata-file image.json .
       - name: Point the chart at the image and push it
         run: |
+          set -o pipefail
           sed -i "s|^  repository: metastore-proxy$|  repository: $REGISTRY/metastore-proxy|" \
             config/helm/metastore-proxy/values.yaml
           helm package config/helm/metastore-proxy
-          helm push "metastore-proxy-$VERSION.tgz" "oci://$REGISTRY/charts"
+          helm push "metastore-proxy-$VERSION.tgz" "oci://$REGISTRY/charts" 2>&1 | tee chart.log
+      # A tag could be moved between the push and the signature, so sign the digests that were pushed.
+      - name: Sign the image and the chart
+        run: |
+          image_digest=$(grep -oP '"containerimage\.digest": *"\Ksha256:\w+' image.json)
+          chart_digest=$(grep -oP '^Digest: \Ksha256:\w+' chart.log)
+          cosign sign --yes "$REGISTRY/metastore-proxy@$image_digest"
+          cosign sign --yes "$REGISTRY/charts/metastore-proxy@$chart_digest"
       - name: Publish the release
         run: |
           cat >> notes.md <<END
