@@ -151,7 +151,8 @@ class IndexContents:
         shard whose position is behind its queue.
         """
         rows = list(self.file.rows(BackupTable.SHARDS, self.index.index_uid).values())
-        if self.newer is not None:
+        # Shards are polled separately, so a file can still have those of a deleted index.
+        if self.newer is not None and self._has_same_uid():
             rows += self.newer.file.rows(BackupTable.SHARDS, self.index.index_uid).values()
         rows.sort(key=lambda row: position_order(row["publish_position_inclusive"]))
         shards = {(row["source_id"], row["shard_id"]): row for row in rows}
