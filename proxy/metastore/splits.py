@@ -160,10 +160,7 @@ async def stage_splits(database: QueryRunner, request: pb.StageSplitsRequest) ->
         split_ids, rows_json = _prepare_rows(index_uid, splits_json)
     if not split_ids:
         return
-    # A single split, the usual case, leaves nothing to roll back. Without a transaction, the
-    # index's row is not locked against publishes during a round trip to this node.
-    connect = database.acquire if len(split_ids) == 1 else database.transaction
-    async with connect() as connection:
+    async with database.transaction() as connection:
         written = await connection.fetch(statement("splits/stage"), index_uid, rows_json)
         if len(written) < len(split_ids):
             staged = {row["split_id"] for row in written}

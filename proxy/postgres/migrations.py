@@ -22,6 +22,7 @@ from enum import StrEnum
 from typing import Final, TypeAlias
 
 from proxy import errors
+from proxy.postgres.commits import begin, commit
 from proxy.postgres.connection import Connection
 from proxy.postgres.connector import close_quietly
 from proxy.postgres.database import Database
@@ -301,7 +302,7 @@ async def _migration_transaction(database: Database) -> AsyncIterator[Connection
                 "the session is read-only: unset `QW_POSTGRES_READ_ONLY`, or set "
                 "`QW_POSTGRES_SKIP_MIGRATIONS` to only check the migrations",
             )
-        await connection.execute("BEGIN")
+        transaction = await begin(connection)
         await _disable_timeouts(connection, is_local=True)
         yield connection
-        await connection.execute("COMMIT")
+        await commit(connection, transaction)

@@ -155,11 +155,11 @@ class ConnectionPool:
             max_inactive_connection_lifetime=self.settings.idle_timeout or 0,
         )
         with self._connector.translate_errors():
-            async with asyncio.timeout(self.settings.acquire_timeout):
-                await pool
+            # Each login has its own timeout, and the first one precedes the others.
+            await pool
         self._pool = pool
 
-    async def close(self, timeout: float = 5.0) -> None:
+    async def close(self, timeout: float = CLEANUP_TIMEOUT_SECONDS) -> None:
         """Wait up to `timeout` seconds for connections in use, then close all of them."""
         pool = self._pool
         self._pool = None
@@ -200,7 +200,7 @@ class ConnectionPool:
 
         Args:
             writes: Whether the caller will write. If so, the connection is checked first,
-                because a frozen server would run the write on resuming, after the caller gave up.
+                because a write that fails on a dead connection cannot be retried.
             fail_fast: Decides whether to wait for an unavailable server.
             check: Runs on the connection first. If it raises, the connection is released.
 

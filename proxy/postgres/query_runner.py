@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 import asyncpg
 
+from proxy.postgres.commits import begin, commit_to_completion
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.cursors import open_cursor
 from proxy.postgres.database import Database
@@ -53,7 +54,8 @@ class QueryRunner:
 
         Args:
             database: Supplies the connections.
-            writes: Whether the statements modify data. Writes check their connection first.
+            writes: Whether the statements modify data. Writes check their connection first, always
+                run in a transaction, and cannot be canceled once they commit.
             lists_splits: Whether the request is a `ListSplits`. Slow searches cannot occupy the
                 whole of a pool that also serves writes.
             fail_fast: Returns whether the caller has an alternative to an unavailable server.
@@ -70,8 +72,9 @@ class QueryRunner:
 
         Sessions are not reset between users, so use `SET LOCAL` and transaction-level locks.
         """
-        if self.database.uri.is_pooled:
-            # A pooler preserves neither read-only mode nor `row_security` between transactions.
+        if self._writes or self.database.uri.is_pooled:
+            # A write needs a separate commit, so that canceling its statement is safe. A pooler
+            # preserves neither read-only mode nor `row_security` between transactions.
             return self.transaction()
         if self._lag_check is None:
             return self._acquire()
@@ -83,16 +86,14 @@ class QueryRunner:
     async def transaction(self) -> AsyncIterator[TrackedConnection]:
         """Acquire a connection in a transaction that commits unless the block raises."""
         async with self._acquire() as connection:
-            transaction = connection.transaction(
-                isolation="read_committed", readonly=self.database.read_only
-            )
-            # `async with` would roll back without a timeout. Leave that to the pool's release,
-            # which does so silently only for transactions that were entered as a context.
-            await transaction.__aenter__()
+            transaction = await begin(connection, read_only=self.database.read_only)
             await self._check_lag(connection)
             if self.database.uri.is_pooled:
                 await connection.execute(REQUIRE_ALL_ROWS)
             yield connection
+            if self._writes:
+                await commit_to_completion(connection, transaction)
+                return
             try:
                 await transaction.__aexit__(None, None, None)
             except asyncio.CancelledError:

@@ -10,6 +10,7 @@ from typing import Final
 from proxy.cache.records import IDENTITY_KEY, RESTORE_KEY
 from proxy.metastore import documents
 from proxy.postgres import read_query
+from proxy.postgres.commits import begin, commit
 from proxy.postgres.connection import Connection
 from proxy.postgres.schema import known_migrations, schema_query
 from proxy.restore.backup_file import NO_TIMESTAMP, Row, SavedIndex, SavedSplit
@@ -52,11 +53,15 @@ class Target:
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[None]:
-        """Run a transaction, in which each statement sees the latest commits."""
-        async with self._connection.transaction(isolation="read_committed"):
-            if self._is_pooled:
-                await self._connection.execute(schema_query("disable_timeouts"), True)
-            yield
+        """Run a transaction, in which each statement sees the latest commits.
+
+        After an error, close the connection to roll it back.
+        """
+        transaction = await begin(self._connection)
+        if self._is_pooled:
+            await self._connection.execute(schema_query("disable_timeouts"), True)
+        yield
+        await commit(self._connection, transaction)
 
     async def rehearse(self, *, creates_schema: bool) -> None:
         """Try every kind of write and roll it back, without locking any of Quickwit's rows."""

@@ -138,7 +138,10 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ),
     ProblemCode.SYNCHRONOUS_STANDBY_MISSING: Cause(
         title="Commits are waiting for a synchronous standby.",
-        advice="Start the standby, or remove it from `synchronous_standby_names`.",
+        advice=(
+            "Start the standby, or remove it from `synchronous_standby_names`. Do not promote a "
+            "removed standby until it has caught up."
+        ),
         severity=Severity.ERROR,
         is_disruptive=True,
         symptoms=frozenset({ProblemCode.HEARTBEAT_FAILED, ProblemCode.LOCK_WAIT}),

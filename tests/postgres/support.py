@@ -13,6 +13,7 @@ from proxy.postgres import Database
 from proxy.postgres.server_info import ServerInfo
 from tests.support.postgres import ScratchDatabase
 from tests.support.processes import PostgresPair, PostgresServer
+from tests.support.waiting import until
 
 SMALL_POOL = PoolSettings(max_connections=2, acquire_timeout=5.0)
 PRIMARY_SERVER = ServerInfo(
@@ -94,6 +95,27 @@ async def synchronous_standbys(server: PostgresServer, names: str) -> AsyncItera
         await server.execute("SELECT pg_reload_conf()")
 
 
+async def count_waiting_commits(server: PostgresServer) -> int:
+    """Count the sessions that are waiting for a synchronous standby."""
+    query = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+    return int(await server.value(query))
+
+
+async def wait_for_waiting_commits(server: PostgresServer, count: int = 1) -> None:
+    """Wait until exactly `count` sessions are waiting for a synchronous standby."""
+
+    async def has_count() -> bool:
+        return await count_waiting_commits(server) == count
+
+    await until(has_count, lambda: f"expected {count} waiting commits")
+
+
+async def assert_commits_keep_waiting(server: PostgresServer, count: int = 1) -> None:
+    """Check that no cancel request arrives, which would end a wait for a synchronous standby."""
+    await asyncio.sleep(0.5)
+    assert await count_waiting_commits(server) == count
+
+
 @asynccontextmanager
 async def paused_replay(pair: PostgresPair) -> AsyncIterator[None]:
     """Let the first standby catch up, then pause its replay for the duration of the context."""
@@ -125,12 +147,16 @@ class Network:
         delay: One-way latency in seconds.
         request_delay: Additional latency toward the server. Each delay lasts at least 1 ms.
         rewrites_pid: Whether to replace the backend PID at login, as some cloud proxies do.
+
+    Attributes:
+        login_delay: Seconds for which each new connection is held up.
     """
 
     def __init__(
         self, *uris: str, delay: float = 0.0, request_delay: float = 0.0, rewrites_pid: bool = False
     ) -> None:
         self.uri = ""
+        self.login_delay = 0.0
         self._delay = delay
         self._request_delay = request_delay
         self._rewrites_pid = rewrites_pid
@@ -158,6 +184,7 @@ class Network:
         self.connection_count += 1
         is_forwarding = self._is_forwarding
         with suppress(OSError, asyncio.CancelledError):
+            await asyncio.sleep(self.login_delay)
             server_reader, server_writer = await asyncio.open_connection(host, port)
             await asyncio.gather(
                 self._relay(

@@ -187,7 +187,9 @@ class PostgresPair(postgres.PostgresPair):
             yield
         finally:
             for pid in pids:
-                os.kill(pid, signal.SIGCONT)
+                # The block may have killed the server.
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGCONT)
 
     async def wait_caught_up(self, timeout: float = 30.0) -> None:
         """Wait until every standby has replayed up to the primary's current WAL position."""
