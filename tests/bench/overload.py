@@ -33,6 +33,8 @@ STATEMENT_SECONDS: Final = sized(0.3, smoke=0.01)
 MARKED_SPLITS: Final = sized((2000, 50_000), smoke=(100,))
 COMMIT_SECONDS: Final = sized(0.1, smoke=0.01)
 PIPELINES: Final = sized(400, smoke=4)
+# Enough to keep the index locked, without a long queue of staging requests at the start.
+STEADY_PIPELINES: Final = sized(30, smoke=2)
 PUBLISH_SECONDS: Final = sized(60, smoke=0.3)
 LISTS: Final = 10
 LISTED_SPLITS: Final = sized(20_000, smoke=200)
@@ -104,9 +106,10 @@ async def run(environment: Environment, report: Report) -> None:
                         await measure_bulk_changes(address, connection, splits, report, name)
 
             async with slow_database(connection, SLOW_COMMITS, COMMIT_SECONDS):
-                for name, address in addresses.items():
-                    index_uids = [await new_index(connection)] * PIPELINES
-                    await measure_publishes(address, connection, index_uids, report, name)
+                for pipelines in (STEADY_PIPELINES, PIPELINES):
+                    for name, address in addresses.items():
+                        index_uids = [await new_index(connection)] * pipelines
+                        await measure_publishes(address, connection, index_uids, report, name)
 
 
 @asynccontextmanager

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import count
 from typing import Any
 
 import asyncpg
@@ -21,10 +22,20 @@ from tests.support.documents import (
     offset,
     shard_ids,
     source_config,
+    split_metadata,
 )
 from tests.support.metastore import CallError, MetastoreDriver
+from tests.support.waiting import until
 
 SOURCES = [source_config("checkpoint", "void"), source_config("shard", "ingest")]
+LOCK_FIRST_SPLIT = "SELECT FROM splits WHERE split_id = 'first' FOR UPDATE"
+# A deferred trigger runs as part of the commit, while the transaction still holds its locks.
+SLOW_COMMITS = """
+CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS
+    'BEGIN PERFORM pg_sleep(0.1); RETURN NULL; END';
+CREATE CONSTRAINT TRIGGER pause AFTER INSERT OR UPDATE ON splits INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION pause()
+"""
 FIRST_RECORD = ("", offset(1))
 # The arguments with which each kind of publish conflicts with a repetition of itself.
 PUBLISHES: dict[str, dict[str, Any]] = {
@@ -82,7 +93,7 @@ async def run_in_queue(
         return None
 
     tasks = []
-    async with holding_lock(database_uri, "SELECT FROM splits WHERE split_id = 'first' FOR UPDATE"):
+    async with holding_lock(database_uri, LOCK_FIRST_SPLIT):
         for call in calls:
             tasks.append(asyncio.create_task(outcome(call)))
             await metastore.wait_for_locks(len(tasks))
@@ -152,11 +163,11 @@ async def test_index_change_waits_for_a_running_publish_and_is_not_starved(
 
 
 @pytest.mark.parametrize("kind", PUBLISHES)
-@pytest.mark.parametrize("rpc", ["OpenShards", "CreateDeleteTask"])
-async def test_inserts_that_reference_the_index_wait_for_a_running_publish(
+@pytest.mark.parametrize("rpc", ["StageSplits", "OpenShards", "CreateDeleteTask"])
+async def test_inserts_do_not_wait_for_a_running_publish(
     metastores: list[MetastoreDriver], database_uri: str, uid: IndexUid, rpc: str, kind: str
 ) -> None:
-    """Their foreign keys take a shared lock on the index row."""
+    """Their foreign keys take a shared lock on the index row, which Quickwit's publish blocks."""
     first, second = metastores
     shard = {
         "index_uid": uid,
@@ -165,19 +176,82 @@ async def test_inserts_that_reference_the_index_wait_for_a_running_publish(
         "doc_mapping_uid": DOC_MAPPING_UID,
     }
     requests: dict[str, dict[str, Any]] = {
+        "StageSplits": {
+            "index_uid": uid,
+            "split_metadata_list_serialized_json": compact([split_metadata("third")]),
+        },
         "OpenShards": {"subrequests": [shard]},
         "CreateDeleteTask": {"index_uid": uid, "query_ast": compact({"type": "match_all"})},
     }
+    async with holding_lock(database_uri, LOCK_FIRST_SPLIT):
+        publish = asyncio.create_task(first.publish(uid, "first", **PUBLISHES[kind]))
+        await first.wait_for_locks()
+        await asyncio.wait_for(second.call(rpc, **requests[rpc]), 5)
+    await publish
+    assert (await first.states())["first"] == "Published"
+
+
+@pytest.mark.parametrize("kind", PUBLISHES)
+async def test_restaging_does_not_undo_a_running_publish(
+    metastores: list[MetastoreDriver], database_uri: str, uid: IndexUid, kind: str
+) -> None:
+    first, second = metastores
     outcomes = await run_in_queue(
         first,
         database_uri,
         partial(first.publish, uid, "first", **PUBLISHES[kind]),
         partial(second.stage, uid, "first"),
-        partial(second.call, rpc, **requests[rpc]),
     )
-    # Staging the split again must not undo its publish.
-    assert outcomes == [None, "FailedPrecondition", None]
+    assert outcomes == [None, "FailedPrecondition"]
     assert (await first.states())["first"] == "Published"
+
+
+async def test_restaging_and_publishing_in_opposite_orders_do_not_deadlock(
+    metastores: list[MetastoreDriver], database_uri: str, uid: IndexUid
+) -> None:
+    """A node retries after a deadlock, so this also checks that only the first split is awaited."""
+    first, second = metastores
+    async with holding_lock(database_uri, LOCK_FIRST_SPLIT):
+        publish = asyncio.create_task(first.publish(uid, "second", "first"))
+        await first.wait_for_locks(1)
+        stage = asyncio.create_task(second.stage(uid, "second", "first"))
+        await first.wait_for_locks(2)
+        await first.sql.execute("SELECT FROM splits WHERE split_id = 'second' FOR UPDATE NOWAIT")
+    await publish
+    with pytest.raises(CallError, match="not staged"):
+        await stage
+    assert set((await first.states()).values()) == {"Published"}
+
+
+@pytest.mark.slow
+@pytest.mark.timing
+@pytest.mark.parametrize("nodes", [1, 2])
+async def test_busy_pipelines_do_not_starve_an_index_deletion(
+    metastores: list[MetastoreDriver], uid: IndexUid, nodes: int
+) -> None:
+    """Staging overlaps with publishing, so the index's row is locked almost without a break."""
+    first = metastores[0]
+    published = []
+
+    async def run_pipeline(number: int) -> None:
+        node = metastores[number % nodes]
+        for step in count():
+            split_id = f"{number}-{step}"
+            checkpoint = delta("checkpoint", {str(number): (offset(step), offset(step + 1))})
+            await node.stage(uid, split_id)
+            await node.publish(uid, split_id, checkpoint=checkpoint)
+            published.append(split_id)
+
+    await first.sql.execute(SLOW_COMMITS)
+    pipelines = asyncio.gather(*map(run_pipeline, range(16)), return_exceptions=True)
+    try:
+        await until(lambda: len(published) > 20)
+        # Quickwit's timeout.
+        await asyncio.wait_for(first.call("DeleteIndex", index_uid=uid), 10)
+        assert {getattr(error, "variant", error) for error in await pipelines} == {"NotFound"}
+    finally:
+        pipelines.cancel()
+        await first.sql.execute("DROP FUNCTION pause CASCADE")
 
 
 @pytest.mark.parametrize("kind", PUBLISHES)
@@ -200,3 +274,18 @@ async def test_publish_sees_a_change_by_another_lock_holder(
             await publish
         assert caught.value.variant == "NotFound"
     assert (await metastore.metadata())["sources"] == []
+
+
+async def test_publish_does_not_overtake_a_deletion_that_waits_for_an_insert(
+    metastores: list[MetastoreDriver], database_uri: str, uid: IndexUid
+) -> None:
+    first, second = metastores
+    async with holding_lock(database_uri, "SELECT FROM indexes FOR KEY SHARE"):
+        deletion = asyncio.create_task(first.call("DeleteIndex", index_uid=uid))
+        await first.wait_for_locks(1)
+        publish = asyncio.create_task(second.publish(uid, "first"))
+        await first.wait_for_locks(2)
+    await deletion
+    with pytest.raises(CallError) as caught:
+        await publish
+    assert caught.value.variant == "NotFound"
