@@ -466,7 +466,8 @@ class Cache:
 
     async def _find_other_server(self, source: SyncSource) -> TrackedConnection | None:
         """Renew the source's connection if it is due, and return one that needs a new session."""
-        renewed = await self._replacer.renew(source.connection)
+        timeout = self._database.connector.selector.overdue_seconds
+        renewed = await self._replacer.renew(source.connection, timeout)
         if renewed is None:
             return await self._replacer.find_replacement(source.connection)
         if renewed.incarnation != source.incarnation:

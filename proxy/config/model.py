@@ -143,8 +143,8 @@ class PoolSettings(Struct, frozen=True):
     Attributes:
         min_connections: Number of connections to keep open.
         max_connections: Maximum number of connections used for requests.
-        acquire_timeout: Maximum wait for a connection. Capped at 9 s while the database is
-            unavailable.
+        acquire_timeout: Maximum wait for a connection, including its login. Capped at 9 s once an
+            attempt has found the database unavailable.
         idle_timeout: Close connections that have been idle this long. `0` disables the timeout.
         max_lifetime: Close connections when they reach this age, including those outside the pool.
             `0` disables the limit.

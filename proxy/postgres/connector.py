@@ -71,9 +71,11 @@ class Connector:
             needs_primary=needs_primary,
             timeout=settings.acquire_timeout,
             has_connections=lambda: bool(self.open_connections),
+            close_superseded=partial(self._close_superseded, None),
         )
         self.unavailable_at = 0.0
         self.uri = uri
+        self._login_timeout = settings.acquire_timeout
         self._max_lifetime = settings.max_lifetime
         self._read_only = read_only
         self._needs_primary = needs_primary
@@ -192,6 +194,8 @@ class Connector:
             connection: TrackedConnection = await asyncpg.connect(
                 **await load_connect_arguments(uri),
                 server_settings=session_settings(uri, application_name, read_only=self._read_only),
+                # The default would cut a longer setting short.
+                timeout=self._login_timeout,
                 command_timeout=command_timeout,
                 connection_class=TrackedConnection,
             )

@@ -42,7 +42,8 @@ class DedicatedConnection:
             timeout = selector.response_timeout
             try:
                 if self._connection is not None:
-                    self._switch_to(await self._replacer.renew(self._connection))
+                    renewed = await self._replacer.renew(self._connection, selector.overdue_seconds)
+                    self._switch_to(renewed)
                 if self._connection is None or self._connection.is_closed():
                     await self._reconnect(timeout)
                 if self._connection is not None:

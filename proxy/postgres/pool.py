@@ -34,6 +34,8 @@ POOL_EXHAUSTED_MESSAGE: Final = "pool timed out while waiting for an open connec
 # A connection that has been idle for longer than this is pinged before use.
 PING_AFTER_IDLE_SECONDS: Final = 1.0
 PING_TIMEOUT_SECONDS: Final = 1.0
+# On a slow link, a ping may take this fraction of a login instead, which is over two round trips.
+PING_FRACTION_OF_LOGIN: Final = 0.25
 # A connection whose lag was measured longer ago than this is measured again before use.
 MEASURE_AFTER_SECONDS: Final = 1.0
 # How long a caller waits for a server that is not accepting connections.
@@ -105,7 +107,7 @@ class ConnectionPool:
         self._connector = connector
         self._meter = meter
         self._replacer = None if meter is None else ConnectionReplacer(meter, connector.connect)
-        # Replacements for lagging connections. asyncpg's pool adopts them when it next connects.
+        # Successors of lagging or expired connections, which asyncpg adopts when it next connects.
         self._replacements: list[TrackedConnection] = []
         self._pool: asyncpg.Pool[asyncpg.Record] | None = None
         # When each waiting caller arrived, oldest first.
@@ -346,12 +348,13 @@ class ConnectionPool:
         return replacement is not None
 
     async def _is_expired(self, connection: TrackedConnection) -> bool:
-        """Return whether a connection has exceeded `max_lifetime` and can be replaced."""
+        """Return whether a connection has exceeded `max_lifetime`, and has a replacement."""
         if not connection.has_expired or self._connector.is_login_rejected:
             return False
         connection.restart_lifetime()
         try:
-            await self._connector.check_login()
+            with self._connector.translate_errors():
+                self._replacements.append(await self._connector.connect())
         except errors.Connection:
             return False
         return True
@@ -363,6 +366,7 @@ class ConnectionPool:
         connector = self._connector
         waits_longer = not was_idle or connector.is_login_rejected or connector.uri.is_pooled
         timeout = OUTAGE_WAIT_SECONDS if waits_longer else PING_TIMEOUT_SECONDS
+        timeout = max(timeout, PING_FRACTION_OF_LOGIN * connector.selector.login_seconds)
         try:
             async with asyncio.timeout(timeout):
                 if self._meter is None:

@@ -17,7 +17,6 @@ from proxy.backoff import next_backoff
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.errors import DRIVER_ERRORS
 from proxy.postgres.lag import LagMeter
-from proxy.postgres.server_selection import CONNECT_TIMEOUT_SECONDS
 
 CONNECTIONS_PER_ATTEMPT: Final = 3
 ATTEMPT_TIMEOUT_SECONDS: Final = 1.0
@@ -37,15 +36,16 @@ class ConnectionReplacer:
         self._backoff = 0.0
         self._next_attempt_at = 0.0
 
-    async def renew(self, current: TrackedConnection) -> TrackedConnection | None:
+    async def renew(self, current: TrackedConnection, timeout: float) -> TrackedConnection | None:
         """Return a new connection if `current` has expired. The caller then closes `current`.
 
-        If no connection can be opened, or the new one lags more, `current` gets another lifetime.
+        If no connection can be opened within `timeout` seconds, or the new one lags more, `current`
+        gets another lifetime.
         """
         if not current.has_expired:
             return None
         current.restart_lifetime()
-        candidate = await self._open_measured(CONNECT_TIMEOUT_SECONDS)
+        candidate = await self._open_measured(timeout)
         if candidate is None or candidate.incarnation == current.incarnation:
             return candidate
         if not current.is_closed() and self._is_fresher(current, candidate):

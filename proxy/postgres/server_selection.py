@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
@@ -28,7 +28,10 @@ from proxy.postgres.server_info import ServerInfo, read_server_info
 from proxy.postgres.timelines import Timelines
 from proxy.routing.freshness import Freshness
 
-CONNECT_TIMEOUT_SECONDS: Final = 5.0
+# A login is overdue after this long, unless the current server's logins take about as long.
+OVERDUE_LOGIN_SECONDS: Final = 5.0
+# The fraction by which a slow login may exceed the previous one without being overdue.
+SLOW_LOGIN_TOLERANCE: Final = 0.25
 # A server counts as unresponsive once it is this much slower than expected.
 RESPONSE_MARGIN_SECONDS: Final = 1.0
 # One address can lead to both sides of a failover, so a superseded server is not the last word.
@@ -53,11 +56,13 @@ class DatabaseServer:
         host_index: Its index in the URI's host list.
         info: Its state when the connection was opened.
         freshness: How current its data was then, or None if unknown or not measured.
+        login_seconds: How long it took to connect and to read the above.
     """
 
     host_index: int
     info: ServerInfo
     freshness: Freshness | None = None
+    login_seconds: float = 0.0
 
 
 class NoSuitableServerError(ConnectionRefusedError):
@@ -172,9 +177,12 @@ def select_reader(
 class ServerSelector:
     """Connects to a URI's hosts concurrently and keeps the connection to the best one.
 
+    A slow host cannot be told from a dead one until it responds. An overdue login therefore never
+    delays the use of another suitable host, and only some attempts wait for it at all.
+
     Attributes:
         response_timeout: Seconds after which a server counts as unresponsive. It adapts to the
-            duration of the last connection attempt, which takes about ten round trips.
+            duration of the current server's last login, which takes about ten round trips.
         timelines: What all connection attempts have found, including the discarded ones.
     """
 
@@ -186,9 +194,11 @@ class ServerSelector:
         needs_primary: bool,
         timeout: float,
         has_connections: Callable[[], bool],
+        close_superseded: Callable[[], None],
     ) -> None:
         self._has_connections = has_connections
-        self.response_timeout = CONNECT_TIMEOUT_SECONDS
+        self._close_superseded = close_superseded
+        self.response_timeout = max(timeout, OVERDUE_LOGIN_SECONDS)
         self.timelines = Timelines()
         self._meter = meter
         self._current: DatabaseServer | None = None
@@ -199,7 +209,17 @@ class ServerSelector:
             for host, port in zip(uri.hosts, uri.ports, strict=True)
         ]
         self._is_multi_host = len(self._host_uris) > 1
-        self._connect_timeout = min(timeout, CONNECT_TIMEOUT_SECONDS)
+        self._login_timeout = timeout
+
+    @property
+    def login_seconds(self) -> float:
+        """How long the current server's last login took, or 0 if there has been none."""
+        return 0.0 if self._current is None else self._current.login_seconds
+
+    @property
+    def overdue_seconds(self) -> float:
+        """The duration after which a login is overdue."""
+        return _overdue_after(self.login_seconds)
 
     async def connect(
         self, dial: Dial, *, reselect: bool = False
@@ -210,15 +230,19 @@ class ServerSelector:
             dial: Opens a connection to one host.
             reselect: Compare all hosts even if the current server is still usable.
         """
+        all_hosts = range(len(self._host_uris))
         if not self._is_multi_host:
             for _ in range(ATTEMPTS_PER_ADDRESS - 1):
                 with suppress(SupersededServerError):
-                    return await self._connect_to_best([0], dial)
+                    return await self._connect_to_best(all_hosts, dial, waits_if_overdue=True)
         elif self._current is not None and not reselect:
+            # Requests must not wait for a dead host. The next reselection finds a slow one.
+            current_host = [self._current.host_index]
             with suppress(*DRIVER_ERRORS):
                 async with asyncio.timeout(self.response_timeout):
-                    return await self._connect_to_best([self._current.host_index], dial)
-        return await self._connect_to_best(range(len(self._host_uris)), dial)
+                    return await self._connect_to_best(current_host, dial, waits_if_overdue=False)
+            return await self._connect_to_best(all_hosts, dial, waits_if_overdue=False)
+        return await self._connect_to_best(all_hosts, dial, waits_if_overdue=True)
 
     def prefix_with_host(self, message: str) -> str:
         """Prefix a message with the current server's address, if the URI has several hosts."""
@@ -227,12 +251,31 @@ class ServerSelector:
         return f"{self._address(self._current.host_index)}: {message}"
 
     async def _connect_to_best(
-        self, host_indexes: Iterable[int], dial: Dial
+        self, host_indexes: Sequence[int], dial: Dial, *, waits_if_overdue: bool
     ) -> tuple[DatabaseServer, TrackedConnection]:
+        """Connect to the best of some hosts.
+
+        Args:
+            waits_if_overdue: If no host is suitable, let overdue logins take their full timeout.
+                The other hosts are retried meanwhile, because one may be starting or be promoted.
+        """
         attempts = {index: asyncio.create_task(self._open(index, dial)) for index in host_indexes}
+        first_attempts = list(attempts.values())
         try:
-            await self._wait_for(attempts.values())
-            self._current = self._select(attempts)
+            while True:
+                await self._wait_for(attempts.values())
+                try:
+                    self._current = self._select(attempts)
+                    break
+                except DRIVER_ERRORS:
+                    if not waits_if_overdue or all(attempt.done() for attempt in first_attempts):
+                        raise
+                self._close_superseded()
+                for index, attempt in attempts.items():
+                    if attempt.done():
+                        _discard_connection(attempt)
+                        attempts[index] = asyncio.create_task(self._open(index, dial))
+            self.response_timeout = _response_timeout(self._current.login_seconds)
             return attempts.pop(self._current.host_index).result()
         finally:
             for unused in attempts.values():
@@ -240,19 +283,23 @@ class ServerSelector:
                 unused.add_done_callback(_discard_connection)
 
     async def _wait_for(self, attempts: Collection[_ConnectTask]) -> None:
-        """Wait for all attempts, but not much longer than the first successful one took."""
-        started = time.monotonic()
+        """Wait for all attempts until they are overdue, or much slower than a successful one."""
+        deadline = time.monotonic() + self.overdue_seconds
         pending = set(attempts)
-        while pending:
-            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-            if any(attempt.exception() is None for attempt in done):
-                self.response_timeout = RESPONSE_MARGIN_SECONDS + 2 * (time.monotonic() - started)
-                break
-        if pending:
-            await asyncio.wait(pending, timeout=self.response_timeout)
+        while pending and (timeout := deadline - time.monotonic()) > 0:
+            done, pending = await asyncio.wait(
+                pending, timeout=timeout, return_when=asyncio.FIRST_COMPLETED
+            )
+            servers = [attempt.result()[0] for attempt in done if attempt.exception() is None]
+            if servers and pending:
+                seconds = servers[0].login_seconds
+                timeout = min(_response_timeout(seconds), _overdue_after(seconds) - seconds)
+                await asyncio.wait(pending, timeout=timeout)
+                return
 
     async def _open(self, host_index: int, dial: Dial) -> tuple[DatabaseServer, TrackedConnection]:
-        async with asyncio.timeout(self._connect_timeout):
+        started = time.monotonic()
+        async with asyncio.timeout(self._login_timeout):
             connection = await dial(self._host_uris[host_index])
             try:
                 info = await read_server_info(connection)
@@ -263,7 +310,8 @@ class ServerSelector:
                 connection.terminate()
                 raise
         self.timelines.record(info, heartbeat)
-        return DatabaseServer(host_index, info, connection.freshness), connection
+        login_seconds = time.monotonic() - started
+        return DatabaseServer(host_index, info, connection.freshness, login_seconds), connection
 
     async def _measure(self, connection: TrackedConnection) -> Heartbeat | None:
         """Measure a connection's lag if possible, and return the heartbeat that it sees."""
@@ -342,6 +390,14 @@ class ServerSelector:
     def _address(self, host_index: int) -> str:
         uri = self._host_uris[host_index]
         return join_address(uri.hosts[0], uri.ports[0] or DEFAULT_PORT)
+
+
+def _response_timeout(login_seconds: float) -> float:
+    return RESPONSE_MARGIN_SECONDS + 2 * login_seconds
+
+
+def _overdue_after(login_seconds: float) -> float:
+    return max(OVERDUE_LOGIN_SECONDS, (1 + SLOW_LOGIN_TOLERANCE) * login_seconds)
 
 
 def _discard_connection(attempt: _ConnectTask) -> None:
