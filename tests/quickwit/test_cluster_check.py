@@ -31,10 +31,19 @@ DIVERGED: Final = "database is not following the primary database"
 DETECTION_SECONDS: Final = 30
 MAX_LAG_SECONDS: Final = 10
 SOAK_SECONDS: Final = scaled(600)
-# Python imports this module at startup, if it is on the path.
-SHIFTED_CLOCK: Final = (
-    "import time\nreal_time = time.time\ntime.time = lambda: real_time() + {offset}\n"
-)
+# Python imports this module at startup. grpcio keeps the real time, or its deadlines would shift.
+SHIFTED_CLOCK: Final = """
+import sys
+import time
+
+real_time = time.time
+
+def shifted_time():
+    is_ours = sys._getframe(1).f_globals.get("__name__", "").startswith("proxy.")
+    return real_time() + ({offset} if is_ours else 0)
+
+time.time = shifted_time
+"""
 
 
 @asynccontextmanager
@@ -176,4 +185,5 @@ async def test_routine_events_raise_no_alarm(
         assert [node.count_in_log("node is not ready") for node in nodes] == unready_before
         for node in nodes:
             assert node.count_in_log("database_diverged") == 0, node.log_tail()
-            assert "unable to check" not in await read_text(node, "/status.txt")
+            problems = await read_text(node, "/health/readyz?verbose")
+            assert "cluster_check_failed" not in problems, problems
