@@ -1,4 +1,4 @@
-"""Follows docs/compose.md and docs/recovery.md. The tests share one stack, and run in order."""
+"""Follows docs/compose.md and docs/recovery-compose.md, in order and on one shared stack."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def test_search_without_databases(stack: Stack) -> None:
 def recovery_script(*texts: str, has_newer_file: bool) -> str:
     """Join the guide's blocks for steps 1 to 5, which must run in one shell."""
     texts = ("compose stop --timeout", *texts, "\nrestore replica-1")
-    pages = blocks(ROOT / "docs" / "recovery.md")
+    pages = blocks(ROOT / "docs" / "recovery-compose.md")
     script = "".join(block.text for text in texts for block in pages if text in f"\n{block.text}")
     return script if has_newer_file else script.replace(" --newer newer.sqlite", "")
 

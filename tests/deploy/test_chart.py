@@ -27,7 +27,7 @@ from tests.deploy.helm import (
     render,
 )
 from tests.deploy.values_schema import CHART
-from tests.docs.pages import PAGES, ROOT, blocks
+from tests.docs.pages import KUBERNETES_PAGES, PAGES, ROOT, blocks
 
 pytestmark = pytest.mark.slow
 
@@ -825,8 +825,12 @@ def test_helm_test_queries_the_status_through_the_network_policy() -> None:
 
 
 def test_documented_values_are_accepted() -> None:
-    page = ROOT / "docs" / "kubernetes.md"
-    examples = [block.text for block in blocks(page) if block.needs == "the chart's values"]
+    examples = [
+        block.text
+        for page in KUBERNETES_PAGES
+        for block in blocks(page)
+        if block.needs == "the chart's values"
+    ]
     assert examples
     for example in examples:
         validate(render(YAML(typ="safe").load(example)))
@@ -841,7 +845,7 @@ def test_search_only_values_never_replace_those_of_the_user() -> None:
     assert seeds["name"] == "QW_PEER_SEEDS"
     assert tuple(seeds["value"].split(",")) == node_config({}).peer_seeds
 
-    examples = blocks(ROOT / "docs" / "kubernetes.md")
+    examples = blocks(ROOT / "docs" / "kubernetes-search-only.md")
     commands = [block.text for block in examples if "search-only.yaml" in block.text]
     assert commands
     for command in commands:
@@ -849,8 +853,8 @@ def test_search_only_values_never_replace_those_of_the_user() -> None:
 
 
 def test_documented_commands_use_valid_values() -> None:
-    page = (ROOT / "docs" / "kubernetes.md").read_text().replace("\\\n", "")
-    commands = re.findall(r"^helm (?:install|upgrade) metastore-proxy .*--set (\S+)", page, re.M)
+    text = "".join(page.read_text() for page in KUBERNETES_PAGES).replace("\\\n", "")
+    commands = re.findall(r"^helm (?:install|upgrade) metastore-proxy .*--set (\S+)", text, re.M)
     assert commands
     for settings in commands:
         result = helm("template", CHART, f"--set={settings}")

@@ -1,4 +1,4 @@
-"""Runs the procedures in docs/kubernetes.md and docs/recovery.md on a real cluster, under load.
+"""Runs the procedures of the Kubernetes and recovery guides on a real cluster, under load.
 
 The tests share their installations and run in order, as an operator would work through the page.
 """
@@ -18,7 +18,7 @@ import msgspec
 import pytest
 
 from tests.deploy.helm import Values
-from tests.docs.pages import ROOT
+from tests.docs.pages import KUBERNETES_PAGES, ROOT
 from tests.kubernetes.cluster import QUICKWIT_CHART, TIMEOUT_SECONDS, CommandError, run, wait_until
 from tests.kubernetes.installation import INDEX_ID, Installation, index_config, recipe
 from tests.kubernetes.quick_start import QuickStart
@@ -127,8 +127,8 @@ def test_first_install_after_quickwit_without_metastore(second: Installation) ->
 
 
 def test_documented_upgrade_finds_the_installed_version(starting_main: Installation) -> None:
-    page = "".join((ROOT / name).read_text("utf-8") for name in ("README.md", "docs/kubernetes.md"))
-    (script,) = set(re.findall(r"helm get metadata quickwit -n quickwit \| (.+)\)", page))
+    text = "".join(page.read_text("utf-8") for page in (ROOT / "README.md", *KUBERNETES_PAGES))
+    (script,) = set(re.findall(r"helm get metadata quickwit -n quickwit \| (.+)\)", text))
     metadata = starting_main.namespace.helm("get", "metadata", "quickwit")
     version = subprocess.check_output(["/bin/sh", "-c", script], input=metadata, text=True)
     assert f"version: {version.strip()}" in run("helm", "show", "chart", QUICKWIT_CHART).split("\n")
@@ -141,7 +141,7 @@ def test_first_install_on_the_wrong_database_fails(main: Installation) -> None:
         pods = main.proxy.pods("read-replica")
         assert list(pods.values()) == [False, False]
         for pod in pods:
-            assert "finds none of them" in main.namespace.kubectl("logs", pod)
+            assert "tables were never created" in main.namespace.kubectl("logs", pod)
         main.proxy.uninstall()
         main.namespace.kubectl("delete", "secret", "metastore-proxy")
 

@@ -1,4 +1,4 @@
-"""Runs the commands of `docs/recovery.md` for hosts, as they are written."""
+"""Runs the recovery guide's commands for hosts, as they are written."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.quickwit import QuickwitProcess
 from tests.support.waiting import until
 
+HOST_PAGES: Final = ("recovery.md", "recovery-variants.md", "recovery-details.md")
 TIMEOUT_SECONDS: Final = 240
 # As in the guide.
 FLUSH_AFTER_SECONDS: Final = 10
@@ -38,8 +39,9 @@ def guide_script(text: str) -> str:
     """Return the code block for hosts that contains a text."""
     (script,) = (
         block.text
-        for block in blocks(ROOT / "docs" / "recovery.md")
-        if text in block.text and not re.search("kubectl|docker|replica-1", block.text)
+        for page in HOST_PAGES
+        for block in blocks(ROOT / "docs" / page)
+        if text in block.text
     )
     return script
 
@@ -135,7 +137,7 @@ class Operator:
 
     async def close_shards(self) -> None:
         """Close the shards of a PostgreSQL backup."""
-        page = (ROOT / "docs" / "recovery.md").read_text("utf-8")
+        page = (ROOT / "docs" / "recovery-variants.md").read_text("utf-8")
         (sql,) = re.findall("`(UPDATE shards .*)`", page)
         await self.value(sql)
 

@@ -105,6 +105,7 @@ metastore:
     uriSecret: {name: metastore-proxy, key: primary-uri}
     uri: ""
     passwordSecret: {name: "", key: password}
+  # Do not add a CPU limit, because a throttled primary node slows down indexing.
   resources:
     requests: {cpu: 250m, memory: 128Mi}
     limits: {memory: 512Mi}
