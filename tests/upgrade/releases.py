@@ -14,7 +14,13 @@ from tests.docs.pages import ROOT
 from tests.support.processes import NodeProcess
 
 # The commit or tag of every earlier release since 0.5, oldest first.
-REVISIONS: Final = {"0.5.0": "c876b62", "0.6.0": "38fa6c6", "0.7.0": "d5d0353", "0.8.0": "82300db"}
+REVISIONS: Final = {
+    "0.5.0": "c876b62",
+    "0.6.0": "38fa6c6",
+    "0.7.0": "d5d0353",
+    "0.8.0": "82300db",
+    "0.9.0": "6dac9f2",
+}
 PREVIOUS_VERSION: Final = list(REVISIONS)[-1]
 
 

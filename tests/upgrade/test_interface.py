@@ -9,11 +9,10 @@ from tests.docs.pages import ROOT
 from tests.upgrade import interface
 from tests.upgrade.releases import PREVIOUS_VERSION, REVISIONS, install, run
 
-# By the last release that had them. That release must have deprecated them, unless it was never
-# published, as 0.8.0 was not.
-REMOVED: Final[dict[str, set[str]]] = {
-    "0.8.0": {"alert MetastoreProxyCacheCopied", "metric metastore_proxy_cache_routine_copies"},
-}
+# By the last release that had them. That release must have deprecated them.
+REMOVED: Final[dict[str, set[str]]] = {}
+# The changelog leaves these to Git's history, but their backups must still be restored.
+UNPUBLISHED: Final = ("0.8.0", "0.7.0", "0.6.0", "0.5.0")
 
 
 def test_no_name_is_removed_or_redefined() -> None:
@@ -28,5 +27,5 @@ def test_no_name_is_removed_or_redefined() -> None:
 
 def test_every_earlier_release_is_tested() -> None:
     changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
-    _current, *earlier = re.findall(r"^## (\S+)", changelog, re.MULTILINE)
-    assert list(reversed(REVISIONS)) == earlier[: earlier.index("0.5.0") + 1]
+    _current, *earlier = re.findall(r"^## (\d\S+)", changelog, re.MULTILINE)
+    assert list(reversed(REVISIONS)) == [*earlier, *UNPUBLISHED]
