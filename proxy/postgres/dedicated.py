@@ -39,6 +39,9 @@ class DedicatedConnection:
         """
         async with self._lock:
             selector = self._database.connector.selector
+            if not selector.login_seconds:
+                # The timeout is derived from a login, and cannot be changed on an open connection.
+                await self._database.connector.check_login()
             timeout = selector.response_timeout
             try:
                 if self._connection is not None:

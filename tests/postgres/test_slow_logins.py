@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from itertools import permutations
 from urllib.parse import urlsplit
 
@@ -15,6 +15,7 @@ from proxy import errors
 from proxy.cli.demo.processes import free_port
 from proxy.config import PoolSettings
 from proxy.postgres import QueryRunner
+from proxy.postgres.dedicated import DedicatedConnection
 from proxy.roles import Role
 from tests.postgres.support import Network, database_at, opened, unresponsive_server
 from tests.support.cluster import DATABASE, create_index_request, dedicated_cluster
@@ -93,6 +94,15 @@ async def test_expired_connection_is_replaced_with_one_login(pg: PostgresPair) -
         (connection,) = database.connector.open_connections
         await until(lambda: connection.has_expired)
         assert await runner.fetchval("SELECT pg_backend_pid()") != first_pid
+
+
+async def test_first_dedicated_connection_does_not_inherit_the_login_timeout(
+    pg: PostgresPair,
+) -> None:
+    dedicated = DedicatedConnection(database_at(pg.primary_uri(), PATIENT), "test")
+    with closing(dedicated), pytest.raises(errors.Timeout):
+        async with dedicated.acquire() as connection:
+            await connection.execute("SELECT pg_sleep(20)")
 
 
 async def test_idle_connection_survives_a_round_trip_of_over_a_second(pg: PostgresPair) -> None:
