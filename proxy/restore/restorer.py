@@ -180,7 +180,7 @@ async def _describe_leftovers(plan: RestorePlan, target: Target) -> None:
         plan.warnings.append(
             "an earlier restore wrote to the target, and no file was saved after it, so this "
             'restore may lack what that one brought back: see "Repeating a restore" in '
-            "docs/recovery.md"
+            "docs/recovery-variants.md"
         )
     if plan.is_partial:
         return

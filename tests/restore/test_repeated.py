@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
 from pathlib import Path
 
 import pytest
 
 from proxy.cache.records import RESTORE_KEY
+from tests.docs.pages import ROOT
 from tests.restore.conftest import Scenario, select
 from tests.restore.test_newer import create_index_at, set_retention
 from tests.restore.test_restore import SHARDS, advance, create_index, metadata
 from tests.support.documents import offset, uid_text
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -46,6 +50,44 @@ async def test_restored_splits_are_not_mistaken_for_an_old_dumps(
     assert "1 of the newer file's splits (7 documents) predate the first file, and are rest" in out
     assert "3 splits added" in out
     assert EARLIER_RESTORE not in out
+
+
+async def test_guide_saves_the_forgotten_cache_rather_than_the_restored_one(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One node has both files: the one that it saved, and the live one that is waiting."""
+    guide = (ROOT / "docs" / "recovery-variants.md").read_text("utf-8")
+    options = re.findall(r"reports `cache_waiting`, pass `(\S+)` to `cache save`", guide)
+    node = scenario.original
+    name = node.standby.database.uri.database
+    monkeypatch.setenv("QW_METASTORE_URI", scenario.target_database.pair.primary_uri(name))
+
+    async def empty_database() -> None:
+        await node.sync(cache)
+        await node.execute("TRUNCATE indexes CASCADE")
+        await until(lambda: cache.status.is_waiting)
+
+    await node.publish(await node.create_index(), "lost")
+    async with node.synced_cache() as cache:
+        await empty_database()
+        # An index's creation time has whole seconds, and must not predate the last sync.
+        await asyncio.sleep(1)
+        await node.publish(await node.create_index(), "after")
+        await until(lambda: cache.status.saved and cache.status.problem is None)
+        await scenario.save_live_cache()
+        await empty_database()
+        await scenario.restore("--yes")
+
+        scenario.path.unlink()
+        await scenario.run("cache", "save", str(scenario.path), *options)
+        node.file.unlink()
+        await until(lambda: cache.status.problem is None and not cache.status.is_waiting)
+        await node.sync(cache)
+        await node.sync(cache)
+        await scenario.run("cache", "save", str(scenario.newer_path), "--live")
+        await empty_database()
+        await scenario.restore("--yes", scenario.newer)
+    assert sorted(await select(node, "SELECT split_id FROM splits")) == [("after",), ("lost",)]
 
 
 async def test_time_of_the_earlier_restore_does_not_matter(
