@@ -127,7 +127,6 @@ async def test_node_with_the_uri_of_an_empty_database_never_serves_it_once_ready
 ) -> None:
     config = local_config("primary", Role.METASTORE, migrated_database, heartbeat_interval=0.1)
     async with running(config) as primary:
-        index_uid = await create_splits(address(primary), migrated_database, "logs", 3)
         await until(lambda: primary.state.upstreams[0].report.database.writes_heartbeat)
         # The cache is loaded before the node finds the primary node, and looks fresh.
         config = local_config("new", Role.READ_REPLICA, max_lag=600.0)
@@ -136,9 +135,15 @@ async def test_node_with_the_uri_of_an_empty_database_never_serves_it_once_ready
             pass
         config = replace(config, peer_seeds=(primary.components.membership.gossip_address,))
         async with running(config, is_ready=False) as new:
+            # The cluster check lets it through, because there are no splits to compare yet.
             await until(lambda: new.state.is_ready)
+            assert new.state.freshness is None
+            index_uid = await create_splits(address(primary), migrated_database, "logs", 3)
             assert len((await search(address(new), index_uid)).split_ids) == 3
             await wait_for_problem(new, ProblemCode.DATABASE_DIVERGED)
+        async with running(config, is_ready=False) as new:
+            await until(lambda: "it lacks split" in state_tracker.not_ready_reason(new.state))
+            assert not new.state.is_ready
 
 
 @pytest.mark.parametrize("is_announced", [False, True], ids=["crash", "shutdown"])

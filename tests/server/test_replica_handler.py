@@ -227,5 +227,5 @@ async def test_node_that_may_not_fall_back_to_its_only_candidate_is_not_ready(
             async with running(config, is_ready=False) as node:
                 await until(lambda: any(peer.has_database for peer in node.state.backends))
                 await until(lambda: node.state.has_primary)
-                await until(lambda: not node.state.report.upstreams[0].blocks_readiness)
+                await until(lambda: node.state.report.upstreams[0].readiness_problem is None)
                 assert node.state.is_ready == (limit > 0)
