@@ -73,11 +73,16 @@ class ClusterCheck:
         self._warn_at = math.inf
         self._failure = ""
 
-    def readiness_problem(self, *, has_cache: bool) -> Problem | None:
-        """Return why a new node must stay unready. In an outage, it can forward searches."""
+    def readiness_problem(self, *, has_earlier_cache: bool) -> Problem | None:
+        """Return why a new node must stay unready. In an outage, it can forward searches.
+
+        Args:
+            has_earlier_cache: Whether the node can serve a cache from before it started. One that
+                has just been synced from the rejected database is no reason to become ready.
+        """
         report = self._monitor.report
         if report.problem is not None:
-            return report.problem if report.is_uri_rejected and not has_cache else None
+            return report.problem if report.is_uri_rejected and not has_earlier_cache else None
         if not self._state.blocks_readiness or time.monotonic() > self._response_deadline:
             return None
         detail = "comparing the database with the primary node's"

@@ -110,7 +110,8 @@ class Upstream:
         check = self._cluster_check
         if check is None:
             return UpstreamReport(self.monitor.report, cache, self.name)
-        problem = check.readiness_problem(has_cache=cache is not None and cache.is_available)
+        has_earlier_cache = cache is not None and cache.is_available and not cache.has_synced
+        problem = check.readiness_problem(has_earlier_cache=has_earlier_cache)
         return UpstreamReport(self.monitor.report, cache, self.name, problem, check.warning)
 
     async def _run(self, task: Callable[[], Awaitable[None]]) -> None:
