@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -151,6 +152,8 @@ async def test_interrupted_command_leaves_its_commit_waiting(
             env=child_environment({"QW_METASTORE_URI": scratch.primary_uri}),
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
+            # A test run in the background would pass on that it ignores SIGINT.
+            preexec_fn=partial(signal.signal, signal.SIGINT, signal.SIG_DFL),
         )
         await wait_for_waiting_commits(server)
         process.send_signal(number)

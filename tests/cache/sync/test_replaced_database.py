@@ -513,6 +513,8 @@ async def test_disk_snapshot_is_noticed_before_anything_is_written_to_it(
             await server.start()
         async with writing_to(pair.primary) as writer:
             await writer.publish(uid, "b")
+            # Cloning runs `replication.sql`, whose transactions must not make up for the lost ones.
+            await writer.publish(uid, "c")
         async with harness.synced_cache():
             pass
         for server in pair.servers:
@@ -528,7 +530,7 @@ async def test_disk_snapshot_is_noticed_before_anything_is_written_to_it(
         harness.standby.database.meter = LagMeter(max_lag=60)
         async with harness.running_cache() as cache:
             await until_waiting(cache, "lacks the newest" if is_recloned else "standby is behind")
-            assert await listed(cache, uid) == {"a", "b"}
+            assert await listed(cache, uid) == {"a", "b", "c"}
 
 
 async def upgrade(old: PostgresServer, new: PostgresServer) -> None:
