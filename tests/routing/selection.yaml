@@ -353,6 +353,10 @@
   backends: p1+ r1+ r2+ r3+
   in_flight: {r1: 9, r2: 1, r3: 1}
   expect: [r2 replica, r3 replica]
+- name: least busy of three replicas does not get every call
+  backends: p1+ r1+ r2+ r3+
+  in_flight: {r1: 9, r2: 2, r3: 1}
+  expect: [r2 replica, r3 replica]
 - name: equally loaded replicas share the calls
   backends: p1+ r1+ r2+
   in_flight: {r1: 3, r2: 3}
@@ -505,6 +509,13 @@
   backends: p1- r1+ r2+
   max_lag: 10
   lag: {r1: 30, r2: 30}
+  cached: [r1, r2]
+  no_database: [r1]
+  expect: [r2 stale]
+- name: frozen cache yields to a syncing one that has measured the same heartbeat later
+  backends: p1- r1+ r2+
+  max_lag: 10
+  lag: {r1: 30, r2: 30.3}
   cached: [r1, r2]
   no_database: [r1]
   expect: [r2 stale]

@@ -41,6 +41,7 @@ def test_successful_probe_closes_the_breaker() -> None:
     breaker = open_breaker()
     breaker.record_start(10.0)
     # Other calls are blocked until the probe finishes.
+    assert not breaker.allows_call(10.0)
     assert breaker.open_until == 10.0 + HALF_OPEN_TIMEOUT_SECONDS
     breaker.record_success()
     assert breaker.open_until is None
@@ -56,6 +57,7 @@ def test_failed_probe_doubles_the_backoff() -> None:
         assert breaker.record_failure(now)
         backoff = min(MAX_BACKOFF_SECONDS, 2 * backoff)
         assert backoff / 2 <= breaker.open_until - now <= backoff
+    assert backoff > INITIAL_BACKOFF_SECONDS
 
 
 def test_another_probe_is_allowed_after_a_timeout() -> None:
@@ -65,3 +67,14 @@ def test_another_probe_is_allowed_after_a_timeout() -> None:
     assert breaker.open_until == 10.0 + 2 * HALF_OPEN_TIMEOUT_SECONDS
     breaker.record_success()
     assert breaker.open_until is None
+
+
+def test_recovered_breaker_starts_over() -> None:
+    breaker = open_breaker()
+    breaker.record_start(10.0)
+    breaker.record_success()
+    breaker.record_start(11.0)
+    results = [breaker.record_failure(11.0) for _ in range(FAILURE_THRESHOLD)]
+    assert results == [False, False, True]
+    assert not breaker.allows_call(11.0)
+    assert breaker.allows_call(11.0 + INITIAL_BACKOFF_SECONDS)

@@ -25,12 +25,14 @@ def test_headers_accept_text_and_bytes() -> None:
     headers = read_headers(
         READ,
         [
+            ("traceparent", "x"),
             ("x-metastore-max-lag", " .5 "),
+            ("x-metastore-preferred-lag", "0.25"),
             ("x-metastore-allow-replica", b"TRUE"),
             ("x-metastore-consistency", "Primary"),
         ],
     )
-    assert headers == RequestHeaders(0.5, Consistency.PRIMARY, True)
+    assert headers == RequestHeaders(0.5, Consistency.PRIMARY, True, 0.25)
 
 
 @pytest.mark.parametrize(
@@ -38,10 +40,10 @@ def test_headers_accept_text_and_bytes() -> None:
     [
         ("max-lag", ["", "-1", "nan", "inf", "1e3", "1_0", "1s", "1,5", ".", "9" * 20, "٣"]),
         ("consistency", ["", "session", "strong"]),
-        ("allow-replica", ["", "1", "yes"]),
+        ("allow-replica", ["", "1", "yes", b"\xff"]),
     ],
 )
-def test_malformed_value_is_rejected(header: str, values: list[str]) -> None:
+def test_malformed_value_is_rejected(header: str, values: list[str | bytes]) -> None:
     for value in values:
         with pytest.raises(InvalidArgument, match=f"x-metastore-{header}"):
             read_headers(READ, [(f"x-metastore-{header}", value)])
@@ -78,6 +80,8 @@ def test_conflicting_values_are_rejected() -> None:
 
 def test_lag_rounds_up_and_limit_rounds_down() -> None:
     assert (format_lag(0.2501), format_lag(0.0)) == ("0.251", "0.000")
+    assert format_lag(3600.0) == "3600.000"
+    assert format_max_lag(2 / 3) == "0.666666"
     assert (format_max_lag(1 / 3), format_max_lag(10.0)) == ("0.333333", "10")
 
 

@@ -17,6 +17,7 @@ from proxy.routing.ranking import (
     Condition,
     LagLimits,
     best_candidates,
+    lowest_limit,
 )
 
 # Whole seconds make ties, and lags exactly at a limit, common.
@@ -163,3 +164,50 @@ def test_one_stale_database_moves_the_whole_read_to_a_fresh_node(lag: float | No
     peer = Candidate(CandidateKind.REPLICA_NODE, 2.0, name="peer")
     assert best_candidates([fresh, stale, peer], LagLimits(10.0), ("a", "b")) == [peer]
     assert best_candidates([fresh, stale], LagLimits(10.0, 10.0), ("a", "b")) == []
+
+
+@pytest.mark.parametrize(
+    ("limits", "fields", "expected"),
+    [
+        (LagLimits(), {"lag": 1.0}, LagLimits()),
+        (LagLimits(10.0), {"lag": 1.0}, LagLimits(10.0, 10.0)),
+        (LagLimits(10.0), {"lag": 30.0}, LagLimits(10.0, 40.0)),
+        (LagLimits(10.0, 35.0), {"lag": 30.0}, LagLimits(10.0, 35.0)),
+        (LagLimits(10.0), {"lag": None}, LagLimits(10.0)),
+        (LagLimits(10.0), {"lag": 30.0, "condition": Condition.FAILING}, LagLimits(10.0, 10.0)),
+        (LagLimits(10.0), {"lag": 30.0, "has_rejected": True}, LagLimits(10.0)),
+    ],
+    ids=["no limit", "fresh", "stale", "hard limit", "unknown lag", "unusable", "second attempt"],
+)
+def test_attempt_may_not_be_much_older_than_it_was_ranked(
+    limits: LagLimits, fields: dict[str, object], expected: LagLimits
+) -> None:
+    assert limits.for_attempt(Candidate(CandidateKind.DATABASE, **fields)) == expected
+
+
+def test_key_identifies_a_candidate_whatever_its_state() -> None:
+    cache = Candidate(CandidateKind.CACHE, 1.0, name="a")
+    assert cache.key == replace(cache, lag=2.0, condition=Condition.FAILING).key
+    assert cache.key != replace(cache, name="b").key
+    assert cache.key != replace(cache, kind=CandidateKind.DATABASE).key
+
+
+def test_only_the_cache_and_the_database_are_local() -> None:
+    local = [kind for kind in CandidateKind if Candidate(kind, 0.0).is_local]
+    assert local == [CandidateKind.CACHE, CandidateKind.DATABASE]
+
+
+def test_read_that_needs_no_database_is_served_locally() -> None:
+    peer = Candidate(CandidateKind.REPLICA_NODE, 0.0, name="peer")
+    (combined,) = best_candidates([peer], LagLimits(10.0), ())
+    assert combined == Candidate(CandidateKind.CACHE, 0.0, parts=[])
+
+
+def test_no_limits_combine_to_no_limit() -> None:
+    assert lowest_limit(None, None) is None
+
+
+def test_draining_router_is_tried_before_a_relay() -> None:
+    relay = Candidate(CandidateKind.RELAY, 0.0, Condition.RESPONDING)
+    router = Candidate(CandidateKind.ROUTER, 0.0, Condition.RESPONDING)
+    assert best_candidates([relay, router], LagLimits()) == [router]

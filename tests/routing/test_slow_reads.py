@@ -32,7 +32,7 @@ def test_reads_that_a_later_one_has_overtaken_do_not_count() -> None:
     detector = SlowReadDetector()
     detector.record_response(started_at=1.0)
     for _ in range(10):
-        detector.record_timeout(started_at=0.0, now=TIMEOUT_SECONDS)
+        assert not detector.record_timeout(started_at=0.0, now=TIMEOUT_SECONDS)
     assert not detector.is_slow(TIMEOUT_SECONDS)
 
 
@@ -55,3 +55,12 @@ def test_successful_probe_ends_the_demotion() -> None:
     assert detector.is_slow(now)
     detector.record_response(now)
     assert not detector.is_slow(now)
+
+
+def test_recovered_backend_starts_with_the_initial_backoff() -> None:
+    detector = slow_detector()
+    detector.record_response(started_at=1.0)
+    for _ in range(TIMEOUT_THRESHOLD):
+        detector.record_timeout(started_at=2.0, now=5.0)
+    assert detector.is_slow(5.0)
+    assert not detector.is_slow(5.0 + INITIAL_BACKOFF_SECONDS)

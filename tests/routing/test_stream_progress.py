@@ -6,6 +6,8 @@ import pytest
 
 from proxy.routing.stream_progress import StreamProgress
 
+START = 1000.0
+
 
 @pytest.mark.parametrize(
     ("messages_at", "max_silence", "stalled_at"),
@@ -22,11 +24,11 @@ def test_silence_depends_on_earlier_messages(
     messages_at: list[float], max_silence: float, stalled_at: float
 ) -> None:
     progress = StreamProgress(max_silence)
-    progress.record_headers(0.0)
-    for now in messages_at:
-        progress.record_message(now)
-    assert progress.is_receiving(stalled_at - 0.01, is_node_responsive=False)
-    assert not progress.is_receiving(stalled_at + 0.01, is_node_responsive=False)
+    progress.record_headers(START)
+    for elapsed in messages_at:
+        progress.record_message(START + elapsed)
+    assert progress.is_receiving(START + stalled_at - 0.01, is_node_responsive=False)
+    assert not progress.is_receiving(START + stalled_at + 0.01, is_node_responsive=False)
 
 
 def test_slow_query_does_not_extend_the_silence() -> None:

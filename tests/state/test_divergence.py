@@ -74,6 +74,9 @@ CASES: Final = {
     "divergence makes the lag unknown": Case(DIVERGED, lag=None, had_diverged=True),
     "a deletion does not end it": Case("diverged blocks", is_listed=False, had_diverged=True),
     "a timely split ends it": Case("", waited=14, state="Published", lag=None, had_diverged=True),
+    "a split within a larger limit ends it": Case(
+        "", waited=60, max_lag=60, state="Published", lag=None, had_diverged=True
+    ),
     "a late split does not": Case(
         "diverged blocks", age=10, waited=6, state="Published", lag=None, had_diverged=True
     ),

@@ -7,7 +7,8 @@ from dataclasses import replace
 import pytest
 
 from proxy.problems import Problem, ProblemCode
-from proxy.state.cache_status import CacheState, CacheStatus
+from proxy.routing.backends import BackendDatabase
+from proxy.state.cache_status import CacheState, CacheStatus, DataLoss, SavedCache
 from proxy.state.database_report import DatabaseReport
 from proxy.state.node_report import NodeReport
 from proxy.state.node_state import evaluate
@@ -52,6 +53,13 @@ LOADED = changed(LOADING, cache=available_cache(aged(1), latest_change=100))
 HALF_CONNECTED = report_of(
     upstreams=[UpstreamReport(FRESH, name="payments"), UpstreamReport(UNREACHABLE, name="platform")]
 )
+PAYMENTS = BackendDatabase("payments", has_database=True, has_cache=False, freshness=aged(1))
+PLATFORM = BackendDatabase("platform", has_database=False, has_cache=False, freshness=None)
+HALF_CONNECTED_PEER = backend(
+    "replica", has_database=False, lag=None, databases=[PAYMENTS, PLATFORM]
+)
+NO_HEARTBEAT = replace(FRESH, warnings=(Problem(ProblemCode.HEARTBEAT_STOPPED),))
+SAVED = SavedCache("cache.saved", 1, age=120.0, loss=DataLoss(indexes=1, splits=2, documents=3))
 
 
 def warm(latest_change: float, eligibility: str = "eligible", **cache: bool) -> list[Peer]:
@@ -259,6 +267,11 @@ CASES = {
         "ready primary",
         "database_diverged",
     ),
+    "wrong database as a last resort": (
+        report_of(database=DIVERGED, max_lag=10.0),
+        "ready database stale",
+        "lag_unknown database_diverged",
+    ),
     "held by the cluster check": (
         report_of(upstreams=[UpstreamReport(FRESH, readiness_problem=COMPARING)], is_new=True),
         "database",
@@ -315,6 +328,88 @@ CASES = {
         "database",
         "database_unreachable",
     ),
+    "a peer lacks the same database": (
+        changed(HALF_CONNECTED, backends=[HALF_CONNECTED_PEER], is_new=True),
+        "ready database",
+        "database_unreachable",
+    ),
+    "a peer has one of two unreachable databases": (
+        report_of(
+            upstreams=[UpstreamReport(UNREACHABLE, name=name) for name in ("payments", "platform")],
+            backends=[HALF_CONNECTED_PEER],
+        ),
+        "ready",
+        "database_unreachable database_unreachable",
+    ),
+    "the rollout has added the failing database": (
+        changed(HALF_CONNECTED, backends=[backend("replica", databases=[PAYMENTS])], is_new=True),
+        "database",
+        "database_unreachable",
+    ),
+    "one of two databases is stale": (
+        report_of(upstreams=[UpstreamReport(FRESH), UpstreamReport(LAGGING)], max_lag=10.0),
+        "ready database stale",
+        "data_stale",
+    ),
+    "one of two databases has only its cache": (
+        report_of(upstreams=[UpstreamReport(FRESH), *STALE_CACHE.upstreams]),
+        "ready cache",
+        "database_unreachable",
+    ),
+    "one database has only its cache, and the other nothing": (
+        report_of(upstreams=[UpstreamReport(UNREACHABLE), *STALE_CACHE.upstreams]),
+        "ready database",
+        "database_unreachable database_unreachable",
+    ),
+    "wrong cluster ID": (report_of(database=FRESH, has_wrong_cluster_id=True), "database", ""),
+    "new primary node cannot write, unlike a peer": (
+        report_of(database=FRESH, is_new=True, has_writable_peer=True),
+        "database",
+        "",
+    ),
+    "peer's cache is newer, but the peer has stopped responding": (
+        changed(LOADED, frozen_peers=[warm(101, "down")[0].backend]),
+        "database",
+        "peer_cache_waiting",
+    ),
+    "stopped heartbeat": (
+        report_of(database=NO_HEARTBEAT, cache=available_cache(aged(1), is_syncing=True)),
+        "ready database",
+        "heartbeat_stopped",
+    ),
+    "stopped heartbeat before the first load": (
+        report_of(database=NO_HEARTBEAT, cache=CacheStatus()),
+        "ready database",
+        "heartbeat_stopped",
+    ),
+    "stopped heartbeat does not explain a frozen cache": (
+        report_of(database=NO_HEARTBEAT, cache=available_cache(aged(1))),
+        "ready database",
+        "",
+    ),
+    "stopped heartbeat does not explain an outage": (
+        report_of(database=replace(NO_HEARTBEAT, problem=UNREACHABLE.problem)),
+        "",
+        "database_unreachable",
+    ),
+    "saved cache of unknown age": (
+        report_of(database=FRESH, cache=CacheStatus(saved=(SavedCache("old", 1, None, None),))),
+        "ready database",
+        "cache_saved",
+    ),
+    "warnings of other components": (
+        report_of(
+            upstreams=[UpstreamReport(FRESH, check_warning=COMPARING)], warnings=[NEARLY_FULL]
+        ),
+        "ready database",
+        "starting cache_nearly_full",
+    ),
+    "router to one of two databases": (report_of(backends=[HALF_CONNECTED_PEER]), "ready", ""),
+    "router to a node that reports no databases": (
+        report_of(backends=[REPLICA._replace(backend=replace(REPLICA.backend, databases=()))]),
+        "ready",
+        "",
+    ),
     "router": (report_of(backends=[PRIMARY, DOWN]), "ready primary", ""),
     "router to a cache": (report_of(backends=[CACHE_ONLY_PEER]), "ready", ""),
     "router to a primary in recovery": (
@@ -347,6 +442,26 @@ def test_evaluate(report: NodeReport, expected_flags: str, codes: str) -> None:
         (STALE_NODE, "data is 30.0 s old and `proxy.max_lag` is 10 s"),
         (report_of(backends=[DOWN]), "no backend is serving: replica:1 down"),
         (report_of(backends=[]), "no backend is serving: none has been discovered"),
+        (
+            report_of(backends=[backend("replica", "down", problem="connection refused")]),
+            "no backend is serving: replica:1 connection refused",
+        ),
+        (HALF_CONNECTED, "database `platform`: connection refused"),
+        (
+            report_of(cache=CacheStatus(saved=(SAVED,))),
+            (
+                "cache.saved (last synced 2 min ago): "
+                "the database lacks 1 index(es) and 2 split(s) with 3 document(s)"
+            ),
+        ),
+        (
+            report_of(
+                upstreams=[UpstreamReport(FRESH, CacheStatus(load_progress=0.5))] * 2,
+                backends=[WARM],
+                is_new=True,
+            ),
+            "the first load of the cache is 50% complete",
+        ),
     ],
 )
 def test_problem_details(report: NodeReport, detail: str) -> None:
@@ -354,18 +469,82 @@ def test_problem_details(report: NodeReport, detail: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("database", "cache", "lag"),
+    ("database", "cache", "lag", "is_cache"),
     [
-        (FRESH, CacheStatus(), 1),
-        (FRESH, available_cache(aged(2)), 2),
-        (FRESH, available_cache(aged(40)), 1),
-        (replace(FRESH, is_probe_failing=True), available_cache(aged(40)), 40),
-        (UNREACHABLE, available_cache(aged(40)), 40),
+        (FRESH, CacheStatus(), 1, False),
+        (FRESH, available_cache(aged(2)), 2, True),
+        (FRESH, available_cache(aged(40)), 1, False),
+        (replace(FRESH, is_probe_failing=True), available_cache(aged(40)), 40, True),
+        (UNREACHABLE, available_cache(aged(40)), 40, True),
     ],
     ids=["loading", "in sync", "out of sync", "tables locked", "outage"],
 )
 def test_freshness_is_that_of_the_serving_candidate(
-    database: DatabaseReport, cache: CacheStatus, lag: float
+    database: DatabaseReport, cache: CacheStatus, lag: float, *, is_cache: bool
 ) -> None:
-    freshness, _ = served_data(UpstreamReport(database, cache), 10.0, NOW)
-    assert freshness == aged(lag)
+    assert served_data(UpstreamReport(database, cache), 10.0, NOW) == (aged(lag), is_cache)
+
+
+@pytest.mark.parametrize(
+    ("databases", "lag", "is_probe_failing"),
+    [
+        ([], None, False),
+        ([FRESH, LAGGING], 30, False),
+        ([FRESH, replace(FRESH, is_probe_failing=True)], 1, True),
+        ([FRESH, replace(FRESH, problem=UNREACHABLE.problem)], None, True),
+    ],
+    ids=["router", "stale", "one failed probe", "outage"],
+)
+def test_node_reports_its_worst_database(
+    databases: list[DatabaseReport], lag: float | None, *, is_probe_failing: bool
+) -> None:
+    state = evaluate(report_of(upstreams=[UpstreamReport(item) for item in databases]), NOW)
+    assert state.freshness == (None if lag is None else aged(lag))
+    assert state.is_probe_failing is is_probe_failing
+
+
+@pytest.mark.parametrize(
+    ("report", "code"),
+    [
+        (STALE_NODE, None),
+        (changed(STALE_NODE, serve_stale=False), "data_stale"),
+        (STALE_CACHE, "database_unreachable"),
+        (HALF_CONNECTED, "database_unreachable"),
+        (report_of(backends=[PRIMARY]), None),
+        (report_of(backends=[DOWN]), "no_backend"),
+    ],
+)
+def test_failure_is_one_of_the_problems(report: NodeReport, code: str | None) -> None:
+    state = evaluate(report, NOW)
+    assert state.failure == next((item for item in state.problems if item.code == code), None)
+    assert (state.failure is None) == (code is None)
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_advised"),
+    [
+        ({}, True),
+        ({"has_waiting_peer": True}, False),
+        ({"cache": CacheStatus(problem=Problem(ProblemCode.CACHE_WAITING))}, False),
+    ],
+    ids=["no loss", "peer waits", "own cache waits"],
+)
+def test_migration_is_not_advised_while_a_cache_waits(
+    fields: dict[str, object], *, is_advised: bool
+) -> None:
+    problem = Problem(ProblemCode.SCHEMA_INCOMPLETE, "no tables; migrate", finding="no tables")
+    state = evaluate(report_of(database=DatabaseReport(problem=problem), **fields), NOW)
+    assert state.failure == state.problems[0]
+    assert ("migrate" in state.failure.detail) is is_advised
+
+
+def test_state_includes_the_report_and_the_eligibility_of_each_peer() -> None:
+    report = changed(STALE_NODE, backends=[backend("replica", lag=30.0)], is_draining=True)
+    state = evaluate(report, NOW)
+    assert state.is_draining
+    assert [peer.eligibility for peer in state.backends] == ["too_old"]
+
+
+def test_heartbeat_age() -> None:
+    assert DatabaseReport(heartbeat_at=NOW - 3).heartbeat_age(NOW) == 3
+    assert DatabaseReport().heartbeat_age(NOW) is None

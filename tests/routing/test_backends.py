@@ -1,0 +1,110 @@
+"""What a client reports about its backends."""
+
+from __future__ import annotations
+
+import pytest
+
+from proxy.routing.backends import (
+    BackendDatabase,
+    BackendRole,
+    BackendState,
+    BackendStatus,
+    Eligibility,
+    Peers,
+)
+from tests.status.support import NOW, Peer, aged, backend, report_of
+
+DATABASES = [
+    BackendDatabase("healthy", has_database=True, has_cache=True, freshness=aged(1)),
+    BackendDatabase("uncached", has_database=True, has_cache=False, freshness=aged(2)),
+    BackendDatabase("cached", has_database=False, has_cache=True, freshness=aged(3)),
+    BackendDatabase("down", has_database=False, has_cache=False, freshness=aged(4)),
+]
+
+
+def peers_of(*backends: Peer) -> Peers:
+    return report_of(backends=backends).peers
+
+
+@pytest.mark.parametrize(
+    ("peer", "expected"),
+    [
+        (backend("replica"), "eligible"),
+        (backend("replica", has_database=False, has_cache=True), "eligible"),
+        (backend("replica", in_recovery=True), "eligible"),
+        (backend("replica", lag=30.0, lag_grows_until=NOW - 25), "eligible"),
+        (backend("primary", lag=None), "eligible"),
+        (backend("replica", is_foreign=True), "foreign"),
+        (backend("replica", "connecting"), "connecting"),
+        (backend("replica", "not_serving"), "not_serving"),
+        (backend("replica", "down"), "down"),
+        (backend("primary", in_recovery=True), "standby"),
+        (backend("replica", has_database=False), "no_database"),
+        (backend("replica", lag=None), "unknown_lag"),
+        (backend("replica", lag=30.0), "too_old"),
+        (backend("replica", "ejected"), "ejected"),
+    ],
+)
+def test_eligibility(peer: Peer, expected: str) -> None:
+    (status,) = peers_of(peer).statuses(10.0, NOW)
+    assert status.eligibility == expected
+
+
+def test_statuses_describe_each_backend_with_primaries_first() -> None:
+    replica = backend(
+        "cache", in_flight=3, zone="a", lag=2.0, is_lag_estimate=True, database_set="hash"
+    )
+    primary = backend("primary", "down", lag=None, problem="connection refused")
+    statuses = peers_of(replica, primary).statuses(10.0, NOW)
+    assert statuses == (
+        BackendStatus(
+            "primary:1",
+            BackendRole.PRIMARY,
+            BackendState.DOWN,
+            Eligibility.DOWN,
+            node_id="primary",
+            problem="connection refused",
+            has_database=False,
+        ),
+        BackendStatus(
+            "cache:1",
+            BackendRole.REPLICA,
+            BackendState.SERVING,
+            Eligibility.ELIGIBLE,
+            node_id="cache",
+            zone="a",
+            lag=2.0,
+            is_lag_estimate=True,
+            in_flight=3,
+            database_set="hash",
+        ),
+    )
+    assert [status.is_serving for status in statuses] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("names", "has_database", "has_cache", "lag"),
+    [
+        (["healthy"], True, True, 1),
+        (["healthy", "cached"], False, True, 3),
+        # Each part of a search has a source, although the sources differ.
+        (["uncached", "cached"], False, True, 3),
+        (["healthy", "down"], False, False, 4),
+    ],
+)
+def test_backend_is_as_good_as_the_worst_database_that_a_call_needs(
+    names: list[str], lag: float, *, has_database: bool, has_cache: bool
+) -> None:
+    whole = backend("replica", has_database=False, lag=4.0, databases=DATABASES).backend
+    needed = whole.restricted_to(names)
+    assert [database.name for database in needed.databases] == names
+    assert (needed.has_database, needed.has_cache) == (has_database, has_cache)
+    assert needed.lag(NOW) == lag
+    assert whole.restricted_to(None) == whole.restricted_to(["other"]) == whole
+
+
+def test_fallbacks_are_counted_across_primaries() -> None:
+    peers = peers_of(backend("primary-1"), backend("primary-2"))
+    peers.traffic["primary-1:1"].fallbacks = 1
+    peers.traffic["primary-2:1"].fallbacks = 2
+    assert peers.fallbacks == 3
