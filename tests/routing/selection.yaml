@@ -343,6 +343,12 @@
   consistency: read_your_writes
   max_lag: 10
   expect: []
+- name: Quickwit primary serves even if stale data is forbidden
+  backends: p1+
+  quickwit: [p1]
+  max_lag: 10
+  serve_stale: false
+  expect: [p1 fallback]
 
 # Load balancing and zones
 - name: replica with fewer calls in flight is selected
@@ -603,6 +609,16 @@
   waiting: [r1]
   latest_change: {own: 499, r1: 500}
   expect: [own database]
+
+# Slow nodes
+- name: slow replica yields to another replica
+  backends: p1+ r1+ r2+
+  slow_nodes: [r1]
+  expect: [r2 replica]
+- name: slow replica does not yield to the primary
+  backends: p1+ r1+
+  slow_nodes: [r1]
+  expect: [r1 replica]
 
 # Slow databases
 - name: slow database ranks below its stale cache but not below the primary

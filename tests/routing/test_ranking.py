@@ -17,6 +17,7 @@ from proxy.routing.ranking import (
     Condition,
     LagLimits,
     best_candidates,
+    best_usable,
     lowest_limit,
 )
 
@@ -163,6 +164,7 @@ def test_one_stale_database_moves_the_whole_read_to_a_fresh_node(lag: float | No
     stale = Candidate(CandidateKind.CACHE, lag, name="b")
     peer = Candidate(CandidateKind.REPLICA_NODE, 2.0, name="peer")
     assert best_candidates([fresh, stale, peer], LagLimits(10.0), ("a", "b")) == [peer]
+    assert best_usable([fresh, stale, peer], LagLimits(10.0), ("a", "b")) == peer
     assert best_candidates([fresh, stale], LagLimits(10.0, 10.0), ("a", "b")) == []
 
 

@@ -14,7 +14,16 @@ from proxy.routing.requirements import PRIMARY_ONLY, Requirements
 from proxy.state.cache_status import CacheStatus
 from proxy.state.candidates import is_stalled, list_candidates, list_relays
 from proxy.state.upstream_report import UpstreamReport
-from tests.status.support import HEALTHY, NOW, UNREACHABLE, Peer, aged, backend, report_of
+from tests.status.support import (
+    HEALTHY,
+    NOW,
+    UNREACHABLE,
+    Peer,
+    aged,
+    available_cache,
+    backend,
+    report_of,
+)
 
 SEARCH = Requirements(limits=LagLimits(10.0))
 STRICT_SEARCH = Requirements(limits=LagLimits(10.0, 10.0))
@@ -136,6 +145,14 @@ def test_cache_sync_can_find_the_database_slow(code: ProblemCode) -> None:
     own = UpstreamReport(HEALTHY, CacheStatus(problem=Problem(code)))
     (database,) = list_candidates(SEARCH, [own], NO_PEERS, NOW)
     assert database.is_slow == (code is ProblemCode.DATABASE_SLOW)
+
+
+@pytest.mark.parametrize("is_syncing", [True, False])
+def test_cache_is_frozen_unless_it_syncs(*, is_syncing: bool) -> None:
+    own = UpstreamReport(HEALTHY, available_cache(aged(1), is_syncing=is_syncing), "a")
+    cache, database = list_candidates(SEARCH, [own], NO_PEERS, NOW)
+    assert cache == Candidate(CandidateKind.CACHE, 1.0, name="a", is_frozen=not is_syncing)
+    assert database == Candidate(CandidateKind.DATABASE, 0.0, name="a")
 
 
 def test_lag_of_a_peer_stops_growing() -> None:

@@ -361,6 +361,11 @@ CASES = {
         "ready database",
         "database_unreachable database_unreachable",
     ),
+    "a peer's cache waits": (
+        report_of(database=FRESH, has_waiting_peer=True),
+        "ready database",
+        "",
+    ),
     "wrong cluster ID": (report_of(database=FRESH, has_wrong_cluster_id=True), "database", ""),
     "new primary node cannot write, unlike a peer": (
         report_of(database=FRESH, is_new=True, has_writable_peer=True),
