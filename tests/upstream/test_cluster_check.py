@@ -257,7 +257,7 @@ async def test_empty_primary_is_no_evidence(setup: Setup) -> None:
         assert "find_other_split" not in setup.queries
 
 
-async def test_check_catches_up_with_a_primary_node_that_was_away(
+async def test_check_catches_up_with_a_primary_node_that_was_down(
     setup: Setup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cluster_check, "WARN_AFTER_SECONDS", 0.2)
