@@ -117,6 +117,17 @@ class LagMeter:
             freshness, row.incarnation, heartbeat, is_wrong_database, clock_skew, self.missing_split
         )
 
+    async def estimate(self, connection: TrackedConnection) -> Freshness | None:
+        """Return how current a server is by its own account, whatever heartbeat it has.
+
+        Like `read`, this must come first in a transaction.
+        """
+        requested_at = time.monotonic()
+        server = await read_server_info(connection)
+        if server.in_recovery:
+            return await self.estimate_standby(connection, server.incarnation, requested_at)
+        return Freshness(requested_at, LagSource.ESTIMATE)
+
     async def estimate_standby(
         self, connection: TrackedConnection, incarnation: str, requested_at: float
     ) -> Freshness | None:

@@ -33,7 +33,8 @@ def list_candidates(
         _is_fallback_full(peers) and any(node.role is BackendRole.PRIMARY for node in backends)
     )
     for upstream in upstreams:
-        if not (ignores_lag and upstream.is_discredited):
+        # The sender of a forwarded call sees only the unknown lag, and may be ignoring that.
+        if not (upstream.is_discredited and (ignores_lag or requirements.is_forwarded)):
             candidates += _local_candidates(upstream, requirements, now)
     for backend in backends:
         candidate = _peer_candidate(backend, peers, requirements, now)

@@ -70,6 +70,8 @@ class ClusterCheck:
         self._scan_interval = 0.0
         self._last_scan_duration = 0.0
         self._is_scan_cheap = False
+        # After a failed scan, when the next one may start.
+        self._retry_scan_at = 0.0
         self._warn_at = math.inf
         self._failure = ""
 
@@ -82,7 +84,11 @@ class ClusterCheck:
         """
         report = self._monitor.report
         if report.problem is not None:
-            return report.problem if report.is_uri_rejected and not has_earlier_cache else None
+            # A slow login is no outage: it can still be rejected, or lead to the wrong database.
+            is_outage = (
+                not report.is_uri_rejected and report.problem.code is not ProblemCode.STARTING
+            )
+            return None if is_outage or has_earlier_cache else report.problem
         if not self._state.blocks_readiness or time.monotonic() > self._response_deadline:
             return None
         detail = "comparing the database with the primary node's"
@@ -118,8 +124,10 @@ class ClusterCheck:
                         self._record(without_evidence(self._state))
                     await asyncio.sleep(RETRY_INTERVAL_SECONDS)
                     continue
-                self._failure = ""
-                self._warn_at = math.inf
+                # A comparison that skips the scan does not make up for one that has failed.
+                if started_at >= self._retry_scan_at:
+                    self._failure = ""
+                    self._warn_at = math.inf
                 if self._state.missing is None:
                     # Behind a load balancer, the next comparison can then reach another server.
                     self._connection.close()
@@ -159,7 +167,11 @@ class ClusterCheck:
         if first is None or time.monotonic() < self._next_scan_at:
             self._record(without_evidence(self._state))
             return None
-        recent = await self._find_recent_split(address)
+        try:
+            recent = await self._find_recent_split(address)
+        except errors.MetastoreError:
+            self._retry_scan_at = self._next_scan_at
+            raise
         if recent is None:
             self._record(CheckState())
         return recent
@@ -197,13 +209,18 @@ class ClusterCheck:
         self._next_scan_at = time.monotonic() + self._scan_interval
 
     async def _look_up(self, sample: Sample) -> Lookup:
+        meter = self._database.meter
         async with self._transaction() as connection:
-            reading = await self._database.meter.read(connection)
+            if meter.max_lag is None:
+                # An old heartbeat then moves no reads away, so it cannot excuse a missing split.
+                freshness = await meter.estimate(connection)
+            else:
+                freshness = (await meter.read(connection)).freshness
             (row,) = await connection.fetch(_query("find_split"), sample.index_uid, sample.split_id)
         return Lookup(
             state=row["state"],
             has_index=row["has_index"],
-            freshness=reading.freshness,
+            freshness=freshness,
             at=time.monotonic(),
             unix_time=min(time.time(), row["clock"]),
         )

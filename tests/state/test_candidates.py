@@ -123,6 +123,7 @@ def test_condition_of_a_peer(call: Requirements, peers: Peers, expected: str) ->
     assert conditions(list_candidates(call, (), peers, NOW)) == expected
 
 
+DIVERGED = replace(HEALTHY, warnings=(Problem(ProblemCode.DATABASE_DIVERGED, "it lacks a split"),))
 LOCAL_CASES = {
     "only database is down": (SEARCH, UpstreamReport(UNREACHABLE), "failing"),
     "one of several is down": (SEARCH, UpstreamReport(UNREACHABLE, name="a"), ""),
@@ -132,6 +133,12 @@ LOCAL_CASES = {
         "failing",
     ),
     "sender has other choices": (Requirements(is_forwarded=True), UpstreamReport(PROBE_FAILED), ""),
+    "diverged database is the last resort": (SEARCH, UpstreamReport(DIVERGED), "usable"),
+    "diverged database is not offered to other nodes": (
+        replace(SEARCH, is_forwarded=True),
+        UpstreamReport(DIVERGED),
+        "",
+    ),
 }
 
 

@@ -3,27 +3,33 @@
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
+from proxy import errors
 from proxy.cli.demo.processes import free_port
-from proxy.config import CacheSettings, NodeConfig, parse_postgres_uri
+from proxy.config import CacheSettings, NodeConfig, PoolSettings, parse_postgres_uri
+from proxy.node import state_tracker
 from proxy.node.lifecycle import Node
 from proxy.node.state_tracker import not_ready_reason
+from proxy.postgres.heartbeat import HEARTBEAT_KEY, Heartbeat, HeartbeatWriter
 from proxy.problems import ProblemCode
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.consistency import SERVED_BY
 from proxy.state import divergence
-from proxy.upstream import cluster_check
+from proxy.upstream import cluster_check, primary_nodes
 from proxy.upstream.primary_nodes import PrimaryNodes
 from tests.client.fake_node import FakeNode
+from tests.postgres.support import Network
 from tests.support.documents import ULID_TEXT, compact, split_metadata
 from tests.support.local import address, local_config, running
 from tests.support.plain import PlainClient
@@ -174,6 +180,21 @@ async def test_reads_leave_a_database_while_it_lacks_a_publish(
         await wait_until_served_by(node, "replica")
 
 
+@pytest.mark.parametrize("is_standby", [False, True])
+async def test_frozen_heartbeat_is_no_excuse_without_a_lag_limit(
+    setup: Setup, is_standby: bool
+) -> None:
+    heartbeat = Heartbeat(setup.started_at - 3600, 0, HeartbeatWriter("writer", "", 1))
+    value = msgspec.json.encode(heartbeat).decode()
+    await setup.own.value("INSERT INTO kv VALUES ($1, $2)", HEARTBEAT_KEY, value)
+    await setup.add_split("common", setup.own, setup.right)
+    uri = parse_postgres_uri(setup.own.standby_uri if is_standby else setup.own.primary_uri)
+    async with running(replace(setup.config(max_lag=None), metastore_read_replica_uri=uri)) as node:
+        await setup.add_split("new", setup.right)
+        await until(lambda: DIVERGED in codes(node))
+        await wait_until_served_by(node, "primary")
+
+
 async def test_nothing_hides_a_missing_split(setup: Setup) -> None:
     await setup.add_history()
     await setup.add_split("imported", setup.own, setup.right, age=-86_400)
@@ -212,7 +233,10 @@ async def test_split_that_the_primary_deletes_is_no_evidence(
         assert node.components.upstreams[0].database.meter.missing_split is None
 
 
-async def test_one_primary_node_on_another_database_is_no_evidence(setup: Setup) -> None:
+async def test_one_primary_node_on_another_database_is_no_evidence(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(primary_nodes, "_OTHER_NODES_TIMEOUT_SECONDS", 60.0)
     await setup.add_split("foreign", setup.right)
     async with running(local_config("other", Role.METASTORE, setup.own, gossip=False)) as other:
         config = setup.config(primary=(address(setup.primary), address(other)))
@@ -296,6 +320,45 @@ async def test_rejected_uri_keeps_a_node_unready_and_costs_the_primary_nothing(
             await until(lambda: node.state.has_primary and not node.state.report.is_starting)
             assert not node.state.is_ready
     assert not setup.queries
+
+
+async def test_only_a_node_with_a_cache_starts_during_a_slow_login(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(state_tracker, "DISCOVERY_TIMEOUT_SECONDS", 0.0)
+    async with Network(setup.own.standby_uri).run() as network:
+        config = replace(setup.config(), metastore_read_replica_uri=parse_postgres_uri(network.uri))
+        config = replace(config, pool=PoolSettings(acquire_timeout=600))
+        network.login_delay = 600
+        async with running(config, is_ready=False) as node:
+            await until(lambda: node.state.has_primary and not node.state.report.is_starting)
+            assert not node.state.is_ready
+
+        network.login_delay = 0
+        async with running(config) as node:
+            await until(lambda: node.state.report.upstreams[0].has_cache)
+        network.login_delay = 600
+        async with running(config, is_ready=False) as node:
+            await until(lambda: node.state.is_ready)
+
+
+async def test_failed_scan_is_reported_until_the_next_one(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_arguments: object) -> None:
+        raise errors.Unavailable("the scan was canceled")
+
+    monkeypatch.setattr(cluster_check, "SCAN_PACING_FACTOR", 1e9)
+    monkeypatch.setattr(cluster_check, "MAX_SCAN_INTERVAL_SECONDS", math.inf)
+    monkeypatch.setattr(cluster_check, "WARN_AFTER_SECONDS", 0.0)
+    await setup.add_history()
+    await setup.own.execute(f"DROP INDEX IF EXISTS {cluster_check.UPDATE_TIMESTAMP_INDEX}")
+    await setup.own.pair.wait_caught_up()
+    monkeypatch.setattr(PrimaryNodes, "find_other_split", fail)
+    async with setup.replica() as node:
+        # The first two comparisons scan, and the later ones skip the scan.
+        await setup.wait_for("find_first_split", 5)
+        await until(lambda: any("was canceled" in item.detail for item in node.state.problems))
 
 
 async def test_scans_are_paced_only_without_the_sync_index(
