@@ -73,6 +73,7 @@ async def restore_backup(
             )
         plan = plan_restore(file, display.update, newer_file=newer_file, index_ids=index_ids)
         plan.warnings += omissions
+        plan.warnings += _describe_diverged(file, newer_file)
         if datetime.now(UTC) - file.header.backup.complete_until > DELETION_GRACE_PERIOD:
             plan.warnings.append(_JANITOR_WARNING)
         exit_status = 1 if any(map(describe_omission, plan.indexes)) else 0
@@ -171,6 +172,16 @@ def _describe_unreadable(*files: BackupFile | None) -> Iterator[str]:
         if file is not None and file.header.backup.unreadable_tables:
             reason = file.header.backup.describe_unreadable()
             yield f"{file.name} is not a complete backup ({reason})"
+
+
+def _describe_diverged(*files: BackupFile | None) -> Iterator[str]:
+    for file in files:
+        if file is not None and file.header.has_diverged:
+            yield (
+                f"{file.name} is a copy of a database that lacked splits that Quickwit had "
+                "published (database_diverged): check which database that was, and prefer "
+                "another replica node's cache"
+            )
 
 
 def _plan_lines(plan: RestorePlan, newer_file: BackupFile | None, target: str) -> Iterator[str]:

@@ -409,6 +409,23 @@ async def test_incomplete_backup_needs_an_explicit_option(scenario: Scenario) ->
     assert await select(scenario.target, SHARDS) == []
 
 
+@pytest.mark.usefixtures("uid")
+async def test_copy_of_a_diverged_database_is_pointed_out(scenario: Scenario) -> None:
+    assert "database_diverged" not in (await scenario.restore()).out
+    healthy = scenario.path
+    scenario.path = scenario.newer_path
+    async with scenario.original.synced_cache() as cache:
+        scenario.original.meter.missing_split = "split `published`"
+        scenario.original.meter.is_wrong_database = True
+        await until(lambda: cache.status.freshness is None)
+        await scenario.save_live_cache()
+
+    warning = f"warning: {scenario.newer_path} is a copy of a database that lacked splits"
+    assert warning in (await scenario.restore()).out
+    scenario.path = healthy
+    assert warning in (await scenario.restore(scenario.newer)).out
+
+
 async def test_metadata_in_a_newer_format_is_restored_unchanged(scenario: Scenario) -> None:
     await scenario.original.create_index()
     for members in ({}, {"index_config": {"retention": {"max_bytes": 1}}}):
