@@ -130,6 +130,7 @@ def test_role_requirements(problems: Problems, services: str, text: str, expecte
         (PRIMARY, "proxy: {shutdown_delay: 30s}", "should exceed `proxy.shutdown_delay`"),
         (PRIMARY, "proxy: {heartbeat_interval: 4s}", "at most a third of `proxy.max_lag`"),
         (REPLICA, TLS, "`grpc.tls.ca_path` is not set"),
+        (REPLICA, f"{TLS}\nproxy: {{forward: false}}", "the cluster check cannot detect"),
         (PRIMARY, "metastore_uri: postgresql://h/d?foo=1", "query parameter `foo` is ignored"),
         (PRIMARY, "metastore_read_replica_uri: s3://bucket", "(not used by this role)"),
         (f"{PRIMARY},searcher", "", "services other than `metastore` are ignored"),

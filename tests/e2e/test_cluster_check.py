@@ -215,7 +215,8 @@ async def test_only_one_host_needs_to_reveal_a_mistake(cluster: Cluster) -> None
     assert_never_ready(wrong)
 
 
-async def test_frozen_primary_node_does_not_hold_up_a_start(cluster: Cluster) -> None:
+@pytest.mark.timing
+async def test_frozen_primary_node_delays_a_start_only_briefly(cluster: Cluster) -> None:
     await create_index(cluster)
     primary = cluster.nodes[0]
     node = start_replica(cluster, DATABASE, gossip=False, forward=False, primary=[primary.address])
@@ -223,6 +224,7 @@ async def test_frozen_primary_node_does_not_hold_up_a_start(cluster: Cluster) ->
     await node.terminate()
     primary.freeze()
     node.start()
+    # A cache file is no exemption, so this includes the 2 seconds of `FIRST_RESPONSE_SECONDS`.
     await node.wait_ready(4)
 
     # Without a cache, the node passes once the primary node has failed to respond.

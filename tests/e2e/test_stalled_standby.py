@@ -99,6 +99,7 @@ async def test_canceled_writes_stay_invisible_and_leave_a_connection_for_reads(
     assert own_cluster.nodes[0].count_in_log("Traceback") == 0
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("is_forced", [False, True])
 @pytest.mark.parametrize("has_caller_left", [False, True])
 async def test_node_stops_without_canceling_a_commit(

@@ -80,6 +80,8 @@ def test_every_code_alerts_unless_it_is_declared_harmless() -> None:
 
 
 def test_rules_give_codes_of_version_0_9_their_declared_kind() -> None:
+    # The codes are parsed from the rule itself, so only their number reveals a missing one.
+    assert len(KINDS_IN_0_9) == 40
     assert set(KINDS_IN_0_9.values()) == ALERT_BY_KIND.keys()
     for code in ProblemCode:
         assert KINDS_IN_0_9.get(code, code.kind) == code.kind, code

@@ -177,11 +177,13 @@ async def test_routine_events_raise_no_alarm(
             await pair.primary.stop()
             await pair.promote()
             relay.targets = [f"{HOST}:{pair.standby.port}"]
+            deleted_before = len(deleted)
             await pause_repeatedly(pausing, SOAK_SECONDS / 2)
+            assert not churn.done()
             churn.cancel()
             await workload.wait_for_new_documents()
         report(f"{len(deleted)} indexes deleted in {SOAK_SECONDS} s")
-        assert deleted
+        assert 0 < deleted_before < len(deleted)
         assert [node.count_in_log("node is not ready") for node in nodes] == unready_before
         for node in nodes:
             assert node.count_in_log("database_diverged") == 0, node.log_tail()
