@@ -1,5 +1,5 @@
-# By default, the chart installs two replica nodes, a Service and a fallback router. The only prerequisite
-# is a Secret containing the URI of Quickwit's database, which lists a standby and then the primary:
+# By default, the chart installs two replica nodes, a Service and a fallback router. It needs an image that
+# you have built, and a Secret with the URI of Quickwit's database, which lists a standby and then the primary:
 #
 #   kubectl create secret generic metastore-proxy \
 #     --from-literal=replica-uri='postgresql://USER:PASSWORD@replica:5432,primary:5432/DATABASE'
