@@ -104,8 +104,8 @@ SUITES: Final = DEFAULT_SUITES | {
 def main(suites: Sequence[str], output: Path, baseline_python: Path | None, **sizes: int) -> None:
     """Run the given benchmark suites, and fail if a result exceeds its limit.
 
-    By default, all suites run except for client-failover, crash-detection, crash-loop,
-    large-deployment and router-streams.
+    By default, all suites run except for client-failover, cluster-check, crash-detection,
+    crash-loop, large-deployment and router-streams.
 
     Requires Linux and an otherwise idle machine. Quickwit's own node is included if QUICKWIT_BIN
     is set or `quickwit` is on PATH.
