@@ -47,7 +47,7 @@ _QUERIES = {
     """,
     "migrations": """
         SELECT version, description, encode(checksum, 'hex') AS sha384,
-            CASE WHEN version < 29 THEN 'required' ELSE 'deferred' END AS track
+            CASE WHEN version IN (29) THEN 'deferred' ELSE 'required' END AS track
         FROM _sqlx_migrations WHERE success ORDER BY version
     """,
 }

@@ -10,15 +10,19 @@ import gzip
 import json
 import sqlite3
 from contextlib import closing
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 from proxy.cache.file import FORMAT_VERSION
 from proxy.cache.records import RESTORE_KEY
+from proxy.cache.sync.inventory import Inventory
 from proxy.problems import ProblemCode
 from proxy.restore import backup_file
+from proxy.state.cache_status import DataLoss
 from tests.cache.support import CacheHarness, run_sql
+from tests.cache.sync.test_replaced_database import until_saved
 from tests.cli.conftest import Run
 from tests.restore.conftest import Scenario
 from tests.support.postgres import ScratchDatabase
@@ -60,7 +64,9 @@ async def assert_has_sample_rows(database: ScratchDatabase) -> None:
         shard["shard_state"] = "closed"
     for table, expected in tables.items():
         rows = await database.value(f"SELECT json_agg(t ORDER BY t)::text FROM {table} AS t")
-        assert list(map(comparable, json.loads(rows))) == list(map(comparable, expected))
+        # A later migration may add columns that the sample does not have.
+        actual = [{column: row[column] for column in expected[0]} for row in json.loads(rows)]
+        assert list(map(comparable, actual)) == list(map(comparable, expected))
 
 
 def unpack(sample: Path, path: Path) -> Path:
@@ -92,6 +98,17 @@ async def test_upgraded_node_keeps_a_file_whose_data_the_database_lacks(
     async with harness.running_cache() as cache:
         await until(lambda: cache.status.problem.code is ProblemCode.CACHE_WAITING)
         assert "index" in cache.status.problem.detail
+        await harness.create_index("new")
+        await until_saved(cache, DataLoss(indexes=1, splits=2, documents=30))
+
+
+@every_sample
+async def test_newest_split_is_found(sample: Path, tmp_path: Path) -> None:
+    splits = json.loads((DATA / "0.5.0.json").read_text())["splits"]
+    newest = datetime.fromisoformat(max(split["update_timestamp"] for split in splits))
+    expected = newest.replace(tzinfo=UTC).timestamp()
+    with closing(Inventory(unpack(sample, tmp_path / "sample.sqlite"))) as inventory:
+        assert await inventory.find_newest_split(expected + 1) == expected
 
 
 async def test_current_format_has_a_sample(

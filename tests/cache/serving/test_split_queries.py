@@ -5,7 +5,9 @@ from __future__ import annotations
 import itertools
 from contextlib import aclosing
 
+import msgspec
 import pytest
+from msgspec import NODEFAULT
 
 from proxy.cache import Cache
 from proxy.cache.serving import reader, split_queries
@@ -51,6 +53,18 @@ def test_every_filter_is_classified() -> None:
     assert to_cache_query(search(**APPLIED_FILTERS)) is not None
 
 
+def test_search_is_cacheable_whether_or_not_it_has_the_optional_keys() -> None:
+    """Older searchers omit the keys that newer ones send with their default values."""
+    optional = {
+        field.name: field.default if field.default_factory is NODEFAULT else field.default_factory()
+        for field in msgspec.structs.fields(ListSplitsQuery)
+        if not field.required and field.name != "index_uids"
+    }
+    oldest = {key: value for key, value in SEARCH.items() if key not in optional}
+    for query in (oldest, oldest | optional):
+        assert to_cache_query(pb.ListSplitsRequest(query_json=compact(query))) is not None, query
+
+
 @pytest.mark.parametrize(("key", "value"), OTHER_FILTERS)
 def test_cache_refuses_a_filter_that_it_does_not_apply(
     monkeypatch: pytest.MonkeyPatch, key: str, value: object
@@ -86,6 +100,17 @@ async def assert_same_splits(
 
 def spanning(start: int, end: int) -> Document:
     return {"time_range": {"start": start, "end": end}}
+
+
+async def test_cache_applies_each_filter_that_it_accepts(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    await publish_all(harness, uid, {"excluded-by-every-filter": spanning(0, 0) | {"tags": []}})
+    async with harness.synced_cache() as cache:
+        assert await response(cache, "ListSplits", query_json=list_request(uid).query_json)
+        for key, value in APPLIED_FILTERS.items():
+            query = search(**{"index_uids": [uid_text(uid)], key: value}).query_json
+            assert await response(harness.standby, "ListSplits", query_json=query) == [], key
+            assert await response(cache, "ListSplits", query_json=query) == [], key
 
 
 async def test_time_range_selects_the_same_splits_as_the_database(harness: CacheHarness) -> None:
