@@ -6,10 +6,11 @@ import pytest
 
 from proxy.client import Consistency, MetastoreClient
 from tests.support.cluster import DATABASE, create_index_request, dedicated_cluster
-from tests.support.endpoints import has_lag
+from tests.support.endpoints import is_behind
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+# The older cache would rightly serve if the other node missed a poll's one-second deadline.
+pytestmark = pytest.mark.timing
 
 SETTINGS = {"max_lag": "2s"}
 
@@ -43,7 +44,7 @@ async def test_router_serves_newest_cache_during_table_lock_and_outage() -> None
             await client.rpc.create_index(create_index_request("web-logs"))
             await wait_for_route("replica")
             # Caches that are within `max_lag` of each other would share the reads.
-            await until(lambda: has_lag(older, 6))
+            await until(lambda: is_behind(older, newer, 5))
 
             async with cluster.pair.primary.connection(DATABASE) as session, session.transaction():
                 await session.execute("LOCK TABLE indexes, splits IN ACCESS EXCLUSIVE MODE")

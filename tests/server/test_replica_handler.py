@@ -24,7 +24,7 @@ from proxy.routing.ranking import Candidate, best_usable
 from proxy.rpcs import RPCS
 from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.cluster import DATABASE, dedicated_cluster
-from tests.support.endpoints import has_lag
+from tests.support.endpoints import is_behind
 from tests.support.local import address, local_config, running
 from tests.support.plain import PlainClient
 from tests.support.postgres import ScratchDatabase
@@ -92,8 +92,9 @@ async def test_pause_after_the_ranking_does_not_mark_a_response_stale(
     assert float(listing.metadata[consistency.LAG]) >= MAX_LAG_SECONDS
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 async def test_newest_stale_cache_serves_all_searches() -> None:
+    """The older cache would rightly serve if the other node missed a poll's one-second deadline."""
     async with dedicated_cluster(standbys=2) as cluster:
         primary = cluster.add_metastore()
         older = cluster.add_replica(proxy={"max_lag": "2s"})
@@ -109,12 +110,13 @@ async def test_newest_stale_cache_serves_all_searches() -> None:
 
         await wait_until_cached(newer.address, index_uid, SPLITS)
         # Each node serves its own cache if that is within `max_lag` of the newest.
-        await until(lambda: has_lag(older, 6))
+        await until(lambda: is_behind(older, newer, 5))
         await cluster.pair.primary.kill()
         await until(is_stale)
         for node in [newer, older] * 10:
             listing = await search(node.address, index_uid)
-            assert listing.metadata[consistency.SERVED_BY] == newer.node_id
+            served_by = listing.metadata[consistency.SERVED_BY]
+            assert served_by == newer.node_id, f"{node.node_id}: {listing}\n{node.log_tail()}"
             assert listing.is_cached
             assert len(listing.split_ids) == SPLITS
 

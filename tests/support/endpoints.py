@@ -58,3 +58,11 @@ async def wait_for_metric(node: NodeProcess, name: str, expected: float, **label
 async def has_lag(node: NodeProcess, seconds: float) -> bool:
     """Return whether a node's own data is older than `seconds`."""
     return await read_metric(node, "metastore_proxy_replica_lag_seconds") > seconds
+
+
+async def is_behind(node: NodeProcess, other: NodeProcess, seconds: float) -> bool:
+    """Return whether a node's own data is more than `seconds` older than another node's."""
+    # In this order, a delay between the two requests can only understate the difference.
+    lag = await read_metric(node, "metastore_proxy_replica_lag_seconds")
+    other_lag = await read_metric(other, "metastore_proxy_replica_lag_seconds")
+    return lag - other_lag > seconds
