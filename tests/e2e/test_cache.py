@@ -107,7 +107,7 @@ async def test_searches_survive_a_database_outage_and_node_restarts() -> None:
         assert max(search.seconds for search in searches) < MAX_LATENCY_SECONDS, summary
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 async def test_slow_primary_is_preferred_to_a_stale_cache() -> None:
     async with dedicated_cluster() as cluster:
         primary = cluster.add_metastore()

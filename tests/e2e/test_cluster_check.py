@@ -74,6 +74,7 @@ def assert_never_ready(node: NodeProcess) -> None:
     assert node.count_in_log("node is ready") == 0, node.log_tail()
 
 
+@pytest.mark.timing
 async def test_node_on_any_wrong_database_stays_unready(cluster: Cluster) -> None:
     await create_index(cluster)
     await cluster.pair.create_database("foreign")
@@ -120,6 +121,7 @@ async def test_node_becomes_ready_once_its_standby_has_the_first_index(cluster: 
     await wait_for_text(node, "/status.txt", "No problems detected")
 
 
+@pytest.mark.timing
 async def test_node_on_a_stale_standby_starts_and_forwards(cluster: Cluster) -> None:
     await create_index(cluster)
     await cluster.pair.pause_replay()
@@ -251,6 +253,7 @@ async def test_node_forwards_during_an_outage_and_checks_afterward(cluster: Clus
     assert wrong.count_in_log("node is not ready") == 0
 
 
+@pytest.mark.timing
 async def test_searches_stay_in_the_cache_while_the_only_standby_restarts(cluster: Cluster) -> None:
     await create_index(cluster)
     node = start_replica(cluster, DATABASE, max_lag="3s")

@@ -74,7 +74,7 @@ async def test_standby_outage_logs_only_database_warnings(cluster: Cluster) -> N
         assert [line for line in lines if not DATABASE_LOGGERS.search(line)] == []
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 async def test_connections_dropped_by_nat_add_about_one_second(cluster: Cluster) -> None:
     async with Network(cluster.pair.primary_uri(DATABASE)).run() as network:
         node = cluster.add("behind-nat", Role.METASTORE, network.uri, proxy={"gossip": False})
@@ -100,7 +100,7 @@ async def test_connections_dropped_by_nat_add_about_one_second(cluster: Cluster)
             cluster.nodes.remove(node)
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 async def test_read_waits_for_slow_database_but_fails_over_from_frozen_one(
     cluster: Cluster,
 ) -> None:

@@ -207,6 +207,7 @@ async def test_node_without_peers_rejects_stale_reads_if_configured(cluster: Clu
         cluster.nodes.remove(node)
 
 
+@pytest.mark.timing
 async def test_each_node_serves_its_own_slightly_older_cache(empty_cluster: Cluster) -> None:
     cluster = empty_cluster
     await cluster.pair.add_standby()

@@ -135,6 +135,7 @@ async def test_replica_keeps_serving_while_primary_is_read_only(cluster: Cluster
         cluster.nodes.remove(node)
 
 
+@pytest.mark.timing
 async def test_lag_is_reported_consistently_with_quickwit_primary() -> None:
     """Quickwit's node neither writes a heartbeat nor reports its lag."""
     request = pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
