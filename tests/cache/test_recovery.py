@@ -89,6 +89,17 @@ async def outage(harness: CacheHarness) -> AsyncIterator[None]:
     await harness.pair.primary.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
 
 
+async def until_connection_attempts_fail(harness: CacheHarness) -> None:
+    """During an `outage`, wait until the standby has rejected several more connections."""
+    rejection = f'"{harness.standby.database.uri.database}" is not currently accepting connections'
+
+    def count_rejections() -> int:
+        return harness.pair.standby.log_path.read_text(errors="replace").count(rejection)
+
+    target = count_rejections() + 3
+    await until(lambda: count_rejections() >= target)
+
+
 def hold(monkeypatch: pytest.MonkeyPatch, owner: type, name: str) -> asyncio.Event:
     """Make an asynchronous method wait until the returned event is set."""
     may_run = asyncio.Event()
@@ -351,8 +362,7 @@ async def test_damaged_file_is_served_until_the_database_returns(harness: CacheH
             with pytest.raises(errors.Unavailable):
                 await anext(read(cache, RPCS["ListSplits"], list_request(damaged_uid)))
             assert cache.status.problem.code is ProblemCode.CACHE_REBUILD_PENDING
-            # Let several connection attempts fail.
-            await asyncio.sleep(0.3)
+            await until_connection_attempts_fail(harness)
             assert await listed(cache, intact_uid) == {"a"}
         await until(lambda: cache.status.problem is None)
         await until_listed(cache, damaged_uid, set(numbered(200)))
@@ -369,7 +379,7 @@ async def test_damage_found_at_startup_waits_for_the_database(
     zero_root_page(table, harness.file)
     async with outage(harness), harness.running_cache() as cache:
         await until_problem(cache, ProblemCode.CACHE_REBUILD_PENDING)
-        await asyncio.sleep(0.2)
+        await until_connection_attempts_fail(harness)
         assert cache.status.problem.code is ProblemCode.CACHE_REBUILD_PENDING
         assert cache.status.is_available == is_readable
         if is_readable:

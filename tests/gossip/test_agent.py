@@ -79,9 +79,11 @@ async def test_stalled_members_do_not_declare_each_other_dead(
     """Simulates a host on which both processes are starved of CPU."""
     seen: list[ClusterView] = []
     stall = threading.Event()
+    stalled_threads: set[int] = set()
 
     def tick(protocol: GossipProtocol, *arguments: Any, **options: Any) -> list[Datagram]:
         if stall.is_set():
+            stalled_threads.add(threading.get_ident())
             time.sleep(1.0)
         return original(protocol, *arguments, **options)
 
@@ -91,7 +93,7 @@ async def test_stalled_members_do_not_declare_each_other_dead(
         await until(lambda: {view.me.node_id for view in seen if live(view) == A_AND_B} == A_AND_B)
         seen.clear()
         stall.set()
-        await asyncio.sleep(0.5)
+        await until(lambda: len(stalled_threads) == 2)
         stall.clear()
         targets = {node: node.counters["sent"] + 20 for node in (a, b)}
         await until(lambda: all(node.counters["sent"] >= count for node, count in targets.items()))

@@ -223,7 +223,10 @@ async def test_simultaneous_lists_beyond_the_database_limit_wait(
         index_uid = await create_splits(address(node), database, "logs", 3)
         async with session.transaction():
             await session.execute("LOCK splits")
+            calls_before = node.service.calls_started
             streams = [start_search(client.channel, index_uid, timeout=None) for _ in range(30)]
+            await until(lambda: node.service.calls_started >= calls_before + len(streams))
+            # A list that was going to be rejected has time to be.
             await asyncio.sleep(SILENCE_SECONDS)
         for listing in await asyncio.gather(*map(read_listing, streams)):
             assert len(listing.split_ids) == 3
