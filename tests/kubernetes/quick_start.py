@@ -51,13 +51,22 @@ class QuickStart:
 
     namespace: Namespace
 
-    def install(self, database: str, timeout: int = TIMEOUT_SECONDS) -> None:
-        """Follow steps 1 and 2. The cluster already has the image, from the same Dockerfile."""
+    def install(
+        self, database: str, timeout: int = TIMEOUT_SECONDS, servers_in: Namespace | None = None
+    ) -> None:
+        """Follow steps 1 and 2. The cluster already has the image, from the same Dockerfile.
+
+        Args:
+            servers_in: The namespace of the PostgreSQL servers, if it is not Quickwit's.
+        """
         commands = read_commands("README.md")
         assert len(commands) <= MAX_COMMANDS
         build, create_secret, install, *_ = commands
         assert build.startswith("docker build --push -f config/docker/Dockerfile ")
-        self._run(_fill_in_uri(create_secret, database))
+        create_secret = _fill_in_uri(create_secret, database)
+        if servers_in is not None:
+            create_secret = create_secret.replace(":5432", f".{servers_in.name}:5432")
+        self._run(create_secret)
         image = image_values(PROXY_IMAGE)
         install = install.replace("registry.example.org/metastore-proxy", image["repository"])
         self._run(f"{install.replace('tag=dev', 'tag=' + image['tag'])} --timeout={timeout}s")

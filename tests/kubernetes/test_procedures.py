@@ -146,6 +146,23 @@ def test_first_install_on_the_wrong_database_fails(main: Installation) -> None:
         main.namespace.kubectl("delete", "secret", "metastore-proxy")
 
 
+def test_first_install_on_the_database_of_another_cluster_fails(
+    main: Installation, second: Installation
+) -> None:
+    """That database has the tables, a current heartbeat and an index with the same ID."""
+    with main.phase("installation on another cluster's database"):
+        with pytest.raises(CommandError, match="helm install"):
+            QuickStart(main.namespace).install(
+                "quickwit", timeout=STALLED_ROLLOUT_SECONDS, servers_in=second.namespace
+            )
+        pods = main.proxy.pods("read-replica")
+        assert list(pods.values()) == [False, False]
+        for pod in pods:
+            assert f"of index `{INDEX_ID}:" in main.namespace.kubectl("logs", pod)
+        main.proxy.uninstall()
+        main.namespace.kubectl("delete", "secret", "metastore-proxy")
+
+
 def test_quick_start(main: Installation) -> None:
     quick_start = QuickStart(main.namespace)
     with main.phase("installation"):
