@@ -9,7 +9,7 @@ from tests.support.cluster import DATABASE, create_index_request, dedicated_clus
 from tests.support.endpoints import is_behind
 from tests.support.waiting import until
 
-# The older cache would rightly serve if the other node missed a poll's one-second deadline.
+# If the newer node misses a poll's one-second deadline, the older cache serves instead.
 pytestmark = pytest.mark.timing
 
 SETTINGS = {"max_lag": "2s"}

@@ -226,7 +226,7 @@ async def test_simultaneous_lists_beyond_the_database_limit_wait(
             calls_before = node.service.calls_started
             streams = [start_search(client.channel, index_uid, timeout=None) for _ in range(30)]
             await until(lambda: node.service.calls_started >= calls_before + len(streams))
-            # A list that was going to be rejected has time to be.
+            # Hold the lock long enough for any rejection to occur.
             await asyncio.sleep(SILENCE_SECONDS)
         for listing in await asyncio.gather(*map(read_listing, streams)):
             assert len(listing.split_ids) == 3

@@ -94,7 +94,7 @@ async def test_pause_after_the_ranking_does_not_mark_a_response_stale(
 
 @pytest.mark.timing
 async def test_newest_stale_cache_serves_all_searches() -> None:
-    """The older cache would rightly serve if the other node missed a poll's one-second deadline."""
+    """If the newer node misses a poll's one-second deadline, the older cache serves instead."""
     async with dedicated_cluster(standbys=2) as cluster:
         primary = cluster.add_metastore()
         older = cluster.add_replica(proxy={"max_lag": "2s"})

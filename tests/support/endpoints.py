@@ -9,6 +9,7 @@ from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually, until
 
 _TIMEOUT = aiohttp.ClientTimeout(total=30)
+_LAG_METRIC = "metastore_proxy_replica_lag_seconds"
 
 
 async def read_text(node: NodeProcess, path: str) -> str:
@@ -57,12 +58,12 @@ async def wait_for_metric(node: NodeProcess, name: str, expected: float, **label
 
 async def has_lag(node: NodeProcess, seconds: float) -> bool:
     """Return whether a node's own data is older than `seconds`."""
-    return await read_metric(node, "metastore_proxy_replica_lag_seconds") > seconds
+    return await read_metric(node, _LAG_METRIC) > seconds
 
 
 async def is_behind(node: NodeProcess, other: NodeProcess, seconds: float) -> bool:
     """Return whether a node's own data is more than `seconds` older than another node's."""
     # In this order, a delay between the two requests can only understate the difference.
-    lag = await read_metric(node, "metastore_proxy_replica_lag_seconds")
-    other_lag = await read_metric(other, "metastore_proxy_replica_lag_seconds")
+    lag = await read_metric(node, _LAG_METRIC)
+    other_lag = await read_metric(other, _LAG_METRIC)
     return lag - other_lag > seconds
