@@ -192,7 +192,7 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         limits = self._requirements.limits
         own = self._candidates(NO_PEERS)
         caches = {part.name: part for part in own if part.is_cache and limits.admits(part.lag)}
-        if not caches or any(report.is_discredited for report in self._reports()):
+        if not caches:
             return None
         return best_usable([caches.get(part.name, part) for part in own], limits, self._databases)
 

@@ -28,14 +28,8 @@ def list_candidates(
     if backends and requirements.allows_cache:
         backends = _as_new_as_waiting_caches(backends, upstreams)
     candidates: list[Candidate] = []
-    # An unknown lag moves reads away from a diverged database, except in these two cases.
-    ignores_lag = requirements.limits.preferred_lag is None or (
-        _is_fallback_full(peers) and any(node.role is BackendRole.PRIMARY for node in backends)
-    )
     for upstream in upstreams:
-        # The sender of a forwarded call sees only the unknown lag, and may be ignoring that.
-        if not (upstream.is_discredited and (ignores_lag or requirements.is_forwarded)):
-            candidates += _local_candidates(upstream, requirements, now)
+        candidates += _local_candidates(upstream, requirements, now)
     for backend in backends:
         candidate = _peer_candidate(backend, peers, requirements, now)
         # Quickwit's nodes ignore the lag headers, so they are no last resort beyond a hard limit.

@@ -68,13 +68,16 @@ class CheckState:
 
     Attributes:
         missing: A split that the database lacks, and that is looked for again.
-        has_diverged: Whether a split has been overdue, and no comparison has succeeded since.
+        has_diverged: Whether a split has been overdue, and that verdict has not ended.
         blocks_readiness: Whether a new node must wait for another comparison.
+        needs_evidence: Whether the missing split has arrived after all. The verdict then ends
+            unless the next comparison, which is not paced, finds another split missing.
     """
 
     missing: Sample | None = None
     has_diverged: bool = False
     blocks_readiness: bool = False
+    needs_evidence: bool = False
 
 
 def is_found(sample: Sample, lookup: Lookup) -> bool:
@@ -102,9 +105,12 @@ def decide(
     if is_found(sample, lookup):
         # A database that is constantly far behind also gets every split in the end.
         is_late = lookup.at > _end_of_allowance(sample, lookup, max_lag)
-        return without_evidence(state) if is_late else CheckState()
+        if state.has_diverged and is_late:
+            return CheckState(has_diverged=True, blocks_readiness=True, needs_evidence=True)
+        return CheckState()
     if not is_listed:
-        return without_evidence(state)
+        # The split has never arrived, so its deletion neither starts nor ends a verdict.
+        return CheckState(has_diverged=state.has_diverged, blocks_readiness=state.has_diverged)
     has_diverged = state.has_diverged or is_overdue(sample, lookup, max_lag)
     # A node on a standby that is merely behind may start, because it forwards searches.
     is_related = sample.is_recent or lookup.has_index
@@ -113,8 +119,9 @@ def decide(
 
 
 def without_evidence(state: CheckState) -> CheckState:
-    """Return the state after an inconclusive comparison, such as with an empty primary."""
-    return CheckState(None, state.has_diverged, blocks_readiness=state.has_diverged)
+    """Return the state after a comparison that failed, skipped its scan or found no splits."""
+    is_upheld = state.has_diverged and not state.needs_evidence
+    return state if is_upheld or state.missing is not None else CheckState()
 
 
 def _end_of_allowance(sample: Sample, lookup: Lookup, max_lag: float | None) -> float:

@@ -48,11 +48,6 @@ class UpstreamReport:
         return self.database.has_warning(ProblemCode.DATABASE_DIVERGED)
 
     @property
-    def is_discredited(self) -> bool:
-        """Whether the database has diverged, and there is no waiting cache to serve instead."""
-        return self.has_diverged and not self.is_cache_waiting
-
-    @property
     def is_database_slow(self) -> bool:
         """Whether the monitor or cache sync has measured that the database reads splits slowly."""
         code = ProblemCode.DATABASE_SLOW

@@ -120,8 +120,7 @@ class ClusterCheck:
                     await self._compare(started_at + INTERVAL_SECONDS)
                 except errors.MetastoreError as error:
                     self._failure = str(error)
-                    if self._state.missing is None:
-                        self._record(without_evidence(self._state))
+                    self._record(without_evidence(self._state))
                     await asyncio.sleep(RETRY_INTERVAL_SECONDS)
                     continue
                 # A comparison that skips the scan does not make up for one that has failed.
@@ -236,6 +235,9 @@ class ClusterCheck:
 
     def _record(self, state: CheckState) -> None:
         self._state = state
+        if state.needs_evidence:
+            self._next_scan_at = 0.0
+            self._retry_scan_at = 0.0
         meter = self._database.meter
         if not state.has_diverged:
             meter.missing_split = None

@@ -13,7 +13,6 @@ from proxy.config import NodeConfig
 from proxy.metastore import Metastore
 from proxy.postgres.pool import FailFast, never
 from proxy.postgres.query_runner import LagCheck
-from proxy.problems import ProblemCode
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.routing import consistency
 from proxy.routing.consistency import Route
@@ -124,8 +123,6 @@ class DatabaseHandler:
         reason = "its latest probe failed"
         if report.problem is not None:
             reason = report.problem.detail
-        elif report.has_warning(ProblemCode.DATABASE_DIVERGED):
-            reason = "it has diverged from the primary database"
         return errors.Unavailable(f"node {self._config.node_id} cannot use its database: {reason}")
 
     def explain_lag(self, lag: float | None, requirements: Requirements) -> errors.Unavailable:

@@ -645,20 +645,20 @@
   own_database: 0
   diverged: true
   expect: [p1 fallback]
-- name: diverged database yields even without a lag limit
+- name: diverged database serves without a lag limit
   backends: p1+
   own_cache: 0
   own_database: 0
   diverged: true
-  expect: [p1 fallback]
-- name: diverged database does not absorb reads beyond the fallback limit
+  expect: [own cache]
+- name: diverged database absorbs reads beyond the fallback limit
   backends: p1+
   max_lag: 10
   fallbacks: 2
   own_cache: 0
   own_database: 0
   diverged: true
-  expect: []
+  expect: [own cache]
 - name: diverged database is the last resort
   backends: p1-
   max_lag: 10
@@ -674,11 +674,11 @@
   own_database: 0
   diverged: true
   expect: [own cache]
-- name: slow node is preferred to the cache of a diverged database
+- name: cache of a diverged database relieves a slow node
   backends: p1+
   max_lag: 10
   slow_nodes: [p1]
   own_cache: 0
   own_database: 0
   diverged: true
-  expect: [p1 fallback]
+  expect: [own cache]

@@ -134,10 +134,10 @@ LOCAL_CASES = {
     ),
     "sender has other choices": (Requirements(is_forwarded=True), UpstreamReport(PROBE_FAILED), ""),
     "diverged database is the last resort": (SEARCH, UpstreamReport(DIVERGED), "usable"),
-    "diverged database is not offered to other nodes": (
+    "diverged database is a last resort for other nodes too": (
         replace(SEARCH, is_forwarded=True),
         UpstreamReport(DIVERGED),
-        "",
+        "usable",
     ),
 }
 

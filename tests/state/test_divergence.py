@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import pytest
@@ -12,6 +12,14 @@ from proxy.state.divergence import CheckState, Lookup, Sample, decide, without_e
 
 SEEN_AT: Final = 1000.0
 UNIX_TIME: Final = 1_800_000_000.0
+SAMPLE: Final = Sample(
+    index_uid="logs:1",
+    split_id="split-1",
+    is_staged=False,
+    updated_at=UNIX_TIME,
+    seen_at=SEEN_AT,
+    is_recent=True,
+)
 
 
 @dataclass(frozen=True)
@@ -19,7 +27,7 @@ class Case:
     """A comparison. By default, a current database lacks a split that was published just now.
 
     Attributes:
-        expected: Which of `missing`, `diverged` and `blocks` hold afterward.
+        expected: Which of `missing`, `diverged`, `blocks` and `arrived` hold afterward.
         age: How old the split was when it was sampled, in seconds.
         waited: The seconds between the sample and the lookup.
         clock_offset: How far the wall clock is ahead of the primary database's, in seconds.
@@ -37,10 +45,12 @@ class Case:
     has_index: bool = True
     is_listed: bool = True
     had_diverged: bool = False
+    had_arrived: bool = False
 
 
 PENDING: Final = "missing blocks"
 DIVERGED: Final = "missing diverged blocks"
+ARRIVED: Final = "diverged blocks arrived"
 CASES: Final = {
     "found": Case("", state="Published"),
     "merged since": Case("", waited=60, state="MarkedForDeletion"),
@@ -77,21 +87,23 @@ CASES: Final = {
     "a split within a larger limit ends it": Case(
         "", waited=60, max_lag=60, state="Published", lag=None, had_diverged=True
     ),
-    "a late split does not": Case(
-        "diverged blocks", age=10, waited=6, state="Published", lag=None, had_diverged=True
+    "a late split calls for new evidence": Case(
+        ARRIVED, age=10, waited=6, state="Published", lag=None, had_diverged=True
+    ),
+    "so does the next late split": Case(
+        ARRIVED, age=60, state="Published", had_diverged=True, had_arrived=True
+    ),
+    "another missing split upholds it": Case(DIVERGED, had_diverged=True, had_arrived=True),
+    "even if that split is deleted": Case(
+        "diverged blocks", is_listed=False, had_diverged=True, had_arrived=True
     ),
 }
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 def test_decision(case: Case) -> None:
-    sample = Sample(
-        index_uid="logs:1",
-        split_id="split-1",
-        is_staged=case.is_staged,
-        updated_at=UNIX_TIME - case.age,
-        seen_at=SEEN_AT,
-        is_recent=case.is_recent,
+    sample = replace(
+        SAMPLE, is_staged=case.is_staged, updated_at=UNIX_TIME - case.age, is_recent=case.is_recent
     )
     now = SEEN_AT + case.waited
     lookup = Lookup(
@@ -101,11 +113,14 @@ def test_decision(case: Case) -> None:
         at=now,
         unix_time=UNIX_TIME + case.waited + case.clock_offset,
     )
-    before = CheckState(has_diverged=case.had_diverged, blocks_readiness=True)
+    before = CheckState(
+        has_diverged=case.had_diverged, blocks_readiness=True, needs_evidence=case.had_arrived
+    )
     assert decide(before, sample, lookup, case.max_lag, is_listed=case.is_listed) == CheckState(
         missing=sample if "missing" in case.expected else None,
         has_diverged="diverged" in case.expected,
         blocks_readiness="blocks" in case.expected,
+        needs_evidence="arrived" in case.expected,
     )
 
 
@@ -113,3 +128,13 @@ def test_primary_without_splits_is_no_evidence_either_way() -> None:
     assert without_evidence(CheckState(blocks_readiness=True)) == CheckState()
     diverged = CheckState(has_diverged=True, blocks_readiness=True)
     assert without_evidence(diverged) == diverged
+
+
+def test_verdict_ends_without_new_evidence_once_its_split_has_arrived() -> None:
+    arrived = CheckState(has_diverged=True, blocks_readiness=True, needs_evidence=True)
+    assert without_evidence(arrived) == CheckState()
+
+
+def test_missing_split_outlasts_a_failed_comparison() -> None:
+    pending = CheckState(SAMPLE, blocks_readiness=True)
+    assert without_evidence(pending) == pending

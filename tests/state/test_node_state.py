@@ -264,7 +264,7 @@ CASES = {
     ),
     "wrong database without a lag limit": (
         changed(LOADED, database=DIVERGED, backends=[PRIMARY], is_new=False),
-        "ready primary",
+        "ready database primary",
         "database_diverged",
     ),
     "wrong database as a last resort": (

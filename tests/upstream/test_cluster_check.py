@@ -14,22 +14,26 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from proxy import errors
+from proxy import dispatch, errors
 from proxy.cli.demo.processes import free_port
 from proxy.config import CacheSettings, NodeConfig, PoolSettings, parse_postgres_uri
 from proxy.node import state_tracker
 from proxy.node.lifecycle import Node
 from proxy.node.state_tracker import not_ready_reason
 from proxy.postgres.heartbeat import HEARTBEAT_KEY, Heartbeat, HeartbeatWriter
+from proxy.postgres.schema import UPDATE_TIMESTAMP_INDEX
 from proxy.problems import ProblemCode
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.consistency import SERVED_BY
+from proxy.server.server_call import ServerCall
 from proxy.state import divergence
 from proxy.upstream import cluster_check, primary_nodes
-from proxy.upstream.primary_nodes import PrimaryNodes
-from tests.client.fake_node import FakeNode
+from proxy.upstream.database_handler import DatabaseHandler
+from proxy.upstream.primary_nodes import PrimaryNodes, SplitWindow
+from tests.client.fake_node import FakeNode, hang
 from tests.postgres.support import Network
+from tests.server.support import search, wait_until_cached
 from tests.support.documents import ULID_TEXT, compact, split_metadata
 from tests.support.local import address, local_config, running
 from tests.support.plain import PlainClient
@@ -39,6 +43,7 @@ from tests.support.waiting import until
 
 INDEX_UID: Final = f"web-logs:{ULID_TEXT}"
 WINDOW_SPLITS: Final = 3
+HISTORY_SPLITS: Final = WINDOW_SPLITS + 1
 DIVERGED: Final = ProblemCode.DATABASE_DIVERGED
 ADD_SPLIT: Final = """
     WITH new_index AS (
@@ -96,8 +101,12 @@ class Setup:
 
     async def add_history(self) -> None:
         """Give both databases more splits than one comparison covers."""
-        for number in range(WINDOW_SPLITS + 1):
+        for number in range(HISTORY_SPLITS):
             await self.add_split(f"common-{number}", self.own, self.right, age=1000 - number)
+
+    async def drop_sync_index(self) -> None:
+        await self.own.execute(f"DROP INDEX IF EXISTS {UPDATE_TIMESTAMP_INDEX}")
+        await self.own.pair.wait_caught_up()
 
     def config(self, **proxy: Any) -> NodeConfig:
         proxy = {"gossip": False, "primary": (address(self.primary),), **proxy}
@@ -143,6 +152,11 @@ def codes(node: Node) -> set[ProblemCode]:
     return {problem.code for problem in node.state.problems}
 
 
+def is_cache_lag_known(node: Node) -> bool:
+    cache = node.state.report.upstreams[0].cache
+    return cache is not None and cache.freshness is not None
+
+
 async def served_by(node: Node) -> str | bytes:
     request = pb.ListIndexesMetadataRequest(index_id_patterns=["none"])
     async with PlainClient(address(node)) as client:
@@ -159,8 +173,8 @@ async def wait_until_served_by(node: Node, node_id: str) -> None:
 
 @pytest.mark.parametrize(
     "settings",
-    [{}, {"cache": CacheSettings(enabled=False)}, {"max_lag": None}],
-    ids=["cache", "no cache", "no lag limit"],
+    [{}, {"cache": CacheSettings(enabled=False)}],
+    ids=["cache", "no cache"],
 )
 async def test_reads_leave_a_database_while_it_lacks_a_publish(
     setup: Setup, settings: dict[str, Any]
@@ -192,7 +206,8 @@ async def test_frozen_heartbeat_is_no_excuse_without_a_lag_limit(
     async with running(replace(setup.config(max_lag=None), metastore_read_replica_uri=uri)) as node:
         await setup.add_split("new", setup.right)
         await until(lambda: DIVERGED in codes(node))
-        await wait_until_served_by(node, "primary")
+        # The node has been told to accept any lag, so the error is the only effect.
+        assert await served_by(node) == "replica"
 
 
 async def test_nothing_hides_a_missing_split(setup: Setup) -> None:
@@ -352,8 +367,7 @@ async def test_failed_scan_is_reported_until_the_next_one(
     monkeypatch.setattr(cluster_check, "MAX_SCAN_INTERVAL_SECONDS", math.inf)
     monkeypatch.setattr(cluster_check, "WARN_AFTER_SECONDS", 0.0)
     await setup.add_history()
-    await setup.own.execute(f"DROP INDEX IF EXISTS {cluster_check.UPDATE_TIMESTAMP_INDEX}")
-    await setup.own.pair.wait_caught_up()
+    await setup.drop_sync_index()
     monkeypatch.setattr(PrimaryNodes, "find_other_split", fail)
     async with setup.replica() as node:
         # The first two comparisons scan, and the later ones skip the scan.
@@ -366,8 +380,7 @@ async def test_scans_are_paced_only_without_the_sync_index(
 ) -> None:
     monkeypatch.setattr(cluster_check, "SCAN_PACING_FACTOR", 1e9)
     await setup.add_history()
-    await setup.own.execute(f"DROP INDEX IF EXISTS {cluster_check.UPDATE_TIMESTAMP_INDEX}")
-    await setup.own.pair.wait_caught_up()
+    await setup.drop_sync_index()
     async with setup.replica() as node:
         await setup.wait_for("find_first_split")
         await setup.wait_for("find_first_split")
@@ -378,9 +391,7 @@ async def test_scans_are_paced_only_without_the_sync_index(
         await until(lambda: DIVERGED in codes(node))
 
     await setup.right.execute("DELETE FROM splits WHERE split_id = 'first'")
-    await setup.own.execute(
-        f"CREATE INDEX {cluster_check.UPDATE_TIMESTAMP_INDEX} ON splits (update_timestamp)"
-    )
+    await setup.own.execute(f"CREATE INDEX {UPDATE_TIMESTAMP_INDEX} ON splits (update_timestamp)")
     await setup.own.pair.wait_caught_up()
     async with setup.replica():
         await setup.wait_for("find_other_split")
@@ -395,7 +406,7 @@ async def test_copy_of_a_diverged_database_does_not_wait(setup: Setup) -> None:
         await until(lambda: node.state.report.upstreams[0].has_cache)
         await setup.add_split("old", setup.right, age=1000)
         await until(lambda: DIVERGED in codes(node))
-        await until(lambda: node.state.report.upstreams[0].cache.freshness is None)
+        await until(lambda: not is_cache_lag_known(node))
 
         await setup.own.execute("TRUNCATE indexes CASCADE")
         await until(lambda: ProblemCode.CACHE_WAITING in codes(node))
@@ -426,3 +437,106 @@ async def test_malformed_response_is_reported(
         primary.stream = list_splits
         async with setup.replica(primary=(primary.address,)) as node:
             await until(lambda: any("malformed" in item.detail for item in node.state.problems))
+
+
+# A standby that is late
+
+
+@asynccontextmanager
+async def late_replica(setup: Setup, **proxy: Any) -> AsyncIterator[Node]:
+    """Run a node whose database lacks the split `late`, and whose next paced scan is days away."""
+    find_other_split = PrimaryNodes.find_other_split
+
+    async def find_and_slow_down(
+        primaries: PrimaryNodes, target: str, window: SplitWindow
+    ) -> divergence.Sample | None:
+        sample = await find_other_split(primaries, target, window)
+        if sample is not None:
+            patch.setattr(cluster_check, "SCAN_PACING_FACTOR", 1e9)
+        return sample
+
+    await setup.add_history()
+    await setup.drop_sync_index()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(PrimaryNodes, "find_other_split", find_and_slow_down)
+        async with setup.replica(**proxy) as node:
+            await wait_until_cached(address(node), INDEX_UID, HISTORY_SPLITS)
+            await setup.add_split("late", setup.right)
+            await until(lambda: DIVERGED in codes(node) and not is_cache_lag_known(node))
+            yield node
+
+
+async def test_cache_of_a_late_standby_relieves_a_slow_primary(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def never_respond(_handler: DatabaseHandler, _call: ServerCall) -> AsyncIterator[bytes]:
+        yield await hang()
+
+    async with late_replica(setup) as node:
+        await wait_until_served_by(node, "primary")
+        monkeypatch.setattr(dispatch, "SLOW_READ_SECONDS", 0.1)
+        monkeypatch.setattr(DatabaseHandler, "handle", never_respond)
+        listing = await search(address(node), INDEX_UID, timeout=10)
+        assert listing.is_cached
+        assert listing.is_stale
+        assert DIVERGED in codes(node)
+
+
+@pytest.mark.parametrize("max_lag", [10.0, None])
+async def test_cache_serves_once_the_standby_has_caught_up_without_a_primary_node(
+    setup: Setup, max_lag: float | None
+) -> None:
+    async with late_replica(setup, max_lag=max_lag) as node:
+        await setup.primary.close()
+        await setup.add_split("late", setup.own)
+        await wait_until_cached(address(node), INDEX_UID, HISTORY_SPLITS + 1)
+        await until(lambda: DIVERGED not in codes(node))
+        assert node.state.is_ready
+
+
+async def test_searches_return_to_the_cache_before_the_next_paced_scan(setup: Setup) -> None:
+    async with late_replica(setup) as node:
+        await setup.add_split("late", setup.own)
+        await wait_until_served_by(node, "replica")
+        await until(lambda: DIVERGED not in codes(node))
+        scans = setup.queries.count("find_other_split")
+        await setup.wait_for("find_first_split")
+        assert setup.queries.count("find_other_split") == scans
+
+
+async def test_cache_waits_for_a_database_that_is_lost_after_catching_up(setup: Setup) -> None:
+    async with late_replica(setup) as node:
+        await setup.add_split("late", setup.own)
+        await until(lambda: is_cache_lag_known(node))
+        for database in (setup.right, setup.own):
+            await database.execute("TRUNCATE indexes CASCADE")
+        await until(lambda: node.state.report.upstreams[0].is_cache_waiting)
+        assert "late" in (await search(address(node), INDEX_UID)).split_ids
+
+
+async def test_standby_that_stays_late_stays_diverged(setup: Setup) -> None:
+    async with late_replica(setup) as node:
+        meter = node.components.upstreams[0].database.meter
+
+        def lacks_the_next_split() -> bool:
+            assert meter.missing_split is not None
+            return "`later`" in meter.missing_split
+
+        await setup.add_split("later", setup.right, age=50)
+        await setup.add_split("late", setup.own)
+        await until(lacks_the_next_split)
+
+
+async def test_verdict_outlasts_the_deletion_of_a_split_that_never_arrived(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with late_replica(setup) as node:
+        await setup.add_split("merged", setup.right)
+        await setup.right.execute("DELETE FROM splits WHERE split_id = 'late'")
+        await setup.wait_for("find_first_split")
+        # Neither a comparison that skips the scan nor one that fails is a success.
+        monkeypatch.setattr(cluster_check, "WARN_AFTER_SECONDS", 0.0)
+        await setup.primary.close()
+        await until(lambda: any("failed with" in item.detail for item in node.state.problems))
+        assert node.components.upstreams[0].database.meter.missing_split is not None
+        assert DIVERGED in codes(node)
