@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Final
 
@@ -17,6 +18,11 @@ DEFAULT_MAX_LAG_SECONDS: Final = 10.0
 CATCH_UP_SECONDS: Final = 5.0
 # However old a split's timestamp is, its transaction may have committed only just now.
 REPLICATION_SECONDS: Final = 2.0
+# Without the sync index, the search for a recent split scans `splits` in both databases. Waiting
+# this many times as long keeps it to 1% of a core, although the primary may scan in parallel.
+SCAN_PACING_FACTOR: Final = 150
+# If scans are further apart than this, the node reports that it is not being checked.
+MAX_SCAN_INTERVAL_SECONDS: Final = 900.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,6 +84,49 @@ class CheckState:
     has_diverged: bool = False
     blocks_readiness: bool = False
     needs_evidence: bool = False
+
+
+@dataclass(slots=True)
+class ScanPacing:
+    """Decides when to search for a recent split, which can scan `splits`. Times are monotonic."""
+
+    _is_cheap: bool = False
+    _last_duration: float = 0.0
+    _has_failed: bool = False
+    _interval: float = 0.0
+    _due_at: float = -math.inf
+
+    def is_due(self, now: float) -> bool:
+        """Return whether a comparison may scan."""
+        return now >= self._due_at
+
+    def is_too_slow(self) -> bool:
+        """Return whether scans are too far apart to notice a wrong database in time."""
+        return self._interval > MAX_SCAN_INTERVAL_SECONDS
+
+    def is_retry_pending(self, now: float) -> bool:
+        """Return whether the latest scan has failed, and may not be repeated yet."""
+        return self._has_failed and not self.is_due(now)
+
+    def record_table(self, *, is_indexed: bool, is_small: bool) -> None:
+        """Record whether `splits` has the sync index, and fewer rows than a comparison covers."""
+        self._is_cheap = is_indexed or is_small
+
+    def record_scan(self, started_at: float, now: float, *, has_failed: bool) -> None:
+        """Schedule the scan after one that has just ended."""
+        duration = now - started_at
+        self._interval = 0.0
+        if not self._is_cheap:
+            # One scan that has waited for a lock or an outage must not suspend the check for hours.
+            self._interval = SCAN_PACING_FACTOR * min(duration, self._last_duration)
+        self._last_duration = duration
+        self._has_failed = has_failed
+        self._due_at = now + self._interval
+
+    def record_state(self, state: CheckState) -> None:
+        """Make a scan due if a verdict needs evidence. It stays due until it has run."""
+        if state.needs_evidence:
+            self._due_at = -math.inf
 
 
 def is_found(sample: Sample, lookup: Lookup) -> bool:

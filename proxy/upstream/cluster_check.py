@@ -1,6 +1,7 @@
 """Checks continuously that a replica node's database has the splits that the primary nodes list.
 
-`proxy.state.divergence` has the rule. See "The cluster check" in `docs/internals/routing.md`.
+`proxy.state.divergence` has the rule and the pacing. See "The cluster check" in
+`docs/internals/routing.md`.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from proxy.state.divergence import (
     CheckState,
     Lookup,
     Sample,
+    ScanPacing,
     decide,
     is_found,
     is_overdue,
@@ -39,13 +41,8 @@ RETRY_INTERVAL_SECONDS: Final = 1.0
 FIRST_RESPONSE_SECONDS: Final = 2.0
 # After this long without a comparison, the node reports that it is not being checked.
 WARN_AFTER_SECONDS: Final = 30.0
-# Without the sync index, the search for a recent split scans `splits` in both databases. Waiting
-# this many times as long keeps it to 1% of a core, although the primary may scan in parallel.
-SCAN_PACING_FACTOR: Final = 150
 # How many of its own newest splits the node compares with the primary node's.
 WINDOW_SPLITS: Final = 500
-# If scans are further apart than this, the node reports that too.
-MAX_SCAN_INTERVAL_SECONDS: Final = 900.0
 # A split that is missing from this latest period is preferred as the sample.
 _LATEST_SECONDS: Final = 10
 # This outlasts the `statement_timeout` in `prepare.sql`.
@@ -66,12 +63,7 @@ class ClusterCheck:
         self._state = CheckState(blocks_readiness=True)
         # While a request to the primary nodes is unanswered, when a new node stops waiting for it.
         self._response_deadline = math.inf
-        self._next_scan_at = 0.0
-        self._scan_interval = 0.0
-        self._last_scan_duration = 0.0
-        self._is_scan_cheap = False
-        # After a failed scan, when the next one may start.
-        self._retry_scan_at = 0.0
+        self._pacing = ScanPacing()
         self._warn_at = math.inf
         self._failure = ""
 
@@ -101,7 +93,7 @@ class ClusterCheck:
         """The problem to report if the database is in use, but cannot be compared."""
         if time.monotonic() >= self._warn_at:
             reason = self._failure or "no primary node responds"
-        elif self._scan_interval > MAX_SCAN_INTERVAL_SECONDS:
+        elif self._pacing.is_too_slow():
             reason = "that is too slow without the sync indexes, which `migrate` creates"
         else:
             return None
@@ -124,7 +116,7 @@ class ClusterCheck:
                     await asyncio.sleep(RETRY_INTERVAL_SECONDS)
                     continue
                 # A comparison that skips the scan does not make up for one that has failed.
-                if started_at >= self._retry_scan_at:
+                if not self._pacing.is_retry_pending(started_at):
                     self._failure = ""
                     self._warn_at = math.inf
                 if self._state.missing is None:
@@ -163,49 +155,40 @@ class ClusterCheck:
         self._response_deadline = math.inf
         if first is not None and not is_found(first, await self._look_up(first)):
             return first
-        if first is None or time.monotonic() < self._next_scan_at:
+        if first is None or not self._pacing.is_due(time.monotonic()):
             self._record(without_evidence(self._state))
             return None
+        started_at = time.monotonic()
         try:
             recent = await self._find_recent_split(address)
         except errors.MetastoreError:
-            self._retry_scan_at = self._next_scan_at
+            self._pacing.record_scan(started_at, time.monotonic(), has_failed=True)
             raise
+        self._pacing.record_scan(started_at, time.monotonic(), has_failed=False)
         if recent is None:
             self._record(CheckState())
         return recent
 
     async def _find_recent_split(self, address: str) -> Sample | None:
         """Ask a primary node for a recently published split that the database does not have."""
-        started_at = time.monotonic()
-        try:
-            async with self._transaction() as connection:
-                await connection.execute(_query("prepare"))
-                (row,) = await connection.fetch(
-                    _query("newest_splits"),
-                    WINDOW_SPLITS,
-                    UPDATE_TIMESTAMP_INDEX,
-                    timeout=_SCAN_TIMEOUT_SECONDS,
-                )
-            self._is_scan_cheap = row["is_indexed"] or len(row["split_ids"]) < WINDOW_SPLITS
-            window = SplitWindow(row["since"], row["until"], row["split_ids"])
-            split = await self._primaries.find_other_split(address, window)
-            latest_since = row["clock"] - _LATEST_SECONDS
-            if split is None or split.updated_at >= latest_since:
-                return split
-            # The oldest missing split is the next to arrive, however far behind the database is.
-            latest = replace(window, since=latest_since)
-            return await self._primaries.find_other_split(address, latest) or split
-        finally:
-            self._schedule_scan(time.monotonic() - started_at)
-
-    def _schedule_scan(self, duration: float) -> None:
-        self._scan_interval = 0.0
-        if not self._is_scan_cheap:
-            # One scan that has waited for a lock or an outage must not suspend the check for hours.
-            self._scan_interval = SCAN_PACING_FACTOR * min(duration, self._last_scan_duration)
-        self._last_scan_duration = duration
-        self._next_scan_at = time.monotonic() + self._scan_interval
+        async with self._transaction() as connection:
+            await connection.execute(_query("prepare"))
+            (row,) = await connection.fetch(
+                _query("newest_splits"),
+                WINDOW_SPLITS,
+                UPDATE_TIMESTAMP_INDEX,
+                timeout=_SCAN_TIMEOUT_SECONDS,
+            )
+        is_small = len(row["split_ids"]) < WINDOW_SPLITS
+        self._pacing.record_table(is_indexed=row["is_indexed"], is_small=is_small)
+        window = SplitWindow(row["since"], row["until"], row["split_ids"])
+        split = await self._primaries.find_other_split(address, window)
+        latest_since = row["clock"] - _LATEST_SECONDS
+        if split is None or split.updated_at >= latest_since:
+            return split
+        # The oldest missing split is the next to arrive, however far behind the database is.
+        latest = replace(window, since=latest_since)
+        return await self._primaries.find_other_split(address, latest) or split
 
     async def _look_up(self, sample: Sample) -> Lookup:
         meter = self._database.meter
@@ -235,9 +218,7 @@ class ClusterCheck:
 
     def _record(self, state: CheckState) -> None:
         self._state = state
-        if state.needs_evidence:
-            self._next_scan_at = 0.0
-            self._retry_scan_at = 0.0
+        self._pacing.record_state(state)
         meter = self._database.meter
         if not state.has_diverged:
             meter.missing_split = None

@@ -13,7 +13,7 @@ from proxy.cli.demo.processes import HOST, scratch_directory
 from proxy.client.models import decompress
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
-from proxy.routing.consistency import CACHE, SERVED_BY
+from proxy.routing.consistency import CACHE, LAG, SERVED_BY
 from proxy.upstream.primary_nodes import DISCOVERY_TIMEOUT_SECONDS
 from tests.e2e.conftest import wait_until_not_ready
 from tests.support.cluster import (
@@ -277,3 +277,24 @@ async def test_searches_stay_in_the_cache_while_the_only_standby_restarts(cluste
         await asyncio.sleep(0.1)
     await cluster.pair.standby.start()
     await until(has_returned, timeout=60)
+
+
+@pytest.mark.timing
+async def test_error_ends_soon_after_a_late_standby_has_caught_up() -> None:
+    """The check has its real intervals, and no primary node is left to compare with."""
+    async with dedicated_cluster() as cluster:
+        primary = cluster.add_metastore(proxy={"heartbeat_interval": "none"})
+        node = cluster.add_replica()
+        await cluster.start()
+        async with cluster.pair.frozen_wal_senders():
+            await create_sample_index(primary.address, "web-logs")
+            await until(lambda: node.count_in_log(MISMATCH), node.log_tail, timeout=40)
+            await primary.terminate()
+        await cluster.pair.wait_caught_up()
+
+        async def is_fresh() -> bool:
+            trailers = await read_trailers(node)
+            has_error = DIVERGED in await read_text(node, "/status.txt")
+            return CACHE in trailers and LAG in trailers and not has_error
+
+        await until(is_fresh, node.log_tail, timeout=20)

@@ -1,4 +1,4 @@
-"""The decision of the cluster check."""
+"""The decision and the pacing of the cluster check."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 import pytest
 
 from proxy.routing.freshness import Freshness, LagSource
-from proxy.state.divergence import CheckState, Lookup, Sample, decide, without_evidence
+from proxy.state.divergence import CheckState, Lookup, Sample, ScanPacing, decide, without_evidence
 
 SEEN_AT: Final = 1000.0
 UNIX_TIME: Final = 1_800_000_000.0
@@ -138,3 +138,64 @@ def test_verdict_ends_without_new_evidence_once_its_split_has_arrived() -> None:
 def test_missing_split_outlasts_a_failed_comparison() -> None:
     pending = CheckState(SAMPLE, blocks_readiness=True)
     assert without_evidence(pending) == pending
+
+
+def pacing_after(
+    *durations: float, is_indexed: bool = False, is_small: bool = False, has_failed: bool = False
+) -> ScanPacing:
+    """Return the pacing after scans of which the last has ended at `SEEN_AT`."""
+    pacing = ScanPacing()
+    pacing.record_table(is_indexed=is_indexed, is_small=is_small)
+    for duration in durations:
+        pacing.record_scan(SEEN_AT - duration, SEEN_AT, has_failed=has_failed)
+    return pacing
+
+
+def test_first_two_scans_are_not_paced() -> None:
+    assert ScanPacing().is_due(0)
+    assert pacing_after(60).is_due(SEEN_AT)
+
+
+@pytest.mark.parametrize("durations", [(2, 2), (2, 60), (60, 2), (1, 2, 3)])
+def test_faster_of_the_last_two_scans_sets_the_pace(durations: tuple[float, ...]) -> None:
+    pacing = pacing_after(*durations)
+    assert not pacing.is_due(SEEN_AT + 299)
+    assert pacing.is_due(SEEN_AT + 300)
+
+
+def test_cheap_scans_are_not_paced() -> None:
+    assert pacing_after(60, 60, is_indexed=True).is_due(SEEN_AT)
+    assert pacing_after(60, 60, is_small=True).is_due(SEEN_AT)
+
+
+def test_scans_that_never_finish_are_paced() -> None:
+    pacing = ScanPacing()
+    pacing.record_scan(0, 60, has_failed=True)
+    pacing.record_scan(60, 120, has_failed=True)
+    assert not pacing.is_due(SEEN_AT)
+
+
+def test_slow_scans_are_reported_until_the_index_exists() -> None:
+    assert not pacing_after(6, 6).is_too_slow()
+    pacing = pacing_after(7, 7)
+    assert pacing.is_too_slow()
+    pacing.record_table(is_indexed=True, is_small=False)
+    pacing.record_scan(SEEN_AT, SEEN_AT + 7, has_failed=False)
+    assert not pacing.is_too_slow()
+
+
+def test_failed_scan_counts_until_it_may_be_repeated() -> None:
+    assert not pacing_after(2, 2).is_retry_pending(SEEN_AT)
+    pacing = pacing_after(2, 2, has_failed=True)
+    assert pacing.is_retry_pending(SEEN_AT + 299)
+    assert not pacing.is_retry_pending(SEEN_AT + 300)
+
+
+def test_only_the_arrival_of_a_missing_split_brings_a_scan_forward() -> None:
+    pacing = pacing_after(2, 2)
+    pacing.record_state(CheckState(has_diverged=True))
+    assert not pacing.is_due(SEEN_AT)
+    pacing.record_state(CheckState(has_diverged=True, needs_evidence=True))
+    # The next comparison fails before its scan, although the standby may still be late.
+    pacing.record_state(CheckState())
+    assert pacing.is_due(SEEN_AT)

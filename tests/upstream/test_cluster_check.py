@@ -8,6 +8,8 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final
 
 import msgspec
@@ -16,7 +18,8 @@ from msgspec.structs import replace
 
 from proxy import dispatch, errors
 from proxy.cli.demo.processes import free_port
-from proxy.config import CacheSettings, NodeConfig, PoolSettings, parse_postgres_uri
+from proxy.config import CacheSettings, GrpcSettings, NodeConfig, PoolSettings, parse_postgres_uri
+from proxy.config.model import TlsSection
 from proxy.node import state_tracker
 from proxy.node.lifecycle import Node
 from proxy.node.state_tracker import not_ready_reason
@@ -25,15 +28,16 @@ from proxy.postgres.schema import UPDATE_TIMESTAMP_INDEX
 from proxy.problems import ProblemCode
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
-from proxy.routing.consistency import SERVED_BY
+from proxy.routing.consistency import CONSISTENCY, SERVED_BY
 from proxy.server.server_call import ServerCall
 from proxy.state import divergence
 from proxy.upstream import cluster_check, primary_nodes
 from proxy.upstream.database_handler import DatabaseHandler
 from proxy.upstream.primary_nodes import PrimaryNodes, SplitWindow
-from tests.client.fake_node import FakeNode, hang
+from tests.client.fake_node import Context, FakeNode, hang
 from tests.postgres.support import Network
 from tests.server.support import search, wait_until_cached
+from tests.support.certificates import CertificateAuthority
 from tests.support.documents import ULID_TEXT, compact, split_metadata
 from tests.support.local import address, local_config, running
 from tests.support.plain import PlainClient
@@ -66,7 +70,7 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster_check, "RETRY_INTERVAL_SECONDS", 0.05)
     monkeypatch.setattr(cluster_check, "FIRST_RESPONSE_SECONDS", 60.0)
     monkeypatch.setattr(cluster_check, "WINDOW_SPLITS", WINDOW_SPLITS)
-    monkeypatch.setattr(cluster_check, "SCAN_PACING_FACTOR", 0)
+    monkeypatch.setattr(divergence, "SCAN_PACING_FACTOR", 0)
     monkeypatch.setattr(divergence, "REPLICATION_SECONDS", 0.1)
 
 
@@ -103,6 +107,11 @@ class Setup:
         """Give both databases more splits than one comparison covers."""
         for number in range(HISTORY_SPLITS):
             await self.add_split(f"common-{number}", self.own, self.right, age=1000 - number)
+
+    async def add_old_heartbeat(self) -> None:
+        heartbeat = Heartbeat(self.started_at - 3600, 0, HeartbeatWriter("writer", "", 1))
+        value = msgspec.json.encode(heartbeat).decode()
+        await self.own.value("INSERT INTO kv VALUES ($1, $2)", HEARTBEAT_KEY, value)
 
     async def drop_sync_index(self) -> None:
         await self.own.execute(f"DROP INDEX IF EXISTS {UPDATE_TIMESTAMP_INDEX}")
@@ -198,9 +207,7 @@ async def test_reads_leave_a_database_while_it_lacks_a_publish(
 async def test_frozen_heartbeat_is_no_excuse_without_a_lag_limit(
     setup: Setup, is_standby: bool
 ) -> None:
-    heartbeat = Heartbeat(setup.started_at - 3600, 0, HeartbeatWriter("writer", "", 1))
-    value = msgspec.json.encode(heartbeat).decode()
-    await setup.own.value("INSERT INTO kv VALUES ($1, $2)", HEARTBEAT_KEY, value)
+    await setup.add_old_heartbeat()
     await setup.add_split("common", setup.own, setup.right)
     uri = parse_postgres_uri(setup.own.standby_uri if is_standby else setup.own.primary_uri)
     async with running(replace(setup.config(max_lag=None), metastore_read_replica_uri=uri)) as node:
@@ -363,8 +370,8 @@ async def test_failed_scan_is_reported_until_the_next_one(
     async def fail(*_arguments: object) -> None:
         raise errors.Unavailable("the scan was canceled")
 
-    monkeypatch.setattr(cluster_check, "SCAN_PACING_FACTOR", 1e9)
-    monkeypatch.setattr(cluster_check, "MAX_SCAN_INTERVAL_SECONDS", math.inf)
+    monkeypatch.setattr(divergence, "SCAN_PACING_FACTOR", 1e9)
+    monkeypatch.setattr(divergence, "MAX_SCAN_INTERVAL_SECONDS", math.inf)
     monkeypatch.setattr(cluster_check, "WARN_AFTER_SECONDS", 0.0)
     await setup.add_history()
     await setup.drop_sync_index()
@@ -378,7 +385,7 @@ async def test_failed_scan_is_reported_until_the_next_one(
 async def test_scans_are_paced_only_without_the_sync_index(
     setup: Setup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cluster_check, "SCAN_PACING_FACTOR", 1e9)
+    monkeypatch.setattr(divergence, "SCAN_PACING_FACTOR", 1e9)
     await setup.add_history()
     await setup.drop_sync_index()
     async with setup.replica() as node:
@@ -439,6 +446,116 @@ async def test_malformed_response_is_reported(
             await until(lambda: any("malformed" in item.detail for item in node.state.problems))
 
 
+async def test_check_uses_the_nodes_certificate(setup: Setup, tmp_path: Path) -> None:
+    authority = CertificateAuthority(tmp_path)
+    certificate = authority.issue("node", "quickwit.example")
+    paths = (str(certificate.cert), str(certificate.key), str(authority.ca))
+    tls = TlsSection(*paths, expected_name="quickwit.example", verify_client_cert=True)
+    grpc = GrpcSettings(tls=tls)
+    await setup.add_split("new", setup.right)
+    config = local_config("secure", Role.METASTORE, setup.right, gossip=False)
+    async with running(replace(config, grpc=grpc)) as primary:
+        config = replace(setup.config(primary=(address(primary),)), grpc=grpc)
+        async with running(config, is_ready=False) as node:
+            await until(lambda: DIVERGED in codes(node) or node.state.is_ready)
+            assert not node.state.is_ready
+
+
+async def test_requests_ask_for_one_split_of_the_primary_and_have_a_deadline(setup: Setup) -> None:
+    """`proxy.primary` may name a router, which would otherwise ask this very node."""
+    requests: list[tuple[int | None, bool]] = []
+
+    async def list_splits(request: bytes, context: Context) -> AsyncIterator[bytes]:
+        query = json.loads(pb.ListSplitsRequest.FromString(request).query_json)
+        requests.append((query["limit"], context.time_remaining() is not None))
+        split = {
+            "index_uid": INDEX_UID,
+            "split_id": "common",
+            "split_state": "Published",
+            "update_timestamp": 0,
+        }
+        yield pb.ListSplitsResponse(splits_serialized_json=compact([split])).SerializeToString()
+
+    await setup.add_split("common", setup.own)
+    async with FakeNode("router", is_quickwit=True) as router:
+        router.stream = list_splits
+        async with setup.replica(primary=(router.address,)):
+            await setup.wait_for("find_other_split", 1)
+    assert {headers.get(CONSISTENCY) for headers in router.metadata} == {"primary"}
+    assert set(requests) == {(1, True)}
+
+
+@pytest.mark.parametrize(
+    ("age", "node_clock_offset"),
+    [(60, 86_400), (86_400, -86_400)],
+    ids=["the node's", "the database's"],
+)
+async def test_one_fast_clock_does_not_shorten_the_allowance(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch, age: int, node_clock_offset: int
+) -> None:
+    clock = SimpleNamespace(monotonic=time.monotonic, time=lambda: time.time() + node_clock_offset)
+    monkeypatch.setattr(cluster_check, "time", clock)
+    async with setup.replica(max_lag=3600.0) as node:
+        await setup.add_split("new", setup.right, age=age)
+        await setup.wait_for("all_list")
+        assert node.components.upstreams[0].database.meter.missing_split is None
+
+
+async def test_lag_that_the_heartbeat_shows_explains_a_missing_split(setup: Setup) -> None:
+    await setup.add_old_heartbeat()
+    await setup.add_split("older", setup.own)
+    await setup.add_split("new", setup.right)
+    async with running(setup.config(), is_ready=False) as node:
+        await setup.wait_for("all_list")
+        assert node.components.upstreams[0].database.meter.missing_split is None
+        await until(lambda: node.state.is_ready)
+
+
+async def test_stale_database_without_the_first_index_keeps_a_node_unready(setup: Setup) -> None:
+    await setup.add_old_heartbeat()
+    await setup.add_split("new", setup.right)
+    async with running(setup.config(), is_ready=False) as node:
+        await setup.wait_for("all_list")
+        await until(lambda: "it lacks split `new`" in not_ready_reason(node.state))
+
+
+async def test_splits_that_are_only_staged_are_no_evidence(setup: Setup) -> None:
+    await setup.add_split("first", setup.own, setup.right, state="Staged")
+    await setup.add_split("second", setup.right, state="Staged")
+    async with setup.replica():
+        await setup.wait_for("find_other_split")
+        assert "all_list" not in setup.queries
+
+
+async def test_each_comparison_can_reach_another_server(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Behind a load balancer, only a new connection can find the one standby that has diverged."""
+    sessions: set[int] = set()
+    query = """
+        SELECT max(pid) FROM pg_stat_activity
+        WHERE datname = $1 AND application_name = 'metastore-proxy-check'
+    """
+
+    async def record_session(*_arguments: object) -> None:
+        sessions.add(await setup.own.pair.standby.value(query, setup.own.name))
+
+    monkeypatch.setattr(PrimaryNodes, "find_other_split", record_session)
+    await setup.add_split("common", setup.own, setup.right)
+    async with setup.replica():
+        await until(lambda: len(sessions) > 1)
+
+
+async def test_scans_of_a_small_table_are_not_paced(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(divergence, "SCAN_PACING_FACTOR", 1e9)
+    await setup.add_split("common", setup.own, setup.right)
+    await setup.drop_sync_index()
+    async with setup.replica():
+        await setup.wait_for("find_other_split")
+
+
 # A standby that is late
 
 
@@ -452,7 +569,7 @@ async def late_replica(setup: Setup, **proxy: Any) -> AsyncIterator[Node]:
     ) -> divergence.Sample | None:
         sample = await find_other_split(primaries, target, window)
         if sample is not None:
-            patch.setattr(cluster_check, "SCAN_PACING_FACTOR", 1e9)
+            patch.setattr(divergence, "SCAN_PACING_FACTOR", 1e9)
         return sample
 
     await setup.add_history()
