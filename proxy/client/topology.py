@@ -5,9 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
+from typing import Final
 
 from proxy.routing.backends import Backend, BackendRole, BackendState
 from proxy.routing.primary_database import PrimaryDatabase
+
+# Every replaced pod has a new address, so only the most recently seen nodes are remembered.
+MAX_KNOWN_NODES: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,12 +23,15 @@ class Topology:
         database_set: The `Backend.database_set` that backends must have, or None to accept any.
         expects_replicas: Whether a replica was ever configured or discovered. If not, the primaries
             are meant to serve all reads, so the fallback limit does not apply.
+        known_nodes: The IDs of the nodes that have been seen on the primaries' database, by
+            address, with the most recently seen last. An entry outlasts its node's restart.
     """
 
     backends: Mapping[str, Backend] = field(default_factory=dict)
     primary_database: PrimaryDatabase = field(default_factory=PrimaryDatabase)
     database_set: str | None = None
     expects_replicas: bool = False
+    known_nodes: Mapping[str, str] = field(default_factory=dict)
 
     def is_connecting(self, role: BackendRole | None = None) -> bool:
         """Return whether any backend, or any with `role`, is still making its first connection."""
@@ -44,10 +51,17 @@ def update_topology(topology: Topology, backends: Collection[Backend]) -> Topolo
     primaries = [backend for backend in backends if backend.role is BackendRole.PRIMARY]
     database = _find_primary_database(primaries, topology.primary_database)
     has_replicas = any(backend.role is BackendRole.REPLICA for backend in backends)
+    known_nodes = _update_known_nodes(topology.known_nodes, backends, database)
 
     def is_foreign(backend: Backend) -> bool:
-        has_other_databases = topology.database_set not in (None, backend.database_set)
-        return database.is_other(backend.identity) or (backend.is_connected and has_other_databases)
+        if backend.is_connected and topology.database_set not in (None, backend.database_set):
+            return True
+        # In a recovery, a replica node can reach the new server before or after the primaries do.
+        # An unknown node stays excluded, because its waiting cache would outrank all other nodes.
+        is_known = known_nodes.get(backend.address) == backend.node_id
+        if is_known and _searches_only_its_cache(backend):
+            return False
+        return database.is_other(backend.identity)
 
     return replace(
         topology,
@@ -57,7 +71,29 @@ def update_topology(topology: Topology, backends: Collection[Backend]) -> Topolo
         },
         primary_database=database,
         expects_replicas=topology.expects_replicas or has_replicas,
+        known_nodes=known_nodes,
     )
+
+
+def _searches_only_its_cache(backend: Backend) -> bool:
+    return bool(backend.waiting_caches) or (backend.has_cache and not backend.has_database)
+
+
+def _update_known_nodes(
+    previous: Mapping[str, str], backends: Collection[Backend], database: PrimaryDatabase
+) -> dict[str, str]:
+    """Add the nodes on the primaries' database, and remove those that are caching another."""
+    known_nodes = dict(previous)
+    for backend in backends:
+        # Without a database, the identity may be that of the previous node at the same address.
+        if not (backend.has_database and backend.identity and database.identity):
+            continue
+        if backend.identity == database.identity:
+            known_nodes.pop(backend.address, None)
+            known_nodes[backend.address] = backend.node_id
+        elif any(own.is_cache_syncing for own in backend.databases):
+            known_nodes.pop(backend.address, None)
+    return dict(list(known_nodes.items())[-MAX_KNOWN_NODES:])
 
 
 def _find_primary_database(primaries: list[Backend], previous: PrimaryDatabase) -> PrimaryDatabase:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from proxy.cache import Cache
 from proxy.cache.sync.inventory import Inventory
+from proxy.cli.demo.postgres import SUPERUSER
 from proxy.cli.demo.processes import HOST
 from proxy.config import parse_postgres_uri
 from proxy.gossip.searcher_fallback import DEBOUNCE_SECONDS
@@ -24,12 +25,13 @@ from proxy.routing.consistency import SERVED_BY
 from tests.cache.replacement import copy_directory, dump, restore
 from tests.cache.test_recovery import hold
 from tests.e2e.conftest import wait_until_not_ready
+from tests.postgres.support import Network
 from tests.server.support import create_splits, search, wait_until_cached
-from tests.support.cluster import DATABASE, Cluster, dedicated_cluster
+from tests.support.cluster import DATABASE, Cluster, cluster_with_postgres, dedicated_cluster
 from tests.support.endpoints import read_text, wait_for_text
 from tests.support.local import address, local_config, running
-from tests.support.postgres import ScratchDatabase
-from tests.support.processes import NodeProcess
+from tests.support.postgres import ScratchDatabase, create_schema
+from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.waiting import eventually, until
 
 SPLIT_COUNT = 3
@@ -247,3 +249,76 @@ async def test_searches_move_to_the_primary_if_the_standby_is_lost_during_a_comp
                 assert len(listing.split_ids) == SPLIT_COUNT
 
             await eventually(assert_served_by_primary)
+
+
+@pytest.mark.slow
+async def test_router_uses_a_waiting_cache_throughout_a_recovery_on_a_new_server(
+    dedicated_pair: PostgresPair, fresh_database: ScratchDatabase
+) -> None:
+    lost = dedicated_pair
+    new = fresh_database.pair
+    name = fresh_database.name
+    await lost.create_database(name)
+    await lost.primary.execute(f"ALTER ROLE {SUPERUSER} PASSWORD '{new.password}'")
+    lost.password = new.password
+    await create_schema(lost.primary_uri(name))
+    async with (
+        Network(lost.primary_uri(name)).run() as writer_address,
+        Network(lost.standby_uri(name)).run() as reader_address,
+        cluster_with_postgres(lost, lost.directory) as cluster,
+    ):
+        primary = cluster.add("primary", Role.METASTORE, writer_address.uri)
+        replica = cluster.add("replica", Role.READ_REPLICA, reader_address.uri, proxy=MAX_LAG)
+        router = cluster.add_router(MAX_LAG)
+        await cluster.start()
+        database = ScratchDatabase(lost, name)
+        index_uid = await create_splits(primary.address, database, "logs", SPLIT_COUNT)
+        await wait_until_cached(router.address, index_uid, SPLIT_COUNT)
+        backup = await dump(lost.primary, name)
+
+        async def search_until(path: str, text: str) -> None:
+            async def is_reported() -> bool:
+                assert len((await search(router.address, index_uid)).split_ids) == SPLIT_COUNT
+                return text in await read_text(router, path)
+
+            await until(is_reported, router.log_tail, timeout=60)
+
+        await lost.standby.stop()
+        await lost.primary.stop()
+        await wait_until_not_ready(primary, "")
+        writer_address.targets = [Network.target(new.primary_uri())]
+        reader_address.targets = [Network.target(new.standby_uri())]
+        await search_until("/status.json", "cache_waiting")
+
+        await replica.terminate()
+        replica.start()
+        await replica.wait_ready()
+        await wait_for_text(replica, "/status.json", "cache_waiting")
+        await router.wait_ready()
+        await search_until("/status.json", "cache_waiting")
+        assert router.count_in_log("another cluster's database") == 0
+
+        await restore(new.primary, name, backup, "--single-transaction")
+        await search_until("/status.txt", "No problems detected")
+
+
+@pytest.mark.slow
+async def test_router_ignores_another_clusters_waiting_cache(cluster: Cluster) -> None:
+    primary = cluster.add_metastore()
+    replica = cluster.add_replica()
+    index_uid = await start_with_splits(cluster)
+    async with dedicated_cluster() as other:
+        # Both servers are copies of one template, so only a new database has another identity.
+        await other.pair.drop_database(DATABASE)
+        await other.pair.create_database(DATABASE)
+        other.add_metastore()
+        # This node has the same ID as the right one, and newer splits.
+        foreign = other.add_replica()
+        await start_with_splits(other)
+        await other.pair.primary.execute("TRUNCATE splits", database=DATABASE)
+        await wait_for_text(foreign, "/status.json", "cache_waiting")
+        backends = {"primary": [primary.address], "replicas": [replica.address, foreign.address]}
+        router = cluster.add_router({"discovery": "static", **backends})
+        await cluster.start()
+        await until(lambda: router.count_in_log("another cluster's database"), router.log_tail)
+        assert len((await search(router.address, index_uid)).split_ids) == SPLIT_COUNT
