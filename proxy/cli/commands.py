@@ -106,14 +106,15 @@ def run(config_file: str | None, services: tuple[str, ...]) -> int:
     "--upgrade-from-0.8",
     "from_0_8",
     is_flag=True,
-    help="Allow upgrading a schema from Quickwit 0.8 or earlier. This is irreversible.",
+    help="Allow upgrading a schema from any Quickwit before 0.9.0. This is irreversible.",
 )
 def migrate(config_file: str | None, check: bool, from_0_8: bool) -> int:
     """Create or upgrade the database schema.
 
     Primary nodes do the same at startup. The command uses `metastore_uri`, is idempotent, and can
-    run while nodes are serving. Upgrading a schema from Quickwit 0.8 or earlier requires an
-    explicit flag, because those versions cannot use the database afterward.
+    run while nodes are serving. Upgrading a schema from Quickwit 0.8 or earlier, or from an `edge`
+    build before 0.9.0, requires an explicit flag, because those versions cannot use the database
+    afterward.
 
     \b
     Examples:

@@ -34,7 +34,7 @@ from proxy.postgres.schema import (
     Migration,
     MigrationState,
     find_conflict,
-    is_from_quickwit_0_8,
+    predates_quickwit_0_9,
     known_migrations,
     read_index_state,
     read_location,
@@ -90,7 +90,7 @@ async def apply(
     Args:
         database: The primary database. Its pool need not be open.
         lock: Take the migration lock, waiting indefinitely if another node holds it.
-        from_0_8: Allow the irreversible upgrade of a schema from Quickwit 0.8 or older.
+        from_0_8: Allow the irreversible upgrade of a schema from before Quickwit 0.9.0.
         migrations: Use these instead of the required migrations.
         on_progress: Called before each migration.
 
@@ -241,9 +241,9 @@ async def _find_pending(
         raise errors.Internal(RUN_FAILED_MESSAGE, conflict)
     recorded = {status.version for status in statuses if status.state is not MigrationState.MISSING}
     pending = tuple(migration for migration in migrations if migration.version not in recorded)
-    if pending and is_from_quickwit_0_8(statuses) and not from_0_8:
+    if pending and predates_quickwit_0_9(statuses) and not from_0_8:
         location = await read_location(connection)
-        raise errors.Internal(RUN_FAILED_MESSAGE, location.describe_quickwit_0_8())
+        raise errors.Internal(RUN_FAILED_MESSAGE, location.describe_old_schema())
     if pending and not recorded:
         location = await read_location(connection)
         if location.is_probably_wrong:

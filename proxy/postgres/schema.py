@@ -31,7 +31,9 @@ from proxy.problems import Problem, ProblemCode
 MIGRATIONS_TABLE: Final = "_sqlx_migrations"
 # Quickwit's wording.
 CHECK_FAILED_MESSAGE: Final = "failed to validate PostgreSQL migrations"
-LAST_QUICKWIT_0_8_MIGRATION: Final = 16
+# The last required migration of Quickwit 0.9.0. Builds that lack it, including `edge` builds after
+# 0.8, do not start on a database that has a migration they do not know.
+QUICKWIT_0_9_MIGRATION: Final = 28
 
 UPDATE_TIMESTAMP_INDEX: Final = "metastore_proxy_splits_update_timestamp_idx"
 # The statement that creates each index, by name.
@@ -88,13 +90,14 @@ class SchemaLocation:
             f"set `search_path` to `{self.schema}` instead"
         )
 
-    def describe_quickwit_0_8(self) -> str:
-        """Explain why a schema from Quickwit 0.8 is not migrated automatically."""
+    def describe_old_schema(self) -> str:
+        """Explain why a schema from before Quickwit 0.9.0 is not migrated automatically."""
         return (
-            f"the metastore in {self} belongs to Quickwit 0.8 or older, and migrating it would "
-            "break that cluster, whose nodes could no longer write or start. To upgrade the "
-            "cluster to Quickwit 0.9, back up the database, then run `metastore-proxy migrate "
-            "--upgrade-from-0.8`"
+            f"the metastore in {self} belongs to Quickwit 0.8 or older, or to an `edge` build from "
+            "before 0.9.0, and migrating it would break that cluster, whose nodes could no longer "
+            "start and may fail to write. If Quickwit 0.9 has only begun to migrate it, let its "
+            "metastore finish. To upgrade the cluster to Quickwit 0.9, also from an `edge` build, "
+            "back up the database, then run `metastore-proxy migrate --upgrade-from-0.8`"
         )
 
 
@@ -190,8 +193,8 @@ class SchemaStatus:
             detail = self.location.describe_missing_tables()
             if not self.location.other_schemas:
                 finding = f"Quickwit's tables are missing from {self.location}"
-        elif is_from_quickwit_0_8(self.migrations):
-            return Problem(ProblemCode.SCHEMA_TOO_OLD, self.location.describe_quickwit_0_8())
+        elif predates_quickwit_0_9(self.migrations):
+            return Problem(ProblemCode.SCHEMA_TOO_OLD, self.location.describe_old_schema())
         elif missing:
             finding = f"missing required migration {', '.join(missing)} in {self.location}"
             detail = (
@@ -313,10 +316,10 @@ async def read_migration_states(
     return statuses
 
 
-def is_from_quickwit_0_8(statuses: Sequence[MigrationStatus]) -> bool:
-    """Return whether a schema exists, and has no migration that Quickwit 0.8 does not know."""
+def predates_quickwit_0_9(statuses: Sequence[MigrationStatus]) -> bool:
+    """Return whether a schema exists, and ends before that of Quickwit 0.9.0."""
     recorded = [status.version for status in statuses if status.state is not MigrationState.MISSING]
-    return bool(recorded) and max(recorded) <= LAST_QUICKWIT_0_8_MIGRATION
+    return bool(recorded) and max(recorded) < QUICKWIT_0_9_MIGRATION
 
 
 def find_conflict(migrations: Iterable[MigrationStatus]) -> str | None:

@@ -120,10 +120,11 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         symptoms=_DATABASE_SYMPTOMS,
     ),
     ProblemCode.SCHEMA_TOO_OLD: Cause(
-        title="The database belongs to Quickwit 0.8 or older, which is not supported.",
+        title="The database belongs to Quickwit 0.8 or another unsupported build before 0.9.0.",
         advice=(
             "Do not migrate it while that cluster is in use, because this would break the cluster. "
-            "Upgrade the cluster to Quickwit 0.9, or remove the database from this node's config."
+            "Upgrade the cluster to Quickwit 0.9, or remove the database from this node's config. "
+            "That includes `edge` builds. If Quickwit 0.9 is still migrating it, let that finish."
         ),
         severity=Severity.ERROR,
         is_disruptive=True,

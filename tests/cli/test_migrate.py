@@ -7,7 +7,7 @@ import pytest
 from proxy.errors import Internal
 from proxy.node.lifecycle import Node
 from proxy.postgres import migrations
-from proxy.postgres.schema import LAST_QUICKWIT_0_8_MIGRATION, known_migrations
+from proxy.postgres.schema import known_migrations
 from proxy.roles import Role
 from tests.cli.conftest import Run
 from tests.postgres.support import database_at
@@ -69,32 +69,31 @@ async def test_second_metastore_in_a_database_requires_a_search_path(
     assert "creating a new, empty metastore" in err
 
 
-async def test_quickwit_0_8_schema_requires_the_upgrade_flag(
-    fresh_database: ScratchDatabase, run: Run, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("version", [16, 17, 27], ids=["0.8", "early edge", "late edge"])
+async def test_schema_from_before_quickwit_0_9_requires_the_upgrade_flag(
+    fresh_database: ScratchDatabase, run: Run, monkeypatch: pytest.MonkeyPatch, version: int
 ) -> None:
     monkeypatch.setenv("QW_METASTORE_URI", fresh_database.primary_uri)
     database = database_at(fresh_database.primary_uri)
     old_migrations = [
-        migration
-        for migration in known_migrations(deferred=False)
-        if migration.version <= LAST_QUICKWIT_0_8_MIGRATION
+        migration for migration in known_migrations(deferred=False) if migration.version <= version
     ]
     await migrations.apply(database, migrations=old_migrations)
-    status, _, err = await run("migrate")
-    assert status == 1
-    assert "back up the database, then run `metastore-proxy migrate --upgrade-from-0.8`" in err
+    for command in (["migrate"], ["migrate", "--check"]):
+        status, _, err = await run(*command)
+        assert status == 1
+        assert "back up the database, then run `metastore-proxy migrate --upgrade-from-0.8`" in err
+        assert "`edge` build" in err
+        assert "let its metastore finish" in err
     node = Node(local_config("metastore-1", Role.METASTORE, fresh_database))
     try:
         with pytest.raises(Internal, match="schema `public` belongs to Quickwit"):
             await node.run()
     finally:
         await node.close()
-    assert (
-        await fresh_database.value("SELECT max(version) FROM _sqlx_migrations")
-        == LAST_QUICKWIT_0_8_MIGRATION
-    )
+    assert await fresh_database.value("SELECT max(version) FROM _sqlx_migrations") == version
     status, out, _ = await run("migrate", "--upgrade-from-0.8")
-    assert (status, out.splitlines()[0]) == (0, "required migrations: 12 applied")
+    assert (status, out.splitlines()[0]) == (0, f"required migrations: {28 - version} applied")
 
 
 async def test_unreachable_database_is_a_one_line_error(

@@ -18,7 +18,7 @@ import aiohttp
 import pytest
 
 from proxy.postgres import migrations
-from proxy.postgres.schema import LAST_QUICKWIT_0_8_MIGRATION, known_migrations
+from proxy.postgres.schema import known_migrations
 from proxy.problems import ProblemCode
 from proxy.roles import Role
 from tests.postgres.support import database_at
@@ -60,13 +60,15 @@ async def wait_for_diagnostic(node: NodeProcess, code: ProblemCode) -> Any:
     return diagnostics[0]
 
 
-async def test_status_warns_against_migrating_a_quickwit_0_8_database(
-    migrated_database: ScratchDatabase, fresh_database: ScratchDatabase, tmp_path: Path
+@pytest.mark.parametrize("version", [16, 27], ids=["0.8", "edge"])
+async def test_status_warns_against_migrating_the_database_of_an_older_quickwit(
+    migrated_database: ScratchDatabase,
+    fresh_database: ScratchDatabase,
+    tmp_path: Path,
+    version: int,
 ) -> None:
     old_migrations = [
-        migration
-        for migration in known_migrations(deferred=False)
-        if migration.version <= LAST_QUICKWIT_0_8_MIGRATION
+        migration for migration in known_migrations(deferred=False) if migration.version <= version
     ]
     await migrations.apply(database_at(fresh_database.primary_uri), migrations=old_migrations)
     databases = {

@@ -307,9 +307,9 @@ class TestInspect:
                 f"missing required migration 9 in {LOCATION}: {MIGRATE_HINT}",
             ),
             (
-                "DELETE FROM _sqlx_migrations WHERE version IN (9, 27, 28)",
+                "DELETE FROM _sqlx_migrations WHERE version IN (9, 26, 27)",
                 MigrationState.MISSING,
-                f"missing required migration 9, 27, 28 in {LOCATION}: {MIGRATE_HINT}",
+                f"missing required migration 9, 26, 27 in {LOCATION}: {MIGRATE_HINT}",
             ),
             (
                 "UPDATE _sqlx_migrations SET success = false WHERE version = 9",
