@@ -1,4 +1,5 @@
 # Values for Quickwit's chart that send searchers' reads to the replica nodes.
+# They need version 0.7.23 or newer of that chart.
 #
 # All of Quickwit's pods share one config, so applying this file for the first time restarts every one of
 # them, including the indexers. After that, changing the variable below restarts only the searchers.

@@ -1,4 +1,5 @@
 # Values for Quickwit's chart in a search-only cluster.
+# They need version 0.7.23 or newer of that chart.
 #
 # Pass this file before your own. Helm replaces lists instead of merging them, and the last file wins.
 indexer: {enabled: false}
