@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import sqlite3
 import sys
 import threading
 from collections import Counter
@@ -21,6 +22,7 @@ from proxy.cli.terminal import print_lines
 from proxy.config import NodeConfig, config_path, load_config
 from proxy.proto.metastore_proxy.v1.proxy_pb2 import CacheDifference
 from proxy.restore import BackupError
+from proxy.restore.backup_file import BackupFile
 from proxy.restore.export import export
 from proxy.restore.plan import plan_restore
 from proxy.roles import Role
@@ -87,9 +89,9 @@ async def save_cache(
     with ProgressDisplay() as display, export(path, destination, display.update) as copy:
         indexes = plan_restore(copy, display.update).indexes
     split_count = sum(item.index.split_count for item in indexes)
-    noun = "index" if len(indexes) == 1 else "indexes"
-    summary = f"Saved {len(indexes):,} {noun} and {split_count:,} splits, {describe_age(copy)}."
-    print_lines(summary, err=True)
+    print_lines(
+        f"Saved {_describe_size(len(indexes), split_count)}, {describe_age(copy)}.", err=True
+    )
     omissions = list(filter(None, map(describe_omission, indexes)))
     if copy.header.backup.unreadable_tables:
         omissions.append(copy.header.backup.describe_unreadable())
@@ -119,17 +121,63 @@ def _select_file(config: NodeConfig, database: str, *, live: bool) -> Path:
         raise click.UsageError(f"--database must be a name in `proxy.databases` ({names})")
     path = cache_path(Path(config.data_dir), databases[database].required_uri)
     saved_files = list_saved_files(path)
-    if saved_files and not live:
+    selected = saved_files[0] if saved_files and not live else path
+    unused_files = _list_files_of_other_uris(config, path.parent)
+    _print_other_files([file for file in saved_files if file != selected], unused_files)
+    if selected != path:
         print_lines(
-            f"Exporting {saved_files[0]}, the oldest file that the node saved by itself, because "
+            f"Exporting {selected}, the oldest file that the node saved by itself, because "
             "the live cache may have followed a damaged database. Use --live for the live cache.",
             err=True,
         )
-        return saved_files[0]
-    if not path.exists():
+    elif not path.exists():
         others = ", ".join(map(str, sorted(path.parent.rglob("*.sqlite")))) or "none"
         raise BackupError(
             f"there is no cache at {path}: run this on a replica node's host, with its user, "
             f"config, environment and working directory (other cache files: {others})"
         )
-    return path
+    return selected
+
+
+def _list_files_of_other_uris(config: NodeConfig, directory: Path) -> list[Path]:
+    """Unlike `find_unused_files`, this takes no locks, so it also works on a read-only volume."""
+    files = set(directory.rglob("*.sqlite"))
+    for settings in config.databases.values():
+        path = cache_path(Path(config.data_dir), settings.required_uri)
+        files -= {path, *list_saved_files(path)}
+    return sorted(files)
+
+
+def _print_other_files(saved_files: list[Path], unused_files: list[Path]) -> None:
+    """List the files that are not exported, because one of them may be the only complete copy."""
+    if saved_files:
+        print_lines(
+            "This export leaves out files that the node saved by itself:",
+            *map(_describe_file, saved_files),
+            "To use one, copy it, and pass it to `metastore-proxy restore`.",
+            err=True,
+        )
+    if unused_files:
+        print_lines(
+            "warning: this node has cache files of other database URIs, which may have more data:",
+            *map(_describe_file, unused_files),
+            "To use one, run this command again with the URI that the node had then, which needs "
+            "no password. Or copy the file together with its `-wal` file, if any, and pass it to "
+            "`metastore-proxy restore`. See docs/recovery-details.md#files-of-an-earlier-uri.",
+            err=True,
+        )
+
+
+def _describe_file(path: Path) -> str:
+    try:
+        with BackupFile.open(path) as file:
+            indexes = file.indexes()
+    except (BackupError, OSError, sqlite3.Error) as error:
+        return f"  {path}: cannot be read ({error})"
+    size = _describe_size(len(indexes), sum(index.split_count for index in indexes))
+    return f"  {path}: {size}, {describe_age(file)}"
+
+
+def _describe_size(index_count: int, split_count: int) -> str:
+    noun = "index" if index_count == 1 else "indexes"
+    return f"{index_count:,} {noun} and {split_count:,} splits"

@@ -358,7 +358,8 @@ def save(destination: str, config_file: str | None, database: str, live: bool) -
     writes to standard output. The backup contains source credentials, so FILE gets mode 0600.
 
     A node saves its cache by itself before it follows a database that has lost data. If there are
-    such files, the oldest one is exported instead of the live cache.
+    such files, the oldest one is exported instead of the live cache. The node's other files, such
+    as the cache of an earlier database URI, are listed.
 
     \b
     Examples:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 import shlex
 import shutil
@@ -26,7 +27,7 @@ from proxy.cache.sync.cpu_budget import CpuBudget
 from proxy.postgres.lag import LagMeter
 from proxy.restore import export
 from proxy.restore.backup_file import BackupFile
-from tests.cache.support import until_listed
+from tests.cache.support import CacheHarness, until_listed
 from tests.restore.conftest import Scenario
 from tests.restore.test_restore import edit, zero_a_page
 from tests.support.waiting import until
@@ -140,9 +141,49 @@ async def test_oldest_saved_file_is_the_default(scenario: Scenario, tmp_path: Pa
 
     _, _, err = await scenario.run("cache", "save", str(tmp_path / "oldest"))
     assert "the oldest file that the node saved by itself" in err
+    assert f"{saved_path}: 1 index and 2 splits" in err
     assert split_count(tmp_path / "oldest") == 1
     await scenario.run("cache", "save", "--live", str(tmp_path / "live"))
     assert split_count(tmp_path / "live") == 3
+
+
+async def test_cache_of_an_earlier_uri_is_listed_and_can_be_restored(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original = scenario.original
+    await original.publish(await original.create_index(), "a", "b")
+    await scenario.save()
+    earlier_uri = os.environ["QW_METASTORE_READ_REPLICA_URI"]
+    unreadable = original.file.with_name("unreadable.sqlite")
+    unreadable.write_text("not a cache")
+
+    target = scenario.target_database
+    monkeypatch.setenv("QW_METASTORE_READ_REPLICA_URI", target.standby_uri)
+    async with (
+        CacheHarness(target.pair, target.name, original.options.data_dir) as current,
+        current.synced_cache() as cache,
+    ):
+        await current.publish(await current.create_index(), "c")
+        await current.sync(cache)
+        status, _, err = await scenario.run("cache", "save", str(scenario.newer_path))
+    assert (status, "Saved 1 index and 1 splits" in err) == (0, True)
+    assert f"{original.file}: 1 index and 2 splits, last synced" in err
+    assert f"{unreadable}: cannot be read" in err
+    assert str(current.file) not in err
+    assert "with the URI that the node had then, which needs no password" in err
+
+    # The list matters most if the current cache is of no use.
+    current.file.write_bytes(b"")
+    status, _, err = await scenario.run("cache", "save", "-")
+    assert (status, str(original.file) in err) == (1, True)
+
+    without_password = earlier_uri.replace(f":{target.pair.password}@", "@")
+    assert without_password != earlier_uri
+    monkeypatch.setenv("QW_METASTORE_READ_REPLICA_URI", without_password)
+    await scenario.save_live_cache()
+    await scenario.target.execute("TRUNCATE indexes CASCADE")
+    await scenario.restore("--yes", scenario.newer)
+    assert await scenario.published() == {"a", "b", "c"}
 
 
 async def test_errors_say_where_the_cache_is(
