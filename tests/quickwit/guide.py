@@ -32,7 +32,14 @@ RESTART_AFTER_SECONDS: Final = 60
 DOCUMENTED_URI: Final = "postgresql://quickwit:secret@primary:5432/quickwit"
 DOCUMENTED_REPLICA_URI: Final = "postgresql://quickwit:secret@replica:5432,primary:5432/quickwit"
 # Imitates `aws s3 ls` for `file://` URIs.
-LOCAL_AWS: Final = 'aws() { ls -l "${3#file://}" 2> /dev/null || return 1; }\n'
+LOCAL_AWS: Final = 'ls -l "${3#file://}" 2> /dev/null || exit 1'
+CLEANUP_SCRIPT: Final = "config/recovery/remove-missing-splits.sh"
+
+
+def write_program(path: Path, script: str) -> None:
+    """Create an executable shell script."""
+    path.write_text(f"#!/bin/sh\n{script}\n")
+    path.chmod(0o755)
 
 
 def guide_script(text: str) -> str:
@@ -68,9 +75,10 @@ class Operator:
         self._pair = cluster.pair
         self._programs = cluster.directory / "bin"
         self._programs.mkdir()
-        program = self._programs / "metastore-proxy"
-        program.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m proxy "$@"\n')
-        program.chmod(0o755)
+        write_program(
+            self._programs / "metastore-proxy", f'exec {shlex.quote(sys.executable)} -m proxy "$@"'
+        )
+        write_program(self._programs / "aws", LOCAL_AWS)
 
     async def run(self, script: str, **variables: str) -> str:
         """Run a shell script that must succeed, and return the end of its output."""
@@ -180,7 +188,7 @@ class Operator:
         output = ""
         for text, expected in (
             ("\nmetastore-proxy restore", "Nothing was changed"),
-            ("--yes", "Restored"),
+            ("newer.sqlite --yes", "Restored"),
         ):
             script = " ".join([self._restore_script(text).rstrip(), *options])
             output = await self.run(script)
@@ -227,8 +235,12 @@ class Operator:
         return restarted
 
     async def remove_splits_without_a_file(self) -> str:
-        """Run the script on the cluster's local storage, and return its output."""
-        return await self.run(LOCAL_AWS + guide_script("refuse()"))
+        """Preview and run the removal on the cluster's local storage, and return its output."""
+        in_clone = f"cd {shlex.quote(str(ROOT))}\n"
+        assert "Nothing was changed" in await self.run(
+            in_clone + guide_script(f"{CLEANUP_SCRIPT}\n")
+        )
+        return await self.run(in_clone + guide_script(f"{CLEANUP_SCRIPT} --yes"))
 
     async def list_orphans(self, index_id: str) -> set[str]:
         """Return the IDs of an index's split files that the database does not list."""
