@@ -330,7 +330,8 @@ class ConnectionPool:
         connection.mark_acquired()
         if await self._is_expired(connection):
             return False
-        # Behind a pooler, every write is in a transaction, whose `BEGIN` serves as the ping.
+        # A failed ping only replaces the connection, whereas a failed `BEGIN` fails the write.
+        # A pooler could send the ping over another server connection than the write.
         needs_ping = writes and not self._connector.uri.is_pooled
         if needs_ping or (was_idle and not self._connector.is_login_rejected):
             await self._ping(connection, was_idle=was_idle)

@@ -139,15 +139,16 @@ class TestTransactions:
         # asyncpg reports transactions that were left open through the asyncio logger.
         assert not [record for record in caplog.records if record.name == "asyncio"]
 
+    @pytest.mark.parametrize("writes", [False, True])
     async def test_deferred_constraint_fails_the_commit(
-        self, fresh_database: ScratchDatabase
+        self, fresh_database: ScratchDatabase, writes: bool
     ) -> None:
         await fresh_database.execute(
             "CREATE TABLE t (n int UNIQUE DEFERRABLE INITIALLY DEFERRED); INSERT INTO t VALUES (1)"
         )
         async with opened(fresh_database.primary_uri, SINGLE_CONNECTION) as database:
             with pytest.raises(asyncpg.UniqueViolationError):
-                async with QueryRunner(database).transaction() as connection:
+                async with QueryRunner(database, writes=writes).transaction() as connection:
                     await connection.execute("INSERT INTO t VALUES (1)")
             assert await QueryRunner(database).fetchval("SELECT count(*) FROM t") == 1
 

@@ -23,6 +23,7 @@ from tests.postgres.support import (
     has_no_sessions,
     opened,
     synchronous_standbys,
+    terminate_sessions,
     unresponsive_server,
 )
 from tests.replication.support import monitoring, wait_for_warning, wait_until_cleared
@@ -246,6 +247,36 @@ async def test_last_connection_is_kept_while_logins_are_rejected(
         await migrated_database.execute(f"ALTER ROLE {readonly_user.user} PASSWORD 'another'")
         for _ in range(3):
             assert await QueryRunner(database).fetchval("SELECT 1") == 1
+
+
+async def test_rejected_login_fails_immediately_if_no_connection_is_open(
+    migrated_database: ScratchDatabase, readonly_user: Credentials
+) -> None:
+    uri = migrated_database.uris_for(readonly_user)[0]
+    async with opened(uri, PoolSettings(max_connections=1, acquire_timeout=600)) as database:
+        await migrated_database.execute(f"ALTER ROLE {readonly_user.user} PASSWORD 'another'")
+        await terminate_sessions(migrated_database)
+        await until(lambda: database.pool.stats().open == 0)
+        with pytest.raises(errors.Db, match="password authentication failed"):
+            await asyncio.wait_for(QueryRunner(database).fetchval("SELECT 1"), 20)
+
+
+async def test_write_replaces_a_connection_that_has_just_died(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without the ping, `BEGIN` would find the dead connection, and fail the write."""
+    monkeypatch.setattr("proxy.postgres.pool.PING_AFTER_IDLE_SECONDS", 600)
+    async with (
+        Network(migrated_database.primary_uri).run() as network,
+        opened(network.uri, PoolSettings(max_connections=1)) as database,
+    ):
+        network.drop_connections()
+        writer = QueryRunner(database, writes=True)
+        pid = next(iter(database.connector.open_connections)).get_server_pid()
+        write = asyncio.create_task(writer.execute("INSERT INTO kv VALUES ('key', 'value')"))
+        await until(lambda: database.pool.stats().idle == 0)
+        await terminate_sessions(migrated_database, f"pid = {pid}")
+        assert await write == "INSERT 0 1"
 
 
 async def test_busy_connection_survives_a_slow_ping(

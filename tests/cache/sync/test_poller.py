@@ -127,6 +127,26 @@ async def test_overlap_covers_marks_that_commit_out_of_order(harness: CacheHarne
         assert await listed(cache, uid) == {"c", "d"}
 
 
+async def test_index_change_that_commits_after_the_overlap(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(poller, "INDEX_OVERLAP_TRANSACTIONS", 0)
+    uid = await harness.create_index()
+    other_uid = await harness.create_index("other")
+    change = """
+        UPDATE indexes SET index_metadata_json = jsonb_set(
+            index_metadata_json::jsonb, '{index_config,indexing_settings,commit_timeout_secs}', '77'
+        )
+        WHERE index_uid = $1
+    """
+    async with harness.synced_cache() as cache:
+        async with harness.uncommitted(change, uid_text(uid)):
+            await harness.publish(other_uid, "a")
+            await harness.sync(cache)
+        await harness.sync(cache)
+        await harness.assert_matches_database(cache, uid)
+
+
 async def test_large_change_does_not_hide_a_slow_mark(harness: CacheHarness) -> None:
     uid = await harness.create_index()
     large_uid = await harness.create_index("large")
