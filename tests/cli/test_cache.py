@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import itertools
 import json
 import sqlite3
@@ -14,6 +15,7 @@ import pytest
 from msgspec.structs import asdict, replace
 
 from proxy.addresses import parse_target
+from proxy.cache import CacheOptions
 from proxy.cli.node_client import NodeClient
 from proxy.client import MetastoreClient
 from proxy.config import NodeConfig
@@ -21,6 +23,7 @@ from proxy.ids import index_uid_message
 from proxy.node.lifecycle import Node
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
+from tests.cache.support import NEVER
 from tests.cli.conftest import Run
 from tests.support.certificates import CertificateAuthority, tls_settings
 from tests.support.cluster import scaled
@@ -28,6 +31,8 @@ from tests.support.documents import compact, split_metadata
 from tests.support.local import address, create_sample_index, local_config, running
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
+
+LOCK_TIMEOUT_SECONDS = 60
 
 
 @asynccontextmanager
@@ -55,12 +60,25 @@ async def replica(migrated_database: ScratchDatabase, primary: Node) -> AsyncIte
         yield node
 
 
+@pytest.fixture
+def tolerates_tampering(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps sync from repairing the file by itself, or from giving up on a test's write lock."""
+    from_config = CacheOptions.from_config
+
+    def without_reconciliation(config: NodeConfig, cache_count: int = 1) -> CacheOptions:
+        return dataclasses.replace(from_config(config, cache_count), reconcile_interval=NEVER)
+
+    monkeypatch.setattr(CacheOptions, "from_config", without_reconciliation)
+    monkeypatch.setattr("proxy.cache.sync.store.BUSY_TIMEOUT_SECONDS", LOCK_TIMEOUT_SECONDS)
+
+
+@pytest.mark.usefixtures("tolerates_tampering")
 async def test_deleted_added_and_altered_rows_are_reported_and_repaired(
     replica: Node, run: Run
 ) -> None:
     def tamper() -> None:
         (cache_file,) = Path(replica.config.data_dir).rglob("*.sqlite")
-        with closing(sqlite3.connect(cache_file)) as connection:
+        with closing(sqlite3.connect(cache_file, timeout=LOCK_TIMEOUT_SECONDS)) as connection:
             connection.executescript("""
                 BEGIN IMMEDIATE;
                 UPDATE splits SET split_id = 'forged' WHERE split_id = 'split-0';

@@ -50,7 +50,10 @@ async def wait_for_trailers(node: NodeProcess, expected: dict[str, str | None]) 
     await until(matches, node.log_tail)
 
 
-async def test_searches_survive_a_database_outage_and_node_restarts() -> None:
+@pytest.mark.parametrize(
+    "is_timed", [False, pytest.param(True, marks=pytest.mark.timing)], ids=["untimed", "timed"]
+)
+async def test_searches_survive_a_database_outage_and_node_restarts(is_timed: bool) -> None:
     async with dedicated_cluster() as cluster:
         primary = cluster.add_metastore()
         replica = cluster.add_replica(proxy={"max_lag": "5s"})
@@ -58,6 +61,7 @@ async def test_searches_survive_a_database_outage_and_node_restarts() -> None:
         strict = cluster.add_replica(
             proxy={"max_lag": "5s", "serve_stale": False, "forward": False}
         )
+        cluster_start = time.monotonic()
         await cluster.start()
         async with PlainClient(primary.address) as client:
             await client.call("CreateIndex", create_index_request("web-logs"))
@@ -91,7 +95,9 @@ async def test_searches_survive_a_database_outage_and_node_restarts() -> None:
                 trailers = await read_trailers(node, x_metastore_forwarded="1")
                 assert trailers[SERVED_BY] == node.node_id
                 lag = float(trailers[LAG])
-                assert min_lag < lag < time.monotonic() - outage_start + 3
+                # On a busy machine, the caches may already be behind when the outage starts.
+                synced_after = outage_start - 3 if is_timed else cluster_start
+                assert min_lag < lag < time.monotonic() - synced_after
             limited = await read_trailers(
                 replica, x_metastore_forwarded="1", x_metastore_max_lag="5"
             )
@@ -104,7 +110,8 @@ async def test_searches_survive_a_database_outage_and_node_restarts() -> None:
         searches = searcher.since(outage_start)
         summary = searcher.summary(outage_start)
         assert not [search for search in searches if search.error], summary
-        assert max(search.seconds for search in searches) < MAX_LATENCY_SECONDS, summary
+        if is_timed:
+            assert max(search.seconds for search in searches) < MAX_LATENCY_SECONDS, summary
 
 
 @pytest.mark.timing
