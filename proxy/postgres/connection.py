@@ -11,11 +11,14 @@ from typing import Any, Final, TypeAlias
 import asyncpg
 
 from proxy.postgres.errors import FUNCTION_UNSUPPORTED
+from proxy.postgres.queries import read_query
 from proxy.routing.freshness import Freshness
 
 Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record]"
 # Each entry is a server's incarnation, and a query that it cannot run.
 UnsupportedQueries: TypeAlias = set[tuple[str, str]]
+
+LIMIT_IDLE_TIME: Final = read_query(__package__, "server/limit_idle_time")
 
 # With these options, the kernel closes a connection about 8 s after the peer stops responding.
 _TCP_OPTIONS: Final = {
@@ -34,6 +37,7 @@ class TrackedConnection(asyncpg.Connection):
     updated through methods.
 
     Attributes:
+        is_pooled: Whether the connection goes through a pooler, such as PgBouncer.
         identity: The `ServerInfo.identity` of its server, when that was last read.
         incarnation: The `ServerInfo.incarnation` of that server.
         opened_at: When the connection was opened.
@@ -47,6 +51,7 @@ class TrackedConnection(asyncpg.Connection):
         self, protocol: Any, transport: asyncio.Transport, *args: Any, **kwargs: Any
     ) -> None:
         super().__init__(protocol, transport, *args, **kwargs)
+        self.is_pooled = False
         self.identity = ""
         self.incarnation = ""
         self.opened_at = time.monotonic()
@@ -90,11 +95,20 @@ class TrackedConnection(asyncpg.Connection):
         await self.restart_failed_transaction()
         return None
 
+    async def configure_transaction(self) -> None:
+        """Give a new transaction the settings that a direct connection receives at login.
+
+        A pooler does not pass those on. Call this before the transaction takes its first lock.
+        """
+        if self.is_pooled:
+            await self.execute(f"SET LOCAL row_security = off; {LIMIT_IDLE_TIME}")
+
     async def restart_failed_transaction(self) -> None:
         """Replace the open read-only transaction, if any, on the same session of a pooler."""
         if self.is_in_transaction():
             # `ROLLBACK AND CHAIN` does not keep the access mode of a failed transaction.
             await self.execute("ROLLBACK; BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY")
+            await self.configure_transaction()
 
     def record_freshness(self, freshness: Freshness | None) -> None:
         """Remember a lag measurement."""

@@ -202,6 +202,7 @@ class Connector:
         except KeyError:
             # Raised by `getpass.getuser` for a UID without a name, which is common in containers.
             raise ConnectionRefusedError("the URI has no user, and PGUSER is not set") from None
+        connection.is_pooled = uri.is_pooled
         connection.share_unsupported_queries(self._unsupported_queries)
         return connection
 

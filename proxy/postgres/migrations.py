@@ -23,7 +23,7 @@ from typing import Final, TypeAlias
 
 from proxy import errors
 from proxy.postgres.commits import begin, commit
-from proxy.postgres.connection import Connection
+from proxy.postgres.connection import LIMIT_IDLE_TIME, Connection
 from proxy.postgres.connector import close_quietly
 from proxy.postgres.database import Database
 from proxy.postgres.dedicated import DedicatedConnection
@@ -34,8 +34,8 @@ from proxy.postgres.schema import (
     Migration,
     MigrationState,
     find_conflict,
-    predates_quickwit_0_9,
     known_migrations,
+    predates_quickwit_0_9,
     read_index_state,
     read_location,
     read_migration_states,
@@ -105,6 +105,8 @@ async def apply(
     if migrations is None:
         migrations = known_migrations(deferred=False)
     async with _migration_transaction(database) as connection:
+        # Every primary node takes the lock when it starts, and so does Quickwit's metastore.
+        await connection.execute(LIMIT_IDLE_TIME)
         if lock:
             await _acquire_lock(connection)
         pending = await _find_pending(connection, migrations, from_0_8=from_0_8)

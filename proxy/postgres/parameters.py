@@ -34,8 +34,6 @@ RANDOM_PAGE_COST: Final = "1.1"
 _TLS_PARAMETERS: Final = ("sslcert", "sslcrl", "sslkey", "sslmode", "sslpassword", "sslrootcert")
 # host:port:database:user:password, where a backslash escapes the next character.
 _PASSWORD_FILE_ENTRY: Final = re.compile(":".join([r"((?:\\.|\\$|[^\\:])*)"] * 5))
-# Makes a transaction fail if row-level security would hide rows from it.
-REQUIRE_ALL_ROWS: Final = "SET LOCAL row_security = off"
 
 # With only one thread, concurrent logins parse a new CA bundle only once.
 _FILE_READER: Final = ThreadPoolExecutor(1, thread_name_prefix="login-files")
@@ -57,9 +55,10 @@ def session_settings(
         "TimeZone": "UTC",
     }
     if uri.is_pooled:
+        # `TrackedConnection.configure_transaction` makes up for the settings below.
         return uri.server_settings | required
     required["extra_float_digits"] = "2"
-    # Fail instead of silently omitting rows. Behind a pooler, use `REQUIRE_ALL_ROWS` instead.
+    # Fail instead of silently omitting rows.
     required["row_security"] = "off"
     # At a stricter level, a single statement can fail after waiting for a row lock.
     required["default_transaction_isolation"] = "read committed"

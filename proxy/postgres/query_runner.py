@@ -15,7 +15,6 @@ from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.cursors import open_cursor
 from proxy.postgres.database import Database
 from proxy.postgres.errors import DRIVER_ERRORS
-from proxy.postgres.parameters import REQUIRE_ALL_ROWS
 from proxy.postgres.pool import CLEANUP_TIMEOUT_SECONDS, FailFast, never
 from proxy.routing.freshness import Freshness, is_stale
 from proxy.telemetry.calls import current_call
@@ -74,7 +73,7 @@ class QueryRunner:
         """
         if self._writes or self.database.uri.is_pooled:
             # A write needs a separate commit, so that canceling its statement is safe. A pooler
-            # preserves neither read-only mode nor `row_security` between transactions.
+            # preserves neither read-only mode nor other settings between transactions.
             return self.transaction()
         if self._lag_check is None:
             return self._acquire()
@@ -87,9 +86,8 @@ class QueryRunner:
         """Acquire a connection in a transaction that commits unless the block raises."""
         async with self._acquire() as connection:
             transaction = await begin(connection, read_only=self.database.read_only)
+            await connection.configure_transaction()
             await self._check_lag(connection)
-            if self.database.uri.is_pooled:
-                await connection.execute(REQUIRE_ALL_ROWS)
             yield connection
             if self._writes:
                 await commit_to_completion(connection, transaction)

@@ -317,6 +317,7 @@ class ServerSelector:
         """Measure a connection's lag if possible, and return the heartbeat that it sees."""
         heartbeat = None
         await connection.execute(read_query(__package__, "server/begin_measurement"))
+        await connection.configure_transaction()
         try:
             heartbeat = (await self._meter.read(connection)).heartbeat
         except asyncpg.PostgresError:

@@ -11,7 +11,7 @@ from proxy.cache.records import IDENTITY_KEY, RESTORE_KEY
 from proxy.metastore import documents
 from proxy.postgres import read_query
 from proxy.postgres.commits import begin, commit
-from proxy.postgres.connection import Connection
+from proxy.postgres.connection import LIMIT_IDLE_TIME, Connection
 from proxy.postgres.schema import known_migrations, schema_query
 from proxy.restore.backup_file import NO_TIMESTAMP, Row, SavedIndex, SavedSplit
 
@@ -69,6 +69,7 @@ class Target:
         # No real index has this ID.
         index = SavedIndex(":rehearsal", ":rehearsal", 0, None)
         await execute("BEGIN")
+        await execute(LIMIT_IDLE_TIME)
         if creates_schema:
             await execute(schema_query("create_table"))
             for migration in known_migrations(deferred=False):

@@ -214,6 +214,7 @@ class ClusterCheck:
             self._connection.acquire() as connection,
             connection.transaction(isolation="read_committed", readonly=True),
         ):
+            await connection.configure_transaction()
             yield connection
 
     def _record(self, state: CheckState) -> None:

@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 import asyncpg
 import pytest
+from msgspec.structs import replace
 
 from proxy import errors
 from proxy.config import PoolSettings, parse_postgres_uri
 from proxy.postgres import Database, QueryRunner, migrations
-from proxy.postgres.errors import to_metastore_error
+from proxy.postgres.connection import TrackedConnection
+from proxy.postgres.errors import DRIVER_ERRORS, to_metastore_error
+from proxy.postgres.lag import LagMeter, LagReading
 from proxy.postgres.parameters import session_settings
-from proxy.postgres.pool import PING_AFTER_IDLE_SECONDS, PING_TIMEOUT_SECONDS
+from proxy.postgres.pool import PING_AFTER_IDLE_SECONDS, PING_TIMEOUT_SECONDS, never
+from proxy.postgres.query_runner import LagCheck
+from proxy.postgres.schema import Migration
 from proxy.roles import Role
 from tests.postgres.pgbouncer import pgbouncer
-from tests.postgres.support import database_at, opened
+from tests.postgres.support import Network, database_at, opened
 from tests.replication.support import monitoring, wait_for_lag
+from tests.support.local import create_sample_index, local_config, running
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
@@ -26,6 +32,7 @@ pytestmark = pytest.mark.slow
 URI = parse_postgres_uri("postgresql://localhost")
 STARTUP_SETTINGS = ",".join([*session_settings(URI, read_only=True), "options", "work_mem"])
 LARGE_POOL = PoolSettings(max_connections=20)
+SHOW_IDLE_TIMEOUT = "SHOW idle_in_transaction_session_timeout"
 # Session state that could leak from one client to the next.
 SESSION_STATE = """
     SELECT count(*) FROM pg_prepared_statements WHERE name <> ''
@@ -88,6 +95,94 @@ async def test_concurrent_clients_leave_no_session_state(
         for _ in range(4):
             assert [row[0] for row in await QueryRunner(database).fetch(SESSION_STATE)] == [0, 0, 0]
     assert await migrated_database.value("SELECT count(*) FROM kv") == 60
+
+
+async def test_orphaned_write_releases_its_lock(migrated_database: ScratchDatabase) -> None:
+    async with (
+        pgbouncer(migrated_database.primary_uri, pool_size=2) as (uri,),
+        Network(uri).run() as network,
+        opened(network.uri) as database,
+    ):
+
+        async def is_unlocked() -> bool:
+            sql = "SELECT count(*) = 0 FROM pg_locks WHERE pid = $1"
+            return bool(await migrated_database.value(sql, pid))
+
+        with suppress(*DRIVER_ERRORS):
+            async with QueryRunner(database, writes=True).transaction() as connection:
+                insert = "INSERT INTO kv VALUES ('key', 'value') RETURNING pg_backend_pid()"
+                pid = await connection.fetchval(insert)
+                network.drop_connections()
+                assert not await is_unlocked()
+                await until(is_unlocked, lambda: "the lock is still held", timeout=75)
+        assert await is_unlocked()
+
+
+@pytest.mark.parametrize(("default", "expected"), [("0", "1min"), ("1d", "1min"), ("20s", "20s")])
+async def test_reads_limit_their_idle_time_before_their_first_lock(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch, default: str, expected: str
+) -> None:
+    await migrated_database.execute(
+        f"ALTER DATABASE {migrated_database.name} "
+        f"SET idle_in_transaction_session_timeout = '{default}'"
+    )
+    await migrated_database.pair.wait_caught_up()
+    read_lag = LagMeter.read
+    timeouts = []
+
+    async def record_timeout(meter: LagMeter, connection: TrackedConnection) -> LagReading:
+        timeouts.append(await connection.fetchval(SHOW_IDLE_TIMEOUT))
+        return await read_lag(meter, connection)
+
+    monkeypatch.setattr(LagMeter, "read", record_timeout)
+    async with (
+        pgbouncer(migrated_database.standby_uri, pool_size=1) as (uri,),
+        opened(uri, read_only=True) as database,
+    ):
+        runner = QueryRunner(database, lag_check=LagCheck(None, lambda _: None))
+        async with runner.acquire() as connection:
+            # The login and the read have each measured the lag.
+            assert timeouts == [expected, expected]
+            assert await connection.fetch_if_allowed("SELECT no_such_function()") is None
+            assert await connection.fetchval(SHOW_IDLE_TIMEOUT) == expected
+            assert await connection.fetchval("SHOW row_security") == "off"
+        async with database.pool.acquire(writes=False, fail_fast=never) as connection:
+            assert await connection.fetchval(SHOW_IDLE_TIMEOUT) == default
+
+
+async def test_background_transactions_limit_their_idle_time(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    execute = TrackedConnection.execute
+    timeouts: dict[str, str] = {}
+
+    async def record_timeout(
+        connection: TrackedConnection, sql: str, *args: object, timeout: float | None = None
+    ) -> str:
+        if sql.startswith("COMMIT"):
+            name = connection.get_settings().application_name
+            timeouts[name] = await connection.fetchval(SHOW_IDLE_TIMEOUT)
+        return await execute(connection, sql, *args, timeout=timeout)
+
+    async with (
+        running(local_config("primary", Role.METASTORE, migrated_database)) as primary,
+        pgbouncer(migrated_database.primary_uri, pool_size=5) as (uri,),
+    ):
+        await create_sample_index(primary)
+        monkeypatch.setattr(TrackedConnection, "execute", record_timeout)
+        config = local_config("replica", Role.READ_REPLICA, migrated_database, primary)
+        async with running(replace(config, metastore_read_replica_uri=parse_postgres_uri(uri))):
+            names = {"metastore-proxy-check", "metastore-proxy-cache"}
+            await until(lambda: names <= timeouts.keys(), lambda: timeouts)
+    assert {timeouts[name] for name in names} == {"1min"}
+
+
+async def test_migrations_limit_their_idle_time(fresh_database: ScratchDatabase) -> None:
+    sql = "CREATE TABLE seen AS SELECT current_setting('idle_in_transaction_session_timeout')"
+    migration = Migration(1, "custom", b"checksum", is_deferred=False, sql=sql)
+    async with pgbouncer(fresh_database.primary_uri, pool_size=1) as (uri,):
+        await migrations.apply(database_at(uri), migrations=[migration])
+    assert await fresh_database.value("TABLE seen") == "1min"
 
 
 async def test_read_only_database_rejects_writes_on_a_primary(
