@@ -11,7 +11,14 @@ import pytest
 from proxy.problems import ProblemCode, ProblemKind, codes_of
 from proxy.status.causes import CAUSES
 from proxy.status.model import Severity
-from tests.monitoring.definitions import ALERTS, RULE_FILES, RULES, RUNBOOK, run_promtool
+from tests.monitoring.definitions import (
+    ALERTS,
+    PROMETHEUS_DIRECTORY,
+    RULE_FILES,
+    RULES,
+    RUNBOOK,
+    run_promtool,
+)
 
 ALERT_BY_KIND = {
     ProblemKind.DATABASE_OUTAGE: "MetastoreProxyDatabaseUnavailable",
@@ -41,14 +48,7 @@ ALERT_BY_CODE = {
     ProblemCode.SEARCHER_FALLBACK: "MetastoreProxyReadsOnPrimary",
     ProblemCode.STARTING: "MetastoreProxyNodeUnavailable",
 }
-KIND_RULE = next(rule for rule in RULES if rule.get("record") == "metastore_proxy:problem")
-EXPRESSIONS = " ".join(rule["expr"] for rule in RULES if rule is not KIND_RULE)
-# The kind that the rules give to each code of version 0.9, which does not export it.
-KINDS_IN_0_9 = {
-    code: kind
-    for codes, kind in re.findall(r'problem=~"([^"]+)"\}, "kind", "(\w+)"', KIND_RULE["expr"])
-    for code in codes.split("|")
-}
+EXPRESSIONS = " ".join(rule["expr"] for rule in RULES)
 
 
 def selected_values(label: str) -> set[str]:
@@ -63,7 +63,7 @@ def runbook_section(alert: str) -> str:
 def test_rules_select_groups_of_codes_by_kind() -> None:
     assert "problem=~" not in EXPRESSIONS
     assert selected_values("problem") <= set(ProblemCode)
-    # The exported label is missing on version 0.9, and can be displaced by a target's.
+    # The exported label can be displaced by a target's.
     assert not re.search(r"metastore_proxy_problem\{[^}]*kind", EXPRESSIONS)
     assert selected_values("kind") == ALERT_BY_KIND.keys()
     without_alert = {ProblemKind.ADVISORY, ProblemKind.OBSERVED, ProblemKind.OTHER}
@@ -79,12 +79,15 @@ def test_every_code_alerts_unless_it_is_declared_harmless() -> None:
         assert not CAUSES[code].is_disruptive, code
 
 
-def test_rules_give_codes_of_version_0_9_their_declared_kind() -> None:
-    # The codes are parsed from the rule itself, so only their number reveals a missing one.
-    assert len(KINDS_IN_0_9) == 40
-    assert set(KINDS_IN_0_9.values()) == ALERT_BY_KIND.keys()
-    for code in ProblemCode:
-        assert KINDS_IN_0_9.get(code, code.kind) == code.kind, code
+def test_scenarios_label_problems_as_nodes_do() -> None:
+    scenarios = "".join(path.read_text() for path in PROMETHEUS_DIRECTORY.glob("tests/*.yml"))
+    selectors = re.findall(r"metastore_proxy_problem\{(.*?)\}", scenarios)
+    assert selectors
+    exported = {(code.value, code.kind.value) for code in ProblemCode}
+    for selector in selectors:
+        labels = dict(re.findall(r'(\w+)="(.*?)"', selector))
+        kind = labels.get("exported_kind", labels.get("kind"))
+        assert (labels["problem"], kind) in exported, selector
 
 
 def test_runbook_explains_every_code_that_alerts_by_kind() -> None:
@@ -105,8 +108,7 @@ def test_runbook_lists_no_code_under_the_wrong_alert() -> None:
 
 @pytest.mark.slow
 def test_each_kind_fires_only_its_alert(tmp_path: Path) -> None:
-    cases = [(f'problem="{code}"', ProblemKind(kind)) for code, kind in KINDS_IN_0_9.items()]
-    cases += [
+    cases = [
         (f'problem="{code}", kind="{code.kind}"', code.kind) for code in codes_of(*ALERT_BY_KIND)
     ]
     for kind in ALERT_BY_KIND:

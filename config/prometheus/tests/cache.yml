@@ -59,7 +59,7 @@ tests:
     input_series:
       - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1"}
         values: Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="lag_unknown"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="lag_unknown", kind="staleness"}
         values: 1x20
     promql_expr_test:
       - expr: *firing
@@ -104,9 +104,9 @@ tests:
   - name: Alerts name the database, and one database does not mask another
     interval: 1m
     input_series:
-      - series: metastore_proxy_problem{job="a", instance="replica-1", database="payments", problem="database_unreachable"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", database="payments", problem="database_unreachable", kind="database_outage"}
         values: 1x20
-      - series: metastore_proxy_problem{job="a", instance="replica-1", database="payments", problem="data_stale"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", database="payments", problem="data_stale", kind="staleness"}
         values: 1x20
       - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1", database="payments"}
         values: 0+60x20
@@ -132,11 +132,11 @@ tests:
   - name: A node whose caches are nearly full counts once, unless that is brief
     interval: 1m
     input_series:
-      - series: metastore_proxy_problem{job="a", instance="replica-1", database="payments", problem="cache_nearly_full"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", database="payments", problem="cache_nearly_full", kind="other"}
         values: 1x20
-      - series: metastore_proxy_problem{job="a", instance="replica-1", database="platform", problem="cache_nearly_full"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", database="platform", problem="cache_nearly_full", kind="other"}
         values: 1x20
-      - series: metastore_proxy_problem{job="b", instance="replica-1", problem="cache_nearly_full"}
+      - series: metastore_proxy_problem{job="b", instance="replica-1", problem="cache_nearly_full", kind="other"}
         values: 1x5 stale
     promql_expr_test:
       - expr: *firing
@@ -184,11 +184,11 @@ tests:
     input_series:
       - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1"}
         values: 0+60x25
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale", kind="staleness"}
         values: 1x25
       - series: metastore_proxy_heartbeat_age_seconds{job="a", instance="replica-1"}
         values: 0+60x25
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="heartbeat_stopped"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="heartbeat_stopped", kind="other"}
         values: 1x18 stale
     promql_expr_test:
       - expr: *firing
@@ -206,9 +206,9 @@ tests:
     input_series:
       - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1"}
         values: 0+60x20
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale", kind="staleness"}
         values: 1x20
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="heartbeat_stopped"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="heartbeat_stopped", kind="other"}
         values: 1x20
       - series: metastore_proxy_heartbeat_age_seconds{job="a", instance="replica-2"}
         values: 1x20
@@ -224,13 +224,13 @@ tests:
     input_series:
       - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1", database="payments"}
         values: 0+60x20
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale", database="payments"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale", kind="staleness", database="payments"}
         values: 1x20
-      - series: metastore_proxy_problem{job="a", instance="replica-1", database="payments", problem="heartbeat_stopped"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", database="payments", problem="heartbeat_stopped", kind="other"}
         values: 1x20
       - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1", database="platform"}
         values: 0+60x20
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale", database="platform"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale", kind="staleness", database="platform"}
         values: 1x20
     promql_expr_test:
       - expr: *firing
@@ -245,9 +245,9 @@ tests:
     input_series:
       - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1"}
         values: 0+60x20
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale", kind="staleness"}
         values: 1x20
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="cache_waiting"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="cache_waiting", kind="cache_paused"}
         values: 1x20
     promql_expr_test:
       - expr: *firing
@@ -263,7 +263,7 @@ tests:
   - name: An incomplete backup is a warning
     interval: 1m
     input_series:
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="cache_backup_incomplete"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="cache_backup_incomplete", kind="cache_degraded"}
         values: 1x20
     promql_expr_test:
       - expr: *firing
@@ -281,15 +281,15 @@ tests:
         values: 0+60x20
       - series: metastore_proxy_cache_hits_total{job="a", instance="replica-1"}
         values: 5x20
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="cache_storage_failed"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="cache_storage_failed", kind="cache_storage"}
         values: 1x20
-      - series: metastore_proxy_problem{job="b", instance="replica-1", problem="cache_sync_failed"}
+      - series: metastore_proxy_problem{job="b", instance="replica-1", problem="cache_sync_failed", kind="cache_degraded"}
         values: 1x20
-      - series: metastore_proxy_problem{job="b", instance="replica-1", problem="database_unreachable"}
+      - series: metastore_proxy_problem{job="b", instance="replica-1", problem="database_unreachable", kind="database_outage"}
         values: 1x20
-      - series: metastore_proxy_problem{job="c", instance="replica-1", problem="cache_sync_failed"}
+      - series: metastore_proxy_problem{job="c", instance="replica-1", problem="cache_sync_failed", kind="cache_degraded"}
         values: 1x20
-      - series: metastore_proxy_problem{job="c", instance="replica-1", problem="lock_wait"}
+      - series: metastore_proxy_problem{job="c", instance="replica-1", problem="lock_wait", kind="database_degraded"}
         values: 1x20
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
@@ -306,7 +306,7 @@ tests:
         values: 0x50
       - series: metastore_proxy_cache_available{job="a", instance="replica-1"}
         values: 0x50
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="warming_up"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="warming_up", kind="other"}
         values: 1x50
       - series: metastore_proxy_cache_load_progress_ratio{job="a", instance="replica-1"}
         values: 0+0.02x30 0.6x20

@@ -20,15 +20,15 @@ tests:
         values: 1x20
       - series: metastore_proxy_ready{job="a", instance="replica-2"}
         values: 0+0x20
-      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="database_unreachable"}
+      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="database_unreachable", kind="database_outage"}
         values: 1x20
-      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="heartbeat_failed"}
+      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="heartbeat_failed", kind="database_degraded"}
         values: 1x20
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="database_unreachable"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="database_unreachable", kind="database_outage"}
         values: 1x20
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale", kind="staleness"}
         values: 1x20
-      - series: metastore_proxy_problem{job="a", instance="replica-2", problem="database_unreachable"}
+      - series: metastore_proxy_problem{job="a", instance="replica-2", problem="database_unreachable", kind="database_outage"}
         values: 1x20
       - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1"}
         values: 0+60x20
@@ -65,9 +65,9 @@ tests:
         values: 1x20
       - series: metastore_proxy_ready{job="a", instance="replica-1"}
         values: 0+0x20
-      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="database_unreachable"}
+      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="database_unreachable", kind="database_outage"}
         values: 1x20
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="database_unreachable"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="database_unreachable", kind="database_outage"}
         values: 1x20
       - series: quickwit_grpc_requests_total{job="a", instance="replica-1", grpc_service="metastore", kind="server", metastore_kind="read_replica", rpc="list_splits", code="unavailable"}
         values: 0+60x20
@@ -103,9 +103,9 @@ tests:
         values: 1x20
       - series: metastore_proxy_ready{job="a", instance="primary-1"}
         values: 0+0x20
-      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="database_unreachable"}
+      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="database_unreachable", kind="database_outage"}
         values: 1x20
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale", kind="staleness"}
         values: 1x20
       - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1"}
         values: 0+60x20
@@ -123,7 +123,7 @@ tests:
         values: 1x20
       - series: metastore_proxy_ready{job="a", instance="primary-1"}
         values: 1 0 1x18
-      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="database_unreachable"}
+      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="database_unreachable", kind="database_outage"}
         values: _ 1 stale
     promql_expr_test:
       - expr: *firing
@@ -142,7 +142,7 @@ tests:
         values: 1x20
       - series: metastore_proxy_ready{job="a", instance="primary-2"}
         values: 0x20
-      - series: metastore_proxy_problem{job="a", instance="primary-2", problem="database_read_only"}
+      - series: metastore_proxy_problem{job="a", instance="primary-2", problem="database_read_only", kind="writes_rejected"}
         values: 1x20
     promql_expr_test:
       - expr: *firing
@@ -157,9 +157,9 @@ tests:
         values: 1x20
       - series: metastore_proxy_ready{job="a", instance="primary-1"}
         values: 1x20
-      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="database_read_only"}
+      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="database_read_only", kind="writes_rejected"}
         values: 1x20
-      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="heartbeat_failed"}
+      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="heartbeat_failed", kind="database_degraded"}
         values: 1x20
     promql_expr_test:
       - expr: *firing
@@ -170,7 +170,7 @@ tests:
   - name: A lagging standby is a warning
     interval: 1m
     input_series:
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="data_stale", kind="staleness"}
         values: 1x20
     promql_expr_test:
       - expr: *firing
@@ -195,9 +195,9 @@ tests:
   - name: A missing index is reported once for all nodes
     interval: 1m
     input_series:
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="sync_index_missing"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="sync_index_missing", kind="database_degraded"}
         values: 1x20
-      - series: metastore_proxy_problem{job="a", instance="replica-2", problem="sync_index_missing"}
+      - series: metastore_proxy_problem{job="a", instance="replica-2", problem="sync_index_missing", kind="database_degraded"}
         values: 1x20
     promql_expr_test:
       - expr: *firing
@@ -215,7 +215,7 @@ tests:
         values: 1x20
       - series: metastore_proxy_ready{job="a", instance="primary-1"}
         values: 0x20
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="heartbeat_stopped"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="heartbeat_stopped", kind="other"}
         values: 1x20
     promql_expr_test:
       - expr: *firing
@@ -227,7 +227,7 @@ tests:
   - name: A database that is slow again and again is a warning
     interval: 1m
     input_series:
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="database_slow"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="database_slow", kind="database_degraded"}
         values: 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale
     promql_expr_test:
       - expr: *firing
@@ -238,7 +238,7 @@ tests:
   - name: One slow read does not alert
     interval: 1m
     input_series:
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="database_slow"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="database_slow", kind="database_degraded"}
         values: 1 stale
     promql_expr_test:
       - expr: *firing
@@ -248,9 +248,9 @@ tests:
   - name: A duplicate index UID pages once, and resolves by itself
     interval: 1m
     input_series:
-      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="duplicate_index_uid"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", problem="duplicate_index_uid", kind="other"}
         values: 1x5 stale
-      - series: metastore_proxy_problem{job="a", instance="replica-2", problem="duplicate_index_uid"}
+      - series: metastore_proxy_problem{job="a", instance="replica-2", problem="duplicate_index_uid", kind="other"}
         values: 1x5 stale
     promql_expr_test:
       - expr: *firing
@@ -264,7 +264,7 @@ tests:
   - name: An indexes list that matches nothing is a warning
     interval: 1m
     input_series:
-      - series: metastore_proxy_problem{job="a", instance="replica-1", database="payments", problem="no_matching_index"}
+      - series: metastore_proxy_problem{job="a", instance="replica-1", database="payments", problem="no_matching_index", kind="database_degraded"}
         values: 1x20
     promql_expr_test:
       - expr: *firing

@@ -253,9 +253,9 @@ tests:
   - name: A ready node that searchers cannot find is a warning, unless its peers are down
     interval: 1m
     input_series:
-      - series: metastore_proxy_problem{job="a", instance="search-1", problem="no_quickwit"}
+      - series: metastore_proxy_problem{job="a", instance="search-1", problem="no_quickwit", kind="isolation"}
         values: 1x20
-      - series: metastore_proxy_problem{job="b", instance="search-1", problem="no_peers"}
+      - series: metastore_proxy_problem{job="b", instance="search-1", problem="no_peers", kind="isolation"}
         values: 1x20
       - series: metastore_proxy_ready{job="b", instance="search-2"}
         values: 0x20

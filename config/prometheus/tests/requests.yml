@@ -64,7 +64,7 @@ tests:
         values: 1x20
       - series: metastore_proxy_ready{job="a", instance="replica-1"}
         values: 1x20
-      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="database_read_only"}
+      - series: metastore_proxy_problem{job="a", instance="primary-1", problem="database_read_only", kind="writes_rejected"}
         values: 1x20
       - series: quickwit_grpc_requests_total{job="a", instance="replica-1", grpc_service="metastore", kind="server", metastore_kind="read_replica", rpc="list_splits", code="internal"}
         values: 0+60x20

@@ -22,24 +22,10 @@ groups:
           * on (namespace, job, instance) group_left max by (namespace, job, instance) (metastore_proxy_ready)
 
       # `metastore_proxy_problem` with a reliable `kind`, which Prometheus also renames if the target has one.
-      # Version 0.9 does not export that label, so each `or` supplies it. Codes from later versions need no entry.
       - record: metastore_proxy:problem
         expr: |
           group by (namespace, job, instance, database, problem, kind) (
-            label_replace(metastore_proxy_problem{kind!=""}, "kind", "$1", "exported_kind", "(.+)")
-            or label_replace(metastore_proxy_problem{problem=~"database_unreachable|login_rejected|privileges_missing|timeline_superseded"}, "kind", "database_outage", "", "")
-            or label_replace(metastore_proxy_problem{problem=~"schema_incomplete|schema_too_old|wrong_database"}, "kind", "database_unusable", "", "")
-            or label_replace(metastore_proxy_problem{problem=~"clock_skew|database_slow|heartbeat_failed|lock_wait|new_connections_rejected|no_matching_index|schema_changed|schema_newer|standby_promoted|sync_index_missing"}, "kind", "database_degraded", "", "")
-            or label_replace(metastore_proxy_problem{problem=~"privileges_incomplete"}, "kind", "partial_access", "", "")
-            or label_replace(metastore_proxy_problem{problem=~"database_read_only"}, "kind", "writes_rejected", "", "")
-            or label_replace(metastore_proxy_problem{problem=~"synchronous_standby_missing"}, "kind", "writes_stalled", "", "")
-            or label_replace(metastore_proxy_problem{problem=~"database_diverged"}, "kind", "divergence", "", "")
-            or label_replace(metastore_proxy_problem{problem=~"data_stale|lag_unknown"}, "kind", "staleness", "", "")
-            or label_replace(metastore_proxy_problem{problem=~"cache_ahead_of_standby|cache_waiting"}, "kind", "cache_paused", "", "")
-            or label_replace(metastore_proxy_problem{problem=~"cache_directory_unusable|cache_file_locked|cache_file_system_unsupported|cache_storage_failed|cache_too_large"}, "kind", "cache_storage", "", "")
-            or label_replace(metastore_proxy_problem{problem=~"cache_backup_incomplete|cache_rebuild_pending|cache_reconciliation_overdue|cache_sync_failed"}, "kind", "cache_degraded", "", "")
-            or label_replace(metastore_proxy_problem{problem=~"no_peers|no_quickwit"}, "kind", "isolation", "", "")
-            or label_replace(metastore_proxy_problem{problem=~"cluster_id_mismatch|duplicate_node_id|loopback_address|peer_not_discovered"}, "kind", "membership", "", "")
+            label_replace(metastore_proxy_problem, "kind", "$1", "exported_kind", "(.+)")
           )
 
       # Present while a node cannot use a database at all. Only `proxy.databases` adds the `database` label.
