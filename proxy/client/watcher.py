@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
@@ -20,6 +21,7 @@ from proxy.client.quickwit_probe import can_read_tables
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import (
+    MAX_BUSY_SECONDS,
     Backend,
     BackendDatabase,
     BackendRole,
@@ -162,6 +164,8 @@ class BackendWatcher:
         is_serving = self._is_healthy and self._poll_problem is None
         state = BackendState.SERVING if is_serving else BackendState.NOT_SERVING
         self.backend = replace(self.backend, state=state, problem=self._poll_problem)
+        if not self._is_healthy:
+            self.backend = replace(self.backend, busy_until=-math.inf)
         self._on_update()
 
     async def _poll_periodically(self) -> None:
@@ -193,7 +197,7 @@ class BackendWatcher:
             self._publish_state()
 
     async def _probe_quickwit_node(self) -> None:
-        """Run one probe. It counts as failing for as long as it is overdue."""
+        """Run one probe. Routing avoids the node for as long as the probe is overdue."""
         async with asyncio.TaskGroup() as tasks:
             probe = tasks.create_task(can_read_tables(self.channel))
             started_at = time.monotonic()
@@ -203,7 +207,10 @@ class BackendWatcher:
             if not probe.done():
                 self.backend = replace(self.backend, has_database=False)
                 await self._publish_poll()
-        self.backend = replace(self.backend, has_database=probe.result())
+        has_database = probe.result()
+        # A node that returns an error is not merely busy.
+        busy_until = time.monotonic() + MAX_BUSY_SECONDS if has_database else -math.inf
+        self.backend = replace(self.backend, has_database=has_database, busy_until=busy_until)
         await self._publish_poll()
 
     async def _poll(self) -> bool:
@@ -243,6 +250,7 @@ class BackendWatcher:
             self.discovered.node_id,
             self.discovered.zone,
             state=self.backend.state,
+            busy_until=self.backend.busy_until,
             freshness=NO_LAG if role is BackendRole.PRIMARY else None,
         )
 
@@ -267,6 +275,8 @@ class BackendWatcher:
             database_set=response.database_set,
             databases=[_parse_database(database, requested_at) for database in response.databases],
         )
+        if response.has_database:
+            self.backend = replace(self.backend, busy_until=requested_at + MAX_BUSY_SECONDS)
         if self._options.is_application:
             # Polls pause along with the application. The node enforces each call's limit anyway.
             lag_grows_until = requested_at + _MAX_POLL_AGE_SECONDS

@@ -36,7 +36,7 @@ class MemberReport:
     Attributes:
         problems: The Unix time at which each of its problems began.
         request_rate: Approximate requests per second.
-        is_probe_failing: Whether the latest probe of its database failed.
+        is_probe_failing: See `NodeState.is_probe_failing`.
         is_lag_estimate: Whether its lag is only an estimate, because there is no heartbeat.
         is_cache_only: Whether it serves searches from its cache without a database.
         cache_timestamp: The Unix time up to which the cache is complete. Reported only while

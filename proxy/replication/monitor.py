@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import time
 from collections import deque
@@ -34,6 +35,7 @@ from proxy.replication.probe import ServerSample, sample_server
 from proxy.replication.publisher import HeartbeatPublisher
 from proxy.replication.stopped_heartbeat import StoppedHeartbeatDetector
 from proxy.roles import Role
+from proxy.routing.backends import MAX_BUSY_SECONDS
 from proxy.routing.freshness import is_stale
 from proxy.state.database_report import DatabaseReport
 from proxy.telemetry.metrics import Metrics
@@ -112,6 +114,7 @@ class DatabaseMonitor:
         self._warnings: dict[ProblemCode, Problem] = {}
         self._sample: ServerSample | None = None
         self._is_probe_failing = False
+        self._busy_until = -math.inf
         self._is_locked = False
         self._may_be_slow = False
         self._was_standby = False
@@ -219,6 +222,8 @@ class DatabaseMonitor:
                     self._problem = self._schema.problem
                 elif is_persistent or self._problem is not None:
                     self._problem = _TABLES_LOCKED
+            if self._database.needs_primary and not self._is_probe_failing:
+                self._busy_until = time.monotonic() + MAX_BUSY_SECONDS
             self._publish()
             await _sleep_with_jitter(self._config.proxy.probe_interval)
 
@@ -304,6 +309,7 @@ class DatabaseMonitor:
             problem=self._problem,
             is_uri_rejected=self._is_uri_rejected,
             is_probe_failing=self._is_probe_failing,
+            busy_until=self._busy_until,
             warnings=tuple(warnings),
             is_schema_ready=self._schema.is_ready,
             migration_counts=_count_migrations(self._schema.status),

@@ -15,6 +15,10 @@ from proxy.routing.freshness import Freshness, lag_seconds, oldest
 from proxy.routing.ranking import LagLimits
 from proxy.routing.slow_reads import SlowReadDetector
 
+# For this long after its last successful probe, a primary node that is slow to respond counts as
+# busy. Routing avoids a busy node, but the status and metrics do not report it as failing.
+MAX_BUSY_SECONDS: Final = 10.0
+
 
 class BackendRole(StrEnum):
     """The role of a backend.
@@ -150,6 +154,7 @@ class Backend:
         has_proxy_service: Whether it implements `ProxyService`. Quickwit's nodes do not.
         is_seed: Whether it is one of our nodes, whose address was configured without a role.
         has_database: Whether its latest database probe succeeded.
+        busy_until: The monotonic time at which `MAX_BUSY_SECONDS` ends.
         has_cache: Whether it is a replica node whose cache is loaded.
         lacks_primary: Whether it is a router that cannot reach any primary node.
         has_heartbeat: Whether it is a primary node that has written or seen a current heartbeat.
@@ -172,6 +177,7 @@ class Backend:
     has_proxy_service: bool = False
     is_seed: bool = False
     has_database: bool = False
+    busy_until: float = -math.inf
     has_cache: bool = False
     lacks_primary: bool = False
     has_heartbeat: bool = False
@@ -209,6 +215,12 @@ class Backend:
             database.name == name and database.has_cache and database.latest_change >= change
             for database in self.databases
         )
+
+    def as_reported(self, now: float) -> Backend:
+        """Describe the backend for the status and metrics, in which a busy primary node works."""
+        if self.role is BackendRole.PRIMARY and self.is_connected and now < self.busy_until:
+            return replace(self, state=BackendState.SERVING, problem=None, has_database=True)
+        return self
 
     def restricted_to(self, names: Collection[str] | None) -> Backend:
         """Describe the backend by the worst of some of its databases, if any are named."""
@@ -325,6 +337,11 @@ class Peers:
     def idle(self) -> Peers:
         """Return these peers without any traffic, so that none is ejected or at its limit."""
         return replace(self, traffic=dict.fromkeys(self.backends, BackendTraffic()))
+
+    def as_reported(self, now: float) -> Peers:
+        """Apply `Backend.as_reported` to every backend."""
+        backends = {address: node.as_reported(now) for address, node in self.backends.items()}
+        return replace(self, backends=backends)
 
     def balance(self, addresses: Sequence[str]) -> str:
         """Pick the less loaded of two random backends. Replicas in the client's zone come first."""

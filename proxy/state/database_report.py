@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
@@ -19,6 +20,7 @@ class DatabaseReport:
         is_uri_rejected: Whether the server is up, but rejects the login, or lacks the database, the
             tables or the privileges.
         is_probe_failing: Whether the latest attempt to read `indexes` and `splits` failed.
+        busy_until: On a primary node, the monotonic time at which `MAX_BUSY_SECONDS` ends.
         warnings: Problems that degrade the service without stopping it.
         freshness: How current the data is on the monitor's connection, or None if unknown.
         is_schema_ready: Whether the tables have been validated and may be queried. An outage does
@@ -36,6 +38,7 @@ class DatabaseReport:
     problem: Problem | None = None
     is_uri_rejected: bool = False
     is_probe_failing: bool = False
+    busy_until: float = -math.inf
     warnings: tuple[Problem, ...] = ()
     freshness: Freshness | None = None
     is_schema_ready: bool = True
@@ -51,6 +54,10 @@ class DatabaseReport:
     def is_usable(self) -> bool:
         """Whether a read is expected to succeed right now."""
         return self.problem is None and not self.is_probe_failing
+
+    def is_reported_failing(self, now: float) -> bool:
+        """Return whether the database is unusable, and not merely busy."""
+        return self.problem is not None or (self.is_probe_failing and now >= self.busy_until)
 
     def has_warning(self, *codes: ProblemCode) -> bool:
         """Return whether `warnings` includes any of these problems."""

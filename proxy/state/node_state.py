@@ -25,8 +25,10 @@ class NodeState:
         report: The input that this state was evaluated from.
         upstreams: What it can serve from each of its databases.
         backends: The state of each peer, primaries first.
+        reported_backends: The same for the status and metrics. See `Backend.as_reported`.
         is_ready: Whether the node should receive requests. See `decide_readiness`.
         has_primary: Whether a backend accepts writes.
+        is_probe_failing: Whether the probe of a database fails, unless the node is only busy.
         failure: Why the node cannot use a database or, on a router, any backend.
         problems: All of the node's problems, including `failure`.
     """
@@ -34,8 +36,10 @@ class NodeState:
     report: NodeReport = field(default_factory=NodeReport)
     upstreams: Sequence[UpstreamState] = ()
     backends: Sequence[BackendStatus] = ()
+    reported_backends: Sequence[BackendStatus] = ()
     is_ready: bool = False
     has_primary: bool = False
+    is_probe_failing: bool = False
     failure: Problem | None = None
     problems: tuple[Problem, ...] = ()
 
@@ -54,11 +58,6 @@ class NodeState:
         """Whether the node can serve all searches, but only because it has a cache."""
         can_read_all = all(upstream.can_read for upstream in self.upstreams)
         return can_read_all and any(upstream.is_cache_only for upstream in self.upstreams)
-
-    @property
-    def is_probe_failing(self) -> bool:
-        """Whether the latest probe of a database failed."""
-        return any(not upstream.report.database.is_usable for upstream in self.upstreams)
 
     @property
     def is_stale(self) -> bool:
@@ -91,8 +90,10 @@ def evaluate(report: NodeReport, now: float) -> NodeState:
         report=report,
         upstreams=upstreams,
         backends=backends,
+        reported_backends=peers.as_reported(now).statuses(report.max_lag, now),
         is_ready=readiness is Readiness.READY,
         has_primary=peers.has_primary,
+        is_probe_failing=any(own.database.is_reported_failing(now) for own in report.upstreams),
         failure=failure,
         problems=tuple(problems),
     )

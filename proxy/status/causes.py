@@ -53,7 +53,7 @@ _GRANT_ADVICE: Final = (
 
 # Diagnostics of equal severity are displayed in this order.
 CAUSES: Final[Mapping[ProblemCode, Cause]] = {
-    # Data loss
+    # Data loss comes first, because the usual fix for another error can make the loss final.
     ProblemCode.CACHE_SAVED: Cause(
         title="The database may have lost data, so a replica node has saved its cache.",
         advice=(
@@ -70,6 +70,7 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
             "see docs/recovery.md. If the database was reset on purpose, delete the file listed on "
             "each node's status page."
         ),
+        severity=Severity.ERROR,
         is_disruptive=True,
         symptoms=STALENESS,
     ),
@@ -293,7 +294,10 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     # Routing
     ProblemCode.NO_PRIMARY: Cause(
         title="No primary node is available.",
-        advice="Start a `metastore` node, and list it in `peer_seeds` or `proxy.primary`.",
+        advice=(
+            "If a `metastore` node is running, check its load and its database. Otherwise, start "
+            "one, and list it in `peer_seeds` or `proxy.primary`."
+        ),
         is_disruptive=True,
     ),
     ProblemCode.NO_REPLICA: Cause(

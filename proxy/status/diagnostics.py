@@ -130,10 +130,6 @@ def diagnose(status: Status, changed_at: Mapping[NodeKind, float]) -> list[Diagn
             ProblemCode.NO_REPLICA, replicas, changed_at[NodeKind.REPLICA]
         )
     _drop_cluster_symptoms(by_code, status.time)
-    has_error = any(diagnostic.severity is Severity.ERROR for diagnostic in by_code.values())
-    if has_error and (loss := by_code.get(ProblemCode.CACHE_WAITING)) is not None:
-        # A possible loss comes first, because the usual fix for another error can make it final.
-        by_code[loss.code] = replace(loss, severity=Severity.ERROR)
 
     diagnostics = [by_code[code] for code in CAUSES if code in by_code]
     diagnostics.sort(key=lambda diagnostic: diagnostic.severity is not Severity.ERROR)

@@ -49,7 +49,7 @@ class NodeGauges(Collector):
         yield labeled_metric("metastore_proxy_dropped_log_lines_total", drops)
         # Alerts expect a node with routing metrics to have a primary, unlike a search-only node.
         if report.peers is not None and not self.config.proxy.search_only:
-            yield from self._routing(report.peers, state.backends)
+            yield from self._routing(report.peers, state.reported_backends)
         yield from _merge_by_database(self._per_database(state, now))
         if any(upstream.report.cache is not None for upstream in state.upstreams):
             yield from self._cache_requests()

@@ -106,7 +106,8 @@ def write_impact(status: Status) -> Impact:
     if status.search_only:
         return Impact("This cluster is search-only.")
     primaries = status.nodes_of(NodeKind.PRIMARY)
-    ready = _in_condition(primaries, NodeCondition.READY)
+    # An ejection only keeps this node's reads away from a primary node that passes its probes.
+    ready = _in_condition(primaries, NodeCondition.READY, NodeCondition.EJECTED)
     writable = [node for node in ready if node.has_database and not node.codes & _WRITE_BLOCKERS]
     if writable:
         return Impact(f"Writes are served by {_count(writable, 'primary')}.")
@@ -147,8 +148,8 @@ def _to_backend(node: NodeStatus) -> Backend | None:
     )
 
 
-def _in_condition(nodes: Sequence[NodeStatus], condition: NodeCondition) -> list[NodeStatus]:
-    return [node for node in nodes if node.condition is condition]
+def _in_condition(nodes: Sequence[NodeStatus], *conditions: NodeCondition) -> list[NodeStatus]:
+    return [node for node in nodes if node.condition in conditions]
 
 
 def _count(nodes: Sequence[NodeStatus], kind: str) -> str:

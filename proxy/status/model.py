@@ -64,7 +64,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     Attributes:
         since: When the node entered its current condition.
         problems: What the node reports about itself or, failing that, what was observed.
-        has_database: Whether its latest database probe succeeded, as far as is known.
+        has_database: Whether its database probe succeeds or it is only busy, as far as is known.
         request_rate: All requests that the node receives. Approximate for other nodes.
         last_search: When a searcher last used a replica node through it, rounded down to the
             minute, or 0 if none has since the node started.

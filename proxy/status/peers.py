@@ -172,7 +172,8 @@ def _merge_backend(node: NodeStatus, backend: BackendStatus) -> NodeStatus:
         node,
         kind=kind,
         condition=_merge_conditions(node, observed),
-        has_database=backend.has_database,
+        # A node knows better than its callers when its last successful probe was.
+        has_database=backend.has_database and node.has_database,
         in_flight=backend.in_flight,
         lag=backend.lag if kind is NodeKind.REPLICA else None,
         lag_is_estimate=backend.is_lag_estimate,

@@ -190,7 +190,7 @@ class StatusReporter:
         view = self._membership.view
         members = () if view is None else view.members
         nodes = [self._add_observations(self._describe_self(state, now), None, now)]
-        for node, backend in peers.match_peers(members, state.backends, now):
+        for node, backend in peers.match_peers(members, state.reported_backends, now):
             nodes.append(self._add_observations(node, backend, now))
         self._previous_nodes = {node.name: node for node in nodes}
         kinds = list(NodeKind)

@@ -108,3 +108,19 @@ def test_fallbacks_are_counted_across_primaries() -> None:
     peers.traffic["primary-1:1"].fallbacks = 1
     peers.traffic["primary-2:1"].fallbacks = 2
     assert peers.fallbacks == 3
+
+
+@pytest.mark.parametrize(
+    ("name", "observed", "reported"),
+    [
+        ("primary", "no_database", "eligible"),
+        ("primary", "not_serving", "eligible"),
+        ("primary", "down", "down"),
+        ("primary", "standby", "standby"),
+        ("replica", "no_database", "no_database"),
+    ],
+)
+def test_only_a_connected_primary_node_can_be_busy(name: str, observed: str, reported: str) -> None:
+    peers = peers_of(backend(name, observed, busy_until=NOW + 1))
+    assert peers.as_reported(NOW).statuses(None, NOW)[0].eligibility == reported
+    assert peers.as_reported(NOW + 1).statuses(None, NOW)[0].eligibility == observed

@@ -553,3 +553,21 @@ def test_state_includes_the_report_and_the_eligibility_of_each_peer() -> None:
 def test_heartbeat_age() -> None:
     assert DatabaseReport(heartbeat_at=NOW - 3).heartbeat_age(NOW) == 3
     assert DatabaseReport().heartbeat_age(NOW) is None
+
+
+def test_busy_database_is_not_reported_as_failing() -> None:
+    busy = replace(FRESH, is_probe_failing=True, busy_until=NOW + 1)
+    assert not evaluate(report_of(database=busy), NOW).is_probe_failing
+    assert evaluate(report_of(database=busy), NOW + 1).is_probe_failing
+    unreachable = replace(busy, problem=Problem(ProblemCode.DATABASE_UNREACHABLE))
+    assert evaluate(report_of(database=unreachable), NOW).is_probe_failing
+
+
+def test_busy_primary_node_changes_only_what_is_reported() -> None:
+    state = evaluate(
+        report_of(backends=[backend("primary", "not_serving", busy_until=NOW + 1)]), NOW
+    )
+    assert state.reported_backends[0].is_serving
+    assert not state.backends[0].is_serving
+    assert not state.has_primary
+    assert not state.is_ready

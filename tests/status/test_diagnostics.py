@@ -18,6 +18,7 @@ from tests.status.support import (
     HEALTHY,
     NOW,
     UNREACHABLE,
+    Peer,
     ScriptedNode,
     aged,
     available_cache,
@@ -114,7 +115,7 @@ def test_members_of_an_uninstalled_release_do_not_hide_the_missing_setting() -> 
         (
             [PRIMARY, backend("primary-2", "ejected"), FRESH],
             BY_REPLICA,
-            WRITES_WORK,
+            "Writes are served by 2 primary nodes.",
             "warning node_ejected primary-2",
         ),
         (
@@ -216,10 +217,10 @@ def test_unusable_database_is_an_error_even_if_the_node_can_forward(code: Proble
 
 
 @pytest.mark.parametrize("code", sorted(DATABASE_FAILURES))
-def test_waiting_cache_comes_before_any_other_error(code: ProblemCode) -> None:
+def test_waiting_cache_is_an_error_that_comes_before_any_other(code: ProblemCode) -> None:
     node = ScriptedNode(Role.METASTORE)
     node.set_members(member("replica-1", MemberStatus.READY, ProblemCode.CACHE_WAITING))
-    assert outline(node.status_after()) == ["warning cache_waiting replica-1"]
+    assert outline(node.status_after()) == ["error cache_waiting replica-1"]
 
     node.update(database=DatabaseReport(problem=Problem(code)))
     assert outline(node.status_after()) == ["error cache_waiting replica-1", f"error {code} local"]
@@ -269,6 +270,30 @@ def test_graceful_restart_of_the_primary_has_a_grace_period() -> None:
     node.update(backends=[FRESH])
     [diagnostic] = node.status_after(5).diagnostics
     assert (diagnostic.code, diagnostic.since) == (ProblemCode.NO_PRIMARY, NOW + 20)
+
+
+@pytest.mark.parametrize(
+    "primary",
+    [
+        backend("primary-1", "no_database", busy_until=NOW + 10),
+        backend("primary-1", "not_serving", busy_until=NOW + 10, problem="no response for 1 s"),
+    ],
+    ids=["slow probe", "slow poll"],
+)
+def test_slow_primary_node_is_busy_before_it_is_failing(primary: Peer) -> None:
+    node = ScriptedNode()
+    node.update(backends=[primary, FRESH])
+    status = node.status_after(9)
+    assert status.summary == f"{BY_REPLICA} {WRITES_WORK}"
+    assert outline(status) == []
+    assert node.status_after(1).summary == f"{BY_REPLICA} {WRITES_FAIL}"
+
+
+def test_primary_node_is_not_busy_once_it_reports_a_failing_probe() -> None:
+    node = ScriptedNode()
+    node.update(backends=[backend("primary-1", "no_database", busy_until=NOW + 10), FRESH])
+    node.set_members(member("primary-1", keys={reports.PROBE_FAILING: "true"}))
+    assert node.status_after().summary == f"{BY_REPLICA} {WRITES_FAIL}"
 
 
 def test_table_lock_explains_a_stale_cache() -> None:
