@@ -56,6 +56,13 @@ def selected_values(label: str) -> set[str]:
     return set("|".join(re.findall(rf'\b{label}=~?"([^"]+)"', EXPRESSIONS)).split("|"))
 
 
+def alert_for(code: ProblemCode) -> str:
+    """Return the alert of a code whose kind has one."""
+    if code is ProblemCode.CACHE_WAITING:
+        return "MetastoreProxyDatabaseLostData"
+    return ALERT_BY_KIND[code.kind]
+
+
 def runbook_section(alert: str) -> str:
     return RUNBOOK.partition(f"## {alert}\n")[2].partition("\n## ")[0]
 
@@ -92,7 +99,7 @@ def test_scenarios_label_problems_as_nodes_do() -> None:
 
 def test_runbook_explains_every_code_that_alerts_by_kind() -> None:
     for code in codes_of(*ALERT_BY_KIND):
-        text = runbook_section(ALERT_BY_KIND[code.kind])
+        text = runbook_section(alert_for(code))
         if code.kind is ProblemKind.CACHE_STORAGE:
             # These usually make the cache unavailable, and that alert takes precedence.
             text = runbook_section("MetastoreProxyCacheUnavailable")
@@ -101,26 +108,27 @@ def test_runbook_explains_every_code_that_alerts_by_kind() -> None:
 
 def test_runbook_lists_no_code_under_the_wrong_alert() -> None:
     for alert in set(ALERT_BY_KIND.values()):
-        kinds = [kind for kind, name in ALERT_BY_KIND.items() if name == alert]
+        codes = {code for code in codes_of(*ALERT_BY_KIND) if alert_for(code) == alert}
         listed = re.findall(r"^\| `(\w+)` \|", runbook_section(alert), re.MULTILINE)
-        assert set(listed) <= codes_of(*kinds), alert
+        assert set(listed) <= codes, alert
 
 
 @pytest.mark.slow
 def test_each_kind_fires_only_its_alert(tmp_path: Path) -> None:
     cases = [
-        (f'problem="{code}", kind="{code.kind}"', code.kind) for code in codes_of(*ALERT_BY_KIND)
+        (f'problem="{code}", kind="{code.kind}"', alert_for(code))
+        for code in codes_of(*ALERT_BY_KIND)
     ]
-    for kind in ALERT_BY_KIND:
-        cases.append((f'problem="added_later", kind="{kind}"', kind))
-        cases.append((f'problem="added_later", kind="pod", exported_kind="{kind}"', kind))
+    for kind, alert_name in ALERT_BY_KIND.items():
+        cases.append((f'problem="added_later", kind="{kind}"', alert_name))
+        cases.append((f'problem="added_later", kind="pod", exported_kind="{kind}"', alert_name))
     series = []
     expected = []
     # Each case is a cluster of its own.
-    for job, (labels, kind) in enumerate(cases):
+    for job, (labels, alert_name) in enumerate(cases):
         name = f'metastore_proxy_problem{{job="{job}", instance="node", {labels}}}'
         series.append({"series": name, "values": "1x15"})
-        alert = f'{{job="{job}", alertname="{ALERT_BY_KIND[kind]}"}}'
+        alert = f'{{job="{job}", alertname="{alert_name}"}}'
         expected.append({"labels": alert, "value": 1})
     check = {
         "expr": 'count by (job, alertname) (ALERTS{alertstate="firing"})',

@@ -40,7 +40,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="MetastoreProxyDatabaseLostData", severity="critical"}', value: 1}
       - expr: *firing
-        eval_time: 5m
+        eval_time: 6m
         exp_samples: []
     alert_rule_test:
       - alertname: MetastoreProxyDatabaseLostData
@@ -48,9 +48,9 @@ tests:
         exp_alerts:
           - exp_labels: {job: a, severity: critical}
             exp_annotations:
-              summary: The database may have lost data, and 1 node(s) saved their cache
+              summary: The database may have lost data that 1 node(s) have cached
               description: >-
-                Copy a saved cache before any replica pod is replaced.
+                Export the caches with `cache save` before any replica pod is replaced.
                 Missing: 59000000 documents. 1 indexes. 12 splits. Nodes: replica-1
               runbook_url: config/prometheus/RUNBOOK.md#metastoreproxydatabaselostdata
 
@@ -240,7 +240,7 @@ tests:
           - {labels: '{alertname="MetastoreProxyCacheStale", severity="critical"}', value: 1}
           - {labels: '{alertname="MetastoreProxyReplicationLag", severity="warning"}', value: 1}
 
-  - name: A waiting cache is not blamed on replication, and pages once it is stale
+  - name: A waiting cache is not blamed on replication, and pages again once it is stale
     interval: 1m
     input_series:
       - series: metastore_proxy_cache_lag_seconds{job="a", instance="replica-1"}
@@ -253,11 +253,11 @@ tests:
       - expr: *firing
         eval_time: 10m
         exp_samples:
-          - {labels: '{alertname="MetastoreProxyCacheDegraded", severity="warning"}', value: 1}
+          - {labels: '{alertname="MetastoreProxyDatabaseLostData", severity="critical"}', value: 1}
       - expr: *firing
         eval_time: 20m
         exp_samples:
-          - {labels: '{alertname="MetastoreProxyCacheDegraded", severity="warning"}', value: 1}
+          - {labels: '{alertname="MetastoreProxyDatabaseLostData", severity="critical"}', value: 1}
           - {labels: '{alertname="MetastoreProxyCacheStale", severity="critical"}', value: 1}
 
   - name: An incomplete backup is a warning

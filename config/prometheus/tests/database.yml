@@ -258,7 +258,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="MetastoreProxyDuplicateIndex", severity="critical"}', value: 1}
       - expr: *firing
-        eval_time: 7m
+        eval_time: 8m
         exp_samples: []
 
   - name: An indexes list that matches nothing is a warning

@@ -2,6 +2,9 @@
 # With `proxy.databases`, those about a database or its cache fire once per `database`.
 # `critical` means that users are affected and should page. `warning` can wait until working hours.
 #
+# A resolved page must mean that the incident is over. `keep_firing_for` (Prometheus 2.42 or newer) covers a
+# node's restart, and the minute for which the next alert is pending when an incident changes its form.
+#
 # These rules depend on recording.yml and on the scrape setup in config/prometheus/prometheus.yml.
 # The chart's `monitoring.runbookUrl` replaces the path in `runbook_url`. Without Helm, edit it here.
 
@@ -11,6 +14,7 @@ groups:
       - alert: MetastoreProxySearchesFailing
         expr: metastore_proxy:searches_unavailable
         for: 1m
+        keep_firing_for: 2m
         labels: {severity: critical}
         annotations:
           summary: No node can serve searches
@@ -26,41 +30,56 @@ groups:
             unless on (namespace, job) ALERTS{alertname="MetastoreProxyWritesFailing", alertstate="firing"}
           )
         for: 1m
+        keep_firing_for: 2m
         labels: {severity: critical}
         annotations:
           summary: The metastore is not accepting writes
           description: Indexers cannot publish splits. Check the primary database and the primary nodes.
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxywritesfailing
 
-      # Never suppressed: the saved file may be the only copy, and may not outlive its pod.
+      # Never suppressed: a saved or waiting cache may be the only copy, and may not outlive its pod.
       - alert: MetastoreProxyDatabaseLostData
-        expr: count by (namespace, job, database) (metastore_proxy_cache_saved_files > 0)
+        expr: count by (namespace, job, database) (metastore_proxy:holds_lost_data)
+        keep_firing_for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "The database{{ with $labels.database }} {{ . }}{{ end }} may have lost data, and {{ $value }} node(s) saved their cache"
+          summary: "The database{{ with $labels.database }} {{ . }}{{ end }} may have lost data that {{ $value }} node(s) have cached"
           description: >-
-            Copy a saved cache before any replica pod is replaced.
+            Export the caches with `cache save` before any replica pod is replaced.
             Missing:{{ range printf "max by (kind) (metastore_proxy_cache_saved_missing{namespace=%q, job=%q, database=%q})" $labels.namespace $labels.job $labels.database | query | sortByLabel "kind" }} {{ printf "%.0f" .Value }} {{ .Labels.kind }}.{{ else }} unknown.{{ end }}
-            Nodes:{{ range printf "metastore_proxy_cache_saved_files{namespace=%q, job=%q, database=%q} > 0" $labels.namespace $labels.job $labels.database | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
+            Nodes:{{ range printf "metastore_proxy:holds_lost_data{namespace=%q, job=%q, database=%q}" $labels.namespace $labels.job $labels.database | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxydatabaselostdata
 
       # A stale cache does no harm while nothing can be written, or while no reads are served from it.
       # One that keeps syncing after the heartbeat has stopped only looks stale.
+      # A diverged database can also serve searches directly, on a node whose cache is disabled or unusable.
       - alert: MetastoreProxyCacheStale
         expr: |
           count by (namespace, job, database) (
-            metastore_proxy:cache_stale
+            (
+              (
+                metastore_proxy:cache_stale
+                and on (namespace, job, instance, database) metastore_proxy_cache_lag_seconds
+                unless on (namespace, job, instance) rate(metastore_proxy_cache_hits_total[10m]) == 0
+              )
+              or (
+                metastore_proxy:cache_stale
+                and on (namespace, job, instance, database) metastore_proxy:problem{kind="divergence"}
+                and on (namespace, job, instance)
+                  rate(metastore_proxy_database_seconds_total{rpc=~"list_splits|list_indexes_metadata|index_metadata"}[10m]) > 0
+              )
+            )
             unless on (namespace, job, instance, database) metastore_proxy:heartbeat_stopped
             unless on (namespace, job) metastore_proxy:writes_unavailable
             unless on (namespace, job) metastore_proxy:searches_unavailable
-            unless on (namespace, job, instance) rate(metastore_proxy_cache_hits_total[10m]) == 0
           )
         for: 1m
+        keep_firing_for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "The cache{{ with $labels.database }} of {{ . }}{{ end }} is more than 15 minutes old on {{ $value }} node(s)"
+          summary: "{{ $value }} node(s) serve data{{ with $labels.database }} of {{ . }}{{ end }} that may be more than 15 minutes old"
           description: >-
-            Searches served from it miss recent data, and may soon refer to deleted splits.
+            Their cache is stale, or their database has diverged. Searches miss recent data, and may soon refer to deleted splits.
             Nodes:{{ range printf "metastore_proxy:cache_stale{namespace=%q, job=%q, database=%q}" $labels.namespace $labels.job $labels.database | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycachestale
 
@@ -68,6 +87,7 @@ groups:
       - alert: MetastoreProxyDuplicateIndex
         expr: count by (namespace, job) (metastore_proxy_problem{problem="duplicate_index_uid"})
         for: 2m
+        keep_firing_for: 2m
         labels: {severity: critical}
         annotations:
           summary: Two databases have the same index UID
@@ -87,6 +107,7 @@ groups:
           ) > 0.01
           unless on (namespace, job) metastore_proxy:searches_unavailable
         for: 5m
+        keep_firing_for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of metastore requests are failing"
@@ -102,6 +123,7 @@ groups:
             unless metastore_proxy_tls_certificate_expiry_timestamp_seconds - time() > metastore_proxy_tls_certificate_lifetime_seconds / 10
           )
         for: 1m
+        keep_firing_for: 2m
         labels: {severity: critical}
         annotations:
           summary: "A TLS certificate expires in {{ $value | humanizeDuration }}"
@@ -171,11 +193,12 @@ groups:
           description: Data counts as stale although it appears current. Start a primary node or `metastore-proxy heartbeat`.
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyheartbeatstopped
 
+      # A waiting cache pages with MetastoreProxyDatabaseLostData instead.
       - alert: MetastoreProxyCacheDegraded
         expr: |
           count by (namespace, job, database, problem) (
             (
-              metastore_proxy:problem{kind="cache_paused"}
+              metastore_proxy:problem{kind="cache_paused", problem!="cache_waiting"}
               or (
                 metastore_proxy:problem{kind=~"cache_degraded|cache_storage"}
                 unless on (namespace, job, instance, database) metastore_proxy:database_unreadable

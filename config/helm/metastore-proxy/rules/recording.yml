@@ -51,12 +51,13 @@ groups:
           )
 
       # Present while a node's data is stale only because nothing writes the heartbeat. If another node
-      # sees a recent one, this node's database is behind without knowing it.
+      # sees a recent one, or the database has diverged, this node's database really is behind.
       - record: metastore_proxy:heartbeat_stopped
         expr: |
           group by (namespace, job, instance, database) (
             metastore_proxy_problem{problem="heartbeat_stopped"}
             unless on (namespace, job, database) metastore_proxy_heartbeat_age_seconds < 10
+            unless on (namespace, job, instance, database) metastore_proxy:problem{kind="divergence"}
           )
 
       # Present while a node is unreachable or not ready. One that has never been scraped is recognized
@@ -71,18 +72,69 @@ groups:
           )
           unless on (namespace, job, instance) metastore_proxy:warming_up
 
-      # Present while a cache is more than 15 minutes old. Unknown lag is reported as +Inf. It counts only
-      # if the node has considered it a problem for that long, which it does not with `max_lag: none`.
+      # Present while a node does not know the age of its data, and considers that a problem. With
+      # `max_lag: none`, an unknown lag (+Inf) is normal as long as the database works and has not diverged.
+      - record: metastore_proxy:age_unknown
+        expr: |
+          group by (namespace, job, instance, database) (
+            metastore_proxy:problem{kind="divergence"}
+            or (
+              metastore_proxy_cache_lag_seconds == +Inf
+              and on (namespace, job, instance, database)
+                (metastore_proxy_problem{problem="lag_unknown"} or metastore_proxy:database_unavailable)
+            )
+          )
+
+      # Present while a cache is more than 15 minutes old, or the age of a node's data has been unknown for
+      # that long. Once that has paged, a node that restarts does not get another 15 minutes.
       - record: metastore_proxy:cache_stale
         expr: |
           group by (namespace, job, instance, database) (
             (metastore_proxy_cache_lag_seconds > 900) < +Inf
             or (
-              metastore_proxy_cache_lag_seconds == +Inf
-              and on (namespace, job, instance, database)
-                (metastore_proxy_problem{problem="lag_unknown"} or metastore_proxy:database_unavailable)
-              and on (namespace, job, instance, database)
-                (metastore_proxy_problem{problem="lag_unknown"} offset 15m or metastore_proxy:database_unavailable offset 15m)
+              metastore_proxy:age_unknown and metastore_proxy:age_unknown offset 15m
+              unless on (namespace, job, instance, database) min_over_time(metastore_proxy_replica_lag_seconds[15m]) < +Inf
+            )
+            or (
+              metastore_proxy:age_unknown
+              and on (namespace, job, database) ALERTS{alertname="MetastoreProxyCacheStale", alertstate="firing"}
+            )
+          )
+
+      # 1 while a node has a saved or waiting cache, and otherwise 0. Absent while it cannot be scraped.
+      - record: metastore_proxy:reports_loss
+        expr: |
+          max by (namespace, job, instance, database) (
+            metastore_proxy_cache_saved_files > bool 0 or metastore_proxy_problem{problem="cache_waiting"}
+          )
+
+      # Present for each node that has data which its database has lost. There are four cases:
+      #
+      #   1. The node has saved its cache.
+      #   2. Its cache has waited for a minute. A shorter wait is normal in a move to another database.
+      #   3. Its cache is waiting, and the incident has already paged.
+      #   4. It was the last node to report the loss, and cannot be scraped. It counts while it is a target, and
+      #      for ten more minutes, in which its volume may return in a pod with another name or address.
+      - record: metastore_proxy:holds_lost_data
+        expr: |
+          group by (namespace, job, instance, database) (
+            metastore_proxy_cache_saved_files > 0
+            or (
+              metastore_proxy:reports_loss == 1
+              and metastore_proxy:reports_loss offset 1m == 1
+              and min_over_time(metastore_proxy:reports_loss[1m]) == 1
+            )
+            or (
+              metastore_proxy:reports_loss == 1
+              and on (namespace, job, database)
+                ALERTS{alertname=~"MetastoreProxy(SearchesFailing|WritesFailing|DatabaseLostData|CacheStale|HighErrorRate)", alertstate="firing"}
+            )
+            or (
+              metastore_proxy:holds_lost_data
+              unless metastore_proxy:reports_loss
+              unless on (namespace, job, database) metastore_proxy:reports_loss == 1
+              and on (namespace, job, instance)
+                (last_over_time(metastore_proxy:reports_loss[10m]) or min_over_time(up[10m]) == 0)
             )
           )
 
@@ -107,12 +159,13 @@ groups:
           0 * group by (namespace, job, role) (last_over_time(metastore_proxy:node[1d]))
 
       # Quickwit's own metastore nodes are not scraped, so they are seen as the backends of other nodes.
+      # One that is only busy is still `eligible`, and one that is `ejected` from reads still passes its probes.
       # The last `or` covers a node that has no backends left; search-only nodes do not export that metric.
       - record: metastore_proxy:ready_primary_nodes:count
         expr: |
           max by (namespace, job) (
             metastore_proxy:ready_nodes:count{role="metastore"}
-            or sum by (namespace, job, instance) (metastore_proxy_backend_eligibility{backend_role="primary", reason="eligible"})
+            or sum by (namespace, job, instance) (metastore_proxy_backend_eligibility{backend_role="primary", reason=~"eligible|ejected"})
             or 0 * metastore_proxy_fallbacks_in_flight
           )
 
