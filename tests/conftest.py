@@ -40,7 +40,14 @@ from tests.support.processes import NodeProcess, PostgresPair
 pytest.register_assert_rewrite("tests.support.model")
 
 # These need other software, and run only when they are named. Each has its own make target.
-collect_ignore = ["compose", "kubernetes", "monitoring/test_incidents.py", "quickwit", "upgrade"]
+collect_ignore = [
+    "compose",
+    "kubernetes",
+    "monitoring/test_incidents.py",
+    "monitoring/test_whole_incidents.py",
+    "quickwit",
+    "upgrade",
+]
 
 MIN_OPEN_FILES = 4096
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import math
 import re
 import signal
 from collections.abc import Sequence
@@ -13,7 +15,7 @@ from typing import Final, Self
 import aiohttp
 
 from proxy.cli.demo.processes import HOST, ChildProcess, free_port
-from tests.monitoring.definitions import RULE_FILES
+from tests.monitoring.definitions import ALERTS, RULE_FILES
 from tests.support.processes import NodeProcess
 from tests.support.programs import find_program
 from tests.support.waiting import until
@@ -23,6 +25,7 @@ SPEEDUP: Final = 30
 SECONDS_PER_UNIT: Final = {"m": 60, "h": 3600, "d": 86400}
 # Pod labels that service discovery may copy to a target. They collide with the nodes' own labels.
 TARGET_LABELS: Final = {"role": "backend", "version": "v1", "service": "search", "kind": "pod"}
+PAGE: Final = 'ALERTS{severity="critical", alertstate="firing"}'
 
 
 def speed_up(rules: str, speedup: int) -> str:
@@ -57,6 +60,14 @@ class PrometheusServer(ChildProcess):
         self._address = f"{HOST}:{free_port()}"
 
     async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
+
+    async def start(self) -> None:
+        """Start the server, with the data of its earlier runs."""
         command = [
             find_program("prometheus"),
             f"--config.file={self._write_config()}",
@@ -65,9 +76,9 @@ class PrometheusServer(ChildProcess):
         ]
         self.launch(command, {})
         await until(self._has_scraped_all_nodes, self.log_path.read_text, timeout=60)
-        return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def stop(self) -> None:
+        """Shut the server down gracefully."""
         self.send_signal(signal.SIGTERM)
         await self.wait(10)
 
@@ -92,6 +103,24 @@ class PrometheusServer(ChildProcess):
         await self.wait_for('absent(ALERTS{alertstate="pending"})')
         history = await self.query('last_over_time(ALERTS{alertstate="firing"}[1h])')
         assert sorted(alert.labels["alertname"] for alert in history) == sorted(names), history
+        self._check_log()
+
+    async def wait_for_value(self, alert: str, value: int) -> None:
+        """Wait until an alert's expression has a value, which is usually a number of nodes."""
+        (expression,) = (rule["expr"] for rule in ALERTS if rule["alert"] == alert)
+        await self.wait_for(f"({speed_up(expression, self._speedup)}) == {value}")
+
+    async def count_pages(self) -> int:
+        """Return the number of separate periods in which some critical alert has fired."""
+        self._check_log()
+        (changes,) = await self.query(f"changes((group({PAGE}) or vector(0))[15m:250ms])")
+        return math.ceil(changes.value / 2)
+
+    async def let_pass(self, minutes: float) -> None:
+        """Make the current situation last, by the rules' clock."""
+        await asyncio.sleep(minutes * 60 / self._speedup)
+
+    def _check_log(self) -> None:
         log = self.log_path.read_text()
         assert "Evaluating rule failed" not in log, log
         assert "Expanding alert template failed" not in log, log
