@@ -6,7 +6,8 @@ This module is slow to import, so `proxy.tls.files` imports it only when TLS is 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final
@@ -15,6 +16,7 @@ import grpc
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 # OpenSSL's parser is more lenient, so files that it has accepted can still raise these.
@@ -28,11 +30,63 @@ _HANDSHAKE_TIMEOUT_SECONDS: Final = 10.0
 _PEM_HEADER: Final = b"-----BEGIN CERTIFICATE-----"
 
 
+def prefer_renewals(roots: bytes, chain: bytes) -> bytes:
+    """Return a CA bundle in which no certificate hides its renewal from gRPC.
+
+    Among CAs with the same name and key, gRPC picks one without looking at their dates: the first
+    in a small bundle, and any in a large one. The result depends on the current time.
+
+    Args:
+        roots: The trusted PEM certificates.
+        chain: This process's own PEM certificates, if any. Its peers' are presumably issued alike.
+    """
+    versions_by_authority: defaultdict[Hashable, list[bytes]] = defaultdict(list)
+    for block in _split_bundle(roots):
+        versions_by_authority[_identify_authority(block)].append(block)
+    own_certificates = _parse(chain)
+    blocks = []
+    for versions in versions_by_authority.values():
+        if len(set(versions)) == 1:
+            blocks.append(versions[0])
+        else:
+            needed = _needed_versions(_parse(b"".join(versions)), own_certificates)
+            blocks.extend(certificate.public_bytes(Encoding.PEM) for certificate in needed)
+    return b"".join(blocks)
+
+
+def _identify_authority(pem: bytes) -> Hashable:
+    """Return a value that a CA certificate shares only with its renewals."""
+    try:
+        certificate = x509.load_pem_x509_certificate(pem)
+        key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+        return certificate.subject, certificate.issuer, key
+    except (*PARSE_ERRORS, UnsupportedAlgorithm):
+        return pem
+
+
+def _needed_versions(
+    versions: Sequence[x509.Certificate], issued: Sequence[x509.Certificate]
+) -> list[x509.Certificate]:
+    """Return a CA's valid certificate that lasts longest, and then any that it may not replace."""
+    valid = [version for version in versions if _is_valid_now(version)]
+    latest, *older = sorted(valid or versions, key=_expiry, reverse=True)
+    are_interchangeable = all(
+        _is_issued_by(certificate, version) == _is_issued_by(certificate, latest)
+        for certificate in issued
+        for version in older
+    )
+    return [latest] if issued and are_interchangeable else [latest, *older]
+
+
+def _is_valid_now(certificate: x509.Certificate) -> bool:
+    return certificate.not_valid_before_utc.timestamp() <= time.time() < _expiry(certificate)
+
+
 def first_to_expire(chain: bytes, roots: bytes) -> x509.Certificate | None:
     """Return the certificate that expires first on the path from the leaf to its root CA.
 
-    Other CAs in the files do not count. If there are several paths, as during a CA renewal, the
-    one that stays valid the longest is used.
+    Other CAs in the files do not count. If several CAs fit, the path is the one that gRPC takes:
+    through the first in `roots`, or else the first in `chain`, whether or not that has expired.
 
     Args:
         chain: The PEM certificate, followed by any intermediate CA certificates.
@@ -46,7 +100,7 @@ def first_to_expire(chain: bytes, roots: bytes) -> x509.Certificate | None:
         return None
     if certificates[0].not_valid_before_utc.timestamp() > time.time():
         return certificates[0]
-    return _first_to_expire(certificates[0], [*certificates[1:], *_parse_roots(roots)])
+    return _first_to_expire(certificates[0], [*_parse_roots(roots), *certificates[1:]])
 
 
 def _first_to_expire(
@@ -56,13 +110,10 @@ def _first_to_expire(
         return certificate
     # Removing each certificate that has been visited ends cycles of cross-signed CAs.
     remaining = [authority for authority in authorities if authority != certificate]
-    paths = [
-        _first_to_expire(issuer, remaining)
-        for issuer in remaining
-        if _is_issued_by(certificate, issuer)
-    ]
-    longest_path = max(paths, key=_expiry, default=certificate)
-    return min(certificate, longest_path, key=_expiry)
+    for issuer in remaining:
+        if _is_issued_by(certificate, issuer):
+            return min(certificate, _first_to_expire(issuer, remaining), key=_expiry)
+    return certificate
 
 
 def _expiry(certificate: x509.Certificate) -> float:
@@ -74,6 +125,13 @@ def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bo
         certificate.verify_directly_issued_by(issuer)
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
         return False
+    # A certificate can also name its issuer's serial number or key ID, which a renewal may change.
+    with suppress(*PARSE_ERRORS, x509.ExtensionNotFound):
+        named = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
+        if named.authority_cert_serial_number not in (None, issuer.serial_number):
+            return False
+        key_id = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+        return named.key_identifier in (None, key_id.digest)
     return True
 
 
@@ -86,8 +144,13 @@ def _parse(pem: bytes) -> list[x509.Certificate]:
 
 def _parse_roots(pem: bytes) -> list[x509.Certificate]:
     """Parse each certificate separately, because a bundle may include a malformed one."""
-    blocks = pem.split(_PEM_HEADER)[1:]
-    return [certificate for block in blocks for certificate in _parse(_PEM_HEADER + block)]
+    return [certificate for block in _split_bundle(pem) for certificate in _parse(block)]
+
+
+def _split_bundle(pem: bytes) -> list[bytes]:
+    """Split a file before each certificate. The first part is whatever precedes them."""
+    preamble, *blocks = pem.split(_PEM_HEADER)
+    return [preamble, *(_PEM_HEADER + block for block in blocks)]
 
 
 def describe_subject(certificate: x509.Certificate) -> str:

@@ -14,7 +14,7 @@ import logging
 import ssl
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import lru_cache
 from pathlib import Path
@@ -126,7 +126,7 @@ class TlsFiles:
         settings: File paths and verification settings.
         section: Config section to name in messages, such as `grpc.tls`.
         server: The server that presents the certificate, or None if only a client uses the files.
-        material: The file contents currently in use.
+        material: The file contents currently in use, without any CAs that have been renewed.
         generation: Incremented whenever `material` changes.
         reloads: Number of reloads that picked up new files.
         failed_reloads: Number of reloads that found invalid files.
@@ -194,13 +194,26 @@ class TlsFiles:
         """Return gRPC server credentials that use the latest certificate for new connections."""
         import grpc  # noqa: PLC0415
 
-        def configuration() -> grpc.ServerCertificateConfiguration:
-            pairs = [(self.material.key, self.material.chain)]
-            return grpc.ssl_server_certificate_configuration(pairs, self.material.roots or None)
+        served = self.material
 
-        # gRPC invokes the callback for each new connection.
+        def configuration() -> grpc.ServerCertificateConfiguration:
+            pairs = [(served.key, served.chain)]
+            return grpc.ssl_server_certificate_configuration(pairs, served.roots or None)
+
+        # gRPC calls this for each new connection, one at a time. Given a configuration, it frees
+        # the previous one, and crashes if another thread is just starting a handshake with that.
+        def changed_configuration() -> grpc.ServerCertificateConfiguration | None:
+            nonlocal served
+            if self.material is served:
+                return None
+            served = self.material
+            return configuration()
+
         return grpc.dynamic_ssl_server_credentials(
-            configuration(), configuration, self.settings.verify_client_cert
+            configuration(),
+            # The stubs omit None, which grpcio documents.
+            changed_configuration,  # type: ignore[arg-type]
+            self.settings.verify_client_cert,
         )
 
     def channel_credentials(self) -> grpc.ChannelCredentials:
@@ -278,7 +291,7 @@ class TlsFiles:
             context = self._server_context() if self.settings.cert_path else None
             # OpenSSL reads the files itself, so retry if they changed in the meantime.
             if (reread := self._read()) == material:
-                return material, context
+                return _with_renewed_roots(material), context
             material = reread
 
     def _read(self) -> TlsMaterial:
@@ -361,6 +374,14 @@ def certificate_identities(pem: bytes) -> tuple[str, ...]:
     uris = [uri for uri in names.get_values_for_type(x509.UniformResourceIdentifier) if ":" in uri]
     dns_names = [name for name in names.get_values_for_type(x509.DNSName) if ":" not in name]
     return (*uris, *dns_names)
+
+
+def _with_renewed_roots(material: TlsMaterial) -> TlsMaterial:
+    if not material.roots:
+        return material
+    from proxy.tls import certificates  # noqa: PLC0415
+
+    return replace(material, roots=certificates.prefer_renewals(material.roots, material.chain))
 
 
 def _read_validity(material: TlsMaterial) -> Validity | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -16,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from proxy.tls import TlsError, TlsFiles, TlsServer, TlsSettings
-from proxy.tls.certificates import first_to_expire
+from proxy.tls.certificates import first_to_expire, handshake_failure
 
 NOW = datetime.now(UTC).replace(microsecond=0)
 SERVER_ONLY = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
@@ -174,3 +175,57 @@ def test_expiring_root_does_not_hide_a_leaf_from_the_future() -> None:
     leaf = issue("node", root, age_days=-1).certificate
     roots = root.certificate.public_bytes(Encoding.PEM)
     assert first_to_expire(leaf.public_bytes(Encoding.PEM), roots) == leaf
+
+
+def connection_failure(files: TlsFiles) -> str | None:
+    material = files.material
+    return handshake_failure(material.key, material.chain, material.roots, is_mutual=True)
+
+
+@pytest.mark.parametrize("other_count", [0, 20, 40])
+@pytest.mark.parametrize("issuer", [None, ROOT], ids=["root", "intermediate"])
+def test_expiry_of_a_renewed_ca_needs_no_reload(
+    issuer: Issued | None, other_count: int, tmp_path: Path
+) -> None:
+    old = issue("authority", issuer, days=-1)
+    renewed = issue("authority", issuer, key=old.key, days=50)
+    others = [issue(f"other-{number}") for number in range(other_count)]
+    settings = write_files(tmp_path, [issue("node", old)], [old, ROOT, *others, renewed])
+    files = TlsFiles(settings, "grpc.tls")
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr(time, "time", (NOW - timedelta(days=2)).timestamp)
+        files.load()
+    assert connection_failure(files) is None
+    assert old.certificate.public_bytes(Encoding.PEM) not in files.material.roots
+    assert files.validity is not None
+    assert files.validity.expiry == renewed.certificate.not_valid_after_utc.timestamp()
+    assert load(settings).material == files.material
+
+
+def test_client_without_a_certificate_prefers_the_renewed_ca(tmp_path: Path) -> None:
+    old = issue("root", key=ROOT.key, days=1)
+    settings = write_files(tmp_path, [issue("node", ROOT)], [old, ROOT])
+    files = TlsFiles(TlsSettings(ca_path=settings.ca_path), "tls")
+    files.load()
+    trusted = x509.load_pem_x509_certificates(files.material.roots)
+    assert trusted == [ROOT.certificate, old.certificate]
+
+
+def test_old_ca_counts_while_its_renewal_cannot_replace_it(tmp_path: Path) -> None:
+    def assert_depends_on(authority: Issued, chain: list[Issued], roots: list[Issued]) -> None:
+        validity = load(write_files(tmp_path, chain, roots)).validity
+        assert validity is not None
+        assert validity.expiry == authority.certificate.not_valid_after_utc.timestamp()
+
+    old = issue("root", key=ROOT.key, days=3)
+    from_the_future = issue("root", key=ROOT.key, age_days=-1)
+    assert_depends_on(old, [issue("node", old)], [from_the_future, old])
+
+    names = [x509.DirectoryName(old.certificate.issuer)]
+    by_serial_number = x509.AuthorityKeyIdentifier(None, names, old.certificate.serial_number)
+    assert_depends_on(old, [issue("node", old, extension=by_serial_number)], [old, ROOT])
+
+    # gRPC looks in `ca_path` first, and then takes the first match in the chain.
+    old = issue("intermediate", ROOT, key=INTERMEDIATE.key, days=3)
+    assert_depends_on(old, [issue("node", old), old, INTERMEDIATE], [ROOT])
+    assert_depends_on(old, [issue("node", old), INTERMEDIATE], [ROOT, old])

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest import mock
 
 import grpc
 import pytest
@@ -185,3 +186,22 @@ async def test_session_cannot_be_resumed_after_its_ca_is_replaced(
             renewed = new_authority.issue("client")
             context.load_cert_chain(renewed.cert, renewed.key)
             await asyncio.to_thread(connect, None)
+
+
+async def test_grpc_is_reconfigured_only_after_a_change(
+    authority: CertificateAuthority, settings: TlsSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each new configuration can crash gRPC, if another thread is accepting a connection."""
+    configure = mock.Mock(wraps=grpc.ssl_server_certificate_configuration)
+    monkeypatch.setattr(grpc, "ssl_server_certificate_configuration", configure)
+    files = TlsFiles(settings, "tls")
+    files.load()
+    async with serve("grpc", files) as port:
+        for rotations in range(3):
+            for _ in range(3):
+                served = await asyncio.to_thread(ssl.get_server_certificate, ("127.0.0.1", port))
+                assert served.encode() == files.material.chain
+                assert not await files.reload()
+            assert configure.call_count == 1 + rotations
+            authority.issue("node")
+            assert await files.reload()
