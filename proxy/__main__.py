@@ -10,15 +10,22 @@ import signal
 signal.signal(signal.SIGTERM, lambda *_: os._exit(128 + signal.SIGTERM))
 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
+import faulthandler
 import gc
+import resource
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
 
 import click
 
 from proxy.cli.commands import cli
 from proxy.cli.terminal import print_lines
 from proxy.redaction import redact
+
+# macOS reports no hard limit on open files, but can reject a soft limit above this.
+_PORTABLE_MAX_OPEN_FILES: Final = 10_240
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -52,12 +59,25 @@ def _prepare_environment() -> None:
     # A supervisor may start the process with its standard streams closed.
     sys.stdout = sys.stdout or open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115
     sys.stderr = sys.stderr or open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115
+    # Otherwise, a crash in native code leaves no trace. The stacks include no values.
+    if not faulthandler.is_enabled():
+        faulthandler.enable()
+    _raise_open_file_limit()
     # Keep gRPC's C core from writing unstructured lines to standard error.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     # asyncpg looks for files in the home directory, and fails if it is inaccessible. That is common
     # in containers, where an unprivileged user may inherit root's HOME.
     if not os.access(os.path.expanduser("~"), os.X_OK):
         os.environ["HOME"] = "/"
+
+
+def _raise_open_file_limit() -> None:
+    """Raise the soft limit, which is only 1,024 under systemd and containerd 2."""
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for limit in (hard_limit, max(soft_limit, _PORTABLE_MAX_OPEN_FILES)):
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
+            return
 
 
 if __name__ == "__main__":
