@@ -3,6 +3,9 @@
 asyncio resolves host names in its default executor, and asyncpg offers no other way to connect by
 name. Lookups cannot be canceled, so during a DNS outage, reconnection attempts would occupy every
 worker thread and then keep the process from exiting.
+
+One lost packet delays a lookup by 5 s, which would make a healthy database server look dead. A slow
+lookup therefore returns the previous addresses, and its own result applies to later connections.
 """
 
 from __future__ import annotations
@@ -12,36 +15,81 @@ import socket
 import threading
 from collections.abc import Callable, Coroutine, Hashable
 from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
 
 # Identical lookups share a pending one for this long. After that, it is presumed stuck.
 LOOKUP_SHARING_SECONDS: Final = 5.0
+# A lookup is slow after this long, which is well before a database host counts as unresponsive.
+SLOW_LOOKUP_SECONDS: Final = 0.5
+# Older addresses are not used, so that a lasting DNS outage is reported.
+MAX_ADDRESS_AGE_SECONDS: Final = 60.0
 
 T = TypeVar("T")
 
 
+@dataclass(frozen=True)
+class _Lookup:
+    started_at: float
+    result: Future[Any]
+
+    @property
+    def is_conclusive(self) -> bool:
+        """Whether a DNS server has responded, if only to say that the name does not exist."""
+        if not self.result.done():
+            return False
+        error = self.result.exception()
+        return not isinstance(error, socket.gaierror) or error.errno != socket.EAI_AGAIN
+
+    def can_be_shared(self, now: float) -> bool:
+        """Return whether the lookup is pending, and not yet presumed stuck."""
+        return not self.result.done() and now - self.started_at < LOOKUP_SHARING_SECONDS
+
+
 class IsolatedDnsEventLoop(asyncio.SelectorEventLoop):
-    """Resolves host names in daemon threads, and coalesces identical lookups."""
+    """Resolves host names in daemon threads, coalesces identical lookups, and bridges slow ones."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._lookups: dict[Hashable, tuple[float, Future[Any]]] = {}
+        # The recent lookups of each name, newest first.
+        self._lookups: dict[Hashable, list[_Lookup]] = {}
 
     async def getaddrinfo(self, host: Any, port: Any, **hints: int) -> Any:
         """Look up an address without using the default executor."""
         now = self.time()
         self._lookups = {
-            key: (started, lookup)
-            for key, (started, lookup) in self._lookups.items()
-            if not lookup.done() and now - started < LOOKUP_SHARING_SECONDS
+            key: relevant
+            for key, lookups in self._lookups.items()
+            if (relevant := _still_relevant(lookups, now))
         }
-        key = (host, port, frozenset(hints.items()))
-        if key not in self._lookups:
+        lookups = self._lookups.setdefault((host, port, frozenset(hints.items())), [])
+        if not lookups or not lookups[0].can_be_shared(now):
             resolve = partial(socket.getaddrinfo, host, port, **hints)
-            self._lookups[key] = (now, start_lookup_thread(resolve))
-        _, lookup = self._lookups[key]
-        return await asyncio.wrap_future(lookup)
+            lookups.insert(0, _Lookup(now, start_lookup_thread(resolve)))
+        current = lookups[0]
+
+        with suppress(TimeoutError, socket.gaierror):
+            async with asyncio.timeout_at(current.started_at + SLOW_LOOKUP_SECONDS):
+                return await asyncio.wrap_future(current.result)
+        latest = next((lookup for lookup in lookups if lookup.is_conclusive), None)
+        if latest is not None and latest.result.exception() is None:
+            return latest.result.result()
+        return await asyncio.wrap_future(current.result)
+
+
+def _still_relevant(lookups: list[_Lookup], now: float) -> list[_Lookup]:
+    """Return the latest response about a name, preceded by any newer lookups that are pending."""
+    relevant = []
+    for lookup in lookups:
+        if now - lookup.started_at > MAX_ADDRESS_AGE_SECONDS:
+            break
+        if not lookup.result.done():
+            relevant.append(lookup)
+        elif lookup.is_conclusive:
+            return [*relevant, lookup]
+    return relevant
 
 
 def run(main: Coroutine[object, None, T]) -> T:
