@@ -42,6 +42,8 @@ _EXPLANATIONS: Final = {
     "DNS resolution failed": "cannot resolve the host name",
     "WRONG_VERSION_NUMBER": "the node does not use TLS; set `grpc.tls` on both sides or neither",
     "Socket closed": "the node closed the connection; if it requires TLS, set `grpc.tls`",
+    "certificate has expired": "the node's certificate or its CA has expired",
+    "certificate is not yet valid": "the node's certificate is not valid yet; check the clocks",
     "CERTIFICATE_VERIFY_FAILED": "the node's certificate is not signed by a CA in `ca_path`",
     "Hostname Verification": "the node's certificate is for another name; check `expected_name`",
 }

@@ -79,11 +79,25 @@ _INDEX_ENTRY_FUNCTIONS: Final = (
 )
 _ROW_SECURITY_FUNCTIONS: Final = ("check_enable_rls", "ExecWithCheckOptions")
 _PASSWORD_HINT: Final = "check the user and password in the URI or the password file"  # noqa: S105
-# Keyed by a fragment of a message from the driver or PgBouncer. These are always in English, and
-# have no specific SQLSTATE.
+_CA_HINT: Final = "set `sslrootcert` in the URI to the server's CA certificate"
+_CRL_HINT: Final = "put a current revocation list for each CA in the file that `sslcrl` names"
+# Keyed by a fragment of a message from the driver, OpenSSL or PgBouncer. These are always in
+# English, and have no specific SQLSTATE.
 _HINTS: Final = {
     "rejected SSL upgrade": "the server does not support TLS, but `sslmode` in the URI requires it",
-    "CERTIFICATE_VERIFY_FAILED": "set `sslrootcert` in the URI to the server's CA certificate",
+    "certificate is not valid for": (
+        "use a host name from the server's certificate in the URI, or reissue the certificate "
+        "with this host as a subject alternative name"
+    ),
+    "certificate has expired": "renew the server's certificate or its CA, or correct the clock",
+    "certificate is not yet valid": "check the clocks of this host and the certificate's issuer",
+    "certificate revoked": "replace the server's certificate",
+    "CRL has expired": _CRL_HINT,
+    "unable to get certificate CRL": _CRL_HINT,
+    "certificate signature failure": _CA_HINT,
+    # These two cover all of OpenSSL's wordings for a missing issuer and a self-signed certificate.
+    "issuer certificate": _CA_HINT,
+    "signed certificate": _CA_HINT,
     "password authentication": _PASSWORD_HINT,
     "unsupported startup parameter": POOLER_HINT,
 }
@@ -148,6 +162,9 @@ def explain(error: BaseException, user: str | None = None, *, read_only: bool = 
         read_only: Whether that role needs only read access.
     """
     message = describe(error)
+    if isinstance(error, errors.MetastoreError):
+        # It was explained when it was translated.
+        return message
     if hint := _find_hint(error, message):
         return f"{message}: {hint}"
     denied = _PERMISSION_DENIED.match(message)
@@ -166,7 +183,9 @@ def _find_hint(error: BaseException, message: str) -> str | None:
     is_rejected = isinstance(error, asyncpg.InvalidAuthorizationSpecificationError)
     if is_rejected and "pg_hba.conf" in message and "SSL" not in message:
         return "`pg_hba.conf` may require TLS; set `sslmode=require` in the URI"
-    return next((hint for fragment, hint in _HINTS.items() if fragment in message), None)
+    # The hosts of a URI can fail for different reasons.
+    hints = dict.fromkeys(hint for fragment, hint in _HINTS.items() if fragment in message)
+    return "; ".join(hints) or None
 
 
 def suggest_grant(object_type: str, name: str, user: str | None, *, read_only: bool) -> str:

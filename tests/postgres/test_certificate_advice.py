@@ -1,0 +1,56 @@
+"""The advice for a server certificate that `verify-full` rejects."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from proxy import errors
+from proxy.tls import create_context
+from tests.postgres.support import database_at
+from tests.support.certificates import CertificateAuthority
+
+ADVICE = {
+    "name": "use a host name from the server's certificate",
+    "expiry": "renew the server's certificate",
+    "issuer": "set `sslrootcert`",
+}
+
+
+@pytest.mark.parametrize("hosts", [["localhost"], ["127.0.0.1", "localhost"]], ids=["one", "two"])
+@pytest.mark.parametrize("fault", ADVICE)
+async def test_advice_fits_the_cause_and_is_given_once(
+    fault: str, hosts: list[str], tmp_path: Path
+) -> None:
+    authority = CertificateAuthority(tmp_path)
+    if fault == "name":
+        issued = authority.issue("server", "elsewhere.example")
+    elif fault == "expiry":
+        issued = authority.issue("server", *hosts, not_after=datetime(2020, 1, 1, tzinfo=UTC))
+    else:
+        issued = CertificateAuthority(tmp_path, "other").issue("server", *hosts)
+    context = create_context(is_server=True)
+    context.load_cert_chain(issued.cert, issued.key)
+
+    async def start_tls(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Accept an SSLRequest. The embedded PostgreSQL lacks TLS, and no login gets further."""
+        with closing(writer), suppress(OSError):
+            await reader.readexactly(8)
+            writer.write(b"S")
+            await writer.start_tls(context)
+
+    with closing(await asyncio.start_server(start_tls, "127.0.0.1", 0)) as server:
+        addresses = ",".join(f"{host}:{server.sockets[0].getsockname()[1]}" for host in hosts)
+        options = f"sslmode=verify-full&sslrootcert={authority.ca}"
+        database = database_at(f"postgresql://user@{addresses}/db?{options}")
+        with pytest.raises(errors.Connection) as caught:
+            await database.connector.check_login()
+
+    # The cache explains every error, including one that has already been translated.
+    for message in (str(caught.value), database.explain(caught.value)):
+        for cause, advice in ADVICE.items():
+            assert message.count(advice) == (1 if cause == fault else 0), message
