@@ -25,6 +25,9 @@ MAX_GRPC_OPTION: Final = 2**31 - 1
 
 # gRPC metadata as (key, value) pairs. Keys that end in `-bin` have binary values.
 Metadata: TypeAlias = Sequence[tuple[str, str | bytes]]
+# From the definition of custom metadata in gRPC's PROTOCOL-HTTP2.md.
+METADATA_KEY: Final = re.compile(r"[0-9A-Za-z_.-]+")
+METADATA_TEXT: Final = re.compile(r"[ -~]*")
 
 
 # Quickwit's clients time out each attempt after 10 s, but a split stream may run longer.

@@ -15,7 +15,7 @@ from typing import Final, Literal, TypeAlias, get_args
 from proxy import ids
 from proxy.client.models import Index, SplitState
 from proxy.errors import InvalidArgument
-from proxy.rpcs import Metadata
+from proxy.rpcs import METADATA_KEY, METADATA_TEXT, Metadata
 
 Timestamp: TypeAlias = int | datetime
 SortBy: TypeAlias = Literal["IndexUid", "Staleness", "MaturityTimestamp"]
@@ -29,9 +29,6 @@ _MAX_INTEGER: Final = 2**63 - 1
 _UNSENDABLE_CHARACTER: Final = re.compile(r"[\x00\ud800-\udfff]")
 # Quickwit rejects an empty list of patterns, so an empty selection uses these.
 _NO_INDEXES: Final = ("none", "-none")
-# From the definition of custom metadata in gRPC's PROTOCOL-HTTP2.md.
-_METADATA_KEY: Final = re.compile(r"[0-9A-Za-z_.-]+")
-_METADATA_TEXT: Final = re.compile(r"[ -~]*")
 
 
 def string_list(*arguments: OneOrMore) -> list[str]:
@@ -91,7 +88,7 @@ def _is_pair(item: object) -> bool:
 
 
 def _metadata_pair(key: object, value: object) -> tuple[str, str | bytes]:
-    if not isinstance(key, str) or not _METADATA_KEY.fullmatch(key):
+    if not isinstance(key, str) or not METADATA_KEY.fullmatch(key):
         raise _invalid("metadata", "keyed by ASCII letters, digits, `-`, `_` and `.`", key)
     key = key.lower()
     if key.endswith("-bin"):
@@ -99,7 +96,7 @@ def _metadata_pair(key: object, value: object) -> tuple[str, str | bytes]:
             raise InvalidArgument(f"metadata `{key}` must be bytes, because it ends with `-bin`")
         return key, value
     text = value.decode("latin-1") if isinstance(value, bytes) else value
-    if not isinstance(text, str) or not _METADATA_TEXT.fullmatch(text):
+    if not isinstance(text, str) or not METADATA_TEXT.fullmatch(text):
         raise InvalidArgument(
             f"metadata `{key}` must be a printable ASCII string: convert it, or send it as bytes "
             f"with the key `{key}-bin`"

@@ -21,7 +21,7 @@ import grpc
 
 from proxy import errors
 from proxy.config import NodeConfig
-from proxy.server.responses import Context
+from proxy.server.responses import Context, send
 from proxy.server.server_call import QUICKWIT_TIMEOUT_SECONDS, ServerCall
 
 # Most lists have started or failed by then.
@@ -84,7 +84,7 @@ class ResponseHeaders:
             self.first_message_timeout.reschedule(None)
         await self.close()
         if self._call.initial_metadata and not self._were_sent_early:
-            await self._context.send_initial_metadata(self._call.initial_metadata)
+            await send(self._context.send_initial_metadata(self._call.initial_metadata))
 
     def set_trailers(self) -> None:
         """Set the call's trailers, including any metadata that came too late for the headers."""

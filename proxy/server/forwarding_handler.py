@@ -23,7 +23,7 @@ from proxy.routing import consistency
 from proxy.routing.backends import BackendRole
 from proxy.routing.consistency import Consistency
 from proxy.routing.requirements import Requirements
-from proxy.rpcs import Metadata
+from proxy.rpcs import METADATA_TEXT, Metadata
 from proxy.server.responses import end_to_end_metadata
 from proxy.server.server_call import ResponseMessages, ServerCall
 from proxy.telemetry.calls import REQUEST_ID
@@ -116,7 +116,7 @@ class ForwardingHandler:
         hops: list[str] = []
         for key, value in call.metadata:
             if key == consistency.FORWARDED:
-                hops.extend(str(value).split(","))
+                hops.extend(filter(METADATA_TEXT.fullmatch, str(value).split(",")))
         if self._hop_name in hops or len(hops) >= MAX_HOPS:
             raise errors.Unavailable(
                 f"node {self._node_id} detected a forwarding loop: check that "

@@ -18,7 +18,7 @@ import grpc
 from grpc_health.v1 import health, health_pb2
 
 from proxy.server.large_requests import small_request_handlers
-from proxy.server.responses import Context, MethodHandlers, send_message
+from proxy.server.responses import Context, MethodHandlers, send
 
 READ_FRESH: Final = "read.fresh"
 READ_STALE: Final = "read.stale"
@@ -97,7 +97,7 @@ class HealthService:
         while True:
             status = self._statuses.get(service, _SERVICE_UNKNOWN)
             if status != last_sent:
-                await send_message(context, health_pb2.HealthCheckResponse(status=status))
+                await send(context.write(health_pb2.HealthCheckResponse(status=status)))
                 last_sent = status
             elif self._is_closed:
                 return

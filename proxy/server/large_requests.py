@@ -28,7 +28,7 @@ from proxy.server.request_limits import (
     decompress,
     is_compressed,
 )
-from proxy.server.responses import Context, MethodHandlers, ReleaseOnAbort, abort, send_message
+from proxy.server.responses import Context, MethodHandlers, ReleaseOnAbort, abort, send
 
 # A request's weight is its size plus a surcharge for each element, up to a maximum. Serving it
 # takes roughly ten times that much memory. The budget leaves room next to the heaviest request,
@@ -129,7 +129,7 @@ def _handler(
                 requests = (_decode_small(request_type, payload) async for payload in received)
                 async with aclosing(method(requests, context)) as responses:
                     async for response in responses:
-                        await send_message(context, response)
+                        await send(context.write(response))
             except errors.MetastoreError as error:
                 await abort(context, error)
         return None

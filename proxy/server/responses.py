@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import time
+from collections.abc import Awaitable
 from typing import Any, Final, NoReturn, TypeAlias
 
 import grpc
@@ -12,7 +13,7 @@ import grpc
 from proxy import errors
 from proxy.errors import Code
 from proxy.routing import consistency
-from proxy.rpcs import Metadata
+from proxy.rpcs import METADATA_KEY, METADATA_TEXT, Metadata
 from proxy.server.server_call import ServerCall
 
 # How long a stream may stall while other calls are waiting for its resources.
@@ -111,7 +112,7 @@ class ResponseWriter:
 
     async def _send(self, message: bytes) -> None:
         try:
-            await send_message(self._context, message)
+            await send(self._context.write(message))
         finally:
             if self._wakeup is not None and not self._wakeup.done():
                 self._wakeup.set_result(None)
@@ -134,10 +135,14 @@ class ResponseWriter:
             )
 
 
-async def send_message(context: Context, message: object) -> None:
-    """Write one message. Raises `CancelledError` if the caller has disconnected or canceled."""
+async def send(operation: Awaitable[None]) -> None:
+    """Await the sending of a message or of headers.
+
+    Raises:
+        CancelledError: The caller has disconnected or canceled.
+    """
     try:
-        await context.write(message)
+        await operation
     except (grpc.aio.BaseError, asyncio.InvalidStateError):
         raise asyncio.CancelledError from None
 
@@ -191,8 +196,17 @@ async def abort_if_relayed(context: Context, error: errors.MetastoreError) -> No
 
 
 def end_to_end_metadata(metadata: Metadata) -> Metadata:
-    """Return the metadata that a proxy passes on, omitting what applies to one connection."""
-    return tuple((key, value) for key, value in metadata if not _is_hop_by_hop(key))
+    """Return the metadata that a proxy passes on: what is valid, and not about one connection."""
+    return tuple(
+        (key, value) for key, value in metadata if not _is_hop_by_hop(key) and _is_valid(key, value)
+    )
+
+
+def _is_valid(key: str, value: str | bytes) -> bool:
+    """Return whether grpcio can send a header. It receives any, but fails and leaks on others."""
+    if not METADATA_KEY.fullmatch(key):
+        return False
+    return isinstance(value, bytes) or METADATA_TEXT.fullmatch(value) is not None
 
 
 def _is_hop_by_hop(key: str) -> bool:

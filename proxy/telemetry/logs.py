@@ -28,6 +28,8 @@ _NOISY_LOGGERS: Final = ("asyncio", "aiohttp")
 _CANCELED_CONNECT_ERROR: Final = "exception=ConnectionError('unexpected connection_lost() call')"
 # It logs this if a canceled request's connection cannot be reused, although the pool replaces it.
 _ABANDONED_RELEASE_ERROR: Final = "coro=<PoolConnectionHolder.release() done"
+# grpcio accepts a header that is not UTF-8, but logs its value, which may be a credential.
+_INVALID_HEADER_ERROR: Final = "Invalid encoding on %s"
 _REPEAT_INTERVAL_SECONDS: Final = 10.0
 _MAX_TRACKED_WARNINGS: Final = 1000
 
@@ -54,7 +56,7 @@ def configure_logs(
     handler.setFormatter(_Formatter(is_json=log_format == "json", secrets=tuple(secrets)))
     handler.addFilter(lambda record: _CANCELED_CONNECT_ERROR not in str(record.msg))
     handler.addFilter(lambda record: _ABANDONED_RELEASE_ERROR not in str(record.msg))
-    handler.addFilter(lambda record: not _is_failed_send(record))
+    handler.addFilter(lambda record: not _is_grpc_noise(record))
     handler.addFilter(_RepeatFilter())
     logging.basicConfig(handlers=[handler], force=True)
 
@@ -72,9 +74,17 @@ def configure_logs(
         logging.getLogger(logger_name).setLevel(threshold)
 
 
-def _is_failed_send(record: logging.LogRecord) -> bool:
-    """Return whether grpcio is reporting, with a traceback, that a caller has disconnected."""
+def _is_grpc_noise(record: logging.LogRecord) -> bool:
+    """Return whether grpcio is printing a traceback for something harmless that a caller did.
+
+    grpcio logs `ExecuteBatchError` if the caller has disconnected before its status is sent. When
+    our own code logs that exception, it has come from somewhere else, and is a bug.
+    """
     error = record.exc_info[1] if record.exc_info else None
+    if error is None or not record.name.startswith("grpc."):
+        return False
+    if record.msg == _INVALID_HEADER_ERROR:
+        return True
     # grpcio does not export this exception.
     return type(error).__name__ == "ExecuteBatchError"
 

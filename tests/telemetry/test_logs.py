@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+import grpc
 import pytest
 
 from proxy.postgres import QueryRunner
@@ -161,3 +162,17 @@ def test_console_format_escapes_controls_in_tracebacks(stream: io.StringIO) -> N
     configure_logs(handler=logging.StreamHandler(stream))
     log.error("failed", exc_info=ValueError("\x1b[2J\x9b\u202e"))
     assert stream.getvalue().endswith("\nValueError: \\u001b[2J\\u009b\\u202e\n")
+
+
+async def test_only_harmless_grpc_errors_are_hidden(stream: io.StringIO) -> None:
+    async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
+        with pytest.raises(grpc.aio.InternalError) as rejected:
+            await channel.unary_unary("/Any/Method")(b"", metadata=(("x-city", "Zürich"),))
+    configure_logs("json", handler=logging.StreamHandler(stream))
+    grpc_log = logging.getLogger("grpc._cython.cygrpc")
+
+    grpc_log.error("disconnected", exc_info=rejected.value)
+    grpc_log.error("Invalid encoding on %s", b"s\xe9cret", exc_info=UnicodeError())
+    grpc_log.error("other", exc_info=RuntimeError())
+    log.error("unexpected", exc_info=rejected.value)
+    assert [line["message"] for line in lines(stream)] == ["other", "unexpected"]

@@ -1,0 +1,55 @@
+"""Headers that HTTP/2 allows and gRPC does not, such as those that a sidecar adds."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, suppress
+
+from proxy.cli.demo.processes import HOST
+from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.roles import Role
+from tests.server.support import create_splits, read_listing, start_search
+from tests.support.local import address, local_config, running
+from tests.support.plain import PlainClient
+from tests.support.postgres import ScratchDatabase
+
+PLACEHOLDER = "placeholder"
+
+
+@asynccontextmanager
+async def sidecar(port: int, value: bytes) -> AsyncIterator[str]:
+    """Yield the address of a relay that replaces `PLACEHOLDER`, as grpcio cannot send `value`."""
+    replacement = value.ljust(len(PLACEHOLDER), b".")
+    has_replaced = False
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal has_replaced
+        with closing(writer), suppress(ConnectionError):
+            while data := await reader.read(65536):
+                if PLACEHOLDER.encode() in data:
+                    has_replaced = True
+                writer.write(data.replace(PLACEHOLDER.encode(), replacement))
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        node_reader, node_writer = await asyncio.open_connection(HOST, port)
+        await asyncio.gather(copy(reader, node_writer), copy(node_reader, writer))
+
+    with closing(await asyncio.start_server(relay, HOST, 0)) as server:
+        yield f"{HOST}:{server.sockets[0].getsockname()[1]}"
+    assert has_replaced
+
+
+async def test_forwarded_calls_succeed(clean_database: ScratchDatabase) -> None:
+    async with (
+        running(local_config("primary", Role.METASTORE, clean_database)) as primary,
+        running(local_config("router", Role.ROUTER, None, primary, discovery="gossip")) as router,
+    ):
+        index_uid = await create_splits(address(primary), clean_database, "logs", 3)
+        request = pb.IndexMetadataRequest(index_id="logs")
+        for value in ("Zürich".encode(), "Zürich".encode("latin-1"), b"a\tb", b"a\x7fb"):
+            async with sidecar(router.grpc.port, value) as relay, PlainClient(relay) as client:
+                for key in ("x-city", "x-metastore-forwarded", "x-request-id", "tracestate"):
+                    await client.call("IndexMetadata", request, timeout=20, **{key: PLACEHOLDER})
+                    stream = start_search(client.channel, index_uid, metadata=[(key, PLACEHOLDER)])
+                    assert len((await read_listing(stream)).split_ids) == 3
