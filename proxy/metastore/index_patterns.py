@@ -24,6 +24,8 @@ MAX_SCANNING_CHARS: Final = 4096
 MAX_BACKTRACKING_CHARS: Final = 128
 # Each `_` before a pattern's first `*` costs one index lookup for every character it can match.
 MAX_EXPANDED_UNDERSCORES: Final = 8
+# Fewer are expanded if the prefixes could exceed this size, which no other limit would count.
+MAX_PREFIX_CHARS: Final = 256 * 1024
 _OTHER_ID_CHARS: Final = string.ascii_letters + string.digits + "-."
 
 
@@ -99,8 +101,16 @@ class IndexPatterns:
 
     def prefixes(self) -> list[str]:
         """Return prefixes such that each ID that matches `wildcards` starts with exactly one."""
+        stems = {pattern.partition("*")[0] for pattern in self.wildcards}
+        chars_per_underscore = len(_OTHER_ID_CHARS) * sum(
+            len(stem) for stem in stems if "_" in stem
+        )
+        underscores = min(
+            MAX_EXPANDED_UNDERSCORES, MAX_PREFIX_CHARS // max(1, chars_per_underscore)
+        )
+        expansions = (_expand_prefix(stem, underscores) for stem in stems)
         prefixes: list[str] = []
-        for prefix in sorted(chain.from_iterable(map(_expand_prefix, self.wildcards))):
+        for prefix in sorted(chain.from_iterable(expansions)):
             if not prefixes or not prefix.startswith(prefixes[-1]):
                 prefixes.append(prefix)
         return prefixes
@@ -126,14 +136,14 @@ class IndexPatterns:
         return f"index_id = ANY({where.bind(self.exact_ids)}::text[] || {wildcard_matches})"
 
 
-def _expand_prefix(pattern: str) -> Iterator[str]:
-    """Yield prefixes that cover the matches of a wildcard pattern.
+def _expand_prefix(stem: str, max_underscores: int) -> Iterator[str]:
+    """Yield prefixes that cover the matches of a pattern, given its part before the first `*`.
 
     A `_` nearly always stands for itself, so only that case is followed past the next one:
     `a_b_c*` yields `a-b`, `a.b` and so on, then `a_b-c`, `a_b.c` and so on, and finally `a_b_c`.
     """
-    prefix, *literals = pattern.partition("*")[0].split("_")
-    for literal in literals[:MAX_EXPANDED_UNDERSCORES]:
+    prefix, *literals = stem.split("_")
+    for literal in literals[:max_underscores]:
         for character in _OTHER_ID_CHARS:
             yield f"{prefix}{character}{literal}"
         prefix = f"{prefix}_{literal}"

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import fnmatch
+import re
 from collections.abc import Collection, Sequence
-from fnmatch import fnmatchcase
+from functools import lru_cache
 
 from proxy.ids import index_id_of
 from proxy.metastore.index_patterns import IndexPatterns
@@ -74,14 +76,20 @@ def _to_glob(pattern: str) -> str:
 
 def _is_covered(pattern: str, exclusions: Sequence[str]) -> bool:
     """Return whether one exclusion matches every ID that a pattern does."""
-    return any(fnmatchcase(pattern, exclusion.replace("?", "[!*]")) for exclusion in exclusions)
+    return any(_compile(exclusion.replace("?", "[!*]")).match(pattern) for exclusion in exclusions)
 
 
 def _intersects(wildcard: str, other: str) -> bool:
     """Return whether any ID matches both a pattern that contains `*` and one without `?`."""
     if "*" not in other:
-        return fnmatchcase(other, wildcard)
+        return _compile(wildcard).match(other) is not None
     # Each `*` can absorb the middle of the other pattern, so only the ends have to agree.
     starts = zip(wildcard.partition("*")[0], other.partition("*")[0], strict=False)
     ends = zip(wildcard.rpartition("*")[2][::-1], other.rpartition("*")[2][::-1], strict=False)
     return all(first in ("?", second) for first, second in (*starts, *ends))
+
+
+@lru_cache(maxsize=256)
+def _compile(glob: str) -> re.Pattern[str]:
+    """Compile a pattern from a request. `fnmatch` itself would keep 32,768, of up to 10 KB each."""
+    return re.compile(fnmatch.translate(glob))

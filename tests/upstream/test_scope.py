@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sys
 from fnmatch import fnmatchcase
 from itertools import product
 
@@ -53,3 +54,13 @@ def test_long_list_does_not_need_unrelated_databases() -> None:
     patterns = IndexPatterns([f"logs-*-{number}" for number in range(365)], ["logs-eu-*"]).widened()
     assert can_overlap(patterns, ["logs-us-*"])
     assert not can_overlap(patterns, ["logs-eu-*", "traces-*"])
+
+
+def test_patterns_of_past_requests_are_not_kept() -> None:
+    def blocks_after(numbers: range) -> int:
+        for number in numbers:
+            can_overlap(IndexPatterns([f"a{number}*"], [f"b{number}*"]), ["logs"])
+        return sys.getallocatedblocks()
+
+    with_full_caches = blocks_after(range(500))
+    assert blocks_after(range(500, 1500)) - with_full_caches < 2000

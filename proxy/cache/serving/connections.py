@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 import msgspec
 
@@ -29,13 +29,42 @@ _BULK_TURN_ITERATIONS: Final = 4
 # SQLite instructions between checks for interruption. In a thread, each check waits for the GIL.
 _INLINE_CHECK_INSTRUCTIONS: Final = 1000
 _THREAD_CHECK_INSTRUCTIONS: Final = 200_000
-# Each connection has its own page cache, so these two limit the memory that reads retain.
+# Each connection has its own caches, so these three limit the memory that reads retain.
 _MAX_IDLE_CONNECTIONS: Final = 4
+_MAX_STATEMENT_CACHE_BYTES: Final = 2 * 1024 * 1024
 _PRAGMAS: Final = "PRAGMA temp_store = MEMORY; PRAGMA cache_size = -1024;"
+# A generous estimate of the size of a compiled statement.
+_BYTES_PER_SQL_CHARACTER: Final = 16
 
 
 class _InterruptedError(Exception):
     """A read was stopped by its progress handler."""
+
+
+class ReadConnection(sqlite3.Connection):
+    """A connection that estimates the size of its statement cache.
+
+    `sqlite3` limits only the number of cached statements, and each keeps its last parameters.
+    Requests determine both, and only closing the connection frees them.
+
+    Attributes:
+        statement_cache_bytes: The estimate, which also counts statements that have been evicted.
+    """
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self.statement_cache_bytes = 0
+        self._bytes_by_statement: dict[str, int] = {}
+
+    def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
+        """Run a statement, and record what it will keep in memory."""
+        size = _BYTES_PER_SQL_CHARACTER * len(sql)
+        for value in parameters.values() if isinstance(parameters, dict) else parameters:
+            if isinstance(value, str):
+                size += len(value)
+        self.statement_cache_bytes += size - self._bytes_by_statement.get(sql, 0)
+        self._bytes_by_statement[sql] = size
+        return super().execute(sql, parameters)
 
 
 class ReadPool:
@@ -53,12 +82,12 @@ class ReadPool:
         self._uri = f"{path.absolute().as_uri()}?mode=ro"
         self.has_found_damage = False
         self._on_damage = on_damage
-        self._idle: deque[sqlite3.Connection] = deque()
+        self._idle: deque[ReadConnection] = deque()
         self._is_closed = False
         self._executor = ThreadPoolExecutor(_QUERY_THREADS, "cache-query")
         self._bulk_turn = asyncio.Lock()
 
-    async def run(self, read: Read[T], snapshot: sqlite3.Connection | None = None) -> T:
+    async def run(self, read: Read[T], snapshot: ReadConnection | None = None) -> T:
         """Run a read on the event loop or, if it turns out to be expensive, in a thread.
 
         Args:
@@ -85,7 +114,7 @@ class ReadPool:
         return await self.run(read)
 
     @contextmanager
-    def snapshot(self) -> Iterator[sqlite3.Connection]:
+    def snapshot(self) -> Iterator[ReadConnection]:
         """Open a read transaction. It delays checkpoints, so never wait for a caller inside it."""
         connection = self._acquire()
         try:
@@ -100,7 +129,7 @@ class ReadPool:
         self._executor.shutdown(wait=False)
         self._close_idle()
 
-    async def run_in_thread(self, read: Read[T], snapshot: sqlite3.Connection | None = None) -> T:
+    async def run_in_thread(self, read: Read[T], snapshot: ReadConnection | None = None) -> T:
         """Run a read that is known to be expensive. See `run` for the arguments."""
         self._check_open()
         canceled = threading.Event()
@@ -132,7 +161,7 @@ class ReadPool:
     def _execute(
         self,
         read: Read[T],
-        snapshot: sqlite3.Connection | None,
+        snapshot: ReadConnection | None,
         should_stop: Callable[[], bool],
         check_instructions: int,
     ) -> T:
@@ -153,17 +182,21 @@ class ReadPool:
             if snapshot is None:
                 self._release(connection)
 
-    def _acquire(self) -> sqlite3.Connection:
+    def _acquire(self) -> ReadConnection:
         self._check_open()
         try:
             return self._idle.pop()
         except IndexError:
             return self._connect()
 
-    def _connect(self) -> sqlite3.Connection:
+    def _connect(self) -> ReadConnection:
         try:
             connection = sqlite3.connect(
-                self._uri, uri=True, isolation_level=None, check_same_thread=False
+                self._uri,
+                uri=True,
+                isolation_level=None,
+                check_same_thread=False,
+                factory=ReadConnection,
             )
         except sqlite3.Error as error:
             raise self._translate(classify(error)) from error
@@ -181,9 +214,10 @@ class ReadPool:
             self._on_damage(error)
         return errors.Unavailable(f"cannot read the cache: {error}")
 
-    def _release(self, connection: sqlite3.Connection) -> None:
+    def _release(self, connection: ReadConnection) -> None:
         connection.rollback()
-        if len(self._idle) < _MAX_IDLE_CONNECTIONS:
+        is_small = connection.statement_cache_bytes <= _MAX_STATEMENT_CACHE_BYTES
+        if is_small and len(self._idle) < _MAX_IDLE_CONNECTIONS:
             self._idle.append(connection)
         else:
             connection.close()

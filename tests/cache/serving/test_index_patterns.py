@@ -18,6 +18,7 @@ from proxy.metastore.index_patterns import IndexPatterns
 from proxy.postgres import QueryRunner
 from tests.bench.corpus import TEMPLATE_INDEX_ID, insert_indexes
 from tests.cache.support import CacheHarness, response
+from tests.support.crafted import crafted_patterns
 from tests.support.documents import ULID_TEXT, days_of_year
 
 
@@ -115,6 +116,17 @@ async def test_underscores_do_not_widen_the_scan(
     async with harness.synced_cache() as cache:
         assert len(await matches(cache, patterns)) == 21
     assert len(set(tested_ids)) == 20
+
+
+async def test_long_patterns_match_without_expanding_to_megabytes(harness: CacheHarness) -> None:
+    patterns = crafted_patterns(random.Random(1))
+    assert sum(map(len, IndexPatterns.parse(patterns, "list").prefixes())) < 300_000
+    stem = patterns[0].removesuffix("*")
+    expected = sorted([stem, stem.replace("_", "-"), ".".join(stem.rsplit("_", 1))])
+    await create_indexes(harness, [*expected, stem[:-1]])
+    async with harness.synced_cache() as cache:
+        assert await matches(harness.standby, patterns) == expected
+        assert await matches(cache, patterns) == expected
 
 
 async def test_year_of_daily_patterns(harness: CacheHarness) -> None:

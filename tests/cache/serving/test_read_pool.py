@@ -32,3 +32,22 @@ async def test_bulk_transfers_leave_most_loop_iterations_to_other_work(tmp_path:
 
     assert len(step_iterations) == 40
     assert min(later - earlier for earlier, later in pairwise(step_iterations)) >= 4
+
+
+@pytest.mark.parametrize(
+    ("statements", "parameter_bytes", "is_reused"),
+    [(1, 100_000, True), (100, 100, True), (100, 50_000, False), (1, 3_000_000, False)],
+)
+async def test_connection_is_closed_once_its_statements_keep_too_much(
+    tmp_path: Path, statements: int, parameter_bytes: int, is_reused: bool
+) -> None:
+    path = tmp_path / "cache.sqlite"
+    sqlite3.connect(path).close()
+    connections = set()
+    parameters = {"text": "x" * parameter_bytes}
+    with closing(ReadPool(path, lambda error: pytest.fail(str(error)))) as pool:
+        for number in range(100):
+            with pool.snapshot() as connection:
+                connection.execute(f"SELECT {number % statements}, :text = ''", parameters).close()
+                connections.add(connection)
+    assert (len(connections) == 1) is is_reused
