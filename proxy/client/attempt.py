@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 import grpc
 
 from proxy import errors
+from proxy.client.cancellation import cancel_call, receive
 from proxy.client.channel import BackendChannel
 from proxy.client.client_call import ClientCall
 from proxy.client.failures import classify_failure, describe_missing_service
@@ -138,11 +139,11 @@ class Attempt:
     def abandon(self) -> None:
         """Fail the attempt as if the connection had been lost."""
         self._is_abandoned = True
-        self._grpc_call.cancel()
+        cancel_call(self._grpc_call)
 
     def close(self) -> None:
         """Cancel the gRPC call if it is still running, and record the outcome."""
-        self._grpc_call.cancel()
+        cancel_call(self._grpc_call)
         end_span(self._span, self._code)
         self._observer.attempt_finished(
             self.call.rpc,
@@ -173,7 +174,7 @@ class Attempt:
     async def _translate_errors(self, operation: Awaitable[T]) -> T:
         """Await a grpcio operation, converting its errors to `AttemptError`."""
         try:
-            return await operation
+            return await receive(operation)
         except grpc.aio.AioRpcError as error:
             raise self._record_error(error) from None
         except asyncio.CancelledError:
