@@ -12,6 +12,7 @@ from typing import Final
 
 from proxy import errors
 from proxy.config import NodeConfig
+from proxy.memory import release_memory_periodically
 from proxy.node.components import Components
 from proxy.node.drain import wait_for_callers_to_leave
 from proxy.node.servers import Servers
@@ -40,12 +41,14 @@ async def run_node(config: NodeConfig) -> int:
     loop.add_signal_handler(signal.SIGTERM, node.stop)
     loop.add_signal_handler(signal.SIGINT, node.stop)
     loop.add_signal_handler(signal.SIGHUP, node.reload_tls)
+    memory_release = asyncio.create_task(release_memory_periodically())
     try:
         await node.run()
     except errors.MetastoreError as error:
         log.error("node failed", extra={"reason": str(error)})
         return 1
     finally:
+        memory_release.cancel()
         await node.close()
     return 0
 

@@ -28,6 +28,8 @@ _TCP_OPTIONS: Final = {
     "TCP_KEEPCNT": 3,
     "TCP_USER_TIMEOUT": 8000,
 }
+# OpenSSL's output buffer grows to fit the largest statement, and never shrinks.
+MAX_TLS_BUFFER_BYTES: Final = 1024 * 1024
 
 
 class TrackedConnection(asyncpg.Connection):
@@ -45,6 +47,7 @@ class TrackedConnection(asyncpg.Connection):
         idle_since: When the connection was returned, or None unless it is idle in the pool.
         freshness: The result of the connection's latest lag measurement, or None if unknown.
         measured_at: When that measurement was taken.
+        is_bloated: Whether its TLS buffer has outgrown `MAX_TLS_BUFFER_BYTES`.
     """
 
     def __init__(
@@ -59,12 +62,15 @@ class TrackedConnection(asyncpg.Connection):
         self.idle_since: float | None = None
         self.freshness: Freshness | None = None
         self.measured_at = -math.inf
+        self.is_bloated = False
         self._lifetime = math.inf
         self._lifetime_started_at = self.opened_at
         self._denied_queries: set[str] = set()
         self._unsupported_queries: UnsupportedQueries = set()
         if not transport.is_closing():
             _enable_tcp_timeouts(transport.get_extra_info("socket"))
+            if transport.get_extra_info("ssl_object") is not None:
+                self._watch_writes(transport)
 
     @property
     def has_expired(self) -> bool:
@@ -149,6 +155,17 @@ class TrackedConnection(asyncpg.Connection):
     def idle_seconds(self, now: float) -> float:
         """Return how long the connection had been idle in the pool at `now`."""
         return 0.0 if self.idle_since is None else now - self.idle_since
+
+    def _watch_writes(self, transport: Any) -> None:
+        """Keep `is_bloated` current. Neither asyncpg nor asyncio reports the sizes involved."""
+        write = transport.write
+
+        def measure_and_write(data: bytes | memoryview) -> None:
+            if len(data) > MAX_TLS_BUFFER_BYTES:
+                self.is_bloated = True
+            write(data)
+
+        transport.write = measure_and_write
 
 
 def _enable_tcp_timeouts(sock: socket.socket) -> None:

@@ -234,6 +234,14 @@ class ConnectionPool:
             # The caller already has a result or a more relevant error.
             with suppress(*DRIVER_ERRORS):
                 await pool.release(connection, timeout=release_timeout)
+            self._close_bloated()
+
+    def _close_bloated(self) -> None:
+        """Close the idle connections that hold on to much memory, if they can be replaced."""
+        for connection in self._connector.open_connections:
+            is_idle = connection.idle_since is not None
+            if connection.is_bloated and is_idle and not self._connector.is_login_rejected:
+                connection.terminate()
 
     async def _connect(self) -> TrackedConnection:
         while self._replacements:

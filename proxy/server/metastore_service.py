@@ -15,6 +15,7 @@ import grpc
 from proxy import errors
 from proxy.config import NodeConfig
 from proxy.errors import Code
+from proxy.memory import GarbageLimit
 from proxy.roles import Role
 from proxy.routing import consistency
 from proxy.routing.consistency import Route
@@ -100,6 +101,7 @@ class MetastoreService:
         self._stall_timer = StallTimer(config.proxy.stalled_stream_timeout)
         self._response_budget = ByteBudget(RESPONSE_BUDGET_BYTES)
         self._early_header_quota = EarlyHeaderQuota.from_config(config)
+        self._garbage = GarbageLimit()
 
     def method_handlers(self) -> MethodHandlers:
         """Return the service's method handlers, which receive and send raw bytes."""
@@ -168,6 +170,7 @@ class MetastoreService:
             self._record(call, context, code, seconds)
             traces.end_span(span, code, call)
             current_call.reset(token)
+            self._garbage.add(len(call.payload))
             # Timers and connections created during the call keep it alive through `current_call`.
             call.release_request()
         return response

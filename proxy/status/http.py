@@ -14,10 +14,10 @@ import logging
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from functools import cache
 from http import HTTPStatus
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 from aiohttp import web
@@ -25,6 +25,7 @@ from aiohttp.http_exceptions import HttpProcessingError, LineTooLong
 
 from proxy import errors
 from proxy.config import NodeConfig
+from proxy.memory import GarbageLimit
 from proxy.package_data import package_text
 from proxy.problems import Problem
 from proxy.redaction import redact
@@ -38,7 +39,7 @@ log = logging.getLogger(__name__)
 
 # This leaves room for the cookies of an SSO proxy.
 MAX_HEADER_BYTES: Final = 16 * 1024
-# How long a connection may take to send the headers of its next request.
+# How long a connection may take for its TLS handshake, or to send the headers of its next request.
 IDLE_TIMEOUT_SECONDS: Final = 10.0
 
 _HEADERS: Final = {
@@ -49,6 +50,8 @@ _HEADERS: Final = {
 }
 # A smaller response fits into one packet anyway.
 _MIN_COMPRESSED_BYTES: Final = 1024
+# asyncio allocates this for each TLS connection, before the handshake.
+_TLS_BUFFER_BYTES: Final = 256 * 1024
 
 
 def _hide_malformed_request(record: logging.LogRecord) -> bool:
@@ -190,11 +193,27 @@ async def listen(
         keepalive_timeout=IDLE_TIMEOUT_SECONDS,
         shutdown_timeout=1.0,
     )
+    garbage = GarbageLimit()
+
+    def accept() -> asyncio.Protocol:
+        if tls is not None:
+            garbage.add(_TLS_BUFFER_BYTES)
+        return cast("web.Server", runner.server)()
+
     with listener:
         await runner.setup()
         try:
-            await web.SockSite(runner, listener, ssl_context=tls).start()
-            yield listener.getsockname()[1]
+            # aiohttp's sites cannot limit the duration of a TLS handshake or shutdown.
+            tls_timeout = None if tls is None else IDLE_TIMEOUT_SECONDS
+            server = await asyncio.get_running_loop().create_server(
+                accept,
+                sock=listener,
+                ssl=tls,
+                ssl_handshake_timeout=tls_timeout,
+                ssl_shutdown_timeout=tls_timeout,
+            )
+            with closing(server):
+                yield listener.getsockname()[1]
         finally:
             await runner.cleanup()
 

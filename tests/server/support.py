@@ -66,10 +66,15 @@ class SplitListing:
 
 
 async def create_splits(
-    address: str, database: ScratchDatabase, index_id: str, count: int, extra_tags: int = 0
+    address: str,
+    database: ScratchDatabase,
+    index_id: str,
+    count: int,
+    extra_tags: int = 0,
+    credentials: grpc.ChannelCredentials | None = None,
 ) -> str:
     """Create an index and return its UID. Split `n` covers second `n` and is tagged `tenant:n`."""
-    async with PlainClient(address) as client:
+    async with PlainClient(address, credentials) as client:
         response, _ = await client.call("CreateIndex", create_index_request(index_id))
     index_uid = uid_text(response.index_uid)
     template = compact(split_metadata("SPLIT_ID", tags=["TAGS"]))

@@ -7,13 +7,16 @@ import logging
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
 
 from proxy.status import http
+from proxy.tls import TlsFiles
 from tests.status.support import ScriptedNode
 from tests.status.test_http import get
+from tests.support.certificates import CertificateAuthority, tls_settings
 
 UNFINISHED_REQUEST = b"GET /health/livez HTTP/1.1\r\nHost: node\r\n"
 UNFINISHED_HANDSHAKE = bytes.fromhex("16030100a5010000a10303")
@@ -61,6 +64,18 @@ async def test_stalled_connection_times_out(
     monkeypatch.setattr(http, "IDLE_TIMEOUT_SECONDS", 0.05)
     async with ScriptedNode().serve() as url:
         assert await read_until_closed(await clients.send(url, data)) == b""
+
+
+@pytest.mark.parametrize("data", [b"", UNFINISHED_HANDSHAKE], ids=["idle", "unfinished"])
+async def test_stalled_handshake_times_out(
+    clients: RawClients, data: bytes, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(http, "IDLE_TIMEOUT_SECONDS", 0.05)
+    authority = CertificateAuthority(tmp_path)
+    files = TlsFiles(tls_settings(authority.issue("node"), authority.ca), "rest.tls")
+    files.load()
+    async with http.listen("127.0.0.1", 0, "", [], files.ssl_context()) as port:
+        assert await read_until_closed(await clients.send(f"https://node:{port}", data)) == b""
 
 
 async def test_large_cookie_is_accepted() -> None:

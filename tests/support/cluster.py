@@ -198,9 +198,12 @@ async def cluster_with_postgres(
 
 
 @asynccontextmanager
-async def dedicated_cluster(*, standbys: int = 1, **sections: Any) -> AsyncIterator[Cluster]:
+async def dedicated_cluster(
+    *, standbys: int = 1, pair: PostgresPair | None = None, **sections: Any
+) -> AsyncIterator[Cluster]:
     """Yield an empty cluster on new PostgreSQL servers that already have the schema."""
-    async with TemplatePair() as pair:
+    pair = pair or TemplatePair()
+    async with pair:
         for _ in range(standbys - 1):
             await pair.add_standby()
         await pair.create_database(DATABASE)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from typing import Any, Self
 
 import grpc
@@ -14,12 +15,20 @@ from proxy.rpcs import RPCS
 from tests.support.waiting import until
 
 
+def open_channel(
+    address: str, credentials: grpc.ChannelCredentials | None, options: Sequence[tuple[str, int]]
+) -> grpc.aio.Channel:
+    """Return a channel that uses TLS if there are credentials."""
+    if credentials is None:
+        return grpc.aio.insecure_channel(address, options)
+    return grpc.aio.secure_channel(address, credentials, options)
+
+
 class PlainClient:
     """A client for one address. Its only channel option allows responses over 4 MB."""
 
-    def __init__(self, address: str) -> None:
-        options = [("grpc.max_receive_message_length", -1)]
-        self.channel = grpc.aio.insecure_channel(address, options=options)
+    def __init__(self, address: str, credentials: grpc.ChannelCredentials | None = None) -> None:
+        self.channel = open_channel(address, credentials, [("grpc.max_receive_message_length", -1)])
 
     async def __aenter__(self) -> Self:
         return self

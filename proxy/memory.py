@@ -1,0 +1,43 @@
+"""Gives back the memory of calls and connections that have ended.
+
+An exception in asyncio or grpcio usually leaves a reference cycle, which keeps every buffer in its
+traceback alive. Python schedules collections by the number of objects, so it ignores a few hundred
+large buffers, and never collects in an idle process. glibc then holds on to most of what is freed.
+
+A collection takes a few milliseconds, because commands exclude their modules with `gc.freeze`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import gc
+from typing import Final
+
+RELEASE_INTERVAL_SECONDS: Final = 5.0
+MAX_GARBAGE_BYTES: Final = 16 * 1024 * 1024
+
+
+class GarbageLimit:
+    """Schedules collections by size, so that garbage cannot pile up between the periodic ones."""
+
+    def __init__(self) -> None:
+        self._bytes_since_collection = 0
+
+    def add(self, size: int) -> None:
+        """Count `size` bytes that may end up in a reference cycle, and collect at the limit."""
+        self._bytes_since_collection += size
+        if self._bytes_since_collection > MAX_GARBAGE_BYTES:
+            self._bytes_since_collection = 0
+            gc.collect()
+
+
+async def release_memory_periodically() -> None:
+    """Collect garbage, and return free memory to the operating system, until canceled."""
+    # Only glibc has this function.
+    malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    while True:
+        await asyncio.sleep(RELEASE_INTERVAL_SECONDS)
+        gc.collect()
+        if malloc_trim is not None:
+            malloc_trim(ctypes.c_size_t(0))

@@ -1,0 +1,43 @@
+"""Garbage is collected by size, and while the process is idle."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import weakref
+from collections.abc import Iterator
+
+import pytest
+
+from proxy import memory
+from tests.support.waiting import until
+
+
+class Cycle:
+    def __init__(self) -> None:
+        self.itself = self
+
+
+@pytest.fixture(autouse=True)
+def without_automatic_collection() -> Iterator[None]:
+    gc.disable()
+    yield
+    gc.enable()
+
+
+def test_collection_runs_each_time_the_limit_is_exceeded() -> None:
+    limit = memory.GarbageLimit()
+    for _ in range(2):
+        garbage = weakref.ref(Cycle())
+        limit.add(memory.MAX_GARBAGE_BYTES)
+        assert garbage() is not None
+        limit.add(1)
+        assert garbage() is None
+
+
+async def test_idle_process_collects(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory, "RELEASE_INTERVAL_SECONDS", 0.01)
+    garbage = weakref.ref(Cycle())
+    task = asyncio.create_task(memory.release_memory_periodically())
+    await until(lambda: garbage() is None)
+    assert task.cancel()
