@@ -82,8 +82,8 @@ test-upgrade: $(INSTALLED) ## Upgrade from the previous release under load, and 
 	@$(PYTEST) tests/upgrade --fail-on-skip $(TEST_ARGS)
 
 test-faults: export METASTORE_PROXY_FAULT_SECONDS ?= 1200
-test-faults: $(INSTALLED) ## Run the cache's fault-injection test for 20 minutes
-	@$(PYTEST) tests/cache/test_faults.py -n 2 $(TEST_ARGS)
+test-faults: $(INSTALLED) ## Run the fault-injection and churn tests for 20 minutes each, two at a time
+	@$(PYTEST) tests/cache/test_faults.py tests/load/test_churn.py -n 2 -rA $(TEST_ARGS)
 
 test-scale: export METASTORE_PROXY_TEST_SCALE := 1
 test-scale: WATCHDOG :=

@@ -1,4 +1,4 @@
-# Runs the cache's fault-injection test at full length, which is too slow for every push.
+# Runs the fault-injection and churn tests at full length, which is too slow for every push.
 name: Fault injection
 on:
   schedule:
@@ -11,7 +11,7 @@ permissions:
 jobs:
   faults:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:

@@ -5,7 +5,8 @@ passed. `METASTORE_PROXY_TEST_SEED` selects the faults and writes. To inject onl
 their names in `METASTORE_PROXY_FAULTS`, separated by commas.
 
 It has two modes. `disasters` has crashes and lost commits. `routine` has only maintenance and
-normal deletes, which must never be reported as data loss. Select one with `-k`.
+normal deletes, which must never be reported as data loss. Each runs in `plaintext`, and with
+`mtls` between nodes and TLS to PostgreSQL. Select any of these with `-k`.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 
+import grpc
 import pytest
 
 from proxy.cli.demo.processes import HOST, free_port
@@ -41,6 +43,7 @@ from tests.support.documents import uid_text
 from tests.support.endpoints import read_metric
 from tests.support.postgres import create_schema
 from tests.support.processes import PostgresServer
+from tests.support.tls import MutualTls, TlsPair
 from tests.support.waiting import until
 
 # The caches must serve most reads, for which their lag must stay under two seconds.
@@ -86,7 +89,12 @@ class FaultScenario:
     deletes_rows = True
 
     def __init__(
-        self, cluster: Cluster, primary: Network, standby: Network, balanced: Network
+        self,
+        cluster: Cluster,
+        primary: Network,
+        standby: Network,
+        balanced: Network,
+        credentials: grpc.ChannelCredentials | None,
     ) -> None:
         self.rng = random.Random(SEED)
         self.pair = cluster.pair
@@ -97,7 +105,7 @@ class FaultScenario:
         # With a low limit, connections move between the balanced servers often.
         settings = {"forward": False, "max_lag": "2s"}
         self.readers = [
-            RecordingReader(cluster.add(name, Role.READ_REPLICA, uri, proxy=settings))
+            RecordingReader(cluster.add(name, Role.READ_REPLICA, uri, proxy=settings), credentials)
             for name, uri in uris.items()
         ]
         # A cascading standby cannot tell that the standby above it has fallen behind.
@@ -513,17 +521,31 @@ async def inject_faults(scenario: FaultScenario) -> None:
 
 
 @pytest.mark.parametrize("mode", [FaultScenario, RoutineScenario], ids=["disasters", "routine"])
-async def test_every_response_meets_the_guarantees(mode: type[FaultScenario]) -> None:
+@pytest.mark.parametrize("has_tls", [False, True], ids=["plaintext", "mtls"])
+async def test_every_response_meets_the_guarantees(
+    mode: type[FaultScenario], has_tls: bool, tmp_path: Path
+) -> None:
+    if has_tls:
+        tls = MutualTls(tmp_path)
+        pair = TlsPair(tls.authority)
+        print(f"TLS to PostgreSQL: {pair.has_tls}")  # noqa: T201
+        new_cluster = dedicated_cluster(pair=pair, grpc=tls.section)
+        query = pair.uri_query
+        credentials = tls.credentials
+    else:
+        new_cluster = dedicated_cluster()
+        query = ""
+        credentials = None
     async with (
-        dedicated_cluster() as cluster,
-        Network(cluster.pair.primary_uri(DATABASE)).run() as primary,
-        Network(cluster.pair.standby_uri(DATABASE)).run() as standby,
+        new_cluster as cluster,
+        Network(cluster.pair.primary_uri(DATABASE) + query).run() as primary,
+        Network(cluster.pair.standby_uri(DATABASE) + query).run() as standby,
         AsyncExitStack() as stack,
     ):
         cascading = await cluster.pair.add_cascading_standby()
-        balancer = Network(cluster.pair.standby_uri(DATABASE), cascading.uri(DATABASE))
+        balancer = Network(cluster.pair.standby_uri(DATABASE) + query, cascading.uri(DATABASE))
         balanced = await stack.enter_async_context(balancer.run())
-        scenario = mode(cluster, primary, standby, balanced)
+        scenario = mode(cluster, primary, standby, balanced, credentials)
         database = scenario.writer.primary.database
         await database.pool.open()
         stack.push_async_callback(database.pool.close)

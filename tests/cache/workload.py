@@ -25,6 +25,7 @@ from tests.cache.history import IndexHistory, SearchView, Write
 from tests.cache.support import MetastoreWriter, decompress_indexes, list_request, response
 from tests.support.documents import index_config, uid_text
 from tests.support.endpoints import read_metric
+from tests.support.plain import open_channel
 from tests.support.processes import NodeProcess
 
 # Responses report their lag in whole milliseconds.
@@ -176,8 +177,11 @@ class RecordingReader:
         cached_splits: The IDs in the latest cached response for each index, by UID.
     """
 
-    def __init__(self, node: NodeProcess) -> None:
+    def __init__(
+        self, node: NodeProcess, credentials: grpc.ChannelCredentials | None = None
+    ) -> None:
         self.node = node
+        self._credentials = credentials
         self.cached_as_of = -math.inf
         self.is_measured = False
         self.checks_estimates = True
@@ -190,7 +194,7 @@ class RecordingReader:
     async def run(self, indexes: Callable[[], list[RecordedIndex]]) -> None:
         """Read the indexes in turn until canceled. Requests may fail, but must not be wrong."""
         options = [(f"grpc.{name}_reconnect_backoff_ms", 100) for name in ("initial", "max")]
-        async with grpc.aio.insecure_channel(self.node.address, options) as channel:
+        async with open_channel(self.node.address, self._credentials, options) as channel:
             while True:
                 for index in indexes():
                     try:
