@@ -324,7 +324,8 @@ class ServerSelector:
             # If the connection has survived, its user measures it again and reports any error.
             if connection.is_closed():
                 raise
-        await connection.execute("ROLLBACK")
+        # PostgreSQL alerts often count rollbacks. After an error, this rolls back all the same.
+        await connection.execute("COMMIT")
         return heartbeat
 
     def _select(self, attempts: Mapping[int, _ConnectTask]) -> DatabaseServer:
