@@ -86,7 +86,8 @@ def _overview_lines(status: Status) -> Iterator[str]:
         yield status.summary
     for diagnostic in status.diagnostics:
         duration = format_duration(status.time - diagnostic.since)
-        yield f"{diagnostic.severity.upper()}: {diagnostic.text} (for {duration})"
+        severity = diagnostic.severity.upper()
+        yield f"{severity}: {diagnostic.text} ({diagnostic.code}, for {duration})"
         if diagnostic.nodes:
             yield f"  affected: {', '.join(diagnostic.nodes)}"
         for detail in diagnostic.details:

@@ -75,6 +75,8 @@ async def test_loading_cache_and_degraded_peers() -> None:
     assert page.text("cache").startswith("Cache ▲ loading Load progress 42%")
     assert '<progress value="0.42"' in page.markup
     assert "The cache is loading." in page.text("diagnostics")
+    for code in (ProblemCode.CACHE_LOADING, ProblemCode.NODE_UNREACHABLE):
+        assert f"<code>{code}</code>" in page.markup
     assert "primary-1 primary ● ready ≈ 250/s" in page.text("nodes")
     assert "replica-1 replica ▲ stale 14 s" in page.text("nodes")
     assert page.markup.count('class="limit"') == 1

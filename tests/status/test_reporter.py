@@ -55,7 +55,7 @@ def test_text_rendering() -> None:
     summary = "Searches are served by 1 replica node. Writes are served by 1 primary node."
     assert lines[:4] == [
         f"local (metastore_router {__version__}) in cluster cluster-a, up 5 s, at 08:00:05 UTC",
-        f"WARNING: 1 node is unreachable. {summary} (for 5 s)",
+        f"WARNING: 1 node is unreachable. {summary} (node_unreachable, for 5 s)",
         "  affected: replica-2",
         "  replica-2: health check error 'connection refused'",
     ]

@@ -206,7 +206,7 @@ function diagnosticBanner(diagnostic, now) {
     diagnostic.severity,
     diagnostic.text,
     element("p", "", ...richText(diagnostic.advice)),
-    note(context.join(" · ")),
+    element("p", "small muted", element("code", "", diagnostic.code), ` · ${context.join(" · ")}`),
     ...diagnostic.details.map((detail) => element("p", "small muted", ...richText(detail))),
   );
 }
