@@ -151,7 +151,7 @@ class MetastoreService:
         except errors.MetastoreError as error:
             # A caller that has stopped reading has in effect canceled its call.
             code = Code.CANCELLED if writer.is_stalled else error.effective_code
-            if code in SERVER_ERRORS:
+            if code in SERVER_ERRORS or isinstance(error, errors.Unsupported):
                 _log_failure(call, error)
             raise
         except Exception as error:
@@ -359,7 +359,7 @@ def _has_timed_out(call: ServerCall, seconds: float) -> bool:
 
 
 def _log_failure(call: ServerCall, error: errors.MetastoreError) -> None:
-    """Log an error that counts toward the error rate."""
+    """Log an error that counts toward the error rate, or that calls for an upgrade."""
     # Only string fields tell repeated warnings apart, so errors that vary cannot flood the log.
     # The copy has no traceback, which would keep the request in memory.
     fields = {"rpc": call.rpc_name, "code": error.code.name, "error": Exception(str(error))}
