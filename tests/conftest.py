@@ -43,6 +43,7 @@ pytest.register_assert_rewrite("tests.support.model")
 collect_ignore = [
     "compose",
     "kubernetes",
+    "monitoring/test_dashboards.py",
     "monitoring/test_incidents.py",
     "monitoring/test_whole_incidents.py",
     "quickwit",

@@ -1,0 +1,124 @@
+"""Checks what the dashboards' queries return, with a real Prometheus scraping real nodes."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from proxy.proto.quickwit import metastore_pb2 as pb
+from tests.monitoring.definitions import DASHBOARDS, RULE_FILES, expand_variables, run_promtool
+from tests.monitoring.prometheus import PrometheusServer
+from tests.support.cluster import Cluster, dedicated_cluster
+from tests.support.plain import PlainClient
+from tests.support.waiting import eventually
+
+PANELS = {panel["title"]: panel for board in DASHBOARDS.values() for panel in board["panels"]}
+
+# A router receives 10 lists per second. It fails 2, and a stale replica node serves the other 8.
+ROUTER = 'job="a", instance="router"'
+REPLICA = 'job="a", instance="replica"'
+LISTS = 'quickwit_grpc_requests_total{grpc_service="metastore", rpc="list_splits"'
+FORWARDING = {
+    f'metastore_proxy_build_info{{{ROUTER}, role="metastore_router"}}': "1x20",
+    f'metastore_proxy_build_info{{{REPLICA}, role="metastore_read_replica"}}': "1x20",
+    f'{LISTS}, {ROUTER}, metastore_kind="router", code="ok"}}': "0+120x20",
+    f'{LISTS}, {ROUTER}, metastore_kind="router", code="unavailable"}}': "0+30x20",
+    f'{LISTS}, {REPLICA}, metastore_kind="read_replica", code="ok"}}': "0+120x20",
+    f"metastore_proxy_stale_responses_total{{{ROUTER}}}": "0+120x20",
+    f"metastore_proxy_stale_responses_total{{{REPLICA}}}": "0+120x20",
+}
+
+
+def queries(title: str) -> list[str]:
+    """Return a panel's queries, for all nodes."""
+    return [expand_variables(target["expr"]) for target in PANELS[title]["targets"]]
+
+
+async def values(prometheus: PrometheusServer, title: str) -> list[float]:
+    """Return all values that a panel currently shows."""
+    return [sample.value for query in queries(title) for sample in await prometheus.query(query)]
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[Cluster]:
+    """One node of each role, without a heartbeat or TLS, which have served one read."""
+    async with dedicated_cluster() as cluster:
+        cluster.add_metastore(proxy={"heartbeat_interval": "none"})
+        cluster.add_replica()
+        router = cluster.add_router()
+        await cluster.start()
+        async with PlainClient(router.address) as client:
+            request = pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
+            await client.call("ListIndexesMetadata", request)
+        yield cluster
+
+
+async def test_healthy_panels_show_a_number_or_a_reason(cluster: Cluster, tmp_path: Path) -> None:
+    async def check() -> None:
+        blank = []
+        for title, panel in PANELS.items():
+            shown = await values(prometheus, title)
+            has_reason = "noValue" in panel["fieldConfig"]["defaults"]
+            # Grafana draws nothing for NaN, but does not treat it as a missing value either.
+            if not all(map(math.isfinite, shown)) or not (shown or has_reason):
+                blank.append(title)
+        assert not blank, ", ".join(blank)
+        for title in ("Degraded reads", "Retries and rejections"):
+            assert await values(prometheus, title) == [0] * len(queries(title))
+
+    async with PrometheusServer(tmp_path, cluster.nodes) as prometheus:
+        await eventually(check)
+
+
+async def test_maximum_lag_is_the_age_of_the_caches(cluster: Cluster, tmp_path: Path) -> None:
+    async with PrometheusServer(tmp_path, cluster.nodes) as prometheus:
+        await prometheus.wait_for("metastore_proxy_cache_lag_seconds < 2")
+        for server in cluster.pair.servers:
+            await server.stop()
+        await prometheus.wait_for("metastore_proxy_replica_lag_seconds == +Inf")
+        await prometheus.wait_for("metastore_proxy_cache_lag_seconds > 5")
+        (lag,) = await values(prometheus, "Maximum lag")
+    assert 4 < lag < math.inf
+
+
+@pytest.mark.parametrize(
+    ("title", "position", "highest"),
+    [
+        ("Requests by status code", 0, 8),
+        ("Requests by RPC", 0, 10),
+        ("Degraded reads", 1, 8),
+        ("Error rate", 0, 0.2),
+    ],
+)
+def test_forwarded_call_counts_once(
+    tmp_path: Path, title: str, position: int, highest: float
+) -> None:
+    expectation = {
+        "expr": f"round(max({queries(title)[position]}), 0.01)",
+        "eval_time": "5m",
+        "exp_samples": [{"labels": "{}", "value": highest}],
+    }
+    scenario = {
+        "interval": "15s",
+        "input_series": [{"series": name, "values": text} for name, text in FORWARDING.items()],
+        "promql_expr_test": [expectation],
+    }
+    path = tmp_path / "scenario.yml"
+    path.write_text(json.dumps({"rule_files": list(map(str, RULE_FILES)), "tests": [scenario]}))
+    run_promtool("test", "rules", str(path))
+    # Stacking would add the roles up again.
+    assert "stacking" not in PANELS[title]["fieldConfig"]["defaults"].get("custom", {})
+
+
+@pytest.mark.parametrize("title", [title for title in PANELS if PANELS[title]["type"] == "stat"])
+def test_missing_value_has_no_color(title: str) -> None:
+    """Without a mapping, Grafana gives a missing value the color of the lowest threshold."""
+    defaults = PANELS[title]["fieldConfig"]["defaults"]
+    if "noValue" in defaults:
+        result = {"text": defaults["noValue"], "color": "transparent"}
+        mapping = {"type": "special", "options": {"match": "null", "result": result}}
+        assert mapping in defaults.get("mappings", ())
