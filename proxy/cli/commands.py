@@ -442,7 +442,8 @@ def demo(exit_after_tour: bool) -> int:
 
     Starts a primary database, a standby and four nodes, then kills nodes and databases while reads
     continue. Finally, it destroys the databases and restores them from a cache. The cluster keeps
-    running until you press Ctrl-C, and all its files are then removed.
+    running until you press Ctrl-C, and all its files are then removed. After a failure, the logs
+    are kept.
 
     \b
     Examples:

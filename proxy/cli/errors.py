@@ -59,7 +59,8 @@ def describe_failure(error: Exception) -> CommandFailure | None:
     if isinstance(error, ConfigError | TlsError):
         return CommandFailure(str(error), _EXIT_USAGE, is_multiline=True)
     if isinstance(error, OSError | BackupError):
-        return CommandFailure(str(error), _EXIT_FAILURE)
+        # Some have no message, such as the `TimeoutError` of `asyncio.timeout`.
+        return CommandFailure(str(error) or type(error).__name__, _EXIT_FAILURE)
     if not isinstance(error, errors.MetastoreError):
         return None
     parts = [str(error)]

@@ -16,7 +16,7 @@ import pytest
 
 from proxy.cli.demo import postgres
 from proxy.cli.demo.postgres import PostgresPair
-from proxy.cli.demo.processes import ProcessError, scratch_directory
+from proxy.cli.demo.processes import ChildProcess, ProcessError, scratch_directory
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -51,6 +51,19 @@ class Demo:
             rest, _ = await self.process.communicate()
         self.output += rest.decode()
         return await self.process.wait()
+
+    def node(self, node_id: str) -> psutil.Process:
+        """Return the process of a running node."""
+        for child in psutil.Process(self.process.pid).children():
+            if is_running(child) and child.environ().get("QW_NODE_ID") == node_id:
+                return child
+        raise AssertionError(f"{node_id} is not running: {self.output}")
+
+    def kept_logs(self) -> dict[str, str]:
+        """Return the logs that a failed demo has pointed to, by name."""
+        match = re.search(r"The logs of .* are in (.+)", self.output)
+        assert match, self.output
+        return {path.stem: path.read_text() for path in Path(match[1]).iterdir()}
 
     def files(self) -> list[Path]:
         """Return the contents of the temporary directory."""
@@ -99,7 +112,7 @@ async def test_demo_fails_over_and_cleans_up() -> None:
     async with demo("--exit") as tour:
         await tour.read_until("start both replica nodes")
         assert len(tour.leftovers()) > SERVER_COUNT
-        assert await tour.finish() == 0, tour.output
+        assert await tour.finish() == 0, "\n".join([tour.output, *tour.kept_logs().values()])
         assert tour.files() == []
         # The cleanup shell has closed its output but may not have exited yet.
         await until(lambda: not tour.leftovers(), tour.leftovers, timeout=5)
@@ -117,6 +130,52 @@ async def test_demo_fails_over_and_cleans_up() -> None:
     assert re.search(r"\ndemo ok: \d{2,} reads, 0 failed\n$", tour.output)
 
 
+@pytest.mark.parametrize(
+    ("step", "node_id", "cause"),
+    [
+        (3, "replica-2", "replica-2 did not list 1,000 splits within 30 s; last result: 1,000 "),
+        (6, "metastore-1", r"the primary node accepted no write within 30 s: \w+"),
+    ],
+    ids=["splits", "write"],
+)
+async def test_timeout_names_step_and_cause(step: int, node_id: str, cause: str) -> None:
+    async with demo("--exit") as tour:
+        await tour.read_until(f"\n{step}. ")
+        tour.node(node_id).kill()
+        assert await tour.finish() == 1
+        assert re.search(rf"demo failed in step {step} \(.+\): {cause}", tour.output), tour.output
+        await until(lambda: len(tour.leftovers()) == 1, tour.leftovers)
+    logs = tour.kept_logs()
+    for name in ("primary", "standby1", "metastore-1", "replica-1", "replica-2", "router-1"):
+        assert logs[name]
+
+
+async def test_failed_reads_are_reported_next_to_a_failed_step() -> None:
+    async with demo("--exit") as tour:
+        await tour.read_until("kill replica-1")
+        tour.node("router-1").kill()
+        assert await tour.finish() == 1
+    assert re.search(r"a read failed at .+ in step 4 \(.+\): \w+: \w+", tour.output), tour.output
+    assert re.search(r"demo failed in step 4 \(.+\): reads did not go to", tour.output)
+    assert "a read failed" in tour.kept_logs()["failed-reads"]
+
+
+@pytest.mark.parametrize(
+    ("script", "timeout", "message"),
+    [
+        ("exec sleep 60", 0.1, "did not finish within 0.1 s: its log is empty"),
+        ("echo disk full; exit 3", 60, "failed with status 3: disk full"),
+    ],
+)
+async def test_failed_command_has_a_cause(
+    tmp_path: Path, script: str, timeout: float, message: str
+) -> None:
+    process = ChildProcess("script", tmp_path)
+    process.launch(["sh", "-c", script], {})
+    with pytest.raises(ProcessError, match=f"^the script {message}$"):
+        await process.wait_for_success("the script", timeout)
+
+
 async def test_killed_demo_cleans_up() -> None:
     async with demo() as tour:
         await tour.read_until("3. Create the index")
@@ -129,8 +188,9 @@ async def test_killed_demo_cleans_up() -> None:
 async def test_missing_postgres_is_a_one_line_error() -> None:
     async with demo(METASTORE_PROXY_PG_BIN="/nowhere") as tour:
         assert await tour.finish() == 1
-    _, error = tour.output.splitlines()
-    assert error.startswith("metastore-proxy: no PostgreSQL server in /nowhere: run `pip install ")
+    _step, _blank, error = tour.output.splitlines()
+    assert error.startswith("demo failed in step 1 (Start a PostgreSQL primary")
+    assert ": no PostgreSQL server in /nowhere: run `pip install " in error
 
 
 def test_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -103,8 +103,7 @@ class PostgresServer(ChildProcess):
         """Run a PostgreSQL utility to completion, appending its output to the server's log."""
         process = ChildProcess(self.name, self.pair.directory)
         process.launch(self._command(program, *arguments), {"LC_ALL": "C", **variables})
-        if await process.wait(_START_TIMEOUT_SECONDS):
-            raise ProcessError(f"{program} failed: {self.last_error()}")
+        await process.wait_for_success(program, _START_TIMEOUT_SECONDS)
 
     async def start(self) -> None:
         """Start the server and wait until it accepts connections.

@@ -123,7 +123,9 @@ class ChildProcess:
     def last_error(self) -> str:
         """Return the last error in the log, or the end of the log if it has no errors."""
         errors = re.findall(r"(?:FATAL|ERROR|error):? .+", self.log_tail(1000))
-        return errors[-1] if errors else self.log_tail()
+        if errors:
+            return str(errors[-1])
+        return self.log_tail() or "its log is empty"
 
     def launch(self, command: Sequence[str | Path], variables: Mapping[str, str]) -> None:
         """Start a command with `child_environment(variables)`."""
@@ -156,6 +158,21 @@ class ChildProcess:
         finally:
             process.kill()
         return process.wait()
+
+    async def wait_for_success(self, description: str, timeout: float) -> None:
+        """Wait for a command to finish.
+
+        Raises:
+            ProcessError: The command failed, or was killed after `timeout` seconds.
+        """
+        deadline = time.monotonic() + timeout
+        status = await self.wait(timeout)
+        if status == 0:
+            return
+        outcome = f"failed with status {status}"
+        if time.monotonic() >= deadline:
+            outcome = f"did not finish within {timeout:g} s"
+        raise ProcessError(f"{description} {outcome}: {self.last_error()}")
 
 
 class NodeProcess(ChildProcess):

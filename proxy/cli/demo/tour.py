@@ -8,9 +8,12 @@ import shlex
 import shutil
 import signal
 import sys
+import tempfile
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,10 +21,13 @@ import click
 
 from proxy.cli.demo.postgres import PostgresPair
 from proxy.cli.demo.processes import ChildProcess, NodeProcess, ProcessError, free_port
+from proxy.cli.errors import describe_failure
+from proxy.cli.terminal import print_lines
 from proxy.client import Consistency, MetastoreClient, MetastoreError, NotFound
 from proxy.ids import new_ulid
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.proto.quickwit.common_pb2 import IndexUid
+from proxy.redaction import redact
 from proxy.roles import Role
 from proxy.routing.consistency import CACHE
 
@@ -29,6 +35,7 @@ DATABASE: Final = "quickwit"
 INDEX: Final = "hdfs-logs"
 SPLIT_COUNT: Final = 1_000
 STEP_TIMEOUT_SECONDS: Final = 30
+_MAX_LISTED_READS: Final = 3
 _INDEX_CONFIG: Final = {
     "version": "0.9",
     "index_id": INDEX,
@@ -45,57 +52,117 @@ _INDEX_CONFIG: Final = {
 }
 
 
+@dataclass
+class Progress:
+    """How far the tour has come, and what a report of a failure needs.
+
+    Attributes:
+        step: Names the current step in messages.
+        log_directory: Where the servers log, once they have started.
+        failed_reads: The time, step and error of each read that failed.
+    """
+
+    step: str = ""
+    log_directory: Path | None = None
+    reads: int = 0
+    failed_reads: list[str] = field(default_factory=list)
+
+    def begin_step(self, number: int, title: str) -> None:
+        """Announce the next step."""
+        self.step = f"step {number} ({title})"
+        click.echo(f"{number}. {title}")
+
+
 async def run_tour(*, leave_running: bool) -> int:
-    """Run the demo and clean up afterward.
+    """Run the demo and clean up afterward. After a failure, the logs are kept.
 
     Args:
         leave_running: Keep the cluster running after the tour, until Ctrl-C.
 
     Returns:
-        The exit status, which is 1 if any read failed.
+        The exit status, which is 1 if a step or any read failed.
     """
+    progress = Progress()
     async with AsyncExitStack() as stack:
-        click.echo("1. Start a PostgreSQL primary and a streaming standby")
-        pair = await stack.enter_async_context(PostgresPair())
-        await pair.primary.run("createdb", DATABASE, **pair.libpq_environment)
-        click.echo("2. Start a primary node (metastore-1), two replica nodes and a router")
-        cluster = DemoCluster(pair)
-        for node in cluster.nodes:
-            node.start()
-            stack.callback(node.kill)
-        for node in cluster.nodes:
-            await node.wait_status(200)
-        click.echo(f"3. Create the index {INDEX} and publish {SPLIT_COUNT:,} splits")
-        async with MetastoreClient(cluster.router.address, allow_writes=True) as metastore:
-            await metastore.primary()
-            uid = await _create_index(metastore)
-            await _publish(metastore, uid, range(SPLIT_COUNT))
-            await _wait_for_splits(metastore, SPLIT_COUNT)
-        click.echo("4. Read continuously through the router while killing nodes and databases\n")
-        client = MetastoreClient(primaries=[cluster.router.address])
-        load = ReadLoad(
-            await stack.enter_async_context(client), [*cluster.replicas, cluster.metastore]
-        )
-        stack.callback(asyncio.create_task(load.run(), name="reads").cancel)
-        await _kill_replicas(cluster, load)
-        await _kill_databases(cluster, pair, load)
-        click.echo(
-            "\n5. Destroy both databases, and restore them from a cache while reads continue"
-        )
-        await _destroy_and_restore(cluster, pair)
-        click.echo("6. Give the new database the old address, and publish another split")
-        await _take_over(cluster, pair)
-        async with MetastoreClient(cluster.router.address, allow_writes=True) as metastore:
-            await _publish_when_possible(metastore, uid)
-            await _wait_for_splits(metastore, SPLIT_COUNT + 1)
-        if leave_running:
-            _print_next_steps(cluster)
-            await _wait_for_user()
-    for failure in load.failures[:3]:
-        click.echo(f"   failed: {failure}")
-    result = "failed" if load.failures else "ok"
-    click.echo(f"\ndemo {result}: {load.reads} reads, {len(load.failures)} failed")
-    return 1 if load.failures else 0
+        try:
+            await _run_steps(stack, progress, leave_running=leave_running)
+        except Exception as error:
+            failure = describe_failure(error)
+            cause = repr(error) if failure is None else failure.message
+            _report_failure(progress, f"demo failed in {progress.step}: {cause}")
+            if failure is None:
+                raise
+            return 1
+        totals = f"{progress.reads} reads, {len(progress.failed_reads)} failed"
+        if progress.failed_reads:
+            _report_failure(progress, f"demo failed: {totals}")
+            return 1
+    click.echo(f"\ndemo ok: {totals}")
+    return 0
+
+
+async def _run_steps(stack: AsyncExitStack, progress: Progress, *, leave_running: bool) -> None:
+    progress.begin_step(1, "Start a PostgreSQL primary and a streaming standby")
+    pair = await stack.enter_async_context(PostgresPair())
+    progress.log_directory = pair.directory
+    await pair.primary.run("createdb", DATABASE, **pair.libpq_environment)
+
+    progress.begin_step(2, "Start a primary node (metastore-1), two replica nodes and a router")
+    cluster = DemoCluster(pair)
+    for node in cluster.nodes:
+        node.start()
+        stack.callback(node.kill)
+    for node in cluster.nodes:
+        await node.wait_status(200)
+
+    progress.begin_step(3, f"Create the index {INDEX} and publish {SPLIT_COUNT:,} splits")
+    async with MetastoreClient(cluster.router.address, allow_writes=True) as metastore:
+        await metastore.primary()
+        uid = await _create_index(metastore)
+        await _publish(metastore, uid, range(SPLIT_COUNT))
+        await _wait_for_splits(metastore, SPLIT_COUNT)
+
+    progress.begin_step(4, "Read continuously through the router while killing nodes and databases")
+    click.echo()
+    client = await stack.enter_async_context(MetastoreClient(primaries=[cluster.router.address]))
+    load = ReadLoad(client, [*cluster.replicas, cluster.metastore], progress)
+    stack.callback(asyncio.create_task(load.run(), name="reads").cancel)
+    await _kill_replicas(cluster, load)
+    await _kill_databases(cluster, pair, load)
+    click.echo()
+
+    progress.begin_step(
+        5, "Destroy both databases, and restore them from a cache while reads continue"
+    )
+    await _destroy_and_restore(cluster, pair)
+
+    progress.begin_step(6, "Give the new database the old address, and publish another split")
+    await _take_over(cluster, pair)
+    async with MetastoreClient(cluster.router.address, allow_writes=True) as metastore:
+        await _publish_when_possible(metastore, uid)
+        await _wait_for_splits(metastore, SPLIT_COUNT + 1)
+
+    if leave_running:
+        progress.step = "the time after the tour"
+        _print_next_steps(cluster)
+        await _wait_for_user()
+
+
+def _report_failure(progress: Progress, message: str) -> None:
+    """Print a message and the failed reads, and move the logs to where cleanup spares them."""
+    lines = message.split("\n")
+    lines += [f"   {read}" for read in progress.failed_reads[:_MAX_LISTED_READS]]
+    if len(progress.failed_reads) > _MAX_LISTED_READS:
+        lines.append(f"   all {len(progress.failed_reads)} are listed in failed-reads.log")
+    print_lines("", *map(redact, lines), err=True)
+    if progress.log_directory is None:
+        return
+    kept = Path(tempfile.mkdtemp(prefix="metastore-proxy-demo-logs-"))
+    for log in progress.log_directory.glob("*.log"):
+        log.rename(kept / log.name)
+    print_lines(f"The logs of the nodes and databases are in {kept}", err=True)
+    if progress.failed_reads:
+        (kept / "failed-reads.log").write_text("\n".join(progress.failed_reads), encoding="utf-8")
 
 
 class DemoCluster:
@@ -122,9 +189,10 @@ class DemoCluster:
 class ReadLoad:
     """Continuously reads an index's metadata, and counts the responses from each node."""
 
-    def __init__(self, client: MetastoreClient, nodes: list[NodeProcess]) -> None:
-        self.reads = 0
-        self.failures: list[str] = []
+    def __init__(
+        self, client: MetastoreClient, nodes: list[NodeProcess], progress: Progress
+    ) -> None:
+        self._progress = progress
         self._client = client
         self._served: Counter[str] = Counter({node.node_id: 0 for node in nodes})
         self._served_from_cache: set[str] = set()
@@ -140,26 +208,31 @@ class ReadLoad:
                 self._served[response.served_by] += 1
                 if (CACHE, "true") in response.trailing_metadata:
                     self._served_from_cache.add(response.served_by)
-            except MetastoreError as error:
-                self.failures.append(str(error))
-            self.reads += 1
+            except Exception as error:
+                self._progress.failed_reads.append(
+                    f"a read failed at {datetime.now(UTC):%H:%M:%S} UTC in {self._progress.step}: "
+                    f"{type(error).__name__}: {error}"
+                )
+            self._progress.reads += 1
             await asyncio.sleep(0.01)
 
     async def wait_for_caches(self, nodes: Sequence[NodeProcess]) -> None:
         """Wait until each of `nodes` has served a read from its cache."""
         self._served_from_cache.clear()
         for _ in range(10 * STEP_TIMEOUT_SECONDS):
-            if self._served_from_cache >= {node.node_id for node in nodes}:
+            pending = {node.node_id for node in nodes} - self._served_from_cache
+            if not pending:
                 return
             await asyncio.sleep(0.1)
-        raise ProcessError(f"the caches did not load within {STEP_TIMEOUT_SECONDS} s")
+        names = " and ".join(sorted(pending))
+        raise ProcessError(f"{names} served no read from a cache within {STEP_TIMEOUT_SECONDS} s")
 
     async def show(self, event: str, *expected: NodeProcess) -> None:
         """Print a row every second until exactly the `expected` nodes are serving reads."""
         for _ in range(STEP_TIMEOUT_SECONDS):
             self._served = Counter(dict.fromkeys(self._served, 0))
             await asyncio.sleep(1)
-            self._print_row(event, *self._served.values(), len(self.failures))
+            self._print_row(event, *self._served.values(), len(self._progress.failed_reads))
             serving = {node_id for node_id, reads in self._served.items() if reads > 0}
             if serving == {node.node_id for node in expected}:
                 return
@@ -228,10 +301,9 @@ async def _run_command(directory: Path, arguments: str, **variables: str) -> Non
     """Show a command, run it in `directory`, and show the last line of its output."""
     click.echo(f"   $ metastore-proxy {arguments}")
     words = [directory / word if word.endswith(".sqlite") else word for word in arguments.split()]
-    process = ChildProcess("command", directory)
+    process = ChildProcess(arguments.partition(" ")[0], directory)
     process.launch([sys.executable, "-m", "proxy", *words], variables)
-    if await process.wait(STEP_TIMEOUT_SECONDS):
-        raise ProcessError(f"the command failed: {process.log_tail(1)}")
+    await process.wait_for_success(f"`{arguments}`", STEP_TIMEOUT_SECONDS)
     click.echo(f"   {process.log_tail(1)}")
 
 
@@ -269,13 +341,21 @@ async def _create_index(metastore: MetastoreClient) -> IndexUid:
 
 async def _publish_when_possible(metastore: MetastoreClient, uid: IndexUid) -> None:
     """Publish one more split, once the primary node has reconnected."""
-    async with asyncio.timeout(STEP_TIMEOUT_SECONDS):
-        while True:
-            with suppress(MetastoreError):
-                # This write is safe to retry.
-                await metastore.rpc.get_cluster_identity(pb.GetClusterIdentityRequest())
-                break
-            await asyncio.sleep(0.1)
+    last_result = "no response"
+    try:
+        async with asyncio.timeout(STEP_TIMEOUT_SECONDS):
+            while True:
+                try:
+                    # This write is safe to retry.
+                    await metastore.rpc.get_cluster_identity(pb.GetClusterIdentityRequest())
+                    break
+                except MetastoreError as error:
+                    last_result = str(error)
+                await asyncio.sleep(0.1)
+    except TimeoutError:
+        raise ProcessError(
+            f"the primary node accepted no write within {STEP_TIMEOUT_SECONDS} s: {last_result}"
+        ) from None
     await _publish(metastore, uid, [SPLIT_COUNT])
 
 
@@ -294,14 +374,26 @@ async def _publish(metastore: MetastoreClient, uid: IndexUid, numbers: Sequence[
 
 async def _wait_for_splits(metastore: MetastoreClient, count: int) -> None:
     """Wait until both replica nodes list this many splits."""
-    complete: set[str] = set()
-    async with asyncio.timeout(STEP_TIMEOUT_SECONDS):
-        while not complete >= {"replica-1", "replica-2"}:
-            with suppress(NotFound):
-                splits = metastore.list_splits(INDEX, consistency=Consistency.EVENTUAL)
-                if len([split async for split in splits]) == count and splits.info:
-                    complete.add(splits.info.served_by)
-            await asyncio.sleep(0.1)
+    pending = {"replica-1", "replica-2"}
+    last_result = "no response"
+    try:
+        async with asyncio.timeout(STEP_TIMEOUT_SECONDS):
+            while pending:
+                try:
+                    splits = metastore.list_splits(INDEX, consistency=Consistency.EVENTUAL)
+                    listed = len([split async for split in splits])
+                    node_id = splits.info.served_by if splits.info else "an unknown node"
+                    last_result = f"{listed:,} splits from {node_id}"
+                    if listed == count:
+                        pending.discard(node_id)
+                except NotFound as error:
+                    last_result = str(error)
+                await asyncio.sleep(0.1)
+    except TimeoutError:
+        raise ProcessError(
+            f"{' and '.join(sorted(pending))} did not list {count:,} splits within "
+            f"{STEP_TIMEOUT_SECONDS} s; last result: {last_result}"
+        ) from None
     click.echo(f"   both replica nodes list {count:,} splits")
 
 
