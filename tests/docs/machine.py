@@ -49,7 +49,7 @@ class Machine:
         self._directory = pair.directory
         self._checkout = pair.directory / "checkout"
         self._ports: dict[str, int] = {}
-        self._executed: set[Block] = set()
+        self._outputs: dict[Block, str] = {}
 
     def localize(self, text: str) -> str:
         """Replace the documented hosts and ports with local ones."""
@@ -80,12 +80,11 @@ class Machine:
         for file in (self._checkout / "config").glob("*.yaml"):
             file.write_text(self.localize(file.read_text()))
 
-    async def run(self, block: Block) -> None:
-        """Run a block unless it has already run, and fail with its output on a nonzero exit."""
-        if block in self._executed:
-            return
-        self._executed.add(block)
-        file = self._checkout / f"block-{len(self._executed)}"
+    async def run(self, block: Block) -> str:
+        """Run a block unless it has already run, and return its output. It must exit with 0."""
+        if block in self._outputs:
+            return self._outputs[block]
+        file = self._checkout / re.sub(r"\W", "-", str(block))
         file.write_text(self.localize(block.text))
         command = [sys.executable] if block.language == "python" else ["bash", "-eu"]
         programs = [self._checkout / ".venv" / "bin", self._pair.binaries]
@@ -101,10 +100,18 @@ class Machine:
         process.launch([*in_checkout, *command, file], environment)
         status = await process.wait(_TIMEOUT_SECONDS)
         assert status == 0, f"{file.read_text()}\n{process.log_tail()}"
+        self._outputs[block] = process.log_path.read_text()
+        return self._outputs[block]
 
-    async def wait_until_healthy(self) -> None:
-        """Wait until none of the documented nodes reports a diagnostic."""
-        ports = [port for documented, port in self._ports.items() if documented.endswith("0")]
+    async def create_database(self, name: str) -> None:
+        """Create an empty database that `quickwit` owns."""
+        await self._pair.primary.execute(f"CREATE DATABASE {name} OWNER quickwit")
+        await self._pair.wait_caught_up()
+
+    async def wait_until_healthy(self, *http_ports: str) -> None:
+        """Wait until the nodes on these documented ports, or on all, report no diagnostic."""
+        documented = http_ports or [port for port in self._ports if port.endswith("0")]
+        ports = [self._port(port) for port in documented]
 
         async def is_healthy() -> bool:
             for port in ports:

@@ -10,7 +10,7 @@ import pytest
 
 from proxy.config import load_config
 from tests.docs.machine import Machine, documentation_sandbox
-from tests.docs.pages import PAGES, Block, blocks
+from tests.docs.pages import PAGES, ROOT, Block, blocks
 from tests.support.programs import find_program
 
 pytestmark = pytest.mark.slow
@@ -19,6 +19,9 @@ BLOCKS = [block for page in PAGES for block in blocks(page)]
 RUNNABLE_BLOCKS = [
     block for block in BLOCKS if block.language in ("sh", "python") and not block.needs
 ]
+# The README starts nodes of its own, on the same ports as the guides.
+README_BLOCKS = [block for block in RUNNABLE_BLOCKS if block.page == "README.md"]
+GUIDE_BLOCKS = [block for block in RUNNABLE_BLOCKS if block not in README_BLOCKS]
 CONFIG_BLOCKS = [block for block in BLOCKS if block.language == "yaml" and not block.needs]
 # Blocks that contain one of these run first, in page order, because the others depend on them.
 SETUP_COMMANDS = ("CREATE INDEX", "roles.sql", "metastore-proxy run")
@@ -28,7 +31,7 @@ SETUP_COMMANDS = ("CREATE INDEX", "roles.sql", "metastore-proxy run")
 async def machine() -> AsyncIterator[Machine]:
     """A sandbox with all documented nodes running and a sample index."""
     async with documentation_sandbox() as machine:
-        for block in RUNNABLE_BLOCKS:
+        for block in GUIDE_BLOCKS:
             if any(command in block.text for command in SETUP_COMMANDS):
                 await machine.run(block)
         await machine.wait_until_healthy()
@@ -36,11 +39,27 @@ async def machine() -> AsyncIterator[Machine]:
         yield machine
 
 
-@pytest.mark.parametrize("block", RUNNABLE_BLOCKS, ids=str)
+@pytest.mark.parametrize("block", GUIDE_BLOCKS, ids=str)
 async def test_example_runs_successfully(machine: Machine, block: Block) -> None:
     if "curl " in block.text:
         find_program("curl")
     await machine.run(block)
+
+
+async def test_readme_starts_two_nodes_and_shows_which_serves_a_read() -> None:
+    find_program("curl")
+    start, calls, client, scrape = README_BLOCKS
+    served_by = re.compile(r"served by \S+ route \w+")
+    documented = served_by.findall((ROOT / "README.md").read_text("utf-8"))
+    assert len(documented) == 2
+    async with documentation_sandbox() as machine:
+        await machine.create_database("trial")
+        await machine.run(start)
+        await machine.wait_until_healthy("7380")
+        assert served_by.findall(await machine.run(calls)) == documented
+        await machine.create_sample_index()
+        assert "hdfs-logs split-0" in await machine.run(client)
+        assert "metastore_proxy_ready 1" in await machine.run(scrape)
 
 
 @pytest.mark.parametrize("block", CONFIG_BLOCKS, ids=str)
