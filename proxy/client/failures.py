@@ -71,7 +71,7 @@ def may_have_committed(rpc: Rpc, error: errors.MetastoreError) -> bool:
     """Return whether a call that was sent, and then failed with `error`, may have changed data.
 
     Only evidence rules that out: a variant that implies a rollback, or a node's report that it did
-    not start the write. Quickwit's nodes, and ours before 0.9, send no such report.
+    not start the write. Quickwit's nodes send no such report.
     """
     if rpc.is_read:
         return False

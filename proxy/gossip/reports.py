@@ -41,7 +41,7 @@ class MemberReport:
         is_cache_only: Whether it serves searches from its cache without a database.
         cache_timestamp: The Unix time up to which the cache is complete. Reported only while
             `is_cache_only`, when it no longer changes.
-        last_search: See `Metrics.last_search`. Quickwit's nodes and version 0.8 do not report it.
+        last_search: See `Metrics.last_search`. Quickwit's nodes do not report it.
     """
 
     problems: Mapping[ProblemCode, float] = field(default_factory=dict)

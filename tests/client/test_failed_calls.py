@@ -77,7 +77,7 @@ async def malformed_response(*_: object) -> bytes:
 
 
 async def test_errors_of_a_node_that_does_not_report_progress(has_router: bool) -> None:
-    """Quickwit's nodes respond like this, as do ours before 0.9."""
+    """Quickwit's nodes respond like this."""
     index = errors.index("web-logs")
     cases: list[tuple[UnaryHandler, str, str]] = [
         (failing(errors.TooManyRequests()), RETRYABLE, RETRYABLE),

@@ -68,7 +68,7 @@ def test_healthy_cluster() -> None:
         (f"{NOW - 300:.0f}", BY_REPLICA),
         (f"{NOW - 360:.0f}", f"{UNUSED} in the last 5 minutes. {SETTING}"),
         ("0", f"{UNUSED} yet. {SETTING}"),
-        # Version 0.8 and Quickwit's own replica nodes do not report their searches.
+        # Quickwit's own replica nodes do not report their searches.
         ("", "Searches can be served by 1 replica node."),
     ],
 )

@@ -322,8 +322,8 @@ class SyncSession:
         if freshness is not None and not freshness.is_estimate:
             bounds.append(self._source.complete_until(snapshot, watermark))
         elif position is not None and position.committed_until is not None:
-            # An estimate can understate the lag, and a restore would then retire newer splits.
-            # This position was read before the snapshot.
+            # An estimate can understate the lag, and a restore would then take newer splits for
+            # ones that this file had seen. This position was read before the snapshot.
             committed_until = datetime.fromtimestamp(position.committed_until, UTC)
             bounds.append(committed_until.replace(tzinfo=None))
         self._complete_until = max(bounds)
