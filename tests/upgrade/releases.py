@@ -20,6 +20,7 @@ REVISIONS: Final = {
     "0.7.0": "d5d0353",
     "0.8.0": "82300db",
     "0.9.0": "6dac9f2",
+    "1.0.0": "17ce6d8d",
 }
 PREVIOUS_VERSION: Final = list(REVISIONS)[-1]
 

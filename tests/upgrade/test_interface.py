@@ -12,7 +12,7 @@ from tests.upgrade.releases import PREVIOUS_VERSION, REVISIONS, install, run
 # By the last release that had them. That release must have deprecated them.
 REMOVED: Final[dict[str, set[str]]] = {}
 # The changelog leaves these to Git's history, but their backups must still be restored.
-UNPUBLISHED: Final = ("0.8.0", "0.7.0", "0.6.0", "0.5.0")
+NOT_IN_CHANGELOG: Final = ("0.9.0", "0.8.0", "0.7.0", "0.6.0", "0.5.0")
 
 
 def test_no_name_is_removed_or_redefined() -> None:
@@ -28,4 +28,4 @@ def test_no_name_is_removed_or_redefined() -> None:
 def test_every_earlier_release_is_tested() -> None:
     changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
     _current, *earlier = re.findall(r"^## (\d\S+)", changelog, re.MULTILINE)
-    assert list(reversed(REVISIONS)) == [*earlier, *UNPUBLISHED]
+    assert list(reversed(REVISIONS)) == [*earlier, *NOT_IN_CHANGELOG]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import subprocess
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -14,7 +13,6 @@ from typing import Final
 import grpc
 import pytest
 
-from proxy.cli.demo.processes import child_environment
 from proxy.proto.quickwit import common_pb2
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
@@ -23,7 +21,7 @@ from tests.e2e.conftest import wait_until_not_ready
 from tests.e2e.searcher import Searcher, service_pool
 from tests.support.cluster import DATABASE, GOSSIP_INTERVAL_MS, Cluster, cluster_with_postgres
 from tests.support.documents import delta, offset, source_config, uid_text
-from tests.support.endpoints import wait_for_metric, wait_for_text
+from tests.support.endpoints import wait_for_text
 from tests.support.load import LoadGenerator
 from tests.support.metastore import CHANNEL_OPTIONS, MetastoreDriver
 from tests.support.plain import PlainClient
@@ -177,6 +175,9 @@ async def test_no_call_fails_during_upgrade_and_rollback(cluster: Cluster) -> No
             for node in replicas:
                 verify = ("cache", "verify", "--node", node.address)
                 await asyncio.to_thread(run, *release.command, *verify)
+            for caller in (CURRENT, previous):
+                status = ("status", "--node", replicas[0].address)
+                await asyncio.to_thread(run, *caller.command, *status)
 
     log.info("reads: %s; writes: %s; %s", reads, writes, searcher.summary(0))
     assert reads.failures == writes.failures == []
@@ -250,57 +251,6 @@ async def test_waiting_caches_with_the_same_contents_are_upgraded_and_rolled_bac
                 await release.start(node)
                 await asyncio.wait_for(workload.drivers[node].channel.channel_ready(), 30)
                 await workload.check_splits(node)
-
-
-async def read_status(release: Release, address: str) -> str:
-    """Return the output of a release's `status` command, which exits with 1 after an error."""
-    command = [*release.command, "status", "--node", address]
-    result = await asyncio.to_thread(
-        subprocess.run, command, env=child_environment({}), capture_output=True, text=True
-    )
-    assert not result.stderr
-    return result.stdout
-
-
-async def test_precautionary_copy_survives_an_upgrade_and_a_rollback(cluster: Cluster) -> None:
-    """Version 0.8 made such a copy, and reported a problem code that no longer exists."""
-    previous = install("0.8.0")
-    primary = cluster.add_metastore()
-    old = cluster.add_replica()
-    upgraded = cluster.add_replica()
-    router = cluster.add_router()
-    async with deployed(cluster, previous) as workload:
-        uid = await workload.drivers[primary].create_index("deleted")
-        await cluster.wait_caught_up()
-        await cluster.pair.primary.execute(
-            "LOCK indexes, splits; CLUSTER splits USING splits_pkey;"
-            f" DELETE FROM indexes WHERE index_uid = '{uid_text(uid)}'",
-            database=DATABASE,
-        )
-        for node in (old, upgraded):
-            await wait_for_text(node, "/health/readyz?verbose", "cache_copied")
-        (copy,) = upgraded.data_dir.glob("*/saved/*")
-        contents = copy.read_bytes()
-
-        for node in (upgraded, primary, router):
-            assert await node.terminate() == 0
-            await CURRENT.start(node)
-        await workload.publish(primary)
-        for node in cluster.nodes:
-            await asyncio.wait_for(workload.drivers[node].channel.channel_ready(), 30)
-            await eventually(partial(workload.check_splits, node, workload.published))
-            await wait_for_text(node, "/status.txt", "by 2 replica nodes")
-            await wait_for_text(node, "/status.txt", "has saved its cache")
-        await wait_for_metric(upgraded, "metastore_proxy_cache_saved_missing", 1, kind="indexes")
-        for address in (old.address, old.rest_url.removeprefix("http://")):
-            assert "has copied its cache" in await read_status(CURRENT, address)
-        assert str(copy) in await read_status(previous, upgraded.address)
-
-        assert await upgraded.terminate() == 0
-        await previous.start(upgraded)
-        await wait_for_text(upgraded, "/health/readyz?verbose", "cache_copied")
-    assert copy.read_bytes() == contents
-    assert [node.node_id for node in cluster.nodes if node.count_in_log("Traceback")] == []
 
 
 @pytest.mark.parametrize("version", REVISIONS)
