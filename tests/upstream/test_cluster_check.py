@@ -23,7 +23,9 @@ from proxy.config.model import TlsSection
 from proxy.node import state_tracker
 from proxy.node.lifecycle import Node
 from proxy.node.state_tracker import not_ready_reason
+from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.heartbeat import HEARTBEAT_KEY, Heartbeat, HeartbeatWriter
+from proxy.postgres.queries import read_query
 from proxy.postgres.schema import UPDATE_TIMESTAMP_INDEX
 from proxy.problems import ProblemCode
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -522,9 +524,93 @@ async def test_stale_database_without_the_first_index_keeps_a_node_unready(setup
 async def test_splits_that_are_only_staged_are_no_evidence(setup: Setup) -> None:
     await setup.add_split("first", setup.own, setup.right, state="Staged")
     await setup.add_split("second", setup.right, state="Staged")
-    async with setup.replica():
+    async with setup.replica() as node:
         await setup.wait_for("find_other_split")
         assert "all_list" not in setup.queries
+        # Nor do they hide a published split.
+        await setup.add_split("third", setup.right, age=50)
+        await until(lambda: DIVERGED in codes(node))
+
+
+async def test_stale_standby_may_lack_a_new_index(setup: Setup) -> None:
+    await setup.add_old_heartbeat()
+    await setup.add_split("common", setup.own, setup.right)
+    await setup.add_split("new", setup.right, index_uid=f"zoo:{ULID_TEXT}")
+    async with running(setup.config(), is_ready=False) as node:
+        await setup.wait_for("all_list")
+        await until(lambda: node.state.is_ready)
+
+
+async def test_time_does_not_let_a_rejected_node_through(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def is_held_an_hour_later() -> bool:
+        with monkeypatch.context() as patch:
+            clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 3600)
+            patch.setattr(cluster_check, "time", clock)
+            return node.components.upstreams[0].report().readiness_problem is not None
+
+    monkeypatch.setattr(cluster_check, "WARN_AFTER_SECONDS", 0.0)
+    await setup.add_split("new", setup.right)
+    async with running(setup.config(), is_ready=False) as node:
+        await until(lambda: DIVERGED in codes(node))
+        assert is_held_an_hour_later()
+        await setup.right.execute("DELETE FROM splits")
+        await setup.wait_for("find_first_split")
+        await setup.primary.close()
+        await until(lambda: any("failed with" in item.detail for item in node.state.problems))
+        assert is_held_an_hour_later()
+
+
+async def test_only_the_primary_nodes_in_gossip_are_asked(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A check asks only a few nodes, so replica nodes could crowd out the primary nodes."""
+    asked: set[tuple[str, ...]] = set()
+    find_first_split = PrimaryNodes.find_first_split
+
+    async def record_addresses(primaries: PrimaryNodes) -> tuple[str, divergence.Sample | None]:
+        asked.add(tuple(primaries.addresses))
+        return await find_first_split(primaries)
+
+    monkeypatch.setattr(PrimaryNodes, "find_first_split", record_addresses)
+    async with (
+        running(local_config("seed", Role.METASTORE, setup.right)) as primary,
+        running(local_config("first", Role.READ_REPLICA, setup.own, primary)),
+        running(local_config("second", Role.READ_REPLICA, setup.own, primary)) as node,
+    ):
+        await until(lambda: len(node.state.backends) == 2)
+        await setup.wait_for("find_first_split", 5)
+        assert asked - {()} == {(address(primary),)}
+
+
+async def test_check_waits_for_discovery(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(PrimaryNodes, "discover", hang)
+    async with running(setup.config(), is_ready=False) as node:
+        await until(lambda: node.state.report.upstreams[0].has_cache and node.state.has_primary)
+        await until(lambda: "comparing the database" in not_ready_reason(node.state))
+        assert not setup.queries
+
+
+async def test_scan_runs_in_one_process_and_has_a_timeout(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings: list[tuple[str, str]] = []
+    fetch = TrackedConnection.fetch
+
+    async def record_settings(
+        connection: TrackedConnection, query: str, *arguments: Any, **options: Any
+    ) -> Any:
+        if query == read_query("proxy.postgres", "cluster_check/newest_splits"):
+            workers = await connection.fetchval("SHOW max_parallel_workers_per_gather")
+            settings.append((workers, await connection.fetchval("SHOW statement_timeout")))
+        return await fetch(connection, query, *arguments, **options)
+
+    monkeypatch.setattr(TrackedConnection, "fetch", record_settings)
+    await setup.add_split("common", setup.own, setup.right)
+    async with setup.replica():
+        await until(lambda: settings)
+    assert settings[0] == ("0", "1min")
 
 
 async def test_each_comparison_can_reach_another_server(
