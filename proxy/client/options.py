@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, Self, TypedDict
 
@@ -10,7 +10,6 @@ from proxy.client.arguments import unsigned
 from proxy.client.durations import Duration, DurationField
 from proxy.config import NodeConfig
 from proxy.routing.consistency import Consistency
-from proxy.rpcs import Metadata
 
 _MIB: Final = 1024 * 1024
 # A node must know how much each forwarded stream can hold, to count it toward its response budget.
@@ -125,7 +124,7 @@ class CallOptions(TypedDict, total=False):
     """
 
     timeout: Duration | None
-    metadata: Metadata | Mapping[str, str | bytes] | None
+    metadata: Collection[tuple[str, str | bytes]] | Mapping[str, str | bytes] | None
     consistency: Consistency | None
     max_lag: Duration | None
     allow_replica: bool
