@@ -8,6 +8,7 @@ import re
 import subprocess
 import tempfile
 from dataclasses import dataclass
+from pathlib import Path
 
 from tests.support.programs import find_program
 
@@ -38,7 +39,13 @@ class RenderedPage:
 async def run_chromium(url: str, *options: str) -> subprocess.CompletedProcess[str]:
     """Open `url` with a fresh profile. `options` must include an action such as `--screenshot`."""
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
-        command = [find_program("chromium"), *_OPTIONS, f"--user-data-dir={profile}", *options, url]
+        command: list[str | Path] = [
+            find_program("chromium"),
+            *_OPTIONS,
+            f"--user-data-dir={profile}",
+            *options,
+            url,
+        ]
         return await asyncio.to_thread(
             subprocess.run, command, capture_output=True, text=True, check=True, timeout=90
         )

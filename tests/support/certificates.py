@@ -9,8 +9,9 @@ from pathlib import Path
 import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from proxy.tls import TlsSettings
+from proxy.config.model import TlsSection
 
 
 @dataclass(frozen=True)
@@ -72,6 +73,7 @@ def _without_key_usage(authority: trustme.CA) -> bytes:
         ],
     )
     key = serialization.load_pem_private_key(authority.private_key_pem.bytes(), None)
+    assert isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey)
     return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
@@ -84,6 +86,6 @@ def replace_file(path: Path, content: bytes) -> None:
 
 def tls_settings(
     certificate: CertificateFiles, ca: Path, *, mutual: bool = True, name: str | None = None
-) -> TlsSettings:
+) -> TlsSection:
     """Build the `grpc.tls` or `rest.tls` section of a node's configuration."""
-    return TlsSettings(str(certificate.cert), str(certificate.key), str(ca), name, mutual)
+    return TlsSection(str(certificate.cert), str(certificate.key), str(ca), name, mutual)

@@ -18,6 +18,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
+from tests.support.optional import present
+
 _ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -57,7 +59,7 @@ class ForkServer:
     def _call(self, **request: object) -> Any:
         with self._lock:
             print(json.dumps(request), file=self._process.stdin, flush=True)
-            response = self._process.stdout.readline()
+            response = present(self._process.stdout).readline()
         assert response, "the fork server has exited"
         return json.loads(response)
 

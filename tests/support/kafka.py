@@ -14,6 +14,7 @@ from typing import Final
 import pytest
 
 from proxy.cli.demo.processes import HOST, ChildProcess, free_port
+from tests.support.optional import present
 from tests.support.programs import find_program
 
 TIMEOUT_SECONDS: Final = 120
@@ -71,8 +72,8 @@ class Kafka:
 
     async def _exchange(self, command: str) -> int:
         async with self._lock:
-            self._process.stdin.write(f"{command}\n".encode())
-            async for line in self._process.stdout:
+            present(self._process.stdin).write(f"{command}\n".encode())
+            async for line in present(self._process.stdout):
                 if line.startswith(b"result "):
                     return int(line.removeprefix(b"result "))
         raise AssertionError(f"the Kafka client exited during {command!r}")

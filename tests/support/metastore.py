@@ -75,7 +75,9 @@ class CallError(Exception):
         metadata = dict(error.trailing_metadata() or ())
         self.code = error.code()
         self.text = error.details() or ""
-        self.raw = bytes(metadata.get("qw-error-bin", b""))
+        raw = metadata.get("qw-error-bin", b"")
+        assert isinstance(raw, bytes)
+        self.raw = raw
         self.variant = ""
         self.content: Any = None
         if self.raw:

@@ -210,13 +210,18 @@ class Model:
         for subrequest in request.subrequests:
             if subrequest.HasField("index_id"):
                 uid = self._uid_of(subrequest.index_id)
-                failure = pb.IndexMetadataFailure(index_id=subrequest.index_id, reason=1)
+                failure = pb.IndexMetadataFailure(
+                    index_id=subrequest.index_id, reason=pb.INDEX_METADATA_FAILURE_REASON_NOT_FOUND
+                )
             elif subrequest.HasField("index_uid"):
                 uid = uid_text(subrequest.index_uid)
-                failure = pb.IndexMetadataFailure(index_uid=subrequest.index_uid, reason=1)
+                failure = pb.IndexMetadataFailure(
+                    index_uid=subrequest.index_uid,
+                    reason=pb.INDEX_METADATA_FAILURE_REASON_NOT_FOUND,
+                )
             else:
                 uid = None
-                failure = pb.IndexMetadataFailure(reason=2)
+                failure = pb.IndexMetadataFailure(reason=pb.INDEX_METADATA_FAILURE_REASON_INTERNAL)
             if uid in self.indexes:
                 uids.add(uid)
             else:
@@ -652,11 +657,11 @@ class Model:
                 subrequest.shard_state
             )
         for (uid, source_id), requested_states in states.items():
-            source_fields = {"index_uid": uid_message(uid), "source_id": source_id}
-            shards = self._shards(pb.ListShardsSubrequest(**source_fields))
+            index_uid = uid_message(uid)
+            shards = self._shards(pb.ListShardsSubrequest(index_uid=index_uid, source_id=source_id))
             if requested_states <= set(ingest_pb2.ShardState.values()[1:]):
                 shards = [shard for shard in shards if shard.shard_state in requested_states]
-            response.subresponses.add(**source_fields, shards=shards)
+            response.subresponses.add(index_uid=index_uid, source_id=source_id, shards=shards)
         return response
 
     # Templates

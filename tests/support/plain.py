@@ -24,6 +24,20 @@ def open_channel(
     return grpc.aio.secure_channel(address, credentials, options)
 
 
+def unary_method(
+    channel: grpc.aio.Channel, path: str
+) -> grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]:
+    """Return a unary method that sends and receives serialized messages."""
+    return channel.unary_unary(path)
+
+
+def stream_method(
+    channel: grpc.aio.Channel, path: str
+) -> grpc.aio.UnaryStreamMultiCallable[bytes, bytes]:
+    """Return a streaming method that sends and receives serialized messages."""
+    return channel.unary_stream(path)
+
+
 class PlainClient:
     """A client for one address. Its only channel option allows responses over 4 MB."""
 

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import asyncpg
 
@@ -58,7 +59,7 @@ class ScratchDatabase:
         """Run statements on the primary as the superuser."""
         await self.pair.primary.execute(statement, database=self.name)
 
-    async def value(self, statement: str, *arguments: object) -> object:
+    async def value(self, statement: str, *arguments: object) -> Any:
         """Run a query on the primary and return the first column of its first row."""
         return await self.pair.primary.value(statement, *arguments, database=self.name)
 

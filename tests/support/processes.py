@@ -8,7 +8,7 @@ import signal
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypedDict, Unpack
 from urllib.parse import quote
 
 import aiohttp
@@ -29,6 +29,13 @@ STARTUP_PROBLEMS: Final = frozenset({ProblemCode.STARTING, ProblemCode.CACHE_LOA
 def quote_identifier(name: str) -> str:
     """Quote a name as an SQL identifier."""
     return '"' + name.replace('"', '""') + '"'
+
+
+class Login(TypedDict, total=False):
+    """The user of a URI, if it is not the superuser."""
+
+    user: str
+    password: str | None
 
 
 class PostgresServer(postgres.PostgresServer):
@@ -118,7 +125,7 @@ class PostgresServer(postgres.PostgresServer):
                 await asyncio.sleep(0.005)
 
 
-class PostgresPair(postgres.PostgresPair):
+class PostgresPair(postgres.ServerPair[PostgresServer]):
     """A primary and its standbys, with helpers to manage databases and control WAL replay."""
 
     server_class = PostgresServer
@@ -136,11 +143,11 @@ class PostgresPair(postgres.PostgresPair):
         """All standbys, in the order they were added."""
         return self.servers[1:]
 
-    def primary_uri(self, database: str = "postgres", **login: Any) -> str:
+    def primary_uri(self, database: str = "postgres", **login: Unpack[Login]) -> str:
         """Return a database's URI on the primary. `login` may set `user` and `password`."""
         return self.primary.uri(database, **login)
 
-    def standby_uri(self, database: str = "postgres", **login: Any) -> str:
+    def standby_uri(self, database: str = "postgres", **login: Unpack[Login]) -> str:
         """Return the URI of a database on the first standby."""
         return self.standby.uri(database, **login)
 

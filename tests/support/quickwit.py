@@ -73,7 +73,7 @@ class QuickwitProcess(ChildProcess):
         }
         config_path = cluster.directory / f"{node_id}.json"
         config_path.write_text(json.dumps(document))
-        self._command = [binary, "run", "--config", config_path]
+        self._command: list[str | Path] = [binary, "run", "--config", config_path]
 
     def start(self) -> None:
         """Start the process without waiting for it."""

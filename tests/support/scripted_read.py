@@ -38,6 +38,7 @@ class ScriptedRead:
     topology: Peers
     failing: Collection[str] = ()
     rejecting: Mapping[str, float] = field(default_factory=dict)
+    current_part: Candidate = field(init=False, repr=False, compare=False)
     connect_deadline = 0.0
     busy_timeout = 0.0
 
@@ -78,6 +79,9 @@ class ScriptedRead:
 
     def is_receiving(self, _address: str) -> bool:
         return False
+
+    def measure_speed(self) -> None:
+        pass
 
     def explain(self) -> errors.MetastoreError:
         return errors.Unavailable("no candidate")

@@ -7,8 +7,22 @@ import inspect
 import math
 import time
 from collections.abc import Awaitable, Callable
+from typing import TypeVar, overload
+
+T = TypeVar("T")
 
 
+@overload
+async def until(
+    condition: Callable[[], Awaitable[T | None]],
+    describe: Callable[[], object] = ...,
+    *,
+    timeout: float = ...,
+) -> T: ...
+@overload
+async def until(
+    condition: Callable[[], T | None], describe: Callable[[], object] = ..., *, timeout: float = ...
+) -> T: ...
 async def until(
     condition: Callable[[], object],
     describe: Callable[[], object] = lambda: "",

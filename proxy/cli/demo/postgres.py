@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final, Generic, Self, TypeVar
 
 from proxy.cli.demo.processes import HOST, ChildProcess, ProcessError, free_port, scratch_directory
 
@@ -83,7 +83,7 @@ def _give_to_nobody(path: Path) -> None:
 class PostgresServer(ChildProcess):
     """A PostgreSQL server that keeps its port and data directory across restarts."""
 
-    def __init__(self, name: str, pair: PostgresPair) -> None:
+    def __init__(self, name: str, pair: ServerPair[Any]) -> None:
         super().__init__(name, pair.directory)
         self.pair = pair
         self.data = pair.directory / name
@@ -139,29 +139,32 @@ class PostgresServer(ChildProcess):
         await self.wait(_STOP_TIMEOUT_SECONDS)
 
 
-class PostgresPair:
+ServerT = TypeVar("ServerT", bound=PostgresServer)
+
+
+class ServerPair(Generic[ServerT]):
     """A primary and a streaming hot standby, used as an async context manager.
 
     Both servers live in a temporary directory and require SCRAM-SHA-256 authentication. The
     processes and the directory are cleaned up even if this process is killed.
     """
 
-    server_class = PostgresServer
+    server_class: type[ServerT]
     directory: Path
 
     def __init__(self, binaries: Path | None = None) -> None:
         self.binaries = binaries or find_binaries()
         self.settings = dict(SETTINGS)
         self.password = secrets.token_urlsafe(18)
-        self.servers: list[PostgresServer] = []
+        self.servers: list[ServerT] = []
 
     @property
-    def primary(self) -> PostgresServer:
+    def primary(self) -> ServerT:
         """The original primary. This does not change when a standby is promoted."""
         return self.servers[0]
 
     @property
-    def standby(self) -> PostgresServer:
+    def standby(self) -> ServerT:
         """The first standby."""
         return self.servers[1]
 
@@ -192,7 +195,7 @@ class PostgresPair:
             await self.stop()
             raise
 
-    async def add_standby(self) -> PostgresServer:
+    async def add_standby(self) -> ServerT:
         """Create and start an additional standby."""
         standby = self.server_class(f"standby{len(self.servers)}", self)
         self.servers.append(standby)
@@ -214,7 +217,7 @@ class PostgresPair:
         options = ["--encoding=UTF8", "--locale=C", "--no-sync"]
         await self.primary.run("initdb", "-D", self.primary.data, *login, *options)
 
-    async def clone(self, standby: PostgresServer) -> None:
+    async def clone(self, standby: ServerT) -> None:
         """Take a base backup for a standby, with its own replication slot."""
         options = ["--create-slot", f"--slot={standby.name}", "--write-recovery-conf"]
         options += ["--checkpoint=fast", "--no-sync"]
@@ -234,3 +237,9 @@ class PostgresPair:
 
     async def __aexit__(self, *exc_info: object) -> None:
         await self.stop()
+
+
+class PostgresPair(ServerPair[PostgresServer]):
+    """The demo's pair. Tests use a server class that can also inject faults."""
+
+    server_class = PostgresServer

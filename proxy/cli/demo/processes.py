@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 import aiohttp
 
@@ -98,6 +98,17 @@ def child_environment(variables: Mapping[str, str]) -> dict[str, str]:
     return {**inherited, **variables}
 
 
+class _Process(Protocol):
+    """The part of `subprocess.Popen` that `ChildProcess` uses."""
+
+    pid: int
+
+    def poll(self) -> int | None: ...
+    def wait(self) -> int: ...
+    def send_signal(self, number: signal.Signals, /) -> None: ...
+    def kill(self) -> None: ...
+
+
 class ChildProcess:
     """A restartable child process that is terminated when this process exits.
 
@@ -107,7 +118,7 @@ class ChildProcess:
     def __init__(self, name: str, directory: Path) -> None:
         self.name = name
         self.log_path = directory / f"{name}.log"
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: _Process | None = None
 
     @property
     def pid(self) -> int | None:
