@@ -61,11 +61,12 @@ class Script(ScriptedRead):
             RPCS[rpc], request, requirements, local=local, prepare_remote=lambda: self
         ).run()
 
-    async def start(self, candidate: Candidate, argument: Callable[[], bool]) -> Candidate:
+    async def start(self, candidate: Candidate, argument: object) -> Candidate:
         name = candidate.name or candidate.kind.name.lower()
         self.attempts.append(name)
         if candidate.is_local:
             self.current_part = candidate
+            assert callable(argument)
             self.fails_fast.append(argument())
         self.on_start()
         for _ in range(ATTEMPT_ITERATIONS):
@@ -77,11 +78,14 @@ class Script(ScriptedRead):
     def is_receiving(self, _address: str) -> bool:
         return self.is_response_arriving
 
-    def measure_speed(self) -> None:
-        pass
-
     def finish(self) -> None:
         self.finish_count += 1
+
+
+def set_backend(topology: Peers, backend: Backend) -> None:
+    """Replace a node's state in place."""
+    assert isinstance(topology.backends, dict)
+    topology.backends[backend.address] = backend
 
 
 def peers(*names: str, is_application: bool = False) -> Peers:
@@ -188,7 +192,7 @@ async def test_application_reconnects_once_to_a_single_address(
 
 async def test_node_with_only_a_cache_is_not_sent_a_filter_that_needs_a_database() -> None:
     topology = peers("r1", "p1")
-    topology.backends["r1"] = replace(topology.backends["r1"], has_database=False, has_cache=True)
+    set_backend(topology, replace(topology.backends["r1"], has_database=False, has_cache=True))
     request = list_request(index_uids=[UID], split_states=["Published"], limit=1)
     script = Script([], topology)
     await script.call()
@@ -216,7 +220,7 @@ async def test_read_leaves_an_unresponsive_node_only_for_an_alternative(
     topology = peers(*names)
     unresponsive = replace(topology.backends["r1"], problem="timed out")
     script = Script([], topology, is_response_arriving=is_response_arriving)
-    script.on_start = lambda: topology.backends.update(r1=unresponsive)
+    script.on_start = lambda: set_backend(topology, unresponsive)
     await script.call()
     assert script.attempts == expected
 
@@ -228,7 +232,7 @@ async def test_running_write_is_never_abandoned() -> None:
 
     def replace_primary() -> None:
         script.topology = peers("p1", "p2")
-        script.topology.backends["p1"] = unresponsive
+        set_backend(script.topology, unresponsive)
 
     script.on_start = replace_primary
     await script.call(PRIMARY_ONLY, "PublishSplits")

@@ -21,6 +21,7 @@ from tests.bench.environment import Deployment, Environment, wait_until_fresh
 from tests.bench.measurement import MIB, cpu_seconds, peak_memory_mib
 from tests.bench.report import Report, console
 from tests.bench.sizes import sized
+from tests.support.optional import present
 from tests.support.processes import NodeProcess
 
 SHARDS: Final = sized(10_000, smoke=200)
@@ -80,7 +81,7 @@ async def _measure_commands(deployment: Deployment, splits: int, report: Report)
     with console.status("Loading the cache"):
         replica = await deployment.start_cached_replica()
     config = directory / f"{replica.node_id}.json"
-    command = [*program, "cache", "save", backup, "--config", config]
+    command: list[str | Path] = [*program, "cache", "save", backup, "--config", config]
     save = await measure(
         f"cache save of {splits:,} splits", command, QW_DATA_DIR=str(replica.data_dir)
     )
@@ -136,7 +137,7 @@ async def _measure_shards(deployment: Deployment, report: Report) -> None:
 async def _observe_sync(deployment: Deployment, replica: NodeProcess) -> tuple[float, float]:
     """Return the database's and the node's CPU use in percent, while shards advance."""
     database_before = deployment.database_cpu_seconds(replica)
-    node_before = cpu_seconds(replica.pid)
+    node_before = cpu_seconds(present(replica.pid))
     started = time.monotonic()
     index_uids = itertools.cycle(corpus.INDEX_UIDS[:SHARDS])
     async with deployment.postgres.connection(deployment.database) as connection:
@@ -147,5 +148,5 @@ async def _observe_sync(deployment: Deployment, replica: NodeProcess) -> tuple[f
     elapsed = time.monotonic() - started
     return (
         100 * (deployment.database_cpu_seconds(replica) - database_before) / elapsed,
-        100 * (cpu_seconds(replica.pid) - node_before) / elapsed,
+        100 * (cpu_seconds(present(replica.pid)) - node_before) / elapsed,
     )

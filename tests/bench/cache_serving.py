@@ -19,6 +19,7 @@ from tests.bench.measurement import Contender, compare_cpu_ms, cpu_seconds, peak
 from tests.bench.report import Report
 from tests.bench.sizes import sized
 from tests.support.endpoints import read_metric
+from tests.support.optional import present
 from tests.support.processes import NodeProcess
 
 
@@ -75,14 +76,14 @@ async def run(environment: Environment, report: Report) -> None:
         misses_before = await read_metric(node, MISSES_METRIC)
 
         async def compare(case: Case, other: Contender, other_name: str) -> None:
-            costs = await compare_cpu_ms(
+            cost, baseline_cost = await compare_cpu_ms(
                 await _contender(case, node, node.address),
                 other,
                 rounds=environment.settings.rounds,
                 requests=case.requests,
             )
             name = f"Node CPU, cached vs. {other_name}: {case.name}"
-            report.add_ratio(name, *costs, "ms", limit=case.limit)
+            report.add_ratio(name, cost, baseline_cost, "ms", limit=case.limit)
 
         for case in BASELINE_CASES:
             await compare(case, await _contender(case, baseline, address), "prebuilt")
@@ -98,13 +99,13 @@ async def run(environment: Environment, report: Report) -> None:
 
         misses = await read_metric(node, MISSES_METRIC) - misses_before
         report.add("Cache misses in this suite", misses, "", limit=0)
-        report.add("Peak node memory", peak_memory_mib(node.pid), "MiB", limit=160)
+        report.add("Peak node memory", peak_memory_mib(present(node.pid)), "MiB", limit=160)
 
 
 async def _contender(case: Case, server: ChildProcess, address: str) -> Contender:
     replay = await Replay.prepare(address, case.request)
     work = partial(replay.run, case.requests, case.concurrency)
-    return Contender(work, partial(cpu_seconds, server.pid))
+    return Contender(work, partial(cpu_seconds, present(server.pid)))
 
 
 async def _measure_latency_under_load(node: NodeProcess, report: Report) -> None:

@@ -21,6 +21,7 @@ from tests.bench.report import Report, console
 from tests.bench.sizes import sized
 from tests.support.cluster import create_index_request
 from tests.support.endpoints import read_metric
+from tests.support.optional import present
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
@@ -117,13 +118,15 @@ async def run(environment: Environment, report: Report) -> None:
                 name = "First load vs. COPY of the same rows"
                 report.add_ratio(name, load_seconds, copy_seconds, "s", limit=8)
                 report.add("Database CPU for the first load", database_cpu, "s")
-                report.add("Node CPU for the first load", cpu_seconds(replica.pid), "s")
+                report.add("Node CPU for the first load", cpu_seconds(present(replica.pid)), "s")
                 report.add("Disk space", disk_mib(replica.data_dir), "MiB")
 
                 with console.status("Observing one reconciliation cycle"):
                     await _measure_steady_state(deployment, replica, writer, report)
                 await _measure_bulk_mark(deployment, replica, caller, report)
-                report.add("Peak node memory", peak_memory_mib(replica.pid), "MiB", limit=120)
+                report.add(
+                    "Peak node memory", peak_memory_mib(present(replica.pid)), "MiB", limit=120
+                )
                 await _measure_recovery(deployment, replica, load_seconds, report)
         await _measure_startup_during_outage(deployment, replica, report)
 

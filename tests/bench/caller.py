@@ -13,6 +13,7 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing import consistency
 from tests.bench.corpus import Request
 from tests.support.documents import Document, compact, uid_message
+from tests.support.plain import stream_method, unary_method
 
 CHANNEL_OPTIONS: Final = (
     ("grpc.max_receive_message_length", -1),
@@ -40,7 +41,7 @@ class Caller:
 
     def start(self, request: Request) -> grpc.aio.UnaryStreamCall[bytes, bytes]:
         """Start a call. On the wire, a unary response is a stream of one message."""
-        method = self._channel.unary_stream(request.path)
+        method = stream_method(self._channel, request.path)
         return method(request.payload, timeout=TIMEOUT_SECONDS, wait_for_ready=True)
 
     async def fetch(self, request: Request) -> list[bytes]:
@@ -49,7 +50,7 @@ class Caller:
 
     async def unary(self, request: Request) -> bytes:
         """Call a unary RPC, which costs the client less than `fetch`."""
-        return await self._channel.unary_unary(request.path)(request.payload, wait_for_ready=True)
+        return await unary_method(self._channel, request.path)(request.payload, wait_for_ready=True)
 
     async def drain(self, request: Request) -> float:
         """Discard the response as it arrives. Returns the time to its first message in seconds."""

@@ -7,6 +7,7 @@ from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from pathlib import Path
 
 from proxy.roles import Role
 from tests.bench import application, corpus
@@ -14,6 +15,7 @@ from tests.bench.environment import Environment
 from tests.bench.measurement import peak_memory_mib
 from tests.bench.report import Report
 from tests.bench.sizes import IS_SMOKE_RUN
+from tests.support.optional import present
 from tests.upgrade.releases import CURRENT, PREVIOUS_VERSION, Release, install
 
 
@@ -25,8 +27,8 @@ class Application:
 
     async def attempt(self, command: str) -> tuple[float, str]:
         """Run a command on the large index, and return its seconds and its outcome."""
-        self.process.stdin.write(f"{command} {corpus.LARGE_INDEX}\n".encode())
-        seconds, outcome = (await self.process.stdout.readline()).decode().split()
+        present(self.process.stdin).write(f"{command} {corpus.LARGE_INDEX}\n".encode())
+        seconds, outcome = (await present(self.process.stdout).readline()).decode().split()
         return float(seconds), outcome
 
     async def time(self, command: str) -> float:
@@ -39,13 +41,13 @@ class Application:
 @asynccontextmanager
 async def open_application(release: Release, *seeds: str) -> AsyncIterator[Application]:
     """Yield an application that has made its first read."""
-    command = [release.python, "-I", application.__file__, *seeds]
+    command: list[str | Path] = [release.python, "-I", application.__file__, *seeds]
     process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE)
     try:
         await Application(process).time("read")
         yield Application(process)
     finally:
-        process.stdin.close()
+        present(process.stdin).close()
         await process.wait()
 
 

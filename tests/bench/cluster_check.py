@@ -13,6 +13,7 @@ from tests.bench.environment import Deployment, Environment
 from tests.bench.measurement import tree_cpu_seconds
 from tests.bench.report import Report, console
 from tests.bench.sizes import sized
+from tests.support.optional import present
 
 SPLITS: Final = sized(1_000_000, smoke=1000)
 # Without the index, this is long enough for several scans.
@@ -51,10 +52,10 @@ async def _measure(deployment: Deployment, primaries: list[str], seconds: float)
     with console.status("Observing the check"):
         # A node scans twice before it paces itself.
         await asyncio.sleep(1.5 * INTERVAL_SECONDS)
-        before = tree_cpu_seconds(deployment.postgres.pid)
+        before = tree_cpu_seconds(present(deployment.postgres.pid))
         started = time.monotonic()
         await asyncio.sleep(seconds)
-    cpu_seconds = tree_cpu_seconds(deployment.postgres.pid) - before
+    cpu_seconds = tree_cpu_seconds(present(deployment.postgres.pid)) - before
     elapsed = time.monotonic() - started
     await replica.terminate()
     return 100 * cpu_seconds / elapsed

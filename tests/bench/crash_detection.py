@@ -23,6 +23,7 @@ from tests.bench.measurement import cpu_seconds
 from tests.bench.report import Report
 from tests.gossip.search_cluster import WARM_UP_SECONDS, SearchCluster, chitchat_failure_detector
 from tests.gossip.support import ack, encode, node_delta, syn
+from tests.support.optional import present
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
@@ -158,10 +159,10 @@ async def _measure_gaps(environment: Environment, report: Report, *, is_throttle
                 await observe("four long lists", repeat(lambda: caller.drain(request), 20, 4))
                 request = corpus.list_indexes("*")
                 await observe("lists of all indexes", repeat(lambda: caller.drain(request), 20, 4))
-            cpu_before = cpu_seconds(node.pid)
+            cpu_before = cpu_seconds(present(node.pid))
             await observe("idle", asyncio.sleep(IDLE_SECONDS))
             if not is_throttled:
-                percent = 100 * (cpu_seconds(node.pid) - cpu_before) / IDLE_SECONDS
+                percent = 100 * (cpu_seconds(present(node.pid)) - cpu_before) / IDLE_SECONDS
                 report.add(f"Idle node CPU with {SEARCHERS} searchers, of one core", percent, "%")
             for task in background:
                 task.cancel()

@@ -19,6 +19,7 @@ from tests.bench.measurement import Contender, compare_cpu_ms, cpu_seconds
 from tests.bench.report import Report
 from tests.bench.sizes import IS_SMOKE_RUN, sized
 from tests.support.documents import ULID_TEXT, days_of_year
+from tests.support.optional import present
 
 SERVICES: Final = sized(20, smoke=2)
 YEARS: Final = range(sized(2020, smoke=2026), 2027)
@@ -35,7 +36,9 @@ async def run(environment: Environment, report: Report) -> None:
         }
         for name, node in nodes.items():
             async with Caller(node.address) as caller:
-                contender = Contender(partial(caller.unary, year), partial(cpu_seconds, node.pid))
+                contender = Contender(
+                    partial(caller.unary, year), partial(cpu_seconds, present(node.pid))
+                )
                 rounds = environment.settings.rounds
                 (cpu_ms,) = await compare_cpu_ms(contender, rounds=rounds, requests=1)
                 report.add(

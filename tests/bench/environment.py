@@ -25,6 +25,7 @@ from tests.bench.measurement import cpu_seconds, reaped_cpu_seconds
 from tests.bench.sizes import IS_SMOKE_RUN, sized
 from tests.support.cluster import Cluster, cluster_with_postgres, create_index_request
 from tests.support.fork_server import ForkServer
+from tests.support.optional import present
 from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.quickwit import QuickwitProcess
 from tests.support.waiting import until
@@ -133,7 +134,7 @@ class Deployment:
 
         All exited backends are included, because parallel query workers leave no other trace.
         """
-        total = reaped_cpu_seconds(self.postgres.pid)
+        total = reaped_cpu_seconds(present(self.postgres.pid))
         for backend in psutil.Process(self.postgres.pid).children():
             with suppress(OSError, psutil.NoSuchProcess):
                 if node.name in " ".join(backend.cmdline()).split():

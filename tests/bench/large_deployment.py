@@ -22,6 +22,7 @@ from tests.bench.environment import Deployment, Environment, Settings, wait_unti
 from tests.bench.measurement import MIB, disk_mib, peak_memory_mib
 from tests.bench.report import Report, console
 from tests.support.endpoints import read_metric
+from tests.support.optional import present
 from tests.support.processes import NodeProcess
 
 PUBLISHES_PER_SECOND: Final = 30
@@ -115,7 +116,9 @@ async def _measure_sizing(
     cpu_loaded = deployment.database_cpu_seconds(replica)
     report.add("Database CPU for the first load", cpu_loaded - cpu_before, "s")
     report.add("Disk space", disk_mib(replica.data_dir), "MiB")
-    report.add("Peak node memory, first load", peak_memory_mib(replica.pid), "MiB", limit=256)
+    report.add(
+        "Peak node memory, first load", peak_memory_mib(present(replica.pid)), "MiB", limit=256
+    )
     await asyncio.sleep(STEADY_STATE_SECONDS)
     percent = 100 * (deployment.database_cpu_seconds(replica) - cpu_loaded) / STEADY_STATE_SECONDS
     report.add("Database CPU for steady-state sync, of one core", percent, "%")
@@ -152,7 +155,9 @@ async def _measure_cached_lists(replica: NodeProcess, splits: int, report: Repor
         report.add(f"First message of all splits, cached: {name}", seconds, "s", limit=1)
         seconds = max(result.seconds for result in results)
         report.add(f"Time to list all splits, cached: {name}", seconds, "s")
-    report.add("Peak node memory, four lists", peak_memory_mib(replica.pid), "MiB", limit=256)
+    report.add(
+        "Peak node memory, four lists", peak_memory_mib(present(replica.pid)), "MiB", limit=256
+    )
     report.add("Largest write-ahead log during the lists", max(wal_sizes) / MIB, "MiB", limit=64)
     report.add("Highest lag during the lists", max(lags), "s", limit=10)
 
@@ -161,7 +166,7 @@ async def _measure_sql_list(uncached: NodeProcess, splits: int, report: Report) 
     result = await _list_all(uncached, splits)
     report.add("First message of all splits, SQL", result.first_message_seconds, "s", limit=1)
     report.add("Time to list all splits, SQL", result.seconds, "s")
-    report.add("Peak node memory, SQL", peak_memory_mib(uncached.pid), "MiB", limit=256)
+    report.add("Peak node memory, SQL", peak_memory_mib(present(uncached.pid)), "MiB", limit=256)
 
 
 async def _measure_patterns(node: NodeProcess, path: str, report: Report) -> None:
@@ -183,7 +188,7 @@ async def _measure_restarts(deployment: Deployment, replica: NodeProcess, report
     await deployment.postgres.start()
     seconds = await wait_until_fresh(replica)
     report.add("Time to become fresh after a PostgreSQL restart", seconds, "s")
-    report.add("Peak node memory, overall", peak_memory_mib(replica.pid), "MiB", limit=256)
+    report.add("Peak node memory, overall", peak_memory_mib(present(replica.pid)), "MiB", limit=256)
     await replica.terminate()
     replica.start()
     report.add("Time to become fresh after a node restart", await wait_until_fresh(replica), "s")

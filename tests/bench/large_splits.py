@@ -12,6 +12,7 @@ from tests.bench.environment import Environment, wait_until_fresh
 from tests.bench.measurement import MIB, disk_mib, peak_memory_mib
 from tests.bench.report import Report
 from tests.bench.sizes import sized
+from tests.support.optional import present
 
 SPLITS: Final = sized(19_000, smoke=190)
 TAGS_PER_SPLIT: Final = 300
@@ -43,5 +44,7 @@ async def run(environment: Environment, report: Report) -> None:
             await caller.mark_for_deletion(corpus.LARGE_INDEX, split_ids)
         await wait_until_fresh(replica)
 
-        report.add("Peak node memory, cached", peak_memory_mib(replica.pid), "MiB", limit=145)
-        report.add("Peak node memory, SQL", peak_memory_mib(primary.pid), "MiB", limit=205)
+        report.add(
+            "Peak node memory, cached", peak_memory_mib(present(replica.pid)), "MiB", limit=145
+        )
+        report.add("Peak node memory, SQL", peak_memory_mib(present(primary.pid)), "MiB", limit=205)

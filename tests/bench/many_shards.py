@@ -23,6 +23,7 @@ from tests.bench.measurement import peak_memory_mib
 from tests.bench.report import Report
 from tests.bench.sizes import sized
 from tests.support.documents import uid_message
+from tests.support.optional import present
 from tests.support.processes import NodeProcess
 
 # By number of shards. Quickwit keeps 100,000 by default.
@@ -90,7 +91,7 @@ async def _measure(deployment: Deployment, count: int, report: Report) -> None:
         reconnect_seconds = await wait_until_fresh(replica)
 
     size = f"{count:,} shards"
-    memory_mib = peak_memory_mib(replica.pid)
+    memory_mib = peak_memory_mib(present(replica.pid))
     report.add(f"Peak node memory, {size}", memory_mib, "MiB", limit=MEMORY_LIMITS_MIB[count])
     report.add(f"Highest lag of a search, {size}", max(search_lags), "s", limit=5)
     report.add(f"Highest lag of the shards behind the splits, {size}", max(shard_lags), "s")

@@ -28,6 +28,7 @@ from tests.bench.report import Report
 from tests.bench.sizes import sized
 from tests.support.documents import uid_message
 from tests.support.metastore import UNCERTAIN, CallError
+from tests.support.plain import stream_method
 
 STATEMENT_SECONDS: Final = sized(0.3, smoke=0.01)
 MARKED_SPLITS: Final = sized((2000, 50_000), smoke=(100,))
@@ -137,7 +138,7 @@ async def count_failed_lists(address: str, lists: int, pause_seconds: float) -> 
     options = [*CHANNEL_OPTIONS, ("grpc.http2.bdp_probe", 0)]
 
     async def has_failed(channel: grpc.aio.Channel) -> bool:
-        stream = channel.unary_stream(request.path)(request.payload)
+        stream = stream_method(channel, request.path)(request.payload)
         await asyncio.sleep(pause_seconds)
         try:
             async for _ in stream:

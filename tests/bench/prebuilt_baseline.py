@@ -35,7 +35,7 @@ async def serve(address: str, node_address: str) -> None:
         for message in await get_response(rpc, payload):
             await context.write(message)
 
-    handlers = {}
+    handlers: dict[str, grpc.RpcMethodHandler] = {}
     for name, rpc in RPCS.items():
         if rpc.is_streaming:
             handlers[name] = grpc.unary_stream_rpc_method_handler(partial(handle_stream, name))

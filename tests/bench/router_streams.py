@@ -15,6 +15,7 @@ from tests.bench.environment import Deployment, Environment
 from tests.bench.measurement import peak_memory_mib
 from tests.bench.report import Report
 from tests.server.support import start_search, unbuffered_channel
+from tests.support.optional import present
 from tests.support.processes import NodeProcess
 from tests.upgrade.releases import CURRENT, PREVIOUS_VERSION, Release, install
 
@@ -52,7 +53,7 @@ async def run(environment: Environment, report: Report) -> None:
                 await _leave_unread(router, connections)
                 name = f"Peak router memory, {UNREAD_LISTS} unread lists, {callers}, {version}"
                 limit = MEMORY_LIMIT_MIB if release is CURRENT else None
-                report.add(name, peak_memory_mib(router.pid), "MiB", limit=limit)
+                report.add(name, peak_memory_mib(present(router.pid)), "MiB", limit=limit)
                 router.kill()
                 await process.wait(0)
 

@@ -15,6 +15,7 @@ from tests.bench.load_generator import Replay
 from tests.bench.measurement import Contender, compare_cpu_ms, cpu_seconds, peak_memory_mib
 from tests.bench.report import Report, SearchCost
 from tests.bench.sizes import sized
+from tests.support.optional import present
 from tests.support.processes import NodeProcess
 from tests.support.quickwit import QuickwitProcess
 
@@ -36,7 +37,10 @@ async def run(environment: Environment, report: Report) -> None:
             deployment = await stack.enter_async_context(environment.deploy(splits))
             cached_nodes[splits] = await deployment.start_cached_replica()
             uncached = await deployment.start_uncached_replica()
-            nodes = {CACHED: cached_nodes[splits], UNCACHED: uncached}
+            nodes: dict[str, NodeProcess | QuickwitProcess] = {
+                CACHED: cached_nodes[splits],
+                UNCACHED: uncached,
+            }
             if settings.quickwit is not None:
                 nodes[QUICKWIT] = await deployment.start_quickwit(settings.quickwit)
             for name, node in nodes.items():
@@ -49,17 +53,17 @@ async def run(environment: Environment, report: Report) -> None:
                 node = cached_nodes[splits]
                 replay = await _prepare_hour(node.address, round(splits * position))
                 work = partial(replay.run, COMPARED_REQUESTS, CONCURRENCY)
-                contenders.append(Contender(work, partial(cpu_seconds, node.pid)))
-            costs = await compare_cpu_ms(
+                contenders.append(Contender(work, partial(cpu_seconds, present(node.pid))))
+            cost, baseline_cost = await compare_cpu_ms(
                 *contenders, rounds=settings.rounds, requests=COMPARED_REQUESTS
             )
             name = f"Node CPU, {window} hour of {settings.splits:,} vs. 100,000 cached splits"
-            report.add_ratio(name, *costs, "ms", limit=1.35)
+            report.add_ratio(name, cost, baseline_cost, "ms", limit=1.35)
 
-        memory_before = peak_memory_mib(uncached.pid)
+        memory_before = peak_memory_mib(present(uncached.pid))
         async with Caller(uncached.address) as caller:
             await caller.drain(corpus.list_splits(corpus.LARGE_INDEX))
-        growth = peak_memory_mib(uncached.pid) - memory_before
+        growth = peak_memory_mib(present(uncached.pid)) - memory_before
         name = f"Growth of peak node memory, listing {settings.splits:,} splits by SQL"
         report.add(name, growth, "MiB", limit=16)
 
@@ -80,13 +84,13 @@ async def _measure_search(
     await replay.run(WARM_UP_REQUESTS, CONCURRENCY)
 
     database_cpu_before = deployment.database_cpu_seconds(node)
-    node_cpu_before = cpu_seconds(node.pid)
+    node_cpu_before = cpu_seconds(present(node.pid))
     started = time.monotonic()
     requests = 0
     while (elapsed := time.monotonic() - started) < seconds:
         await replay.run(BATCH_REQUESTS, CONCURRENCY)
         requests += BATCH_REQUESTS
-    node_cpu = cpu_seconds(node.pid) - node_cpu_before
+    node_cpu = cpu_seconds(present(node.pid)) - node_cpu_before
     database_cpu = deployment.database_cpu_seconds(node) - database_cpu_before
     return SearchCost(
         node=name,

@@ -67,9 +67,11 @@ async def run(environment: Environment, report: Report) -> None:
                         start_searcher(uses_proxy=False) as theirs,
                     ):
                         for case, path in paths.items():
-                            medians = await _median_latencies_ms([ours, theirs], path, rounds)
+                            our_ms, their_ms = await _median_latencies_ms(
+                                [ours, theirs], path, rounds
+                            )
                             name = f"Latency vs. Quickwit's replica, {distance}: {case}"
-                            report.add_ratio(name, *medians, "ms")
+                            report.add_ratio(name, our_ms, their_ms, "ms")
 
 
 async def _fill(connection: asyncpg.Connection, splits: int) -> None:
@@ -118,7 +120,7 @@ async def _searcher(
 
 @asynccontextmanager
 async def running_quickwit(
-    binary: Path, cluster: Cluster, services: Sequence[str], **config: Any
+    binary: Path, cluster: Cluster, services: Sequence[str], /, **config: Any
 ) -> AsyncIterator[QuickwitProcess]:
     """Run a Quickwit node, which is ready when the block starts."""
     node = QuickwitProcess(binary, cluster, services[0].replace("_", "-"), services, **config)

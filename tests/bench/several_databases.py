@@ -23,6 +23,7 @@ from tests.bench.measurement import Contender, compare_cpu_ms, cpu_seconds, peak
 from tests.bench.report import Report, console
 from tests.bench.sizes import sized
 from tests.support.endpoints import read_metric
+from tests.support.optional import present
 from tests.support.processes import NodeProcess
 
 DATABASE_COUNT: Final = sized(10, smoke=2)
@@ -62,14 +63,18 @@ async def run(environment: Environment, report: Report) -> None:
             with console.status("Loading the caches"):
                 await wait_until_fresh(node, LAG_REQUEST)
         name = "Node CPU for the first load, ten databases vs. one"
-        report.add_ratio(name, cpu_seconds(union.pid), cpu_seconds(single.pid), "s")
+        report.add_ratio(
+            name, cpu_seconds(present(union.pid)), cpu_seconds(present(single.pid)), "s"
+        )
         name = "Peak node memory during the first load, ten databases"
-        report.add(name, peak_memory_mib(union.pid), "MiB", limit=256)
+        report.add(name, peak_memory_mib(present(union.pid)), "MiB", limit=256)
 
         await _measure_searches(nodes, index_splits, environment.settings.rounds, report)
         await _measure_idle_cpu(whole, nodes, report)
-        report.add("Peak node memory, ten databases", peak_memory_mib(union.pid), "MiB", limit=256)
-        report.add("Peak node memory, one database", peak_memory_mib(single.pid), "MiB")
+        report.add(
+            "Peak node memory, ten databases", peak_memory_mib(present(union.pid)), "MiB", limit=256
+        )
+        report.add("Peak node memory, one database", peak_memory_mib(present(single.pid)), "MiB")
 
 
 async def _fill(index_uids: Sequence[str], splits: int, connection: asyncpg.Connection) -> None:
@@ -90,12 +95,17 @@ async def _measure_searches(
         assert replays[0].response_bytes > 0, "the response is empty"
         contenders = [
             Contender(
-                partial(replay.run, BATCH_REQUESTS, CONCURRENCY), partial(cpu_seconds, node.pid)
+                partial(replay.run, BATCH_REQUESTS, CONCURRENCY),
+                partial(cpu_seconds, present(node.pid)),
             )
             for node, replay in zip(nodes, replays, strict=True)
         ]
-        costs = await compare_cpu_ms(*contenders, rounds=rounds, requests=BATCH_REQUESTS)
-        report.add_ratio(f"Node CPU, ten databases vs. one: {name}", *costs, "ms", limit=limit)
+        cost, baseline_cost = await compare_cpu_ms(
+            *contenders, rounds=rounds, requests=BATCH_REQUESTS
+        )
+        report.add_ratio(
+            f"Node CPU, ten databases vs. one: {name}", cost, baseline_cost, "ms", limit=limit
+        )
 
     misses_before = await count_misses()
     hours = [corpus.list_splits(uid, corpus.last_hour(index_splits)) for uid in LARGE_INDEXES]
@@ -123,8 +133,8 @@ async def _measure_idle_cpu(
     union, single = nodes
     with console.status("Observing idle nodes"):
         union_node, single_node, union_database, single_database = await asyncio.gather(
-            percent_of_core(partial(cpu_seconds, union.pid)),
-            percent_of_core(partial(cpu_seconds, single.pid)),
+            percent_of_core(partial(cpu_seconds, present(union.pid))),
+            percent_of_core(partial(cpu_seconds, present(single.pid))),
             percent_of_core(partial(deployment.database_cpu_seconds, union)),
             percent_of_core(partial(deployment.database_cpu_seconds, single)),
         )

@@ -33,6 +33,7 @@ async def serve(address: str, uri: str) -> None:
         request: pb.IndexMetadataRequest, _: grpc.aio.ServicerContext
     ) -> pb.IndexMetadataResponse:
         row = await pool.fetchrow(_SELECT_INDEX, request.index_id)
+        assert row is not None
         return pb.IndexMetadataResponse(index_metadata_serialized_json=row["index_metadata_json"])
 
     async def list_splits(_: pb.ListSplitsRequest, context: grpc.aio.ServicerContext) -> None:
@@ -40,7 +41,7 @@ async def serve(address: str, uri: str) -> None:
         documents = ",".join([row["split_metadata_json"] for row in rows])
         await context.write(pb.ListSplitsResponse(splits_serialized_json=f"[{documents}]"))
 
-    handlers = {
+    handlers: dict[str, grpc.RpcMethodHandler] = {
         "IndexMetadata": grpc.unary_unary_rpc_method_handler(
             index_metadata,
             pb.IndexMetadataRequest.FromString,

@@ -22,6 +22,7 @@ from tests.bench.environment import STANDARD_SPLITS, SYNC_INDEXES, Deployment, E
 from tests.bench.measurement import Contender, compare_cpu_ms, tree_cpu_seconds
 from tests.bench.report import Report
 from tests.bench.sizes import sized
+from tests.support.optional import present
 from tests.support.processes import NodeProcess
 
 Operation = Callable[[], Awaitable[object]]
@@ -97,8 +98,8 @@ async def _measure_total_cpu(
             Contender(partial(repeat, operation, count, concurrency=16), clock)
             for operation in operations
         ]
-        costs = await compare_cpu_ms(*contenders, rounds=rounds, requests=count)
-        report.add_ratio(f"Total CPU, {name}", *costs, "ms", limit=limit)
+        cost, baseline_cost = await compare_cpu_ms(*contenders, rounds=rounds, requests=count)
+        report.add_ratio(f"Total CPU, {name}", cost, baseline_cost, "ms", limit=limit)
 
     async with (
         Caller(node.address) as direct,
@@ -178,14 +179,14 @@ async def _measure_database_cpu(
             partial(node.drain, corpus.list_splits(case.index_uid, case.hour)),
             partial(pool.fetch, statement, *arguments),
         )
-        clock = partial(tree_cpu_seconds, deployment.postgres.pid)
+        clock = partial(tree_cpu_seconds, present(deployment.postgres.pid))
         contenders = [
             Contender(partial(repeat, operation, requests, SESSIONS), clock)
             for operation in operations
         ]
-        costs = await compare_cpu_ms(*contenders, rounds=rounds, requests=requests)
+        cost, baseline_cost = await compare_cpu_ms(*contenders, rounds=rounds, requests=requests)
     name = f"Database CPU, our SQL vs. Quickwit's: {case.name}"
-    report.add_ratio(name, *costs, "ms", limit=case.limit)
+    report.add_ratio(name, cost, baseline_cost, "ms", limit=case.limit)
 
 
 async def _measure_wal(deployment: Deployment, node: Caller, report: Report) -> None:

@@ -208,7 +208,7 @@ class CacheHarness(MetastoreWriter):
 
     async def assert_matches_database(self, cache: Cache, uid: IndexUid) -> None:
         """Check that the cache and the standby agree on an index and its splits."""
-        requests = {
+        requests: dict[str, dict[str, object]] = {
             "IndexMetadata": {"index_uid": uid},
             "ListSplits": {"query_json": list_request(uid).query_json},
         }

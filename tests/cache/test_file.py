@@ -49,6 +49,7 @@ from tests.cache.support import (
     until_listed,
 )
 from tests.support.documents import compact, source_config
+from tests.support.optional import present
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("cache_logs")
@@ -148,10 +149,12 @@ async def test_reopened_file_is_served_with_its_age_for_24_hours(harness: CacheH
 
     async with harness.running_cache(ShiftedClock(23 * HOUR_SECONDS)) as cache:
         await until_listed(cache, uid, {"a", "b"})
-        assert 23 * HOUR_SECONDS < cache.status.lag(time.monotonic()) < 23 * HOUR_SECONDS + 30
+        assert (
+            23 * HOUR_SECONDS < present(cache.status.lag(time.monotonic())) < 23 * HOUR_SECONDS + 30
+        )
 
     async with harness.running_cache(ShiftedClock(25 * HOUR_SECONDS)) as cache:
-        await until(lambda: '"splits" does not exist' in cache.status.problem.detail)
+        await until(lambda: '"splits" does not exist' in present(cache.status.problem).detail)
         assert cache.reader is None
         await harness.execute("ALTER TABLE unreadable RENAME TO splits")
         await until_listed(cache, uid, {"a", "b", "c"})
@@ -181,7 +184,7 @@ async def test_unusable_files_are_discarded(
         async with harness.synced_cache() as cache:
             assert await listed(cache, uid) == {"a"}
         (record,) = (record for record in caplog.records if record.message == DISCARDED)
-        assert reason in record.reason
+        assert reason in vars(record)["reason"]
 
 
 async def test_file_is_rebuilt_when_a_read_finds_damage(
@@ -210,8 +213,8 @@ async def test_unusable_data_dir_is_reported_and_retried(harness: CacheHarness) 
     harness.options.data_dir.touch()
     async with harness.running_cache() as cache:
         await until(lambda: cache.status.state is CacheState.UNAVAILABLE)
-        assert cache.status.problem.code is ProblemCode.CACHE_DIRECTORY_UNUSABLE
-        assert "`data_dir`" in cache.status.problem.detail
+        assert present(cache.status.problem).code is ProblemCode.CACHE_DIRECTORY_UNUSABLE
+        assert "`data_dir`" in present(cache.status.problem).detail
         harness.options.data_dir.unlink()
         await harness.sync(cache)
 
@@ -225,10 +228,10 @@ async def test_full_volume_at_startup_does_not_discard_the_file(
     async with harness.running_cache() as cache:
         resource.setrlimit(resource.RLIMIT_FSIZE, (1024, limits[1]))
         try:
-            await until(lambda: cache.status.problem.code is not ProblemCode.CACHE_LOADING)
+            await until(lambda: present(cache.status.problem).code is not ProblemCode.CACHE_LOADING)
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-        assert cache.status.problem.code is ProblemCode.CACHE_DIRECTORY_UNUSABLE
+        assert present(cache.status.problem).code is ProblemCode.CACHE_DIRECTORY_UNUSABLE
         await harness.sync(cache)
     assert DISCARDED not in caplog.text
 
@@ -275,8 +278,8 @@ async def test_cache_that_does_not_fit_is_not_reloaded_until_the_data_shrinks(
     ) as cache:
         await harness.publish(uid, *numbered(100), node_id="node", tags=["x" * 20_000])
         await until(lambda: cache.status.state is CacheState.UNAVAILABLE)
-        assert cache.status.problem.code is ProblemCode.CACHE_TOO_LARGE
-        assert limit in cache.status.problem.detail
+        assert present(cache.status.problem).code is ProblemCode.CACHE_TOO_LARGE
+        assert limit in present(cache.status.problem).detail
         caplog.clear()
         await asyncio.sleep(0.5)
         assert DISCARDED not in caplog.text
@@ -347,6 +350,7 @@ async def test_large_splits_are_loaded_in_small_batches(harness: CacheHarness) -
     json_bytes = await QueryRunner(harness.primary.database).fetchval(
         "SELECT sum(octet_length(split_metadata_json)) FROM splits"
     )
+    assert isinstance(json_bytes, int)
     tracemalloc.start()
     try:
         async with harness.synced_cache():

@@ -6,6 +6,7 @@ import asyncio
 import os
 import random
 import time
+from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
 from typing import Any
 
@@ -88,7 +89,7 @@ class RandomWriter:
     async def _change_index(self, uid: Any, split_ids: list[str]) -> None:
         source = {"source_id": "kafka-a"}
         config = {"source_config_json": compact(source_config(num_pipelines=len(split_ids)))}
-        source_requests = {
+        source_requests: dict[str, Mapping[str, object]] = {
             "AddSource": config,
             "UpdateSource": config,
             "ToggleSource": source | {"enable": self._rng.random() < 0.5},

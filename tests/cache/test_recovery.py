@@ -12,8 +12,10 @@ import shutil
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, closing
+from functools import partial
 from pathlib import Path
 
+import grpc
 import pytest
 from msgspec.structs import replace
 
@@ -46,6 +48,7 @@ from tests.cache.support import (
     until_listed,
 )
 from tests.support.local import address, local_config, running
+from tests.support.optional import present
 from tests.support.plain import PlainClient
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
@@ -159,7 +162,7 @@ async def test_load_that_keeps_restarting_reports_why(
     monkeypatch.setattr(source.SyncSource, "all_digests", fail)
     async with harness.running_cache() as cache:
         await until(lambda: len(problems) >= 4)
-        assert problems[0].code is ProblemCode.CACHE_LOADING
+        assert present(problems[0]).code is ProblemCode.CACHE_LOADING
         assert set(problems[2:]) == {Problem(ProblemCode.CACHE_SYNC_FAILED, "the cause")}
         monkeypatch.undo()
         await until(lambda: cache.status.problem is None)
@@ -276,7 +279,7 @@ async def test_no_zeroed_block_changes_a_response(harness: CacheHarness) -> None
             reader = CacheReader(harness.file, damage.append)
             messages = []
             try:
-                async for message in reader.read(to_cache_query(request), 20_000):
+                async for message in reader.read(present(to_cache_query(request)), 20_000):
                     messages.append(message)
             except errors.Unavailable:
                 assert damage
@@ -289,7 +292,7 @@ async def test_no_zeroed_block_changes_a_response(harness: CacheHarness) -> None
 
     contents = harness.file.read_bytes()
     expected = await read_all()
-    assert len(expected[0]) > 1
+    assert len(present(expected[0])) > 1
     for offset in range(0, len(contents), BLOCK_BYTES):
         harness.file.write_bytes(contents)
         zero_block(harness.file, offset)
@@ -308,7 +311,7 @@ async def test_long_list_checks_all_pages_of_a_file_that_is_known_to_be_damaged(
     zero_block(harness.file, harness.file.read_bytes().index(b'"split_id":"000200"'))
     damage: list[DamagedFileError] = []
     reader = CacheReader(harness.file, damage.append)
-    query = to_cache_query(list_request(uid))
+    query = present(to_cache_query(list_request(uid)))
     with pytest.raises(errors.Unavailable):
         async for _ in reader.read(query, 20_000):
             pass
@@ -333,8 +336,10 @@ async def test_search_that_finds_damage_is_served_by_the_database(
     rpc = RPCS["ListSplits"]
 
     async def is_served_from_cache() -> bool:
-        method = client.channel.unary_stream(
-            rpc.path, response_deserializer=rpc.response_type.FromString
+        method: grpc.aio.UnaryStreamMultiCallable[bytes, pb.ListSplitsResponse] = (
+            client.channel.unary_stream(
+                rpc.path, response_deserializer=pb.ListSplitsResponse.FromString
+            )
         )
         call = method(list_request(uid).SerializeToString(), timeout=60)
         assert (
@@ -361,7 +366,7 @@ async def test_damaged_file_is_served_until_the_database_returns(harness: CacheH
             await until_problem(cache, ProblemCode.CACHE_SYNC_FAILED)
             with pytest.raises(errors.Unavailable):
                 await anext(read(cache, RPCS["ListSplits"], list_request(damaged_uid)))
-            assert cache.status.problem.code is ProblemCode.CACHE_REBUILD_PENDING
+            assert present(cache.status.problem).code is ProblemCode.CACHE_REBUILD_PENDING
             await until_connection_attempts_fail(harness)
             assert await listed(cache, intact_uid) == {"a"}
         await until(lambda: cache.status.problem is None)
@@ -380,7 +385,7 @@ async def test_damage_found_at_startup_waits_for_the_database(
     async with outage(harness), harness.running_cache() as cache:
         await until_problem(cache, ProblemCode.CACHE_REBUILD_PENDING)
         await until_connection_attempts_fail(harness)
-        assert cache.status.problem.code is ProblemCode.CACHE_REBUILD_PENDING
+        assert present(cache.status.problem).code is ProblemCode.CACHE_REBUILD_PENDING
         assert cache.status.is_available == is_readable
         if is_readable:
             assert await listed(cache, uid) == {"a"}
@@ -409,8 +414,11 @@ async def test_damage_to_any_table_or_index_is_repaired(harness: CacheHarness) -
 
 
 async def test_files_that_are_removed_while_in_use_are_rebuilt(harness: CacheHarness) -> None:
+    def has_replaced(cache: Cache, reader: CacheReader | None) -> bool:
+        return cache.reader not in (None, reader)
+
     def replace_with_copy(path: Path) -> None:
-        shutil.copy(path, path.with_name("copy")).replace(path)
+        Path(shutil.copy(path, path.with_name("copy"))).replace(path)
 
     removals: list[Callable[[Path], object]] = [
         Path.unlink,
@@ -425,7 +433,7 @@ async def test_files_that_are_removed_while_in_use_are_rebuilt(harness: CacheHar
             reader = cache.reader
             remove(harness.file)
             await harness.publish(uid, f"{number:06}")
-            await until(lambda reader=reader: cache.reader not in (None, reader))
+            await until(partial(has_replaced, cache, reader))
             await until_listed(cache, uid, set(numbered(number + 1)))
 
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import TypeVar
 
 import aiohttp
 import grpc
@@ -25,12 +26,14 @@ from tests.cache.history import IndexHistory, SearchView, Write
 from tests.cache.support import MetastoreWriter, decompress_indexes, list_request, response
 from tests.support.documents import index_config, uid_text
 from tests.support.endpoints import read_metric
-from tests.support.plain import open_channel
+from tests.support.plain import open_channel, stream_method
 from tests.support.processes import NodeProcess
 
 # Responses report their lag in whole milliseconds.
 LAG_RESOLUTION_SECONDS = 0.001
 LAST_RECONCILIATION = "metastore_proxy_cache_last_reconciliation_timestamp_seconds"
+
+ResponseT = TypeVar("ResponseT", bound=Message)
 
 
 def revision_of(config: dict) -> int:
@@ -56,7 +59,7 @@ class RecordedIndex:
 
     async def write_randomly(self, *, deletes_rows: bool) -> None:
         """Perform one random write."""
-        weights = {
+        weights: dict[Callable[[], Awaitable[object]], int] = {
             self.publish: 8,
             self.merge: 4,
             self.stage: 1,
@@ -139,6 +142,7 @@ class RecordedIndex:
         metadata_json = await QueryRunner(primary.database).fetchval(
             "SELECT index_metadata_json FROM indexes WHERE index_uid = $1", uid_text(self.uid)
         )
+        assert isinstance(metadata_json, str | None)
         splits = await response(primary, "ListSplits", query_json=list_request(self.uid).query_json)
         state = SearchView(
             frozenset(split["split_id"] for split in splits),
@@ -229,7 +233,7 @@ class RecordingReader:
     ) -> None:
         reconciled_as_of = self.reconciled_as_of
         messages, as_of, is_cached = await self._call(
-            channel, "ListSplits", list_request(index.uid, limit=limit)
+            channel, "ListSplits", list_request(index.uid, limit=limit), pb.ListSplitsResponse
         )
         split_ids = [
             split["split_id"]
@@ -244,20 +248,25 @@ class RecordingReader:
 
     async def _read_metadata(self, channel: grpc.aio.Channel, index: RecordedIndex) -> None:
         request = pb.ListIndexesMetadataRequest(index_id_patterns=[index.uid.index_id])
-        (message,), as_of, _ = await self._call(channel, "ListIndexesMetadata", request)
+        (message,), as_of, _ = await self._call(
+            channel, "ListIndexesMetadata", request, pb.ListIndexesMetadataResponse
+        )
         documents = decompress_indexes(message)
         revision = revision_of(documents[0]["index_config"]) if documents else None
         self._pending_checks.append(partial(index.history.check_revision, revision, as_of))
 
     async def _call(
-        self, channel: grpc.aio.Channel, rpc_name: str, request: Message
-    ) -> tuple[list[Message], float, bool]:
+        self,
+        channel: grpc.aio.Channel,
+        rpc_name: str,
+        request: Message,
+        response_type: type[ResponseT],
+    ) -> tuple[list[ResponseT], float, bool]:
         """Return the messages, the time up to which they are complete, and whether from a cache."""
-        rpc = RPCS[rpc_name]
-        method = channel.unary_stream(rpc.path, response_deserializer=rpc.response_type.FromString)
+        method = stream_method(channel, RPCS[rpc_name].path)
         sent_at = time.monotonic()
         call = method(request.SerializeToString(), timeout=3)
-        messages = [message async for message in call]
+        messages = [response_type.FromString(message) async for message in call]
         trailers = dict(await call.trailing_metadata())
         as_of = sent_at - float(trailers.get(LAG, "inf")) - LAG_RESOLUTION_SECONDS
         is_estimate = trailers.get(LAG_SOURCE) == "estimate"

@@ -13,6 +13,7 @@ from tests.cache.support import CacheHarness, list_request, listed, response, un
 from tests.cli.conftest import Run
 from tests.postgres.support import opened
 from tests.replication.support import monitoring
+from tests.support.optional import present
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until
 
@@ -55,8 +56,8 @@ async def test_cache_keeps_its_rows_and_queries_fail(
         await harness.execute("ALTER TABLE shards ENABLE ROW LEVEL SECURITY")
         await harness.execute("ALTER TABLE splits DISABLE ROW LEVEL SECURITY")
         await until(lambda: cache.status.is_syncing)
-        assert cache.status.problem.code is ProblemCode.CACHE_BACKUP_INCOMPLETE
-        assert CAUSE in cache.status.problem.detail
+        assert present(cache.status.problem).code is ProblemCode.CACHE_BACKUP_INCOMPLETE
+        assert CAUSE in present(cache.status.problem).detail
 
 
 @pytest.mark.parametrize("role", [Role.METASTORE, Role.READ_REPLICA])

@@ -72,7 +72,11 @@ async def test_timeout_can_be_unlimited(nodes: Nodes) -> None:
 
 
 async def test_metadata_keys_are_case_insensitive(nodes: Nodes) -> None:
-    pairs = [("X-Request-ID", "Ab"), ("X-Metastore-Consistency", "primary"), ("A-Bin", b"\xff")]
+    pairs: list[tuple[str, str | bytes]] = [
+        ("X-Request-ID", "Ab"),
+        ("X-Metastore-Consistency", "primary"),
+        ("A-Bin", b"\xff"),
+    ]
     async with nodes.client() as client:
         for metadata in (pairs, dict(pairs), grpc.aio.Metadata(*pairs)):
             await client.list_indexes(metadata=metadata)
@@ -81,12 +85,14 @@ async def test_metadata_keys_are_case_insensitive(nodes: Nodes) -> None:
 
 
 async def test_common_mistakes_are_explained(nodes: Nodes) -> None:
-    for name, value in (("options", {"max_lag": 5}), ("tls", True)):
+    wrong_types: dict[str, Any] = {"options": {"max_lag": 5}, "tls": True}
+    misspelled: dict[str, Any] = {"state": "Published"}
+    for name, value in wrong_types.items():
         with pytest.raises(TypeError, match=f"`{name}` must be a"):
             MetastoreClient("metastore:7281", **{name: value})
     async with nodes.client() as client:
         with pytest.raises(TypeError, match=r"^unexpected keyword argument 'state'"):
-            await anext(client.list_splits(state="Published"))
+            await anext(client.list_splits(**misspelled))
         with pytest.raises(RuntimeError, match="enter it once"):
             await client.__aenter__()
         await client.list_indexes()

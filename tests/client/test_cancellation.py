@@ -39,7 +39,9 @@ async def test_canceled_calls_free_their_responses(rpc_name: str) -> None:
         yield RESPONSE
 
     server = grpc.server(ThreadPoolExecutor(2))
-    methods = dict.fromkeys(RPCS, grpc.unary_stream_rpc_method_handler(respond))
+    methods: dict[str, grpc.RpcMethodHandler] = dict.fromkeys(
+        RPCS, grpc.unary_stream_rpc_method_handler(respond)
+    )
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(SERVICE, methods)])
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     server.start()

@@ -233,11 +233,11 @@ async def test_failing_listener_does_not_stop_updates(nodes: Nodes) -> None:
             changed.clear()
             await nodes.fresh.set_serving(is_serving)
             await changed.wait()
-            await client.wait_until(
-                lambda _, expected=is_serving: (
-                    expected is (state_of(client, nodes.fresh) is BackendState.SERVING)
-                )
-            )
+
+            def has_changed(_: object, expected: bool = is_serving) -> bool:
+                return expected is (state_of(client, nodes.fresh) is BackendState.SERVING)
+
+            await client.wait_until(has_changed)
 
 
 async def test_backends_are_polled_without_calls(nodes: Nodes) -> None:

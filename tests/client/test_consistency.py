@@ -14,6 +14,7 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.backends import BackendStatus
 from tests.client.conftest import Nodes
 from tests.client.fake_node import FakeNode, abort_with, failing, reporting, reporting_primary
+from tests.support.optional import present
 from tests.support.waiting import until
 
 REQUEST = pb.IndexMetadataRequest(index_id="hdfs-logs")
@@ -157,10 +158,12 @@ async def test_malformed_metadata_and_options_are_rejected(nodes: Nodes) -> None
     async with nodes.client() as client:
         with pytest.raises(errors.InvalidArgument, match="x-metastore-max-lag"):
             await client.rpc.index_metadata(REQUEST, metadata=[("x-metastore-max-lag", "soon")])
+        invalid: dict[str, Any] = {"consistency": "strong"}
         with pytest.raises(errors.InvalidArgument, match="consistency"):
-            await client.rpc.index_metadata(REQUEST, consistency="strong")
+            await client.rpc.index_metadata(REQUEST, **invalid)
+        invalid = {"metadata": ("id", "42")}
         with pytest.raises(errors.InvalidArgument, match="pairs"):
-            await client.rpc.index_metadata(REQUEST, metadata=("id", "42"))
+            await client.rpc.index_metadata(REQUEST, **invalid)
     assert sum(node.calls.total() for node in nodes.all) == 0
 
 
@@ -197,7 +200,7 @@ async def test_failed_write_counts_because_it_may_have_committed(
     writer: MetastoreClient, nodes: Nodes
 ) -> None:
     nodes.fresh.replication = reporting(30.0)
-    await writer.wait_until(lambda _: status(writer, nodes.fresh).lag > 29)
+    await writer.wait_until(lambda _: present(status(writer, nodes.fresh).lag) > 29)
     nodes.primary.unary = failing(errors.Db("connection lost"), times=1)
     with pytest.raises(errors.Db):
         await writer.rpc.create_index(WRITE)

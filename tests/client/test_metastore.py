@@ -8,7 +8,7 @@ import inspect
 import math
 import pickle
 import re
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Iterable
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime
 from pathlib import Path
@@ -112,8 +112,11 @@ async def test_results_and_errors_can_be_copied_and_pickled(metastore: Metastore
 
 async def test_empty_selection_selects_nothing(metastore: MetastoreClient) -> None:
     assert await metastore.list_indexes()
-    for consistency in ("eventual", "primary"):
-        for selection in ([], (), set(), iter([])):
+    # Untyped applications pass the levels as strings.
+    levels: list[Any] = ["eventual", "primary"]
+    for consistency in levels:
+        selections: list[Iterable[str]] = [[], (), set(), iter([])]
+        for selection in selections:
             assert await metastore.list_indexes(selection, consistency=consistency) == []
     for filters in ({"limit": 0}, {"node_id": ""}, {"tags": ""}):
         assert [split async for split in metastore.list_splits(**filters)] == []

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import grpc
 import pytest
 
@@ -38,7 +40,7 @@ def view(primaries: list[FakeNode], replicas: list[FakeNode]) -> proxy_pb2.GetCl
     return response
 
 
-def seeded(*seeds: FakeNode, **settings: int) -> MetastoreClient:
+def seeded(*seeds: FakeNode, **settings: Any) -> MetastoreClient:
     options = ClientOptions(settle_timeout=10.0, **settings)
     return MetastoreClient([seed.address for seed in seeds], allow_writes=True, options=options)
 

@@ -6,12 +6,13 @@ import asyncio
 import copy
 import itertools
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from proxy.proto.quickwit.common_pb2 import IndexUid
 from tests.support.documents import (
     Document,
     compact,
@@ -73,7 +74,7 @@ def summarize(value: Any) -> Any:
     """Summarize a request for a failure message, omitting default values from documents."""
     if isinstance(value, Message):
         parts = [f"{field.name}={summarize(content)}" for field, content in value.ListFields()]
-        if hasattr(value, "incarnation_id"):
+        if isinstance(value, IndexUid):
             return f"{value.index_id}:{uid_text(value)[-3:]}"
         return f"({', '.join(parts)})"
     if isinstance(value, str) and value[:1] in ("{", "["):
@@ -222,7 +223,10 @@ class ModelChecker:
     async def compare_times(self) -> None:
         """Assert that each split's timestamps changed if and only if the model's did."""
         sql = next(self.nodes).sql
-        tables = {"splits": self.model.splits, "metrics_splits": self.model.parquet["Metrics"]}
+        tables: dict[str, Mapping] = {
+            "splits": self.model.splits,
+            "metrics_splits": self.model.parquet["Metrics"],
+        }
         for table, model_splits in tables.items():
             columns = "create_timestamp, update_timestamp, publish_timestamp"
             rows = await sql.fetch(f"SELECT index_uid, split_id, {columns} FROM {table}")

@@ -6,7 +6,7 @@ Quickwit's own metastore ignores unknown fields and filters, and cannot read new
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -69,7 +69,8 @@ async def test_unknown_protobuf_field_is_rejected(metastore: MetastoreDriver) ->
 async def test_unknown_field_in_last_subrequest_opens_no_shard(metastore: MetastoreDriver) -> None:
     examples = await populate_metastore(metastore.call)
     subrequests = examples["OpenShards"]["subrequests"] * 2
-    request: Any = GetMessageClass(METHODS["OpenShards"].input_type)(subrequests=subrequests)
+    request_type: Callable[..., Any] = GetMessageClass(METHODS["OpenShards"].input_type)
+    request = request_type(subrequests=subrequests)
     request.subrequests[-1].MergeFromString(UNKNOWN_FIELD)
     async with metastore.assert_rejected("InvalidArgument", message=UPGRADE):
         await metastore.call("OpenShards", request)

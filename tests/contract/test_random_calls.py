@@ -100,7 +100,7 @@ class RequestGenerator:
 
     def __init__(self, checker: ModelChecker) -> None:
         self.checker = checker
-        self.deleted_uids: list[common_pb2.IndexUid] = []
+        self.deleted_uids: list[str] = []
 
     @property
     def model(self) -> Model:

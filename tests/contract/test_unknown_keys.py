@@ -51,7 +51,11 @@ async def test_unknown_keys_survive_every_change(metastores: list[MetastoreDrive
     parts = ("doc_mapping", "indexing_settings", "ingest_settings", "search_settings")
     new_source = compact(with_unknown_keys(source_config("new")))
     splits = compact([with_unknown_keys(split_metadata("s"))])
-    template = {"version": "0.9", "template_id": "logs", "index_id_patterns": ["logs-*"]}
+    template: dict[str, object] = {
+        "version": "0.9",
+        "template_id": "logs",
+        "index_id_patterns": ["logs-*"],
+    }
     template |= {"doc_mapping": config["doc_mapping"], "priority": 0}
 
     calls: list[tuple[str, dict[str, Any]]] = [

@@ -34,6 +34,7 @@ async def run_script(
     script: str,
     database: str,
     login: Credentials | None = None,
+    /,
     *,
     connect_to: str = "postgres",
     **variables: str,

@@ -9,12 +9,12 @@ import tempfile
 from functools import cache
 from pathlib import Path
 
-import kubernetes_validate
+import kubernetes_validate.utils
 import pytest
 from ruamel.yaml import YAML
 
 from proxy.config import NodeConfig, ProxySettings, load_config
-from proxy.node.state_tracker import DISCOVERY_TIMEOUT_SECONDS
+from proxy.upstream.primary_nodes import DISCOVERY_TIMEOUT_SECONDS
 from tests.deploy import values_schema
 from tests.deploy.helm import (
     Manifest,
@@ -124,7 +124,7 @@ def validate(manifests: list[Manifest], oldest_version: str = "1.27") -> None:
 
 @cache
 def _validate(manifest_json: str, version: str) -> None:
-    kubernetes_validate.validate(json.loads(manifest_json), version, strict=True)
+    kubernetes_validate.utils.validate(json.loads(manifest_json), version, strict=True)
 
 
 def workloads(manifests: list[Manifest]) -> list[Manifest]:
@@ -550,7 +550,7 @@ def test_read_only_router_does_not_restrict_primary_nodes() -> None:
 
 def reachable_ports(manifests: list[Manifest], peer: Manifest) -> set[tuple[str, int]]:
     """Return the `(component, port)` pairs that the network policies open to a peer."""
-    reachable = set()
+    reachable: set[tuple[str, int]] = set()
     for component in SERVICE_BY_COMPONENT:
         for rule in find_manifest(manifests, "NetworkPolicy", component)["spec"]["ingress"]:
             # To Kubernetes, an empty `from` means everyone.

@@ -57,5 +57,5 @@ def test_lock_file_is_up_to_date(lock_file: str) -> None:
         assert pins[name] in requirement.specifier, f"{name}: run make lock"
 
     tested_pins = read_pins("requirements.txt")
-    for name in pins.keys() & tested_pins.keys():
-        assert pins[name] == tested_pins[name], f"{name}: run make lock"
+    for shared in pins.keys() & tested_pins.keys():
+        assert pins[shared] == tested_pins[shared], f"{shared}: run make lock"

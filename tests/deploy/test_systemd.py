@@ -29,7 +29,7 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     installation.symlink_to(sys.prefix)
     unit = tmp_path / UNIT.name
     unit.write_text(UNIT.read_text().replace("/opt/metastore-proxy", str(installation)))
-    command = [find_program("systemd-analyze"), "verify", unit]
+    command: list[str | Path] = [find_program("systemd-analyze"), "verify", unit]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     # An invalid setting is only a warning. Other warnings may concern the host's own units.

@@ -57,7 +57,7 @@ def test_node_accepts_every_setting_that_the_schema_accepts(tmp_path: Path) -> N
     for path, schema in settings(build_schema()["properties"]["config"]):
         accepted = list(filter(Draft7Validator(schema).is_valid, CANDIDATES))
         assert any(value is not None for value in accepted), path
-        document = {"version": "0.8"}
+        document: dict[str, object] = {"version": "0.8"}
         if ".tls." in path or path.endswith(("allowed_writers", "_grace")):
             document |= BASE
         if path.endswith("allowed_writers"):

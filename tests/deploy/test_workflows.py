@@ -80,9 +80,9 @@ def test_release_publishes_signed_image_and_chart_and_notes(tmp_path: Path) -> N
         stub = tmp_path / name
         stub.write_text(STUB)
         stub.chmod(0o755)
-    with (tmp_path / "helm").open("a") as stub:
-        stub.write(f'[ "$1" != package ] || exec {find_program("helm")} "$@"\n')
-        stub.write(f'[ "$1" != push ] || echo "Digest: {CHART_DIGEST}" >&2\n')
+    with (tmp_path / "helm").open("a") as helm:
+        helm.write(f'[ "$1" != package ] || exec {find_program("helm")} "$@"\n')
+        helm.write(f'[ "$1" != push ] || echo "Digest: {CHART_DIGEST}" >&2\n')
     (checkout / "image.json").write_text(json.dumps(IMAGE_METADATA, indent=2))
     variables = {
         "PATH": f"{tmp_path}:{os.environ['PATH']}",

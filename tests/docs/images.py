@@ -20,7 +20,7 @@ from tests.docs.pages import ROOT
 from tests.support.browser import run_chromium
 from tests.support.cluster import dedicated_cluster
 from tests.support.local import create_sample_index
-from tests.support.plain import PlainClient
+from tests.support.plain import PlainClient, stream_method
 
 IMAGES: Final = ROOT / "docs" / "images"
 OUTAGE_SECONDS: Final = 45
@@ -50,7 +50,7 @@ async def generate_load(address: str) -> None:
     generator = random.Random(address)
     async with PlainClient(address) as client:
         # Like a searcher's, this call has no deadline.
-        list_splits = client.channel.unary_stream(RPCS["ListSplits"].path)
+        list_splits = stream_method(client.channel, RPCS["ListSplits"].path)
         await list_splits(pb.ListSplitsRequest(query_json=EMPTY_QUERY).SerializeToString()).read()
         while True:
             [index_id] = generator.choices(list(SPLITS_BY_INDEX), list(SPLITS_BY_INDEX.values()))

@@ -14,6 +14,7 @@ import signal
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 from typing import Final
 
 import aiohttp
@@ -96,7 +97,7 @@ class Machine:
             "PGPASSWORD": self._pair.password,
         }
         process = ChildProcess(file.name, self._directory)
-        in_checkout = ["sh", "-c", 'cd "$0" && exec "$@"', self._checkout]
+        in_checkout: list[str | Path] = ["sh", "-c", 'cd "$0" && exec "$@"', self._checkout]
         process.launch([*in_checkout, *command, file], environment)
         status = await process.wait(_TIMEOUT_SECONDS)
         assert status == 0, f"{file.read_text()}\n{process.log_tail()}"

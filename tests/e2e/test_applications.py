@@ -17,6 +17,7 @@ from proxy.roles import Role
 from tests.bench import corpus
 from tests.support.client_load import Outcome, run_load
 from tests.support.cluster import DATABASE, Cluster, create_index_request, dedicated_cluster
+from tests.support.optional import present
 from tests.support.relay import Relay
 from tests.support.waiting import until
 
@@ -79,7 +80,9 @@ async def test_nodes_behind_one_address_restart_in_turn(role: Role) -> None:
 
     assert [outcome for outcome in outcomes if outcome.error] == []
     assert max(outcome.seconds for outcome in outcomes) < SHUTDOWN_DELAY_SECONDS / 2
-    assert sorted(applied) == sorted(outcome.number for outcome in outcomes if outcome.is_write)
+    assert sorted(map(present, applied)) == sorted(
+        present(outcome.number) for outcome in outcomes if outcome.is_write
+    )
     assert len(applied) > 25 * RESTARTS
 
 

@@ -152,7 +152,11 @@ async def test_first_sigterm_drains_and_second_forces_shutdown(cluster: Cluster)
                 assert pid is not None
                 drains = node.count_in_log("draining")
                 shutdown = asyncio.create_task(node.terminate())
-                await until(lambda drains=drains: node.count_in_log("draining") > drains)
+
+                def is_draining(drains: int = drains) -> bool:
+                    return node.count_in_log("draining") > drains
+
+                await until(is_draining)
                 started = time.monotonic()
                 if signal_count == 2:
                     os.kill(pid, signal.SIGTERM)

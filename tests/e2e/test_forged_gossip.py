@@ -21,6 +21,7 @@ from tests.client.fake_node import FakeNode, reporting, reporting_primary
 from tests.gossip import support as gossip
 from tests.support.certificates import CertificateAuthority, tls_settings
 from tests.support.local import address, local_config, running
+from tests.support.optional import present
 from tests.support.plain import PlainClient
 from tests.support.waiting import until
 
@@ -44,7 +45,7 @@ async def announce(
     }
 
     def is_accepted() -> bool:
-        member = router.components.membership.view.get(node_id)
+        member = present(router.components.membership.view).get(node_id)
         return member is not None and member.is_ready
 
     seed = router.components.membership.gossip_address
@@ -55,7 +56,7 @@ async def announce(
 
 async def send_writes(router: Node, tls: TlsSettings | None = None) -> None:
     """Send writes through the router once it has tried to connect to all of its backends."""
-    await router.components.client.wait_until(
+    await present(router.components.client).wait_until(
         lambda backends: all(backend.state is not BackendState.CONNECTING for backend in backends)
     )
     async with MetastoreClient(
@@ -103,7 +104,7 @@ async def test_forged_primary_receives_nothing_with_mtls(tmp_path: Path) -> None
         announce(router, "untrusted", untrusted.address),
         announce(router, "misnamed", misnamed.address),
     ):
-        assert len(router.components.client.backends()) == 4
+        assert len(present(router.components.client).backends()) == 4
         await send_writes(router, tls)
     assert real.calls["CreateIndex"] == WRITES
     for forged in (plaintext, untrusted, misnamed):
@@ -134,7 +135,8 @@ async def test_static_backends_are_unaffected(discovery: str) -> None:
         ):
             await send_writes(router)
             assert {
-                backend.address: backend.role for backend in router.components.client.backends()
+                backend.address: backend.role
+                for backend in present(router.components.client).backends()
             } == {
                 primary.address: BackendRole.PRIMARY,
                 replica.address: BackendRole.REPLICA,

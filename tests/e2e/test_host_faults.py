@@ -80,8 +80,8 @@ async def test_nodes_need_neither_their_package_nor_its_dependencies(tmp_path: P
         for node in cluster.nodes:
             async with PlainClient(node.address) as client:
                 await client.call("IndexMetadata", pb.IndexMetadataRequest(index_id="web-logs"))
-            for path in ("/", "/status.json", "/status.txt", "/metrics"):
-                assert await read_text(node, path)
+            for page in ("/", "/status.json", "/status.txt", "/metrics"):
+                assert await read_text(node, page)
         await wait_for_text(replica, "/metrics", "metastore_proxy_cache_available 1")
         for node in cluster.nodes:
             assert await node.terminate() == 0

@@ -18,7 +18,7 @@ from tests.client.fake_node import FakeNode
 from tests.e2e.conftest import wait_until_not_ready
 from tests.support.cluster import DATABASE, Cluster, create_index_request, dedicated_cluster
 from tests.support.endpoints import read_text, wait_for_text
-from tests.support.plain import PlainClient
+from tests.support.plain import PlainClient, unary_method
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
@@ -153,8 +153,8 @@ async def test_lag_is_reported_consistently_with_quickwit_primary() -> None:
 
         await until(is_healthy)
         async with PlainClient(router.address) as routed, PlainClient(replica.address) as direct:
-            get_replication = direct.channel.unary_unary(
-                "/metastore.proxy.v1.ProxyService/GetReplication"
+            get_replication = unary_method(
+                direct.channel, "/metastore.proxy.v1.ProxyService/GetReplication"
             )
 
             async def is_cache_fresh() -> bool:

@@ -8,6 +8,7 @@ import os
 import shutil
 import signal
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import grpc
@@ -81,7 +82,7 @@ async def test_waiting_cache_keeps_serving_and_stops_a_rollout(cluster: Cluster)
         database=DATABASE,
     )
     for node in (replica, router):
-        await eventually(lambda node=node: assert_serves_stale_cache(node, index_uid))
+        await eventually(partial(assert_serves_stale_cache, node, index_uid))
 
     await server.execute(grant, database=DATABASE)
     await wait_for_text(replica, "/status.json", "lacks the newest splits")

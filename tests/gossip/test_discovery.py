@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from proxy.gossip.discovery import MembershipDiscovery, find_backends
+from proxy.gossip.membership import Membership
 from proxy.gossip.view import ROLE, ClusterView, MemberStatus, MemberView
 from proxy.routing.backends import BackendRole, DiscoveredBackend
 from tests.gossip.support import cluster_view, member_view
@@ -23,7 +24,7 @@ PRIMARY_BACKEND = DiscoveredBackend(BackendRole.PRIMARY, node_id="metastore-1", 
 REPLICA_BACKEND = DiscoveredBackend(BackendRole.REPLICA, node_id="replica-1")
 
 
-class FakeMembership:
+class FakeMembership(Membership):
     """Publishes cluster views under the test's control."""
 
     def __init__(self, *members: MemberView) -> None:
@@ -34,7 +35,7 @@ class FakeMembership:
         self.listeners.append(listener)
         listener(cluster_view(*self.members))
 
-    def publish(self, *members: MemberView) -> None:
+    def set_members(self, *members: MemberView) -> None:
         for listener in self.listeners:
             listener(cluster_view(*members))
 
@@ -80,14 +81,14 @@ async def test_listener_receives_changes_until_closed() -> None:
     source = MembershipDiscovery(membership)
     await source.open(updates.append)
     await source.open(updates.append)
-    membership.publish(METASTORE, ROUTER)
-    membership.publish(METASTORE, ROUTER, REPLICA)
+    membership.set_members(METASTORE, ROUTER)
+    membership.set_members(METASTORE, ROUTER, REPLICA)
     assert updates == [
         {"10.0.0.5:7281": PRIMARY_BACKEND},
         {"10.0.0.5:7281": PRIMARY_BACKEND, "10.0.0.6:7281": REPLICA_BACKEND},
     ]
     await source.close()
-    membership.publish()
+    membership.set_members()
     assert len(updates) == 2
 
 
@@ -96,11 +97,11 @@ async def test_isolated_node_keeps_its_backends() -> None:
     membership = FakeMembership(ME, METASTORE, REPLICA)
     await MembershipDiscovery(membership).open(updates.append)
     dead = [replace(member, status=MemberStatus.DEAD) for member in (METASTORE, REPLICA)]
-    membership.publish(ME, METASTORE, dead[1])
+    membership.set_members(ME, METASTORE, dead[1])
     assert updates[-1] == {"10.0.0.5:7281": PRIMARY_BACKEND}
-    membership.publish(ME, *dead)
-    membership.publish(ME)
+    membership.set_members(ME, *dead)
+    membership.set_members(ME)
     assert len(updates) == 2
     # Once any other member is live, the view is trusted again.
-    membership.publish(ME, ROUTER)
+    membership.set_members(ME, ROUTER)
     assert updates[-1] == {}

@@ -23,6 +23,7 @@ from proxy.problems import Problem, ProblemCode
 from proxy.roles import Role
 from tests.gossip.support import cluster_view, get, live, member_view, running
 from tests.gossip.test_membership import members
+from tests.support.optional import present
 from tests.support.waiting import until
 
 READY = MemberStatus.READY
@@ -166,7 +167,7 @@ async def test_router_offers_the_replica_service_at_most_once(
 ) -> None:
     monkeypatch.setattr("proxy.gossip.searcher_fallback.DEBOUNCE_SECONDS", 0.1)
     async with members(Role.ROUTER, Role.READ_REPLICA, proxy=settings) as [router, replica]:
-        own = (router.view.me, *router.view.fallback_members)
+        own = (present(router.view).me, *present(router.view).fallback_members)
         assert [member.node_id for member in own if member.offers_replica] == offered_by
         router.publish(Availability.READY, None)
         await until(lambda: router.is_fallback_active == bool(offered_by))

@@ -106,10 +106,11 @@ def test_first_install_before_quickwit(second: Installation) -> None:
     ):
         second.proxy.upgrade(layout)
         pod = next(iter(second.proxy.pods("read-replica")))
-        wait_until(
-            lambda pod=pod: "Searchers cannot find" in second.status(pod),
-            "the status says that Quickwit is missing",
-        )
+
+        def is_reported(pod: str = pod) -> bool:
+            return "Searchers cannot find" in second.status(pod)
+
+        wait_until(is_reported, "the status says that Quickwit is missing")
         second.proxy.uninstall()
         second.proxy.values = defaults
 

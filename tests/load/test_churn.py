@@ -31,7 +31,7 @@ from tests.server.support import create_splits, read_listing, start_search
 from tests.support.certificates import CertificateAuthority
 from tests.support.cluster import DATABASE, Cluster, dedicated_cluster
 from tests.support.crafted import crafted_patterns, crafted_tags
-from tests.support.plain import PlainClient, open_channel
+from tests.support.plain import PlainClient, open_channel, unary_method
 from tests.support.postgres import ScratchDatabase
 from tests.support.processes import NodeProcess
 from tests.support.tls import MutualTls, TlsPair
@@ -125,7 +125,7 @@ class Callers:
         options = [("grpc.use_local_subchannel_pool", 1)]
         request = pb.IndexMetadataRequest(index_id="logs").SerializeToString()
         async with open_channel(self._node.address, credentials, options) as channel:
-            await channel.unary_unary(RPCS["IndexMetadata"].path)(request, timeout=60)
+            await unary_method(channel, RPCS["IndexMetadata"].path)(request, timeout=60)
 
 
 # Each kind of churn, and the seconds between its steps.

@@ -18,6 +18,7 @@ from proxy import errors
 from proxy.client import ClientOptions, Consistency, MetastoreClient, Response
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
+from proxy.routing.backends import Eligibility
 from tests.support.cluster import DATABASE, Cluster, create_index_request, scaled
 from tests.support.load import LoadGenerator
 from tests.support.processes import PostgresServer
@@ -121,7 +122,9 @@ async def test_reads_respect_max_lag_while_replay_is_paused(cluster: Cluster) ->
 async def wait_for_stale_replicas(client: MetastoreClient, count: int) -> None:
     """Wait until exactly `count` replicas exceed the client's `max_lag`."""
     await client.wait_until(
-        lambda backends: [backend.eligibility for backend in backends].count("too_old") == count,
+        lambda backends: (
+            [backend.eligibility for backend in backends].count(Eligibility.TOO_OLD) == count
+        ),
         timeout=60,
     )
 

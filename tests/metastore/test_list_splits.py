@@ -170,7 +170,7 @@ class TestStream:
             " replace(split_metadata_json, 'indexer-1', repeat('x', 100000))"
             " WHERE split_id::int >= 1400"
         )
-        listed_ids = []
+        listed_ids: list[str] = []
         tracemalloc.start()
         try:
             async for message in list_splits(runner, list_request(sort_by="IndexUid", limit=limit)):

@@ -23,10 +23,12 @@ from proxy.cache.serving.reader import to_cache_query
 from proxy.metastore import Metastore
 from proxy.metastore.documents import StrictStruct
 from proxy.postgres import Database
+from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
 from tests.metastore.support import UID, list_request
 from tests.metastore.test_access import call
 from tests.support.metastore import METHODS
+from tests.support.optional import present
 from tests.support.requests import populate_metastore
 
 # The fields that Quickwit's own metastore does not use either.
@@ -74,7 +76,7 @@ def recording_reads(types: set[type]) -> Iterator[set[str]]:
 
         return has_field
 
-    def recorder(cls: type) -> Callable[[Any, str], Any]:
+    def recorder(cls: type[object]) -> Callable[[Any, str], Any]:
         original = cls.__getattribute__
         return lambda instance, name: get_attribute(original, instance, name)
 
@@ -85,10 +87,12 @@ def recording_reads(types: set[type]) -> Iterator[set[str]]:
 
 
 @contextmanager
-def assert_all_fields_are_read(request: Descriptor, *documents: type) -> Iterator[None]:
+def assert_all_fields_are_read(
+    request: Descriptor, *documents: type[StrictStruct]
+) -> Iterator[None]:
     """Check that the block reads every field of a request, and of the documents that it uses."""
     fields = [path[-1] for path in field_paths(request)]
-    messages = {GetMessageClass(field.containing_type) for field in fields}
+    messages = {GetMessageClass(present(field.containing_type)) for field in fields}
     # This check visits every nested message, without handling any.
     with (
         patch("proxy.metastore.metastore.reject_unknown_fields"),
@@ -96,7 +100,7 @@ def assert_all_fields_are_read(request: Descriptor, *documents: type) -> Iterato
         recording_reads(messages.union(documents)) as read,
     ):
         yield
-    declared = {f"{field.containing_type.name}.{field.name}" for field in fields}
+    declared = {f"{present(field.containing_type).name}.{field.name}" for field in fields}
     for document in documents:
         keys = {f"{document.__name__}.{key}" for key in document.__struct_fields__}
         if keys & read:
@@ -116,7 +120,9 @@ async def test_every_declared_field_is_read(database: Database, rpc: str) -> Non
     assert rpc in examples, "add an example request to tests/support/requests.py"
     request_type = RPCS[rpc].request_type
     requests = [request_type(**fields) for fields in (examples[rpc], *MORE_EXAMPLES.get(rpc, ()))]
-    with assert_all_fields_are_read(request_type.DESCRIPTOR, *StrictStruct.__subclasses__()):
+    with assert_all_fields_are_read(
+        pb.DESCRIPTOR.message_types_by_name[request_type.__name__], *StrictStruct.__subclasses__()
+    ):
         for request in requests:
             await serve(database, rpc, request)
 
@@ -154,7 +160,7 @@ async def test_every_enum_value_is_served_or_rejected(
 ) -> None:
     examples = await populate_metastore(partial(call, database))
     request = RPCS[rpc].request_type(**examples[rpc])
-    numbers = {value.name: value.number for value in path[-1].enum_type.values}
+    numbers = {value.name: value.number for value in present(path[-1].enum_type).values}
     rejected = set()
     for name, number in (numbers | {"undeclared": UNDECLARED_VALUE}).items():
         set_field(request, path, number)

@@ -72,12 +72,13 @@ async def test_timed_out_bulk_update_keeps_its_progress(
         await stage(runner, *map(split_metadata, split_ids))
     else:
         texts = [compact(parquet_split(name, UID)) for name in split_ids]
-        request = pb.StageMetricsSplitsRequest(index_uid=INDEX, splits_metadata_json=texts)
-        await parquet_splits.stage_splits(splits.SplitTable.METRICS, runner, request)
+        staging = pb.StageMetricsSplitsRequest(index_uid=INDEX, splits_metadata_json=texts)
+        await parquet_splits.stage_splits(splits.SplitTable.METRICS, runner, staging)
     if rpc.startswith("Delete"):
         await runner.execute(f"UPDATE {table} SET split_state = 'MarkedForDeletion'")
-    request = RPCS[rpc].request_type(index_uid=INDEX, split_ids=split_ids[::-1])
-    if "Opstamp" in rpc:
+    fields = {"index_uid": INDEX, "split_ids": split_ids[::-1]}
+    request = RPCS[rpc].request_type(**fields)
+    if isinstance(request, pb.UpdateSplitsDeleteOpstampRequest):
         request.delete_opstamp = 7
     await runner.execute(SLOW_TRIGGERS)
     try:
@@ -152,7 +153,8 @@ async def test_retry_skips_the_committed_slices(runner: QueryRunner, rpc: str) -
         CREATE TRIGGER counter BEFORE UPDATE OR DELETE ON splits EXECUTE FUNCTION count_statement()
     """)
     try:
-        request = RPCS[rpc].request_type(index_uid=INDEX, split_ids=split_ids)
+        fields = {"index_uid": INDEX, "split_ids": split_ids}
+        request = RPCS[rpc].request_type(**fields)
         await call_unary(Metastore(runner.database), RPCS[rpc], request)
         assert await runner.fetchval("SELECT last_value FROM statements WHERE is_called") == 1
     finally:

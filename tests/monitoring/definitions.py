@@ -45,7 +45,7 @@ def expand_variables(expression: str) -> str:
 
 def run_promtool(*arguments: str) -> None:
     """Run promtool and assert that it succeeds. Skips the test if promtool is not installed."""
-    command = [find_program("promtool"), *arguments]
+    command: list[str | Path] = [find_program("promtool"), *arguments]
     result = subprocess.run(
         command, cwd=PROMETHEUS_DIRECTORY, capture_output=True, text=True, check=False
     )

@@ -68,7 +68,7 @@ class PrometheusServer(ChildProcess):
 
     async def start(self) -> None:
         """Start the server, with the data of its earlier runs."""
-        command = [
+        command: list[str | Path] = [
             find_program("prometheus"),
             f"--config.file={self._write_config()}",
             f"--storage.tsdb.path={self._directory / 'data'}",

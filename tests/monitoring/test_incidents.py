@@ -94,6 +94,8 @@ async def test_every_cache_panel_has_data(prometheus: PrometheusServer) -> None:
 
 
 async def test_default_installation_has_no_red_or_empty_headline(tmp_path: Path) -> None:
+    prometheus: PrometheusServer
+
     async def check(panel: dict[str, Any]) -> None:
         (target,) = panel["targets"]
         samples = await prometheus.query(expand_variables(target["expr"]))

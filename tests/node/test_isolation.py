@@ -36,6 +36,11 @@ def is_connected(node: Node) -> bool:
 
 async def test_nodes_with_wrong_cluster_id_stay_unready(clean_database: ScratchDatabase) -> None:
     """A rollout starts one node per role, and they must not vouch for each other."""
+
+    async def wait_until_isolated(node: Node) -> None:
+        await until(lambda: live_members(node) == 2 and is_connected(node))
+        await until(lambda: node.state.report.has_wrong_cluster_id)
+
     async with gossip.running("searcher", keys=QUICKWIT_KEYS) as quickwit:
         config = local_config("metastore-1", Role.METASTORE, clean_database)
         config = with_seeds(config, quickwit.port, cluster_id="typo")
@@ -46,8 +51,7 @@ async def test_nodes_with_wrong_cluster_id_stay_unready(clean_database: ScratchD
             config = with_seeds(config, *seeds, cluster_id="typo")
             async with running(config, is_ready=False) as second:
                 for node in (first, second):
-                    await until(lambda node=node: live_members(node) == 2 and is_connected(node))
-                    await until(lambda node=node: node.state.report.has_wrong_cluster_id)
+                    await wait_until_isolated(node)
                     assert not node.state.is_ready
                     assert "is not in cluster `typo`" in not_ready_reason(node.state)
 

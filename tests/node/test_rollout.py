@@ -26,6 +26,7 @@ from tests.restore.conftest import Scenario, clean_process, harness, run, scenar
 from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.documents import uid_text
 from tests.support.local import address, local_config, running
+from tests.support.optional import present
 from tests.support.plain import wait_for_cache_sync
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until
@@ -107,7 +108,7 @@ async def test_node_is_not_ready_until_it_has_rebuilt_an_oversized_cache(
         async with running(config):
             pass
         inflate = run_sql(f"CREATE TABLE filler AS SELECT zeroblob({cache.max_size})")
-        inflate(cache_path(Path(config.data_dir), config.metastore_read_replica_uri))
+        inflate(cache_path(Path(config.data_dir), present(config.metastore_read_replica_uri)))
         may_discard = hold(monkeypatch, CacheContents, "decide")
         may_load = hold(monkeypatch, SyncSession, "recover")
         async with running(config, is_ready=False) as new:
@@ -167,11 +168,11 @@ async def test_waiting_peer_that_is_gone_still_counts_unless_it_has_shut_down(
         config = local_config("new", Role.READ_REPLICA, database, primary)
         async with running(config, is_ready=False) as new:
             await wait_for_problem(new, ProblemCode.PEER_CACHE_WAITING)
-            assert new.state.upstreams[0].report.cache.has_synced
+            assert present(new.state.upstreams[0].report.cache).has_synced
             if not is_announced:
                 await old.components.membership.close()
             await old_node.aclose()
-            await until(lambda: not new.state.report.peers.serving_replicas)
+            await until(lambda: not present(new.state.report.peers).serving_replicas)
             if not is_announced:
                 assert not new.state.is_ready
                 monkeypatch.setattr(state_tracker, "FROZEN_PEER_TIMEOUT_SECONDS", 0.0)
@@ -259,7 +260,7 @@ async def test_rollout_to_an_old_dump_stalls(
         async with outage(original) if has_moved else nullcontext():
             await restore(server, target.name, path, "--clean", "--single-transaction")
             await original.pair.wait_caught_up()
-            await until(lambda: old.state.report.upstreams[0].cache.newest_split)
+            await until(lambda: present(old.state.report.upstreams[0].cache).newest_split)
             config = replica_config("new", target.standby_uri, old)
             async with running(config, is_ready=False) as new:
                 await wait_for_problem(new, ProblemCode.PEER_CACHE_WAITING)

@@ -18,6 +18,7 @@ from proxy.status.model import Severity
 from tests.node.test_rollout import wait_for_problem, with_uri
 from tests.server.support import create_splits, wait_until_cached
 from tests.support.local import address, local_config, running
+from tests.support.optional import present
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until
 
@@ -56,7 +57,7 @@ async def test_recreated_database_is_reported_as_a_loss_by_every_node(
             )
             for node in nodes:
                 assert node.status.read().diagnostics[0].severity is Severity.ERROR
-                assert "tables are missing" in node.state.failure.detail
+                assert "tables are missing" in present(node.state.failure).detail
 
 
 @pytest.mark.parametrize(
@@ -97,7 +98,7 @@ async def test_cache_file_of_the_previous_user_is_named_and_kept(
     config = local_config("replica", Role.READ_REPLICA, migrated_database)
     async with running(config) as node:
         await until(lambda: node.state.report.upstreams[0].has_cache)
-    old_path = cache_path(Path(config.data_dir), config.metastore_read_replica_uri)
+    old_path = cache_path(Path(config.data_dir), present(config.metastore_read_replica_uri))
     contents = old_path.read_bytes()
 
     async with running(with_uri(config, migrated_database.uris_for(readonly_user)[0])) as node:

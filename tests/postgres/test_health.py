@@ -23,6 +23,7 @@ from tests.replication.support import (
     wait_until_usable,
     warnings_of,
 )
+from tests.support.optional import present
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until
 
@@ -44,7 +45,7 @@ async def test_suggested_grant_covers_only_the_metastore_tables(
     async with monitoring(Role.READ_REPLICA, uri, wait=False) as (_, monitor):
         await wait_for_problem(monitor, ProblemCode.PRIVILEGES_MISSING)
         assert monitor.report.warnings == ()
-        await run_suggested_grant(migrated_database, monitor.report.problem.detail)
+        await run_suggested_grant(migrated_database, present(monitor.report.problem).detail)
         await wait_until_usable(monitor)
         assert monitor.report.warnings == ()
     can_read = "SELECT has_table_privilege($1, 'payroll', 'SELECT')"
@@ -70,7 +71,7 @@ async def test_losing_an_essential_privilege_makes_the_database_unusable(
         for privilege in ("SELECT ON splits", "SELECT ON indexes", "USAGE ON SCHEMA public"):
             await migrated_database.execute(f"REVOKE {privilege} FROM PUBLIC, {readonly_user.user}")
             await wait_for_problem(monitor, ProblemCode.PRIVILEGES_MISSING)
-            await run_suggested_grant(migrated_database, monitor.report.problem.detail)
+            await run_suggested_grant(migrated_database, present(monitor.report.problem).detail)
             await wait_until_usable(monitor)
 
 

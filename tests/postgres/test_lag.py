@@ -27,6 +27,7 @@ from proxy.routing.primary_database import PrimaryDatabase
 from tests.postgres.pgbouncer import pgbouncer
 from tests.postgres.support import Network, database_at, paused_replay
 from tests.replication.support import WRITER
+from tests.support.optional import present
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
@@ -69,18 +70,18 @@ async def test_heartbeat_never_expires_on_any_server(
     await migrated_database.pair.wait_caught_up()
     for uri in (migrated_database.primary_uri, migrated_database.standby_uri):
         freshness = (await measure(uri)).freshness
-        assert freshness.source is LagSource.HEARTBEAT
-        assert started - 1 < freshness.as_of + age <= written
+        assert present(freshness).source is LagSource.HEARTBEAT
+        assert started - 1 < present(freshness).as_of + age <= written
 
 
 async def test_lag_is_an_estimate_without_access_to_a_heartbeat(
     migrated_database: ScratchDatabase, readonly_user: Credentials
 ) -> None:
-    assert (await measure(migrated_database.primary_uri)).freshness.is_estimate
+    assert present((await measure(migrated_database.primary_uri)).freshness).is_estimate
     await write_heartbeat(migrated_database)
     await migrated_database.execute(f"REVOKE ALL ON kv FROM {readonly_user.user}")
     uri, _ = migrated_database.uris_for(readonly_user)
-    assert (await measure(uri)).freshness.is_estimate
+    assert present((await measure(uri)).freshness).is_estimate
 
 
 @pytest.mark.parametrize("cause", ["missing row", "missing privilege", "lagging standby"])
@@ -97,7 +98,7 @@ async def test_missing_heartbeat_is_not_a_different_database(
         expected = await measure(uri, PrimaryDatabase(has_heartbeat=True))
         assert not expected.is_wrong_database
         assert expected.freshness is None
-        assert (await measure(uri, PrimaryDatabase())).freshness.is_estimate
+        assert present((await measure(uri, PrimaryDatabase())).freshness).is_estimate
 
 
 async def test_restored_heartbeat_does_not_make_the_right_database_a_different_one(
@@ -105,19 +106,21 @@ async def test_restored_heartbeat_does_not_make_the_right_database_a_different_o
 ) -> None:
     uri = migrated_database.primary_uri
     await write_heartbeat(migrated_database, 60.0)
-    primary = PrimaryDatabase((await measure(uri)).heartbeat.identity, timeline=2)
+    primary = PrimaryDatabase(present((await measure(uri)).heartbeat).identity, timeline=2)
     await migrated_database.execute(
         """UPDATE kv SET value = (value::jsonb || '{"identity": "1/1"}')::text"""
     )
     reading = await measure(uri, primary)
     assert not reading.is_wrong_database
-    assert reading.freshness.lag(time.monotonic()) > 60
+    assert present(reading.freshness).lag(time.monotonic()) > 60
 
 
 async def test_wrong_database_has_unknown_lag(migrated_database: ScratchDatabase) -> None:
     uri = migrated_database.primary_uri
     await write_heartbeat(migrated_database)
-    ours = PrimaryDatabase((await measure(uri)).heartbeat.identity, timeline=1, has_heartbeat=True)
+    ours = PrimaryDatabase(
+        present((await measure(uri)).heartbeat).identity, timeline=1, has_heartbeat=True
+    )
     assert (await measure(uri, ours)).freshness is not None
     for primary in (replace(ours, identity="1/1"), replace(ours, timeline=2)):
         reading = await measure(uri, primary)
@@ -142,7 +145,7 @@ async def test_pool_reports_the_lag_of_the_connection_that_reads(
 
         async def reads_from_current_server() -> bool:
             is_standby = await checked.fetchval("SELECT pg_is_in_recovery()")
-            assert (seen[-1].lag(time.monotonic()) > 60) == is_standby
+            assert (present(seen[-1]).lag(time.monotonic()) > 60) == is_standby
             return not is_standby
 
         try:
@@ -191,8 +194,8 @@ async def test_lag_is_read_in_each_transaction_behind_a_pooler(
             assert await checked.fetchval("SHOW transaction_read_only") == "on"
         finally:
             await database.pool.close()
-    assert seen[0].as_of > seen[1].as_of + 30
-    assert seen[2].is_estimate
+    assert present(seen[0]).as_of > present(seen[1]).as_of + 30
+    assert present(seen[2]).is_estimate
 
 
 async def test_skew_belongs_to_one_server_and_ends_when_the_clock_is_corrected(
@@ -205,7 +208,7 @@ async def test_skew_belongs_to_one_server_and_ends_when_the_clock_is_corrected(
 
     async def is_fresh() -> bool:
         await write_heartbeat(migrated_database)
-        return (await meter.read(primary)).freshness.lag(time.monotonic()) < 10
+        return present((await meter.read(primary)).freshness).lag(time.monotonic()) < 10
 
     try:
         await write_heartbeat(migrated_database, -30.0)

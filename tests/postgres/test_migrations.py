@@ -21,6 +21,7 @@ from proxy.postgres.schema import (
 )
 from tests.postgres.catalog import EXPECTED, SECTIONS, read_catalog
 from tests.postgres.support import Network, count_sessions, database_at, has_no_sessions
+from tests.support.optional import present
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until
 
@@ -333,7 +334,9 @@ class TestInspect:
     ) -> None:
         await migrated_database.execute(change)
         status = await inspect_schema(database_at(migrated_database.primary_uri))
-        assert status.problem.detail.startswith(cause.format(database=migrated_database.name))
+        assert present(status.problem).detail.startswith(
+            cause.format(database=migrated_database.name)
+        )
         assert {migration.version: migration.state for migration in status.migrations}[9] is state
 
     async def test_unknown_and_deferred_migrations_do_not_block_serving(

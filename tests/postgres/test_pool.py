@@ -11,7 +11,7 @@ import pytest
 
 from proxy import errors
 from proxy.config import PoolSettings, parse_postgres_uri
-from proxy.postgres import Connection, Database, QueryRunner
+from proxy.postgres import Database, QueryRunner
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.lag import LagMeter
 from proxy.postgres.server_info import ServerInfo, read_server_info
@@ -27,6 +27,7 @@ from tests.postgres.support import (
     unresponsive_server,
 )
 from tests.replication.support import monitoring, wait_for_warning, wait_until_cleared
+from tests.support.optional import present
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
@@ -110,7 +111,7 @@ async def test_connection_closed_right_after_login_is_replaced(
 ) -> None:
     failures = [asyncpg.InternalClientError("another operation is in progress")]
 
-    async def fail_once(connection: Connection) -> ServerInfo:
+    async def fail_once(connection: TrackedConnection) -> ServerInfo:
         if failures:
             raise failures.pop()
         return await read_server_info(connection)
@@ -236,7 +237,7 @@ async def test_last_connection_is_kept_while_logins_are_rejected(
     other_host: str,
 ) -> None:
     """The connection survives its lifetime, the query limit and the ping timeout."""
-    monkeypatch.setitem(asyncpg.create_pool.__kwdefaults__, "max_queries", 1)
+    monkeypatch.setitem(present(asyncpg.create_pool.__kwdefaults__), "max_queries", 1)
     monkeypatch.setattr("proxy.postgres.pool.PING_AFTER_IDLE_SECONDS", 0.0)
     monkeypatch.setattr("proxy.postgres.pool.PING_TIMEOUT_SECONDS", 0.0)
     settings = PoolSettings(max_lifetime=0.001)

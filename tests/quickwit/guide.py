@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from proxy.cli.demo.processes import ChildProcess
 from proxy.roles import Role
@@ -100,7 +100,7 @@ class Operator:
         assert await process.wait(TIMEOUT_SECONDS) == 0, process.log_tail(40)
         return process.log_tail(100)
 
-    async def value(self, sql: str, *arguments: object) -> object:
+    async def value(self, sql: str, *arguments: object) -> Any:
         """Query the primary database."""
         return await self._pair.primary.value(sql, *arguments, database=DATABASE)
 

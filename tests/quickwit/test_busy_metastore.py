@@ -14,7 +14,7 @@ from tests.quickwit.conftest import QuickwitLauncher, Reporter
 from tests.quickwit.test_slow_lists import SLOW_INDEXES
 from tests.support.cluster import DATABASE, Cluster, create_index_request
 from tests.support.documents import compact
-from tests.support.plain import PlainClient
+from tests.support.plain import PlainClient, stream_method
 from tests.support.waiting import until
 
 CONNECTIONS = 2
@@ -47,7 +47,7 @@ async def test_writes_are_reported_as_failing_only_when_the_database_hangs(
 
     async def list_forever() -> None:
         request = pb.ListSplitsRequest(query_json=compact(split_query()))
-        method = client.channel.unary_stream(RPCS["ListSplits"].path)
+        method = stream_method(client.channel, RPCS["ListSplits"].path)
         while True:
             await method(request.SerializeToString()).read()
 

@@ -184,8 +184,9 @@ async def test_table_lock_fails_the_probe_but_is_only_a_warning_on_a_primary_nod
             await blocker.execute(f"BEGIN; LOCK {table}")
             await wait_for_problem(replica, ProblemCode.LOCK_WAIT)
             await wait_for_warning(primary, ProblemCode.LOCK_WAIT)
-            assert not primary.report.is_usable
-            assert primary.report.problem is None
+            blocked = primary.report
+            assert not blocked.is_usable
+            assert blocked.problem is None
             # Abandoned probes must not pile up behind the lock.
             assert await count_sessions(migrated_database, MONITOR_SESSION) == 2
         await until(lambda: primary.report.is_usable and replica.report.is_usable)

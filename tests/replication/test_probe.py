@@ -20,6 +20,7 @@ from tests.replication.support import (
     wait_for_lag,
     wait_for_warning,
 )
+from tests.support.optional import present
 from tests.support.pairs import TemplatePair
 from tests.support.postgres import Credentials, ScratchDatabase, create_schema, select_only_user
 from tests.support.processes import PostgresPair
@@ -40,8 +41,8 @@ async def test_lag_grows_only_while_replay_is_paused(
         try:
             paused_at = time.monotonic()
             await wait_for_lag(replica, lambda lag: lag > 1.5)
-            assert lag_of(replica) > time.monotonic() - paused_at - 0.5
-            assert replica.report.heartbeat_age(time.monotonic()) > 1
+            assert present(lag_of(replica)) > time.monotonic() - paused_at - 0.5
+            assert present(replica.report.heartbeat_age(time.monotonic())) > 1
         finally:
             await pg.resume_replay()
         await wait_for_lag(replica, lambda lag: lag < 1)
@@ -52,7 +53,7 @@ async def test_standby_estimates_its_lag_without_a_heartbeat(
 ) -> None:
     async with monitoring(Role.READ_REPLICA, migrated_database.standby_uri) as (_, replica):
         await wait_for_lag(replica, lambda lag: lag < 1)
-        assert replica.report.freshness.is_estimate
+        assert present(replica.report.freshness).is_estimate
 
 
 async def test_promoted_standby_falls_behind_its_former_primary(

@@ -14,6 +14,7 @@ from tests.cache.conftest import harness
 from tests.cache.support import CacheHarness, MetastoreWriter
 from tests.cli.conftest import CommandResult, Run, clean_process, run
 from tests.support.metastore import empty_tables
+from tests.support.optional import present
 from tests.support.postgres import ScratchDatabase, scratch_database
 from tests.support.processes import PostgresPair
 
@@ -154,7 +155,7 @@ async def scenario(
 ) -> AsyncIterator[Scenario]:
     """Two empty metastores, with the environment set to save from one and restore to the other."""
     async with scratch_database(pg, template=migrated_template) as target:
-        original_uri = pg.standby_uri(harness.standby.database.uri.database)
+        original_uri = pg.standby_uri(present(harness.standby.database.uri.database))
         monkeypatch.setenv("QW_DATA_DIR", str(harness.options.data_dir))
         monkeypatch.setenv("QW_METASTORE_READ_REPLICA_URI", original_uri)
         monkeypatch.setenv("QW_METASTORE_URI", target.primary_uri)

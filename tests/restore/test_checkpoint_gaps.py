@@ -40,8 +40,8 @@ async def test_skipped_positions_are_logged(
         for interval in (("", "10"), ("10", "20"), ("25", "30")):
             await publish_range(harness, uid, source_id, *interval)
         (record,) = (item for item in caplog.records if "skipped source positions" in item.message)
-        assert (record.index, record.source) == ("logs", source_id)
-        assert record.partitions == {"1": "(20, 25]"}
+        assert (vars(record)["index"], vars(record)["source"]) == ("logs", source_id)
+        assert vars(record)["partitions"] == {"1": "(20, 25]"}
 
 
 async def test_replayable_sources_cannot_skip_positions(harness: MetastoreWriter) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import Run
+from tests.support.optional import present
 from tests.support.postgres import ScratchDatabase, select_only_user
 
 DATA = Path(__file__).with_name("data")
@@ -42,7 +43,7 @@ async def test_pipe_needs_only_the_data_directory(
     command = ["cat", BACKUP] if is_compressed else ["gzip", "-dc", BACKUP]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:  # noqa: ASYNC220
         monkeypatch.setattr("sys.stdin", process.stdout)
-        result = await run("restore", name.format(process.stdout.fileno()))
+        result = await run("restore", name.format(present(process.stdout).fileno()))
     assert result.status == 0, result
     assert CONTENTS.search(result.out)
     assert not list(tmp_path.iterdir())  # noqa: ASYNC240

@@ -25,6 +25,7 @@ from tests.cache.support import CacheHarness, run_sql
 from tests.cache.sync.test_replaced_database import until_saved
 from tests.cli.conftest import Run
 from tests.restore.conftest import Scenario
+from tests.support.optional import present
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
@@ -96,8 +97,8 @@ async def test_upgraded_node_keeps_a_file_whose_data_the_database_lacks(
 ) -> None:
     unpack(sample, harness.file)
     async with harness.running_cache() as cache:
-        await until(lambda: cache.status.problem.code is ProblemCode.CACHE_WAITING)
-        assert "index" in cache.status.problem.detail
+        await until(lambda: present(cache.status.problem).code is ProblemCode.CACHE_WAITING)
+        assert "index" in present(cache.status.problem).detail
         await harness.create_index("new")
         await until_saved(cache, DataLoss(indexes=1, splits=2, documents=30))
 

@@ -46,6 +46,7 @@ from tests.support.documents import (
 )
 from tests.support.local import address, local_config, running
 from tests.support.metastore import MetastoreDriver, empty_tables
+from tests.support.optional import present
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
@@ -153,7 +154,7 @@ async def write_history(scenario: Scenario, driver: MetastoreDriver, rng: Random
         # Polls cannot see every deleted row, so wait for a whole reconciliation.
         await scenario.original.sync(cache)
         now = time.time()
-        await until(lambda: cache.status.last_reconciliation > now)
+        await until(lambda: present(cache.status.last_reconciliation) > now)
         for table in BackupTable:
             await until_equal(scenario.original, table)
         await scenario.save_live_cache()

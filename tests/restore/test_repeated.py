@@ -14,6 +14,7 @@ from tests.restore.conftest import Scenario, select
 from tests.restore.test_newer import create_index_at, set_retention
 from tests.restore.test_restore import SHARDS, advance, create_index, metadata
 from tests.support.documents import offset, uid_text
+from tests.support.optional import present
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -59,7 +60,7 @@ async def test_guide_saves_the_forgotten_cache_rather_than_the_restored_one(
     guide = (ROOT / "docs" / "recovery-variants.md").read_text("utf-8")
     options = re.findall(r"reports `cache_waiting`, pass `(\S+)` to `cache save`", guide)
     node = scenario.original
-    name = node.standby.database.uri.database
+    name = present(node.standby.database.uri.database)
     monkeypatch.setenv("QW_METASTORE_URI", scenario.target_database.pair.primary_uri(name))
 
     async def empty_database() -> None:

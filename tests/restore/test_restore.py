@@ -25,6 +25,7 @@ from tests.cache.support import MetastoreWriter, response, root_page_offset, unt
 from tests.cache.sync.test_backup_poller import INSERT_SHARDS
 from tests.restore.conftest import Scenario, select
 from tests.support.documents import compact, delta, offset, source_config, uid_text
+from tests.support.optional import present
 from tests.support.postgres import ScratchDatabase, select_only_user
 from tests.support.requests import template
 from tests.support.waiting import until
@@ -211,7 +212,14 @@ async def test_killed_process_leaves_nothing_behind(scenario: Scenario) -> None:
     async with QueryRunner(scenario.target.primary.database).transaction() as connection:
         # The restore writes the templates after all indexes.
         await connection.execute("SELECT FROM index_templates FOR UPDATE")
-        command = [sys.executable, "-m", "proxy", "restore", scenario.path, "--yes"]
+        command: list[str | Path] = [
+            sys.executable,
+            "-m",
+            "proxy",
+            "restore",
+            scenario.path,
+            "--yes",
+        ]
         process = await asyncio.create_subprocess_exec(*command)
         await until_blocked(scenario)
         process.kill()
@@ -299,7 +307,8 @@ async def test_cache_of_the_target_finds_restored_splits(
     await original.execute("DELETE FROM splits WHERE split_id = 'kept'")
     await original.publish(uid, "newest")
     monkeypatch.setenv(
-        "QW_METASTORE_URI", original.pair.primary_uri(original.primary.database.uri.database)
+        "QW_METASTORE_URI",
+        original.pair.primary_uri(present(original.primary.database.uri.database)),
     )
     async with original.synced_cache() as cache:
         await until_listed(cache, uid, {"merged", "new", "newest"})
@@ -324,7 +333,8 @@ async def test_waiting_cache_resumes_after_a_restore(
         await original.execute("TRUNCATE indexes CASCADE")
         await until(lambda: cache.status.is_waiting)
         monkeypatch.setenv(
-            "QW_METASTORE_URI", original.pair.primary_uri(original.primary.database.uri.database)
+            "QW_METASTORE_URI",
+            original.pair.primary_uri(present(original.primary.database.uri.database)),
         )
         await scenario.restore("--yes")
         if is_ahead_by_publish:

@@ -26,10 +26,11 @@ from proxy.cache.sync import backup_poller, session
 from proxy.cache.sync.cpu_budget import CpuBudget
 from proxy.postgres.lag import LagMeter
 from proxy.restore import export
-from proxy.restore.backup_file import BackupFile
+from proxy.restore.backup_file import CHUNK_BYTES, BackupFile
 from tests.cache.support import CacheHarness, until_listed
 from tests.restore.conftest import Scenario
 from tests.restore.test_restore import edit, zero_a_page
+from tests.support.optional import present
 from tests.support.waiting import until
 
 
@@ -66,7 +67,7 @@ async def test_copy_is_one_snapshot_while_the_node_commits(
     uid = await original.create_index()
     await original.publish_copies(uid, 200)
     loop = asyncio.get_running_loop()
-    steps = []
+    steps: list[str] = []
 
     async with original.synced_cache() as cache:
 
@@ -108,7 +109,7 @@ async def test_partial_write_to_unbuffered_output_fails(scenario: Scenario) -> N
     await scenario.original.publish_copies(await scenario.original.create_index(), 200)
     await scenario.save()
     # One write must hold the whole file, and exceed the pipe's capacity.
-    assert 128 * 1024 < scenario.path.stat().st_size < export.CHUNK_BYTES
+    assert 128 * 1024 < scenario.path.stat().st_size < CHUNK_BYTES
     command = f"{shlex.quote(sys.executable)} -u -m proxy cache save - | head -c 1"
     process = await asyncio.create_subprocess_shell(command, stdout=PIPE, stderr=PIPE)
     out, err = await process.communicate()
@@ -224,7 +225,7 @@ async def test_unread_pipe_holds_no_snapshot(scenario: Scenario) -> None:
         command = [sys.executable, "-m", "proxy", "cache", "save", "-"]
         process = await asyncio.create_subprocess_exec(*command, stdout=PIPE)
         try:
-            assert await process.stdout.read(1) == b"S"
+            assert await present(process.stdout).read(1) == b"S"
             node.execute("CREATE TABLE later (value)")
             assert node.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone() == (0, 0, 0)
         finally:
@@ -249,7 +250,13 @@ async def test_signal_leaves_no_copy(scenario: Scenario) -> None:
     await scenario.save()
     scenario.path.unlink()
     for number in (signal.SIGTERM, signal.SIGHUP):
-        command = [sys.executable, "-c", SIGNALED_SAVE, str(number.value), scenario.path]
+        command: list[str | Path] = [
+            sys.executable,
+            "-c",
+            SIGNALED_SAVE,
+            str(number.value),
+            scenario.path,
+        ]
         process = await asyncio.create_subprocess_exec(*command, stderr=PIPE)
         _, err = await process.communicate()
         assert (process.returncode, err) == (128 + number, b"")
@@ -273,7 +280,7 @@ async def test_printed_time_stops_when_the_standby_stalls(scenario: Scenario) ->
 
         await until(header_is_from_a_later_second, lambda: cache.status)
         _, _, err = await scenario.run("cache", "save", str(scenario.path))
-    printed = re.search(r"1 splits, .* \((.*) UTC\)", err)[1]
+    printed = present(re.search(r"1 splits, .* \((.*) UTC\)", err))[1]
     assert started_at <= datetime.fromisoformat(f"{printed}Z").timestamp() <= stalled_at
 
 

@@ -13,6 +13,7 @@ from proxy.routing.backends import (
     Peers,
 )
 from tests.status.support import NOW, Peer, aged, backend, report_of
+from tests.support.optional import present
 
 DATABASES = [
     BackendDatabase("healthy", has_database=True, has_cache=True, freshness=aged(1)),
@@ -23,7 +24,7 @@ DATABASES = [
 
 
 def peers_of(*backends: Peer) -> Peers:
-    return report_of(backends=backends).peers
+    return present(report_of(backends=backends).peers)
 
 
 @pytest.mark.parametrize(

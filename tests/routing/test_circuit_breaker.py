@@ -9,6 +9,7 @@ from proxy.routing.circuit_breaker import (
     MAX_BACKOFF_SECONDS,
     CircuitBreaker,
 )
+from tests.support.optional import present
 
 
 def open_breaker(now: float = 0.0) -> CircuitBreaker:
@@ -25,7 +26,9 @@ def test_only_consecutive_failures_open_the_breaker() -> None:
         breaker.record_failure(0.0)
         breaker.record_success()
     assert breaker.open_until is None
-    assert INITIAL_BACKOFF_SECONDS / 2 <= open_breaker().open_until <= INITIAL_BACKOFF_SECONDS
+    assert (
+        INITIAL_BACKOFF_SECONDS / 2 <= present(open_breaker().open_until) <= INITIAL_BACKOFF_SECONDS
+    )
 
 
 def test_open_breaker_ignores_calls_that_started_earlier() -> None:
@@ -42,7 +45,7 @@ def test_successful_probe_closes_the_breaker() -> None:
     breaker.record_start(10.0)
     # Other calls are blocked until the probe finishes.
     assert not breaker.allows_call(10.0)
-    assert breaker.open_until == 10.0 + HALF_OPEN_TIMEOUT_SECONDS
+    assert present(breaker.open_until) == 10.0 + HALF_OPEN_TIMEOUT_SECONDS
     breaker.record_success()
     assert breaker.open_until is None
     assert not breaker.record_failure(11.0)
@@ -52,11 +55,11 @@ def test_failed_probe_doubles_the_backoff() -> None:
     breaker = open_breaker()
     backoff = INITIAL_BACKOFF_SECONDS
     for _ in range(12):
-        now = breaker.open_until
+        now = present(breaker.open_until)
         breaker.record_start(now)
         assert breaker.record_failure(now)
         backoff = min(MAX_BACKOFF_SECONDS, 2 * backoff)
-        assert backoff / 2 <= breaker.open_until - now <= backoff
+        assert backoff / 2 <= present(breaker.open_until) - now <= backoff
     assert backoff > INITIAL_BACKOFF_SECONDS
 
 

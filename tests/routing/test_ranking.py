@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import random
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -20,6 +21,7 @@ from proxy.routing.ranking import (
     best_usable,
     lowest_limit,
 )
+from tests.support.optional import present
 
 # Whole seconds make ties, and lags exactly at a limit, common.
 SECONDS = st.integers(0, 30).map(float)
@@ -69,7 +71,7 @@ def test_each_step_applies_only_if_the_previous_one_finds_nothing(
     if fresh:
         assert best == first_of(fresh)
     elif stale:
-        assert best == first_of(within(stale, min(map(age, stale)) + limits.preferred_lag))
+        assert best == first_of(within(stale, min(map(age, stale)) + present(limits.preferred_lag)))
     elif unusable:
         assert best
         assert all(candidate in unusable for candidate in best)
@@ -149,7 +151,7 @@ def test_frozen_cache_yields_only_to_a_working_candidate_that_is_no_older(
     ids=str,
 )
 def test_several_databases_rank_as_their_worst(
-    databases: tuple[str, ...], worse: dict[str, object]
+    databases: tuple[str, ...], worse: dict[str, Any]
 ) -> None:
     best = Candidate(CandidateKind.CACHE, 1.0, name="a")
     worst = replace(best, name="b", **worse)
@@ -182,7 +184,7 @@ def test_one_stale_database_moves_the_whole_read_to_a_fresh_node(lag: float | No
     ids=["no limit", "fresh", "stale", "hard limit", "unknown lag", "unusable", "second attempt"],
 )
 def test_attempt_may_not_be_much_older_than_it_was_ranked(
-    limits: LagLimits, fields: dict[str, object], expected: LagLimits
+    limits: LagLimits, fields: dict[str, Any], expected: LagLimits
 ) -> None:
     assert limits.for_attempt(Candidate(CandidateKind.DATABASE, **fields)) == expected
 

@@ -123,7 +123,9 @@ def build_upstream(scenario: dict[str, Any]) -> UpstreamReport:
     )
     if "own_database" not in scenario:
         return UpstreamReport(UNREACHABLE, cache)
-    warnings = (Problem(ProblemCode.DATABASE_SLOW),) if scenario.get("slow") else ()
+    warnings: tuple[Problem, ...] = (
+        (Problem(ProblemCode.DATABASE_SLOW),) if scenario.get("slow") else ()
+    )
     if is_diverged:
         warnings += (Problem(ProblemCode.DATABASE_DIVERGED),)
         return UpstreamReport(DatabaseReport(warnings=warnings), cache)

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from typing import Any
 
 import grpc
 import msgspec
@@ -109,7 +110,7 @@ async def read_listing(stream: SplitStream) -> SplitListing:
     return SplitListing(split_ids, dict(tuple(await stream.trailing_metadata())))
 
 
-async def search(address: str, index_uid: str, **filters: object) -> SplitListing:
+async def search(address: str, index_uid: str, **filters: Any) -> SplitListing:
     """List the published splits of an index."""
     async with PlainClient(address) as client:
         return await read_listing(start_search(client.channel, index_uid, **filters))

@@ -15,6 +15,7 @@ import pytest
 import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec.structs import replace
 
 from proxy import errors
@@ -25,6 +26,7 @@ from proxy.tls import TlsFiles
 from tests.support.certificates import CertificateFiles, tls_settings
 from tests.support.documents import compact, index_config, uid_text
 from tests.support.local import address, local_config, running
+from tests.support.plain import unary_method
 from tests.support.postgres import ScratchDatabase
 from tests.support.requests import populate_metastore
 from tests.support.waiting import until
@@ -48,13 +50,15 @@ class NodeConnection:
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._channel = channel
 
-    async def call(self, name: str, metadata: Metadata = (), **fields: Any) -> Any:
+    async def call(self, name: str, metadata: Metadata = (), /, **fields: Any) -> Any:
         rpc = RPCS[name]
         request = rpc.request_type(**fields).SerializeToString()
-        response = await self._channel.unary_unary(rpc.path)(request, metadata=metadata, timeout=30)
+        response = await unary_method(self._channel, rpc.path)(
+            request, metadata=metadata, timeout=30
+        )
         return rpc.response_type.FromString(response)
 
-    async def assert_denied(self, name: str, metadata: Metadata = (), **fields: Any) -> None:
+    async def assert_denied(self, name: str, metadata: Metadata = (), /, **fields: Any) -> None:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await self.call(name, metadata, **fields)
         assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED, name
@@ -118,6 +122,7 @@ class SecureCluster:
         if sans:
             builder = builder.add_extension(x509.SubjectAlternativeName(sans), critical=False)
         ca_key = serialization.load_pem_private_key(self._ca.private_key_pem.bytes(), None)
+        assert isinstance(ca_key, ec.EllipticCurvePrivateKey)
         certificate = builder.sign(ca_key, hashes.SHA256())
         issued = CertificateFiles(
             self._directory / f"{file_name}.crt", self._directory / f"{file_name}.key"
@@ -229,8 +234,8 @@ async def test_changes_are_audited_with_one_request_id_on_router_and_primary(
 
 
 async def test_only_an_exact_dns_or_uri_san_matches(cluster: SecureCluster, primary: Node) -> None:
-    for san in (WRITER.upper(), x509.UniformResourceIdentifier(SPIFFE_WRITER)):
-        async with cluster.connect(primary, san) as writer:
+    for allowed in (WRITER.upper(), x509.UniformResourceIdentifier(SPIFFE_WRITER)):
+        async with cluster.connect(primary, allowed) as writer:
             await writer.call("GetClusterIdentity")
     for san in (
         None,

@@ -22,7 +22,8 @@ from tests.client.fake_node import Context, FakeNode, Gate, abort_with, hang, re
 from tests.server.support import SplitStream, create_splits, read_listing, start_search
 from tests.support.cluster import dedicated_cluster
 from tests.support.local import address, local_config, running
-from tests.support.plain import PlainClient
+from tests.support.optional import present
+from tests.support.plain import PlainClient, stream_method
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
@@ -62,7 +63,7 @@ async def routed(**proxy: Any) -> AsyncIterator[tuple[SlowPrimary, PlainClient, 
 
 def start_list(client: PlainClient, timeout: float | None = None) -> SplitStream:
     """Start a list, by default without a deadline, as Quickwit does."""
-    return client.channel.unary_stream(RPCS["ListSplits"].path)(b"", timeout=timeout)
+    return stream_method(client.channel, RPCS["ListSplits"].path)(b"", timeout=timeout)
 
 
 async def has_headers(stream: SplitStream, timeout: float = 10) -> bool:
@@ -113,8 +114,8 @@ async def test_routing_client_gets_no_early_headers() -> None:
         assert await has_headers(plain_stream)
         primary.gate.is_open.set()
         await first
-        assert (stream.info.served_by, stream.info.lag) == ("primary", 0.25)
-        assert ("x-custom", "1") in stream.info.initial_metadata
+        assert (present(stream.info).served_by, present(stream.info).lag) == ("primary", 0.25)
+        assert ("x-custom", "1") in present(stream.info).initial_metadata
         assert [message async for message in plain_stream] == [b""]
         assert ("x-custom", "1") in tuple(await plain_stream.trailing_metadata())
 

@@ -7,7 +7,6 @@ from contextlib import closing
 
 import grpc
 from grpc_health.v1 import health_pb2 as pb
-from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from tests.server.support import bare_server
 
@@ -53,11 +52,18 @@ async def start_stalled_watch(port: int) -> asyncio.StreamWriter:
 async def test_stalled_watcher_does_not_block_status_changes() -> None:
     async with bare_server() as (server, channel), asyncio.timeout(10):
         server.health.publish({"": True})
-        watch = HealthStub(channel).Watch(pb.HealthCheckRequest())
-        assert (await watch.read()).status == pb.HealthCheckResponse.SERVING
+        method = channel.unary_stream(
+            "/grpc.health.v1.Health/Watch",
+            pb.HealthCheckRequest.SerializeToString,
+            pb.HealthCheckResponse.FromString,
+        )
+        watch = method(pb.HealthCheckRequest())
+        assert await watch.read() == pb.HealthCheckResponse(status=pb.HealthCheckResponse.SERVING)
 
         with closing(await start_stalled_watch(server.port)):
             server.health.publish({"": False})
-            assert (await watch.read()).status == pb.HealthCheckResponse.NOT_SERVING
+            assert await watch.read() == pb.HealthCheckResponse(
+                status=pb.HealthCheckResponse.NOT_SERVING
+            )
             await server.health.close_watches()
             assert await watch.code() is grpc.StatusCode.UNAVAILABLE

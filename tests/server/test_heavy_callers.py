@@ -23,6 +23,7 @@ from proxy.rpcs import RPCS
 from proxy.server.metastore_service import RESPONSE_BUDGET_BYTES
 from tests.server.support import (
     NO_EARLY_HEADERS,
+    SplitStream,
     create_splits,
     read_listing,
     search,
@@ -141,7 +142,7 @@ async def test_rows_of_unread_lists_count_toward_the_budget(deployment: ServingN
     # These fit in one batch, so a list holds all of its rows but no connection.
     index_uid = await create_splits(node.address, deployment.database, "one-batch", 2000, 20)
     async with unbuffered_channel(node.address) as channel:
-        unread = []
+        unread: list[SplitStream] = []
         is_waiting = False
         while not is_waiting:
             assert len(unread) < 50
@@ -176,7 +177,7 @@ async def test_unread_unary_responses_are_limited_per_connection(
         # A unary call would read its response in the background.
         method: grpc.aio.UnaryStreamMultiCallable[bytes, bytes]
         method = channel.unary_stream(RPCS["IndexMetadata"].path)
-        unread = []
+        unread: list[SplitStream] = []
         for _ in range(share):
             unread.append(method(request.SerializeToString(), timeout=60))
             await unread[-1].initial_metadata()

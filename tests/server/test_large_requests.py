@@ -33,6 +33,8 @@ from proxy.server.large_requests import LargeRequestAdmission
 from tests.support.cluster import scaled
 from tests.support.documents import compact, terms_filter
 from tests.support.metastore import CHANNEL_OPTIONS, CallError, MetastoreDriver, empty_tables
+from tests.support.optional import present
+from tests.support.plain import unary_method
 from tests.support.postgres import scratch_database
 from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.requests import populate_metastore, template
@@ -243,29 +245,33 @@ async def test_rejected_requests_are_freed(
     memory_before = process.memory_info().rss
     for _ in range(12):
         with pytest.raises(grpc.aio.AioRpcError, match="exceeds"):
-            await metastore.channel.unary_unary(path)(bytes(21 * MIB))
+            await unary_method(metastore.channel, path)(bytes(21 * MIB))
     assert process.memory_info().rss - memory_before < 150 * MIB
 
 
 async def test_concurrent_compression_bombs(node: NodeProcess, metastore: MetastoreDriver) -> None:
-    method = metastore.channel.unary_unary(RPCS["IndexesMetadata"].path)
+    method = unary_method(metastore.channel, RPCS["IndexesMetadata"].path)
     # Compress in advance, because grpcio would block this process and distort the measured stall.
     empty_subrequests = gzip.compress(b"\x0a\x00" * (INFLATED_BYTES // 2))
     calls = [method(empty_subrequests) for _ in range(20)]
     results = await monitored(node, "bombs", asyncio.gather(*calls, return_exceptions=True))
+    failures = [result for result in results if isinstance(result, grpc.aio.AioRpcError)]
+    assert failures == results
     # Requests are checked one at a time, so on a slow machine the last ones time out in the queue.
-    checked = [result for result in results if result.code() != grpc.StatusCode.RESOURCE_EXHAUSTED]
+    checked = [error for error in failures if error.code() != grpc.StatusCode.RESOURCE_EXHAUSTED]
     assert checked
-    assert all("`subrequests` exceeds the limit" in result.details() for result in checked)
+    assert all("`subrequests` exceeds the limit" in present(error.details()) for error in checked)
 
 
 @pytest.mark.parametrize("compression", [grpc.Compression.Gzip, grpc.Compression.Deflate])
 async def test_compressed_requests(
     metastore: MetastoreDriver, compression: grpc.Compression
 ) -> None:
-    method = metastore.channel.unary_unary(RPCS["IndexesMetadata"].path)
+    method = unary_method(metastore.channel, RPCS["IndexesMetadata"].path)
     for count in (100, 10_000):
-        request = pb.IndexesMetadataRequest(subrequests=[{"index_id": "missing"}] * count)
+        request = pb.IndexesMetadataRequest(
+            subrequests=[pb.IndexMetadataSubrequest(index_id="missing")] * count
+        )
         response = await method(request.SerializeToString(), compression=compression)
         assert len(pb.IndexesMetadataResponse.FromString(response).failures) == count
     with pytest.raises(grpc.aio.AioRpcError, match=r"exceeds `grpc\.max_message_size`"):
@@ -320,4 +326,4 @@ async def test_other_services_reject_large_requests(
     metastore: MetastoreDriver, path: str, compression: grpc.Compression
 ) -> None:
     with pytest.raises(grpc.aio.AioRpcError, match="limit of 16384 bytes"):
-        await metastore.channel.unary_unary(path)(b"\x0a\x00" * 10_000, compression=compression)
+        await unary_method(metastore.channel, path)(b"\x0a\x00" * 10_000, compression=compression)

@@ -17,6 +17,7 @@ from tests.support.cluster import cluster_with_postgres
 from tests.support.documents import unknown_uid
 from tests.support.endpoints import read_metric
 from tests.support.local import address, local_config, running
+from tests.support.plain import stream_method, unary_method
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
@@ -61,7 +62,7 @@ async def test_timeout_counts_as_failure_but_cancellation_does_not(
     ):
         await channel.channel_ready()
         await session.execute("LOCK TABLE indexes IN ACCESS EXCLUSIVE MODE")
-        index_metadata = channel.unary_unary(RPCS["IndexMetadata"].path)
+        index_metadata = unary_method(channel, RPCS["IndexMetadata"].path)
         counts = node.components.metrics.received
 
         with pytest.raises(grpc.aio.AioRpcError):
@@ -82,7 +83,7 @@ async def test_only_server_errors_count_as_failures_and_are_logged(
     migrated_database: ScratchDatabase,
 ) -> None:
     shard = {"index_uid": unknown_uid(), "shard_id": {"shard_id": b"1"}, "doc_mapping_uid": {}}
-    mistakes = [
+    mistakes: list[tuple[str, dict[str, object], type[errors.MetastoreError]]] = [
         ("ListIndexesMetadata", {"index_id_patterns": ["-audit*"]}, errors.Internal),
         ("ListIndexesMetadata", {"index_id_patterns": ["a b"]}, errors.Internal),
         ("ListIndexStats", {"index_id_patterns": ["**"]}, errors.Internal),
@@ -126,6 +127,6 @@ async def internal_error(target: str, rpc_name: str, **fields: object) -> errors
     """Return the error of a call that must fail with the status INTERNAL."""
     rpc = RPCS[rpc_name]
     async with grpc.aio.insecure_channel(target) as channel:
-        call = channel.unary_stream(rpc.path)(rpc.request_type(**fields).SerializeToString())
+        call = stream_method(channel, rpc.path)(rpc.request_type(**fields).SerializeToString())
         assert await call.code() is grpc.StatusCode.INTERNAL
         return errors.decode((await call.trailing_metadata())[errors.ERROR_METADATA_KEY])

@@ -26,7 +26,8 @@ from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.cluster import DATABASE, dedicated_cluster
 from tests.support.endpoints import is_behind
 from tests.support.local import address, local_config, running
-from tests.support.plain import PlainClient
+from tests.support.optional import present
+from tests.support.plain import PlainClient, unary_method
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
@@ -180,7 +181,7 @@ async def test_frozen_cache_yields_to_an_equally_old_database(
 
         monkeypatch.setattr(SyncSession, "recover", fail)
         monkeypatch.setattr(SyncSession, "step", fail)
-        await until(lambda: not node.components.upstreams[0].cache.status.is_syncing)
+        await until(lambda: not present(node.components.upstreams[0].cache).status.is_syncing)
         await database.execute("DELETE FROM splits WHERE split_id = 'logs-0'")
         await database.pair.wait_caught_up()
         listing = await search(address(node), index_uid)
@@ -206,7 +207,7 @@ async def test_callers_lag_limit_is_hard_on_every_node(migrated_database: Scratc
                 assert (await client.list_indexes()).info.route == "stale"
             async with PlainClient(address(node)) as plain:
                 request = pb.ListIndexesMetadataRequest(index_id_patterns=["*"])
-                call = plain.channel.unary_unary(RPCS["ListIndexesMetadata"].path)
+                call = unary_method(plain.channel, RPCS["ListIndexesMetadata"].path)
                 with pytest.raises(grpc.aio.AioRpcError):
                     await call(
                         request.SerializeToString(),

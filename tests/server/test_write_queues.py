@@ -242,7 +242,7 @@ def new_queues(connections: int = 1) -> WriteQueues:
 
 def new_call(index_id: str = "logs", size: int = 0, timeout: float = 60) -> ServerCall:
     request = pb.StageSplitsRequest(
-        index_uid={"index_id": index_id}, split_metadata_list_serialized_json=" " * size
+        index_uid=IndexUid(index_id=index_id), split_metadata_list_serialized_json=" " * size
     )
     rpc = RPCS["StageSplits"]
     payload = request.SerializeToString()

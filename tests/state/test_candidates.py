@@ -24,6 +24,7 @@ from tests.status.support import (
     backend,
     report_of,
 )
+from tests.support.optional import present
 
 SEARCH = Requirements(limits=LagLimits(10.0))
 STRICT_SEARCH = Requirements(limits=LagLimits(10.0, 10.0))
@@ -55,7 +56,7 @@ def router(eligibility: str = "eligible", **fields: Any) -> Peer:
 
 def node(*backends: Peer, **fields: Any) -> Peers:
     """Return the peers of a node."""
-    return report_of(backends=backends, **fields).peers
+    return present(report_of(backends=backends, **fields).peers)
 
 
 def application(*backends: Peer, **fields: Any) -> Peers:

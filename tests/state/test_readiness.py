@@ -21,6 +21,7 @@ from proxy.state.node_state import evaluate
 from proxy.state.upstream_report import UpstreamReport
 from proxy.status.impact import search_impact
 from tests.status.support import NOW, Peer, ScriptedNode, aged, available_cache, backend, changed
+from tests.support.optional import present
 from tests.support.scripted_read import ScriptedRead
 
 MAX_LAG_SECONDS = 10.0
@@ -76,8 +77,9 @@ def peers(draw: st.DrawFn, name: str, database_names: Sequence[str], *, may_wait
         )
         for database_name in database_names or [""]
     ]
-    fields = {"has_database": has_database, "has_cache": has_cache, "databases": databases}
-    return backend(name, state, lag=lag, **fields)
+    return backend(
+        name, state, lag=lag, has_database=has_database, has_cache=has_cache, databases=databases
+    )
 
 
 @st.composite
@@ -96,7 +98,7 @@ def usable_candidate(report: NodeReport, failing: Sequence[str] = ()) -> Candida
     """Run a search of all of a node's databases through the real loop."""
     names = tuple(upstream.name for upstream in report.upstreams)
     requirements = Requirements(limits=report.limits, databases=names if any(names) else None)
-    served = ScriptedRead(report.upstreams, report.peers, failing).run(requirements)
+    served = ScriptedRead(report.upstreams, present(report.peers), failing).run(requirements)
     return next((candidate for candidate in served if candidate.is_usable), None)
 
 
@@ -112,7 +114,7 @@ def test_ready_node_serves_from_its_fresh_cache_whatever_its_peers_report(
     cache = available_cache(aged(lag), latest_change=latest_change)
     report = replace(report, upstreams=[replace(own, cache=cache) for own in report.upstreams])
     assert evaluate(report, NOW).is_ready
-    served = usable_candidate(report)
+    served = present(usable_candidate(report))
     assert served.is_cache
     assert served.lag == lag
 
@@ -123,9 +125,9 @@ def test_waiting_cache_yields_only_to_a_replica_node_whose_cache_is_as_new(
     report: NodeReport, lag: float | None, latest_change: float
 ) -> None:
     cache = available_cache(lagging(lag), is_waiting=True, latest_change=latest_change)
-    served = usable_candidate(changed(report, cache=cache, serve_stale=True))
+    served = present(usable_candidate(changed(report, cache=cache, serve_stale=True)))
     if not served.is_cache:
-        (database,) = report.peers.backends[served.name].databases
+        (database,) = present(report.peers).backends[served.name].databases
         assert database.has_cache
         assert database.latest_change >= latest_change
 
@@ -134,7 +136,7 @@ def test_waiting_cache_yields_to_a_fresh_cache_with_the_same_contents() -> None:
     cache = available_cache(aged(30), is_waiting=True, latest_change=200, newest_split=100)
     peer = backend("replica", has_cache=True, cache={"latest_change": 100})
     report = changed(NodeReport(max_lag=MAX_LAG_SECONDS), cache=cache, backends=[peer])
-    assert usable_candidate(report).name == peer.backend.address
+    assert present(usable_candidate(report)).name == peer.backend.address
 
 
 @seeded
@@ -142,7 +144,9 @@ def test_waiting_cache_yields_to_a_fresh_cache_with_the_same_contents() -> None:
 def test_replica_node_is_ready_while_it_waits_or_some_search_needs_no_peers_cache(
     report: NodeReport,
 ) -> None:
-    cache_only = [peer.address for peer in report.peers.backends.values() if not peer.has_database]
+    cache_only = [
+        peer.address for peer in present(report.peers).backends.values() if not peer.has_database
+    ]
     expected = any(
         own.is_cache_waiting or usable_candidate(replace(report, upstreams=[own]), cache_only)
         for own in report.upstreams
@@ -155,10 +159,10 @@ def test_replica_node_is_ready_while_it_waits_or_some_search_needs_no_peers_cach
 def test_only_a_ready_replica_node_holds_a_new_one_back(report: NodeReport) -> None:
     backends = {
         address: peer
-        for address, peer in report.peers.backends.items()
+        for address, peer in present(report.peers).backends.items()
         if peer.role is BackendRole.PRIMARY or peer.state is not BackendState.SERVING
     }
-    report = replace(report, peers=replace(report.peers, backends=backends))
+    report = replace(report, peers=replace(present(report.peers), backends=backends))
     assert evaluate(replace(report, is_new=True), NOW).is_ready == evaluate(report, NOW).is_ready
 
 
@@ -167,7 +171,7 @@ def test_only_a_ready_replica_node_holds_a_new_one_back(report: NodeReport) -> N
 def test_router_is_ready_exactly_when_it_can_route_a_read_or_a_write(report: NodeReport) -> None:
     has_primary = any(
         peer.role is BackendRole.PRIMARY and peer.state.value == "serving" and not peer.is_foreign
-        for peer in report.peers.backends.values()
+        for peer in present(report.peers).backends.values()
     )
     assert evaluate(report, NOW).is_ready == (has_primary or usable_candidate(report) is not None)
 

@@ -62,14 +62,15 @@ def create_node(role: Role) -> ScriptedNode:
         )
         node.update(database=report, cache=CACHE)
     pool_stats = SimpleNamespace(open=5, idle=2, max=10, waiting=1)
-    database: Any = SimpleNamespace(pool=SimpleNamespace(stats=lambda: pool_stats))
+    database = SimpleNamespace(pool=SimpleNamespace(stats=lambda: pool_stats))
+    upstream: Any = SimpleNamespace(name="", database=database)
     tls: Any = SimpleNamespace(reloads=2, failed_reloads=1, validity=Validity("CN=n", 1.7e9, 1.8e9))
     collector = gauges.NodeGauges(
         config=node.config,
         get_state=node.refresh,
         metrics=node.metrics,
         membership=node.membership,
-        upstreams=[SimpleNamespace(name="", database=database)] if role.has_database else [],
+        upstreams=[upstream] if role.has_database else [],
         tls_files={"grpc": tls},
     )
     node.metrics.register(collector)

@@ -42,7 +42,8 @@ async def test_every_line_is_written_or_reported_as_dropped(
             for logger in ("other", AUDIT_LOGGER):
                 for _ in range(total):
                     emit(logs, logger)
-            assert logs.has_unreported_audit_lines
+            has_unreported_lines = logs.has_unreported_audit_lines
+            assert has_unreported_lines
             output = asyncio.get_running_loop().run_in_executor(None, pipe.read)
         lines = [line.split(maxsplit=3) for line in (await output).splitlines()]
     assert not logs.has_unreported_audit_lines

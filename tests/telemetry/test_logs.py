@@ -19,6 +19,7 @@ from proxy.redaction import REDACTED
 from proxy.telemetry.calls import CallRecord, current_call
 from proxy.telemetry.logs import configure_logs
 from tests.postgres.support import Network, count_sessions, opened
+from tests.support.plain import unary_method
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
@@ -167,7 +168,7 @@ def test_console_format_escapes_controls_in_tracebacks(stream: io.StringIO) -> N
 async def test_only_harmless_grpc_errors_are_hidden(stream: io.StringIO) -> None:
     async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
         with pytest.raises(grpc.aio.InternalError) as rejected:
-            await channel.unary_unary("/Any/Method")(b"", metadata=(("x-city", "Zürich"),))
+            await unary_method(channel, "/Any/Method")(b"", metadata=(("x-city", "Zürich"),))
     configure_logs("json", handler=logging.StreamHandler(stream))
     grpc_log = logging.getLogger("grpc._cython.cygrpc")
 

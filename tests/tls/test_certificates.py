@@ -72,8 +72,8 @@ def write_files(
         (directory / name).write_bytes(b"".join(pems))
     key = chain[0].key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     (directory / "key").write_bytes(key)
-    paths = [str(directory / name) for name in ("cert", "key", "ca")]
-    return TlsSettings(*paths, verify_client_cert=is_mutual)
+    cert_path, key_path, ca_path = (str(directory / name) for name in ("cert", "key", "ca"))
+    return TlsSettings(cert_path, key_path, ca_path, verify_client_cert=is_mutual)
 
 
 def load(settings: TlsSettings, server: TlsServer = TlsServer.GRPC) -> TlsFiles:

@@ -15,7 +15,7 @@ from urllib3.util import create_urllib3_context
 from proxy.addresses import parse_target
 from proxy.cli.http_status import fetch_http_status
 from proxy.config import NodeConfig, parse_postgres_uri
-from proxy.config.model import TracingSettings
+from proxy.config.model import TlsSection, TracingSettings
 from proxy.errors import Code
 from proxy.postgres.parameters import connect_arguments
 from proxy.roles import Role
@@ -52,6 +52,7 @@ def tls(tmp_path: Path) -> TlsFiles:
 
 
 async def test_status_command_and_node_accept_a_ca_without_key_usage(tls: TlsFiles) -> None:
+    assert isinstance(tls.settings, TlsSection)
     config = NodeConfig(Role.ROUTER, rest_tls=tls.settings)
     async with ScriptedNode().serve(tls) as url:
         target = parse_target(url.removeprefix("https://"))

@@ -141,6 +141,8 @@ async def setup(
     migrated_template: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> AsyncIterator[Setup]:
+    setup: Setup
+
     def record(name: str) -> None:
         method = getattr(PrimaryNodes, name)
 

@@ -29,6 +29,7 @@ from tests.server.support import SplitStream, create_splits, read_listing, unbuf
 from tests.support.documents import compact, split_query, uid_text, unknown_uid
 from tests.support.local import address, local_config, running
 from tests.support.metastore import CallError
+from tests.support.optional import present
 from tests.support.waiting import until
 from tests.upstream.conftest import Clusters, Reader, running_union, union_config
 
@@ -232,7 +233,7 @@ async def test_slow_database_moves_to_its_cache_although_another_database_has_no
             (payments, {"freshness": Freshness(time.monotonic() - 60, LagSource.HEARTBEAT)}),
             (platform, {"state": CacheState.UNAVAILABLE}),
         ):
-            cache = replace(upstream.report().cache, **changes)
+            cache = replace(present(upstream.report().cache), **changes)
             report = dataclasses.replace(upstream.report(), cache=cache)
             monkeypatch.setattr(upstream, "report", Mock(return_value=report))
         monkeypatch.setattr(payments.database_handler, "start", lambda *_: asyncio.Event().wait())

@@ -88,7 +88,7 @@ class UnionModel:
 
     async def _index(self) -> Case:
         key = self._rng.choice(self._rng.choice([ALL_IDS, self._uids]))
-        read = partial(Reader.index, **{"uid" if ":" in key else "index_id": key})
+        read = partial(Reader.index, uid=key) if ":" in key else partial(Reader.index, index_id=key)
         needed = self._needed([key])
         for name, index in await self._visible_indexes():
             if has_key(index, key):

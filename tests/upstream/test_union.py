@@ -26,6 +26,7 @@ from proxy.upstream import union_check
 from tests.support.cluster import create_index_request
 from tests.support.local import running
 from tests.support.metastore import CallError
+from tests.support.optional import present
 from tests.support.waiting import until
 from tests.upstream.conftest import Clusters, Reader, running_union, union_config
 
@@ -190,7 +191,7 @@ async def test_cache_that_ages_while_the_call_waits_is_ranked_again(
         payments, platform = node.components.upstreams
         await until(lambda: all(item.report().database.is_usable for item in (payments, platform)))
         start = payments.database_handler.start
-        freshness = Cache.freshness.fget
+        freshness = vars(Cache)["freshness"].fget
         old = Freshness(time.monotonic() - 60, LagSource.HEARTBEAT)
 
         async def start_slowly(*arguments: Any) -> Any:
@@ -218,7 +219,7 @@ async def test_new_node_is_ready_next_to_a_peer_that_lacks_the_same_database(
         config = union_config(indexing_clusters, SEPARATE, peer, node_id="search-2")
         async with running(config, is_ready=False) as node:
             await until(lambda: node.state.is_ready, lambda: node.state.problems)
-            assert node.state.report.peers.serving_replicas
+            assert present(node.state.report.peers).serving_replicas
 
 
 async def test_new_node_without_one_database_is_unready_but_forwards_only_calls_that_need_it(

@@ -98,6 +98,7 @@ async def test_underscores_do_not_widen_the_scan(
         f"EXPLAIN (ANALYZE, FORMAT JSON) SELECT * FROM indexes WHERE {where.to_sql()}",
         *where.parameters,
     )
+    assert isinstance(plans, str)
     assert 21 <= rows_read(json.loads(plans)[0]["Plan"]) < 200
 
     tested_ids: list[str] = []

@@ -6,6 +6,7 @@ import asyncio
 import json
 import sqlite3
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -113,6 +114,9 @@ async def test_positions_are_never_ahead_of_splits(harness: CacheHarness) -> Non
         positions.add(position)
         return len(positions)
 
+    def has_more_positions_than(count: int) -> bool:
+        return check_file() > count
+
     async with harness.synced_cache():
         pass
     writer = asyncio.create_task(publish_in_order(harness, uid))
@@ -120,7 +124,7 @@ async def test_positions_are_never_ahead_of_splits(harness: CacheHarness) -> Non
         # Each restart goes through a repair, which reads from several snapshots.
         for restart in range(1, 5):
             async with harness.running_cache():
-                await until(lambda restart=restart: check_file() > 4 * restart)
+                await until(partial(has_more_positions_than, 4 * restart))
     finally:
         writer.cancel()
         with suppress(asyncio.CancelledError):

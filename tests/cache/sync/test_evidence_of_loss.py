@@ -22,6 +22,7 @@ from tests.cache.sync.test_replaced_database import (
     writing_to,
 )
 from tests.cache.test_recovery import hold, outage
+from tests.support.optional import present
 from tests.support.pairs import TemplatePair
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
@@ -112,10 +113,11 @@ async def test_latest_change_depends_only_on_writes(harness: CacheHarness, tmp_p
 async def test_cache_that_stops_syncing_finds_its_newest_split(harness: CacheHarness) -> None:
     async def newest_split() -> float:
         await harness.sync(cache)
-        assert cache.status.newest_split is None
+        while_syncing = cache.status
+        assert while_syncing.newest_split is None
         async with outage(harness):
             await until(lambda: cache.status.newest_split is not None)
-            return cache.status.newest_split
+            return present(cache.status.newest_split)
 
     async with harness.synced_cache() as cache:
         assert await newest_split() == 0

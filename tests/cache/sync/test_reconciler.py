@@ -19,6 +19,7 @@ from proxy.postgres import read_query
 from proxy.problems import ProblemCode
 from tests.cache.support import NEVER, CacheHarness, ShiftedClock, listed, numbered, until_listed
 from tests.postgres.support import Network
+from tests.support.optional import present
 from tests.support.pairs import TemplatePair
 from tests.support.postgres import create_schema
 from tests.support.waiting import until
@@ -28,7 +29,7 @@ async def reconcile(harness: CacheHarness, cache: Cache) -> None:
     """Wait for a reconciliation that starts after everything committed so far."""
     await harness.sync(cache)
     now = time.time()
-    await until(lambda: cache.status.last_reconciliation > now)
+    await until(lambda: present(cache.status.last_reconciliation) > now)
 
 
 @pytest.mark.parametrize("range_size", [7, 1000])
@@ -161,10 +162,10 @@ async def test_reconciliation_does_not_starve_polls_when_the_database_slows_down
         def has_reconciled() -> bool:
             problems.add(cache.status.problem and cache.status.problem.code)
             lags.append(cache.status.lag(time.monotonic()))
-            return cache.status.last_reconciliation > started_at
+            return present(cache.status.last_reconciliation) > started_at
 
         await until(has_reconciled, timeout=90)
-        assert max(lags) < 4
+        assert max(map(present, lags)) < 4
         assert ProblemCode.DATABASE_SLOW in problems
 
         await harness.execute("DELETE FROM indexes WHERE index_id = 'slow'")
@@ -198,9 +199,10 @@ async def test_overdue_reconciliation_is_reported(
                 CpuBudget, "is_exhausted", lambda budget: budget.share == RECONCILE_CPU_SHARE
             )
             await harness.sync(cache)
-            assert cache.status.problem is None
+            before = cache.status
+            assert before.problem is None
             clock.monotonic_shift += 60
-            assert cache.status.problem.code is ProblemCode.CACHE_RECONCILIATION_OVERDUE
+            assert present(cache.status.problem).code is ProblemCode.CACHE_RECONCILIATION_OVERDUE
         await until(lambda: cache.status.problem is None)
 
 
@@ -310,7 +312,7 @@ async def test_reconciliation_covers_every_write_before_its_reported_time(
             await harness.execute("DELETE FROM splits")
             deleted_at.append(time.time())
         elif not reported_next.done():
-            reported_next.set_result(cache.status.last_reconciliation)
+            reported_next.set_result(present(cache.status.last_reconciliation))
         await poll(poller, snapshot)
 
     monkeypatch.setattr(CpuBudget, "is_exhausted", lambda _: False)

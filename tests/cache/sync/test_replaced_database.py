@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import aiohttp
+import grpc
 import pytest
 from msgspec.structs import replace
 
@@ -19,6 +20,7 @@ from proxy.cache.file import list_saved_files
 from proxy.cache.size_limit import SizeLimit
 from proxy.postgres.lag import LagMeter
 from proxy.problems import ProblemCode
+from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.roles import Role
 from proxy.rpcs import RPCS
@@ -40,6 +42,7 @@ from tests.cache.support import (
 from tests.cache.test_recovery import outage, until_problem, zero_root_page
 from tests.postgres.support import Network
 from tests.support.local import address, local_config, running
+from tests.support.optional import present
 from tests.support.pairs import TemplatePair
 from tests.support.plain import PlainClient
 from tests.support.postgres import ScratchDatabase, create_schema
@@ -159,7 +162,7 @@ async def test_old_dump_is_followed_only_after_the_cache_has_been_saved(
         await harness.sync(cache)
         await restore(primary, name, old_dump, "--clean")
         await until_waiting(cache, "lacks 1 of the cached indexes")
-        assert f"delete {harness.file}" in cache.status.problem.detail
+        assert f"delete {harness.file}" in present(cache.status.problem).detail
 
     async with harness.running_cache() as cache:
         await until(lambda: cache.reader)
@@ -169,7 +172,8 @@ async def test_old_dump_is_followed_only_after_the_cache_has_been_saved(
             await writer.publish(uid, "d", num_docs=5)
         await until_listed(cache, uid, {"a", "b", "kept", "d"})
         await until_saved(cache, DataLoss(indexes=1, splits=2, documents=23))
-        assert not cache.status.is_waiting
+        after_saving = cache.status
+        assert not after_saving.is_waiting
 
         # A second loss gets its own file.
         await restore(primary, name, old_dump, "--clean")
@@ -346,8 +350,10 @@ async def test_node_serves_its_cache_and_reports_the_loss(
 
     async def assert_serves_cache() -> None:
         await until(lambda: get("/health/readyz"))
-        method = client.channel.unary_stream(
-            rpc.path, response_deserializer=rpc.response_type.FromString
+        method: grpc.aio.UnaryStreamMultiCallable[bytes, pb.ListSplitsResponse] = (
+            client.channel.unary_stream(
+                rpc.path, response_deserializer=pb.ListSplitsResponse.FromString
+            )
         )
         (message,) = [message async for message in method(list_request(uid).SerializeToString())]
         assert len(json.loads(message.splits_serialized_json)) == 2
@@ -360,7 +366,7 @@ async def test_node_serves_its_cache_and_reports_the_loss(
         # By lag alone, the empty database would now be preferred.
         (upstream,) = node.components.upstreams
         await until(lambda: upstream.report().database.is_usable)
-        await until(lambda: upstream.cache.status.lag(time.monotonic()) > 2)
+        await until(lambda: present(present(upstream.cache).status.lag(time.monotonic())) > 2)
         await assert_serves_cache()
 
         async with writing_to(harness.pair.primary, migrated_database.name) as writer:

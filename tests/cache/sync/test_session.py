@@ -26,6 +26,7 @@ from proxy.postgres.lag import LagReading
 from proxy.restore.backup_file import BackupFile
 from tests.cache.support import NEVER, CacheHarness, listed, numbered
 from tests.support.documents import uid_text
+from tests.support.optional import present
 
 RUN_STEP = SyncSession.step
 
@@ -87,7 +88,7 @@ async def test_repair_publishes_one_snapshot_despite_a_merge_between_its_pages(
     split_ids = numbered(6)
     await harness.publish(uid, *split_ids)
     original_ranges = Reconciler.ranges
-    listed_during_repair = []
+    listed_during_repair: list[set[str]] = []
 
     async def merge_after_first_range(
         reconciler: Reconciler, *arguments: Any
@@ -137,12 +138,12 @@ async def test_postponed_index_poll_does_not_make_the_cache_fresher(
                 assert await listed(stepped.cache, uid) == {"a"}
                 assert stepped.cache.status.index_count == 1
                 assert not stepped.is_fresh_as_of(written_at)
-        assert stepped.header().backup.metadata_complete_until <= before.complete_until
+        assert present(stepped.header().backup.metadata_complete_until) <= before.complete_until
 
         await stepped.step()
         assert stepped.cache.status.index_count == 2
         assert stepped.is_fresh_as_of(written_at)
-        assert stepped.header().backup.metadata_complete_until > before.complete_until
+        assert present(stepped.header().backup.metadata_complete_until) > before.complete_until
 
 
 async def test_postponed_backup_poll_is_recorded_in_the_header(
@@ -155,7 +156,9 @@ async def test_postponed_backup_poll_is_recorded_in_the_header(
         exhaust_budget(monkeypatch, backup_poller.CPU_SHARE)
         await stepped.step()
         after = stepped.header().backup
-        assert after.metadata_complete_until <= before.complete_until < after.complete_until
+        assert (
+            present(after.metadata_complete_until) <= before.complete_until < after.complete_until
+        )
 
 
 async def test_step_that_is_over_budget_publishes_nothing(
