@@ -20,7 +20,7 @@ enabled_services: [metastore]
 # Must match on all nodes in the cluster, including Quickwit's.
 cluster_id: quickwit-default-cluster
 
-# Must be unique in the cluster. Defaults to the short host name.
+# Must be unique in the cluster. Defaults to the short host name and the REST port, as HOST-PORT.
 # node_id: metastore-1
 
 # Routers prefer replica nodes in their own zone.

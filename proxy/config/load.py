@@ -9,13 +9,13 @@ from __future__ import annotations
 import os
 import re
 import socket
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote
-from uuid import uuid4
 
 import msgspec
 from msgspec import UNSET, Struct
@@ -60,6 +60,7 @@ _KUBERNETES_VARIABLE: Final = re.compile(r".*_(SERVICE_HOST|(SERVICE_)?PORT(_.+)
 _ROUTER_CONNECTION_AGE_SECONDS: Final = 10.0
 # Shorter OTLP header values are tenant names and the like, which must not be redacted.
 _MIN_TOKEN_LENGTH: Final = 8
+_MAX_HOST_LABEL_CHARS: Final = 63
 _SECTION_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 # Deeper than any real key. YAML anchors can make a document infinitely deep.
 _MAX_KEY_DEPTH: Final = 5
@@ -345,12 +346,12 @@ def _otlp_tokens(environ: Mapping[str, str]) -> Iterator[str]:
 def _with_derived_defaults(explicit: Mapping[str, Any], role: Role | None) -> dict[str, Any]:
     """Add the defaults that depend on the host, the role or other settings."""
     settings = {name: value for name, value in explicit.items() if value is not None}
-    settings.setdefault("node_id", _default_node_id())
 
     rest_port = settings.get("rest_listen_port", 7280)
     settings.setdefault("gossip_listen_port", rest_port)
     # If the operating system picks the REST port, it picks the gRPC port too.
     settings.setdefault("grpc_listen_port", rest_port + 1 if rest_port else 0)
+    settings.setdefault("node_id", _default_node_id(rest_port or settings["gossip_listen_port"]))
 
     address = settings.get("listen_address", "127.0.0.1")
     settings.setdefault("advertise_address", None if address in WILDCARD_ADDRESSES else address)
@@ -363,11 +364,16 @@ def _with_derived_defaults(explicit: Mapping[str, Any], role: Role | None) -> di
     return settings
 
 
-def _default_node_id() -> str:
-    short_name = socket.gethostname().partition(".")[0]
-    if re.fullmatch(HOST_NAME_PATTERN, short_name):
-        return short_name
-    return f"node-{uuid4().hex[:8]}"
+def _default_node_id(port: int) -> str:
+    """Return `HOST-PORT`. The host name alone is Quickwit's default, and would evict its node."""
+    host = socket.gethostname().partition(".")[0]
+    node_id = f"{host}-{port}"
+    if re.fullmatch(HOST_NAME_PATTERN, node_id):
+        return node_id
+    # The checksum tells apart hosts whose names differ only in what is removed here.
+    suffix = f"-{zlib.crc32(os.fsencode(host)):08x}-{port}"
+    prefix = re.sub(r"[^A-Za-z0-9]+", "-", host).strip("-") or "node"
+    return prefix[: _MAX_HOST_LABEL_CHARS - len(suffix)] + suffix
 
 
 def _find_unknown_part(path: str, valid_paths: set[str]) -> tuple[str, set[str]]:

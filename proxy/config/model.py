@@ -335,7 +335,8 @@ class NodeConfig(Struct, frozen=True):
         enabled_services: The node's role: `metastore`, `metastore_read_replica` or
             `metastore_router`.
         cluster_id: Cluster name. Must be the same on all nodes.
-        node_id: Node name. Must be unique in the cluster.
+        node_id: Node name. Must be unique in the cluster, including among Quickwit's nodes. The
+            default is the short host name and `rest.listen_port`, shortened to 63 characters.
         availability_zone: The node's zone. Routers prefer replica nodes in their own zone.
         listen_address: Address to bind. Use `0.0.0.0` for all IPv4 interfaces, or `::` to include
             IPv6.

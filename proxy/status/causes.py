@@ -200,7 +200,10 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     # Cluster membership
     ProblemCode.DUPLICATE_NODE_ID: Cause(
         title="Two nodes have the same node ID.",
-        advice="Give each node a unique `node_id`.",
+        advice=(
+            "Give each node a unique `node_id`. Then restart the evicted node, which is the one "
+            "that had the ID first. Until then, Quickwit ignores it, even after this error ends."
+        ),
         severity=Severity.ERROR,
         is_disruptive=True,
         symptoms=ISOLATION,

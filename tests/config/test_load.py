@@ -24,7 +24,7 @@ ROUTER = ("metastore_router",)
 def test_config_file_is_optional(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "node-1.example")
     config = load_config(None, environ={"QW_METASTORE_URI": PRIMARY}, services=["metastore"])
-    assert (config.node_id, config.database_uri.hosts) == ("node-1", ("db1",))
+    assert (config.node_id, config.database_uri.hosts) == ("node-1-7280", ("db1",))
     ignored = dict.fromkeys(("node_id", "enabled_services", "metastore_uri", "origins"))
     assert asdict(config) | ignored == asdict(NodeConfig(Role.METASTORE)) | ignored
 
@@ -149,12 +149,30 @@ def test_empty_value_selects_the_default(load: Load, key: ConfigKey) -> None:
         assert render(load(f"{key.path}: ''")) == defaults
 
 
-def test_invalid_host_name_falls_back_to_random_node_id(
+def test_default_node_id_differs_from_other_nodes_on_the_host(
     load: Load, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("socket.gethostname", lambda: "my_host")
-    assert load().node_id.startswith("node-")
-    assert load().node_id != load().node_id
+    monkeypatch.setattr("socket.gethostname", lambda: "search-1.example")
+    assert load(environ={"QW_REST_LISTEN_PORT": "7380"}).node_id == "search-1-7380"
+    environ = {"QW_REST_LISTEN_PORT": "0", "QW_GOSSIP_LISTEN_PORT": "7480"}
+    assert load(environ=environ).node_id == "search-1-7480"
+
+
+def test_default_node_id_is_valid_unique_and_stable_for_any_host_name(
+    load: Load, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def default_on(host_name: str) -> str:
+        monkeypatch.setattr("socket.gethostname", lambda: host_name)
+        return load().node_id
+
+    long_names = ["a" * 58, "a" * 59, "a" * 62 + "1", "a" * 62 + "2"]
+    host_names = [*long_names, "my-host", "my_host", "_host", "-", "", "zürich", "\udcff"]
+    node_ids = [default_on(host_name) for host_name in host_names]
+    assert [default_on(host_name) for host_name in host_names] == node_ids
+    assert len(set(node_ids)) == len(host_names)
+    for node_id in node_ids:
+        assert node_id.endswith("-7280")
+        assert load(environ={"QW_NODE_ID": node_id}).node_id == node_id
 
 
 # Roles

@@ -23,7 +23,7 @@ _MARKER: Final = (
 # Defaults that cannot be shown as a literal value.
 _DEFAULT_DESCRIPTIONS: Final = {
     "enabled_services": "`metastore`",
-    "node_id": "short host name",
+    "node_id": "`HOST-PORT`",
     "advertise_address": "`listen_address`, or a private address of the host",
     "grpc_listen_port": "`rest.listen_port` + 1",
     "gossip_listen_port": "`rest.listen_port`",
