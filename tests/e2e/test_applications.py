@@ -124,7 +124,7 @@ async def test_concurrent_loops_outlast_their_timeout(large_cluster: Cluster) ->
         return count
 
     async with MetastoreClient(replica.address) as client:
-        assert await asyncio.gather(*(work_slowly() for _ in range(16))) == [SPLITS] * 16
+        assert list(await asyncio.gather(*(work_slowly() for _ in range(16)))) == [SPLITS] * 16
     async with aiohttp.request("GET", f"{replica.rest_url}/metrics") as response:
         lines = (await response.text()).splitlines()
     (counter,) = (
@@ -153,7 +153,7 @@ async def test_large_list_crosses_a_slow_link(large_cluster: Cluster) -> None:
         return len(output.splitlines())
 
     async with Relay(primary.address, bytes_per_second=10e6 / 8) as link:
-        assert await asyncio.gather(count_with_client(), count_with_command()) == [SPLITS] * 2
+        assert list(await asyncio.gather(count_with_client(), count_with_command())) == [SPLITS] * 2
 
 
 async def test_round_trip_can_exceed_the_poll_timeout(large_cluster: Cluster) -> None:

@@ -110,7 +110,10 @@ async def test_lost_privileges_fail_status_and_only_a_cache_keeps_a_node_ready(
 
         await wait_until_not_ready(primary, "privileges_missing")
         await wait_for_text(replica, "/status.json", "GRANT SELECT ON TABLE")
-        assert await asyncio.gather(status_exit_code(primary), status_exit_code(replica)) == [1, 1]
+        assert list(await asyncio.gather(status_exit_code(primary), status_exit_code(replica))) == [
+            1,
+            1,
+        ]
         await replica.wait_ready()
         assert CACHE in await search(replica)
 
