@@ -131,7 +131,8 @@ class PrometheusServer(ChildProcess):
 
     async def _has_scraped_all_nodes(self) -> bool:
         try:
-            return len(await self.query("up == 1")) == len(self._nodes)
+            # The rules notice that a node is down only if they have recorded it before.
+            return len(await self.query("metastore_proxy:node")) == len(self._nodes)
         except aiohttp.ClientError:
             return False
 
