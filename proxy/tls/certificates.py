@@ -5,6 +5,7 @@ This module is slow to import, so `proxy.tls.files` imports it only when TLS is 
 
 from __future__ import annotations
 
+import math
 import time
 from collections import defaultdict
 from collections.abc import Hashable, Sequence
@@ -34,11 +35,11 @@ def prefer_renewals(roots: bytes, chain: bytes) -> bytes:
     """Return a CA bundle in which no certificate hides its renewal from gRPC.
 
     Among CAs with the same name and key, gRPC picks one without looking at their dates: the first
-    in a small bundle, and any in a large one. The result depends on the current time.
+    in a small bundle, and any in a large one. Call this again at the `next_expiry`.
 
     Args:
         roots: The trusted PEM certificates.
-        chain: This process's own PEM certificates, if any. Its peers' are presumably issued alike.
+        chain: This process's own PEM certificates, if any.
     """
     versions_by_authority: defaultdict[Hashable, list[bytes]] = defaultdict(list)
     for block in _split_bundle(roots):
@@ -67,15 +68,23 @@ def _identify_authority(pem: bytes) -> Hashable:
 def _needed_versions(
     versions: Sequence[x509.Certificate], issued: Sequence[x509.Certificate]
 ) -> list[x509.Certificate]:
-    """Return a CA's valid certificate that lasts longest, and then any that it may not replace."""
-    valid = [version for version in versions if _is_valid_now(version)]
-    latest, *older = sorted(valid or versions, key=_expiry, reverse=True)
-    are_interchangeable = all(
-        _is_issued_by(certificate, version) == _is_issued_by(certificate, latest)
-        for certificate in issued
-        for version in older
-    )
-    return [latest] if issued and are_interchangeable else [latest, *older]
+    """Return a CA's valid certificates, starting with the one that lasts longest.
+
+    A peer's certificate may fit only one of them, by naming its serial number or key ID. If that is
+    true of one in `issued`, its CA stays even after it has expired, so that the expiry is reported.
+    """
+    valid = sorted(filter(_is_valid_now, versions), key=_expiry, reverse=True)
+    orphans = [own for own in issued if not any(_is_issued_by(own, version) for version in valid)]
+    required = [
+        version for version in versions if any(_is_issued_by(own, version) for own in orphans)
+    ]
+    return [*valid, *required] or list(versions)
+
+
+def next_expiry(roots: bytes, *, after: float) -> float:
+    """Return the first Unix time after `after` at which a CA in a bundle expires, or infinity."""
+    expiries = map(_expiry, _parse_roots(roots))
+    return min((expiry for expiry in expiries if expiry > after), default=math.inf)
 
 
 def _is_valid_now(certificate: x509.Certificate) -> bool:

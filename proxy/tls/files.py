@@ -126,7 +126,7 @@ class TlsFiles:
         settings: File paths and verification settings.
         section: Config section to name in messages, such as `grpc.tls`.
         server: The server that presents the certificate, or None if only a client uses the files.
-        material: The file contents currently in use, without any CAs that have been renewed.
+        material: The file contents currently in use, with renewed CAs before their predecessors.
         generation: Incremented whenever `material` changes.
         reloads: Number of reloads that picked up new files.
         failed_reloads: Number of reloads that found invalid files.
@@ -145,6 +145,7 @@ class TlsFiles:
         self.failed_reloads = 0
         self.validity: Validity | None = None
         self._context: ssl.SSLContext | None = None
+        self._read_at = 0.0
 
     def load(self) -> None:
         """Read and validate the files, using blocking I/O.
@@ -185,9 +186,12 @@ class TlsFiles:
         return True
 
     async def watch(self) -> None:
-        """Reload the files every `cert_poll_interval` until canceled."""
+        """Reload the files every `cert_poll_interval` and when a CA expires, until canceled."""
+        from proxy.tls import certificates  # noqa: PLC0415
+
         while True:
-            await asyncio.sleep(self.settings.cert_poll_interval)
+            expiry = certificates.next_expiry(self.material.roots, after=self._read_at)
+            await asyncio.sleep(min(self.settings.cert_poll_interval, expiry - time.time()))
             await self.reload()
 
     def server_credentials(self) -> grpc.ServerCredentials:
@@ -286,6 +290,7 @@ class TlsFiles:
             raise TlsError(f"gRPC cannot use the certificate in {cert}: {failure}")
 
     def _read_with_context(self) -> tuple[TlsMaterial, ssl.SSLContext | None]:
+        self._read_at = time.time()
         material = self._read()
         while True:
             context = self._server_context() if self.settings.cert_path else None

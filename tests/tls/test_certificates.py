@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from proxy.tls import TlsError, TlsFiles, TlsServer, TlsSettings
 from proxy.tls.certificates import first_to_expire, handshake_failure
+from tests.support.waiting import until
 
 NOW = datetime.now(UTC).replace(microsecond=0)
 SERVER_ONLY = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
@@ -182,24 +184,38 @@ def connection_failure(files: TlsFiles) -> str | None:
     return handshake_failure(material.key, material.chain, material.roots, is_mutual=True)
 
 
-@pytest.mark.parametrize("other_count", [0, 20, 40])
 @pytest.mark.parametrize("issuer", [None, ROOT], ids=["root", "intermediate"])
-def test_expiry_of_a_renewed_ca_needs_no_reload(
-    issuer: Issued | None, other_count: int, tmp_path: Path
-) -> None:
+def test_expiry_of_a_renewed_ca_needs_no_reload(issuer: Issued | None, tmp_path: Path) -> None:
     old = issue("authority", issuer, days=-1)
     renewed = issue("authority", issuer, key=old.key, days=50)
-    others = [issue(f"other-{number}") for number in range(other_count)]
+    others = [issue(f"other-{number}") for number in range(5)]
     settings = write_files(tmp_path, [issue("node", old)], [old, ROOT, *others, renewed])
     files = TlsFiles(settings, "grpc.tls")
     with pytest.MonkeyPatch.context() as monkeypatch:
         monkeypatch.setattr(time, "time", (NOW - timedelta(days=2)).timestamp)
         files.load()
     assert connection_failure(files) is None
-    assert old.certificate.public_bytes(Encoding.PEM) not in files.material.roots
     assert files.validity is not None
     assert files.validity.expiry == renewed.certificate.not_valid_after_utc.timestamp()
-    assert load(settings).material == files.material
+    assert load(settings).validity == files.validity
+
+
+async def test_renewed_ca_is_dropped_as_it_expires(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In a large bundle, the order does not decide which certificate gRPC uses."""
+    old = issue("root", key=ROOT.key, days=-1)
+    others = [issue(f"other-{number}") for number in range(40)]
+    files = TlsFiles(write_files(tmp_path, [issue("node", old)], [old, *others, ROOT]), "grpc.tls")
+    monkeypatch.setattr(time, "time", lambda: old.certificate.not_valid_after_utc.timestamp() - 0.1)
+    files.load()
+    assert old.certificate in x509.load_pem_x509_certificates(files.material.roots)
+    monkeypatch.undo()
+    watch = asyncio.create_task(files.watch())
+    await until(lambda: files.reloads == 1)
+    watch.cancel()
+    assert old.certificate not in x509.load_pem_x509_certificates(files.material.roots)
+    assert connection_failure(files) is None
 
 
 def test_client_without_a_certificate_prefers_the_renewed_ca(tmp_path: Path) -> None:
@@ -209,6 +225,19 @@ def test_client_without_a_certificate_prefers_the_renewed_ca(tmp_path: Path) -> 
     files.load()
     trusted = x509.load_pem_x509_certificates(files.material.roots)
     assert trusted == [ROOT.certificate, old.certificate]
+
+
+def issue_with_serial_number_of(authority: Issued) -> Issued:
+    names = [x509.DirectoryName(authority.certificate.issuer)]
+    extension = x509.AuthorityKeyIdentifier(None, names, authority.certificate.serial_number)
+    return issue("node", authority, extension=extension)
+
+
+def test_renewal_does_not_lock_out_a_peer_that_needs_the_old_ca(tmp_path: Path) -> None:
+    old = issue("root", key=ROOT.key, days=3)
+    roots = load(write_files(tmp_path, [issue("node", ROOT)], [old, ROOT])).material.roots
+    peer = load(write_files(tmp_path, [issue_with_serial_number_of(old)], [old])).material
+    assert handshake_failure(peer.key, peer.chain, roots, is_mutual=True) is None
 
 
 def test_old_ca_counts_while_its_renewal_cannot_replace_it(tmp_path: Path) -> None:
@@ -221,9 +250,8 @@ def test_old_ca_counts_while_its_renewal_cannot_replace_it(tmp_path: Path) -> No
     from_the_future = issue("root", key=ROOT.key, age_days=-1)
     assert_depends_on(old, [issue("node", old)], [from_the_future, old])
 
-    names = [x509.DirectoryName(old.certificate.issuer)]
-    by_serial_number = x509.AuthorityKeyIdentifier(None, names, old.certificate.serial_number)
-    assert_depends_on(old, [issue("node", old, extension=by_serial_number)], [old, ROOT])
+    for authority in (old, issue("root", key=ROOT.key, days=-1)):
+        assert_depends_on(authority, [issue_with_serial_number_of(authority)], [authority, ROOT])
 
     # gRPC looks in `ca_path` first, and then takes the first match in the chain.
     old = issue("intermediate", ROOT, key=INTERMEDIATE.key, days=3)
