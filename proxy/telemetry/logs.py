@@ -68,6 +68,8 @@ def configure_logs(
     levels |= dict.fromkeys(_NOISY_LOGGERS, max(logging.INFO, levels[""]))
     # The pool logs a traceback for every failed connection attempt, which we report in one line.
     levels["asyncpg.pool"] = logging.ERROR
+    # This one quotes every invalid `tracestate` header, so callers could flood the log.
+    levels["opentelemetry.trace.span"] = logging.ERROR
     # The audit log cannot be turned off.
     levels[AUDIT_LOGGER] = logging.INFO
     for logger_name, threshold in levels.items():
