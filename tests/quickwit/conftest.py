@@ -25,9 +25,11 @@ class QuickwitLauncher:
         self.nodes: list[QuickwitProcess] = []
         self._binary = binary
 
-    async def start(self, cluster: Cluster, *services: str, **config: Any) -> QuickwitProcess:
+    async def start(
+        self, cluster: Cluster, *services: str, node_id: str = "", **config: Any
+    ) -> QuickwitProcess:
         """Start a node with the given services and wait until it is ready."""
-        node_id = f"quickwit-{services[0]}-{len(self.nodes)}".replace("_", "-")
+        node_id = node_id or f"quickwit-{services[0]}-{len(self.nodes)}".replace("_", "-")
         node = QuickwitProcess(self._binary, cluster, node_id, services, **config)
         self.nodes.append(node)
         node.start()
