@@ -6,6 +6,7 @@ it. The probe reads `indexes` and `splits` through them, as our nodes do on thei
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import grpc
@@ -30,8 +31,12 @@ _QUERY: Final = split_query() | {"index_uids": [f"{PROBE_INDEX_ID}:0000000000000
 _LIST_SPLITS: Final = pb.ListSplitsRequest(query_json=msgspec.json.encode(_QUERY).decode())
 
 
-async def can_read_tables(channel: BackendChannel) -> bool:
-    """Return whether a node lists the metadata and the splits of an index that does not exist."""
+async def can_read_tables(channel: BackendChannel, on_progress: Callable[[], None]) -> bool:
+    """Return whether a node lists the metadata and the splits of an index that does not exist.
+
+    Args:
+        on_progress: Called when the first of the two calls has succeeded.
+    """
     try:
         await channel.send(
             RPCS["ListIndexesMetadata"],
@@ -39,6 +44,7 @@ async def can_read_tables(channel: BackendChannel) -> bool:
             _CALL_TIMEOUT_SECONDS,
             (),
         )
+        on_progress()
         splits = channel.send(
             RPCS["ListSplits"], _LIST_SPLITS.SerializeToString(), _CALL_TIMEOUT_SECONDS, ()
         )

@@ -199,7 +199,7 @@ class BackendWatcher:
     async def _probe_quickwit_node(self) -> None:
         """Run one probe. Routing avoids the node for as long as the probe is overdue."""
         async with asyncio.TaskGroup() as tasks:
-            probe = tasks.create_task(can_read_tables(self.channel))
+            probe = tasks.create_task(can_read_tables(self.channel, self._extend_busy_period))
             started_at = time.monotonic()
             await asyncio.wait({probe}, timeout=POLL_TIMEOUT_SECONDS)
             if time.monotonic() - started_at > _LATE_TIMEOUT_SECONDS:
@@ -212,6 +212,16 @@ class BackendWatcher:
         busy_until = time.monotonic() + MAX_BUSY_SECONDS if has_database else -math.inf
         self.backend = replace(self.backend, has_database=has_database, busy_until=busy_until)
         await self._publish_poll()
+
+    def _extend_busy_period(self) -> None:
+        """Give the rest of an overdue probe its own time, as each call waits in the node's queue.
+
+        A node that already counts as failing needs a whole probe to succeed.
+        """
+        now = time.monotonic()
+        if not self.backend.has_database and now < self.backend.busy_until:
+            self.backend = replace(self.backend, busy_until=now + MAX_BUSY_SECONDS)
+            self._on_update()
 
     async def _poll(self) -> bool:
         """Call `GetReplication` once. Return False if the node does not implement it."""

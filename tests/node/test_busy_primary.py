@@ -15,6 +15,7 @@ from proxy.roles import Role
 from proxy.routing.backends import Eligibility
 from tests.client.fake_node import FakeNode, Gate, failing
 from tests.support.local import address, local_config, running
+from tests.support.optional import present
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
@@ -60,6 +61,43 @@ async def test_quickwit_node_is_busy_before_it_is_failing(*, is_stuck: bool) -> 
         gate.is_open.set()
         await wait_for_routing(router, Eligibility.ELIGIBLE)
         assert not reports_failing_writes(router)
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+async def test_half_of_a_probe_prolongs_being_busy_but_does_not_end_a_failure(
+    *, has_failed: bool
+) -> None:
+    gates = {"ListIndexesMetadata": Gate(), "ListSplits": Gate()}
+
+    async def probe(name: str, *_: object) -> bytes:
+        # A probe that is already under way must be able to finish.
+        if name == "ListSplits" and not gates["ListIndexesMetadata"].waiting:
+            return b""
+        return await gates[name]()
+
+    async with (
+        FakeNode("quickwit", is_quickwit=True) as quickwit,
+        router_for(quickwit.address) as router,
+    ):
+
+        def busy_until() -> float:
+            return (
+                present(router.components.client)
+                .executor.peers()
+                .backends[quickwit.address]
+                .busy_until
+            )
+
+        if has_failed:
+            quickwit.probe = failing(errors.Connection("connection refused"))
+            await until(lambda: reports_failing_writes(router))
+        quickwit.probe = probe
+        await until(lambda: gates["ListIndexesMetadata"].waiting)
+        await wait_for_routing(router, Eligibility.NO_DATABASE)
+        before = busy_until()
+        gates["ListIndexesMetadata"].is_open.set()
+        await until(lambda: gates["ListSplits"].waiting)
+        assert (busy_until() > before) is not has_failed
 
 
 async def test_quickwit_node_that_returns_errors_is_not_busy() -> None:

@@ -6,6 +6,7 @@ import asyncio
 import time
 
 import aiohttp
+import pytest
 
 from proxy.client.arguments import split_query
 from proxy.proto.quickwit import metastore_pb2 as pb
@@ -22,8 +23,9 @@ SAMPLES = 100
 SAMPLE_INTERVAL_SECONDS = 0.25
 
 
+@pytest.mark.parametrize("lists_per_connection", [1, 2])
 async def test_writes_are_reported_as_failing_only_when_the_database_hangs(
-    cluster: Cluster, quickwit: QuickwitLauncher, report: Reporter
+    cluster: Cluster, quickwit: QuickwitLauncher, report: Reporter, lists_per_connection: int
 ) -> None:
     router = cluster.add_router()
     metastore = await quickwit.start(
@@ -54,7 +56,9 @@ async def test_writes_are_reported_as_failing_only_when_the_database_hangs(
     async with PlainClient(metastore.address) as client, asyncio.TaskGroup() as tasks:
         await client.call("CreateIndex", create_index_request("slow-3"))
         await cluster.pair.primary.execute(SLOW_INDEXES, database=DATABASE)
-        lists = [tasks.create_task(list_forever()) for _ in range(CONNECTIONS)]
+        lists = [
+            tasks.create_task(list_forever()) for _ in range(lists_per_connection * CONNECTIONS)
+        ]
         failing = await count_failing_samples()
         await client.call("CreateIndex", create_index_request("logs"))
         for task in lists:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
@@ -15,7 +15,7 @@ from tests.support.cluster import DATABASE, Cluster
 from tests.support.endpoints import has_lag, read_metric
 from tests.support.waiting import until
 
-DEFAULTS: Final = {"gossip_interval_ms": 1000}
+DEFAULTS: Final[dict[str, Any]] = {"gossip_interval_ms": 1000}
 CRASH_DETECTION_SECONDS: Final = 2
 # Reading any split takes 6 s, whereas the probe of an index that does not exist stays fast.
 SLOW_DISK: Final = """
