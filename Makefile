@@ -83,7 +83,7 @@ test-upgrade: $(INSTALLED) ## Upgrade from the previous release under load, and 
 
 test-faults: export METASTORE_PROXY_FAULT_SECONDS ?= 1200
 test-faults: $(INSTALLED) ## Run the fault-injection and churn tests for 20 minutes each, two at a time
-	@$(PYTEST) tests/cache/test_faults.py tests/load/test_churn.py -n 2 -rA $(TEST_ARGS)
+	@$(PYTEST) tests/cache/test_faults.py tests/load/test_churn.py -n 2 -rA --show-capture=stdout $(TEST_ARGS)
 
 test-scale: export METASTORE_PROXY_TEST_SCALE := 1
 test-scale: WATCHDOG :=
