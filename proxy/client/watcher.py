@@ -199,8 +199,10 @@ class BackendWatcher:
     async def _probe_quickwit_node(self) -> None:
         """Run one probe. Routing avoids the node for as long as the probe is overdue."""
         async with asyncio.TaskGroup() as tasks:
-            probe = tasks.create_task(can_read_tables(self.channel, self._extend_busy_period))
             started_at = time.monotonic()
+            probe = tasks.create_task(
+                can_read_tables(self.channel, lambda: self._extend_busy_period(started_at))
+            )
             await asyncio.wait({probe}, timeout=POLL_TIMEOUT_SECONDS)
             if time.monotonic() - started_at > _LATE_TIMEOUT_SECONDS:
                 await asyncio.wait({probe}, timeout=POLL_TIMEOUT_SECONDS)
@@ -213,13 +215,14 @@ class BackendWatcher:
         self.backend = replace(self.backend, has_database=has_database, busy_until=busy_until)
         await self._publish_poll()
 
-    def _extend_busy_period(self) -> None:
+    def _extend_busy_period(self, probe_started_at: float) -> None:
         """Give the rest of an overdue probe its own time, as each call waits in the node's queue.
 
         A node that already counts as failing needs a whole probe to succeed.
         """
         now = time.monotonic()
-        if not self.backend.has_database and now < self.backend.busy_until:
+        is_overdue = now - probe_started_at >= POLL_TIMEOUT_SECONDS
+        if is_overdue and now < self.backend.busy_until:
             self.backend = replace(self.backend, busy_until=now + MAX_BUSY_SECONDS)
             self._on_update()
 

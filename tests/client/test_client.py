@@ -87,12 +87,14 @@ async def test_max_connection_age_does_not_mark_backend_down(
         connections.add(context.peer())
         return b""
 
-    changes: list[None] = []
+    def record_change() -> None:
+        changes.append([(backend.eligibility, backend.problem) for backend in client.backends()])
+
+    changes: list[object] = []
     async with FakeNode("primary") as node:
         node.unary = handler
-        async with MetastoreClient(
-            primaries=[node.address], on_change=lambda: changes.append(None)
-        ) as client:
+        client = MetastoreClient(primaries=[node.address], on_change=record_change)
+        async with client:
             changes.clear()
             async with asyncio.timeout(20):
                 # At 200 ms per connection, this outlasts the grace period.
