@@ -38,11 +38,13 @@ class Demo:
     async def read_until(self, text: str) -> None:
         """Read output until `text` appears, then record the demo's child processes."""
         assert self.process.stdout is not None
-        async with asyncio.timeout(TIMEOUT_SECONDS):
-            while text not in self.output:
-                line = await self.process.stdout.readline()
-                assert line, self.output
-                self.output += line.decode()
+        while text not in self.output:
+            line = b""
+            # The demo limits each step itself, so this only has to notice a hang.
+            with suppress(TimeoutError):
+                line = await asyncio.wait_for(self.process.stdout.readline(), TIMEOUT_SECONDS)
+            assert line, self.output
+            self.output += line.decode()
         self._children = psutil.Process(self.process.pid).children(recursive=True)
 
     async def finish(self) -> int:
