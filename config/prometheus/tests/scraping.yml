@@ -8,7 +8,7 @@ tests:
   - name: A target's own role label does not hide an outage
     interval: 1m
     input_series:
-      - series: metastore_proxy_build_info{job="a", instance="primary-1", role="db", exported_role="metastore", version="v1", exported_version="0.4.0"}
+      - series: metastore_proxy_build_info{job="a", instance="primary-1", role="db", exported_role="metastore", version="v1", exported_version="1.1.0"}
         values: 1x20
       - series: metastore_proxy_ready{job="a", instance="primary-1", role="db", version="v1"}
         values: 0+0x20
