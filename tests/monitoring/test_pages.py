@@ -52,6 +52,15 @@ SERIES = {
     "ejected": series(
         "metastore_proxy_backend_eligibility", "router", backend_role="primary", reason="ejected"
     ),
+    "no-probe": series(
+        "metastore_proxy_backend_eligibility",
+        "router",
+        backend_role="primary",
+        reason="no_database",
+    ),
+    "own": series("metastore_proxy_build_info", "metastore-1", role="metastore"),
+    "own-ready": series("metastore_proxy_ready", "metastore-1"),
+    "locked": problem(ProblemCode.LOCK_WAIT, "metastore-1"),
 }
 INCIDENTS = {
     "a cache waits until a restore": """
@@ -143,6 +152,36 @@ INCIDENTS = {
         primary   1000000
         ejected   0111111
         expected  .......
+    """,
+    "an outage ends with the tables locked": """
+        own       111111111111
+        own-ready 100111111111
+        locked    ...11111....
+        primary   100000001111
+        no-probe  000111110000
+        expected  ..PPPPPPPP..
+    """,
+    "one write waits for a row lock": """
+        own       111111
+        own-ready 111111
+        locked    111111
+        primary   111111
+        no-probe  000000
+        expected  ......
+    """,
+    "only the probe of a primary node fails": """
+        own       111111
+        own-ready 111111
+        primary   000000
+        no-probe  111111
+        expected  ......
+    """,
+    "a node with a diverged database returns after its page has resolved": """
+        diverged  111111111111111111.....1111....
+        lag       ??????????????????....0????0000
+        cache-lag ??????????????????....0????0000
+        hits      012345678901234567....012345678
+        expected  ................PPPP....PPPPP..
     """,
     "the cache of a diverged database serves, and its node restarts": """
         diverged  111111111111111111.1111111111111111111....

@@ -200,6 +200,19 @@ async def test_database_that_stops_responding_pages_within_90_seconds(
             await prometheus.wait_for(PAGE)
 
 
+async def test_lock_that_stops_all_writes_pages_until_it_is_released(
+    site: Site, prometheus: PrometheusServer
+) -> None:
+    async with site.pair.primary.connection(DATABASE) as connection, connection.transaction():
+        await connection.execute("LOCK TABLE splits")
+        await prometheus.wait_for(PAGE)
+        await prometheus.let_pass(STEP_MINUTES)
+        await assert_still_paging(prometheus)
+        assert not await prometheus.query(WRITES_WORK)
+    await site.publish("new")
+    await assert_ends(prometheus, pages=1)
+
+
 async def test_diverged_database_pages_on_the_nodes_that_serve_it(tmp_path: Path) -> None:
     async with dedicated_cluster() as cluster:
         primary = cluster.add_metastore(proxy={"heartbeat_interval": "none"})

@@ -86,7 +86,7 @@ groups:
           )
 
       # Present while a cache is more than 15 minutes old, or the age of a node's data has been unknown for
-      # that long. Once that has paged, a node that restarts does not get another 15 minutes.
+      # that long. If that has paged recently, a node that restarts does not get another 15 minutes.
       - record: metastore_proxy:cache_stale
         expr: |
           group by (namespace, job, instance, database) (
@@ -97,7 +97,7 @@ groups:
             )
             or (
               metastore_proxy:age_unknown
-              and on (namespace, job, database) ALERTS{alertname="MetastoreProxyCacheStale", alertstate="firing"}
+              and on (namespace, job, database) last_over_time(ALERTS{alertname="MetastoreProxyCacheStale", alertstate="firing"}[15m])
             )
           )
 
@@ -160,11 +160,18 @@ groups:
 
       # Quickwit's own metastore nodes are not scraped, so they are seen as the backends of other nodes.
       # One that is only busy is still `eligible`, and one that is `ejected` from reads still passes its probes.
+      # Our primary nodes stay ready while the tables are locked, so only their probes count then.
       # The last `or` covers a node that has no backends left; search-only nodes do not export that metric.
       - record: metastore_proxy:ready_primary_nodes:count
         expr: |
           max by (namespace, job) (
-            metastore_proxy:ready_nodes:count{role="metastore"}
+            (
+              metastore_proxy:ready_nodes:count{role="metastore"}
+              unless on (namespace, job) (
+                metastore_proxy_problem{problem="lock_wait"}
+                and on (namespace, job) metastore_proxy_backend_eligibility{backend_role="primary", reason="no_database"} == 1
+              )
+            )
             or sum by (namespace, job, instance) (metastore_proxy_backend_eligibility{backend_role="primary", reason=~"eligible|ejected"})
             or 0 * metastore_proxy_fallbacks_in_flight
           )
