@@ -24,6 +24,7 @@ pytestmark = pytest.mark.slow
 TIMEOUT_SECONDS = 90
 # Two databases and four nodes.
 SERVER_COUNT = 6
+ROW_WITH_FAILED_READS = r"( +\d+){3} +[1-9]\d*\n"
 
 
 class Demo:
@@ -35,17 +36,18 @@ class Demo:
         self._directory = directory
         self._children: list[psutil.Process] = []
 
-    async def read_until(self, text: str) -> None:
-        """Read output until `text` appears, then record the demo's child processes."""
+    async def read_until(self, pattern: str) -> None:
+        """Read output until it matches `pattern`, then record the demo's child processes."""
         assert self.process.stdout is not None
-        while text not in self.output:
+        while not re.search(pattern, self.output):
             line = b""
             # The demo limits each step itself, so this only has to notice a hang.
             with suppress(TimeoutError):
                 line = await asyncio.wait_for(self.process.stdout.readline(), TIMEOUT_SECONDS)
             assert line, self.output
             self.output += line.decode()
-        self._children = psutil.Process(self.process.pid).children(recursive=True)
+        with suppress(psutil.NoSuchProcess):
+            self._children = psutil.Process(self.process.pid).children(recursive=True)
 
     async def finish(self) -> int:
         """Read the remaining output and return the exit status."""
@@ -159,6 +161,22 @@ async def test_failed_reads_are_reported_next_to_a_failed_step() -> None:
         assert await tour.finish() == 1
     assert re.search(r"a read failed at .+ in step 4 \(.+\): \w+: \w+", tour.output), tour.output
     assert re.search(r"demo failed in step 4 \(.+\): reads did not go to", tour.output)
+    assert "a read failed" in tour.kept_logs()["failed-reads"]
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True], ids=["completed", "interrupted"])
+async def test_failed_reads_are_reported_without_a_failed_step(is_interrupted: bool) -> None:
+    async with demo() as tour:
+        await tour.read_until("kill replica-1")
+        router = tour.node("router-1")
+        router.suspend()
+        await tour.read_until(ROW_WITH_FAILED_READS)
+        router.resume()
+        if is_interrupted:
+            tour.process.send_signal(signal.SIGINT)
+        await tour.read_until("a read failed at|Press Ctrl-C")
+        assert "Press Ctrl-C" not in tour.output
+        assert await tour.finish() != 0
     assert "a read failed" in tour.kept_logs()["failed-reads"]
 
 

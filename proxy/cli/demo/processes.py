@@ -239,7 +239,8 @@ class NodeProcess(ChildProcess):
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(timeout)) as http:
             while time.monotonic() < deadline:
                 if self.pid is None:
-                    raise ProcessError(f"{self.name} exited: {self.last_error()}")
+                    outcome = f"exited with status {await self.wait(0)}"
+                    raise ProcessError(f"{self.name} {outcome}: {self.last_error()}")
                 await asyncio.sleep(0.05)
                 with suppress(aiohttp.ClientError, TimeoutError):
                     async with http.get(f"{self.rest_url}/health/readyz") as response:

@@ -77,7 +77,7 @@ async def run_tour(*, leave_running: bool) -> int:
     """Run the demo and clean up afterward. After a failure, the logs are kept.
 
     Args:
-        leave_running: Keep the cluster running after the tour, until Ctrl-C.
+        leave_running: Keep the cluster running after a successful tour, until Ctrl-C.
 
     Returns:
         The exit status, which is 1 if a step or any read failed.
@@ -86,6 +86,10 @@ async def run_tour(*, leave_running: bool) -> int:
     async with AsyncExitStack() as stack:
         try:
             await _run_steps(stack, progress, leave_running=leave_running)
+        except asyncio.CancelledError:
+            if progress.failed_reads:
+                _report_failure(progress, f"demo interrupted in {progress.step}")
+            raise
         except Exception as error:
             failure = describe_failure(error)
             cause = repr(error) if failure is None else failure.message
@@ -142,7 +146,7 @@ async def _run_steps(stack: AsyncExitStack, progress: Progress, *, leave_running
         await _publish_when_possible(metastore, uid)
         await _wait_for_splits(metastore, SPLIT_COUNT + 1)
 
-    if leave_running:
+    if leave_running and not progress.failed_reads:
         progress.step = "the time after the tour"
         _print_next_steps(cluster)
         await _wait_for_user()
