@@ -13,6 +13,7 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.monitoring.definitions import DASHBOARDS, RULE_FILES, expand_variables, run_promtool
 from tests.monitoring.prometheus import PrometheusServer
 from tests.support.cluster import Cluster, dedicated_cluster
+from tests.support.local import create_sample_index
 from tests.support.plain import PlainClient
 from tests.support.waiting import eventually
 
@@ -83,6 +84,18 @@ async def test_maximum_lag_is_the_age_of_the_caches(cluster: Cluster, tmp_path: 
         await prometheus.wait_for("metastore_proxy_cache_lag_seconds > 5")
         (lag,) = await values(prometheus, "Maximum lag")
     assert 4 < lag < math.inf
+
+
+async def test_unknown_lag_has_no_source(cluster: Cluster, tmp_path: Path) -> None:
+    async def check(expected: list[float]) -> None:
+        assert await values(prometheus, "Lag source") == expected
+
+    async with PrometheusServer(tmp_path, cluster.nodes) as prometheus:
+        await eventually(lambda: check([1]))
+        await cluster.pair.promote()
+        await create_sample_index(cluster.nodes[0].address)
+        await prometheus.wait_for('metastore_proxy_problem{problem="database_diverged"}')
+        await eventually(lambda: check([]))
 
 
 @pytest.mark.parametrize(
