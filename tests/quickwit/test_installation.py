@@ -81,7 +81,7 @@ async def test_wrong_database_fails_loudly(installation: Installation) -> None:
         with pytest.raises(ScriptError, match=f"this server also has: {APP}\\."):
             await run_script(pair, "roles.sql", DATABASE, **variables)
 
-    # The user insists, and gets the second metastore that version 0.8 created without asking.
+    # The user insists, and gets a second metastore.
     await run_script(pair, "roles.sql", DATABASE, NEW_METASTORE="true", **VARIABLES)
     uri = pair.primary_uri(DATABASE, user=APP, password="secret")
     status, output = await run_command("migrate", QW_METASTORE_URI=uri)
