@@ -112,9 +112,9 @@ def migrate(config_file: str | None, check: bool, from_0_8: bool) -> int:
     """Create or upgrade the database schema.
 
     Primary nodes do the same at startup. The command uses `metastore_uri`, is idempotent, and can
-    run while nodes are serving. Upgrading a schema from Quickwit 0.8 or earlier, or from an `edge`
-    build before 0.9.0, requires an explicit flag, because those versions cannot use the database
-    afterward.
+    run while nodes are serving. A schema that ends before migration 28, from Quickwit 0.8 or an old
+    `edge` build, requires an explicit flag, because those versions cannot use the database
+    afterward. Later `edge` builds are not detected, so upgrade them to 0.9.0 first.
 
     \b
     Examples:
