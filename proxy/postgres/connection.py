@@ -6,11 +6,13 @@ import asyncio
 import math
 import socket
 import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any, Final, TypeAlias
 
 import asyncpg
 
-from proxy.postgres.errors import FUNCTION_UNSUPPORTED
+from proxy.postgres.errors import DRIVER_ERRORS, FUNCTION_UNSUPPORTED, SETTING_REJECTED
 from proxy.postgres.queries import read_query
 from proxy.routing.freshness import Freshness
 
@@ -19,6 +21,11 @@ Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record]"
 UnsupportedQueries: TypeAlias = set[tuple[str, str]]
 
 LIMIT_IDLE_TIME: Final = read_query(__package__, "server/limit_idle_time")
+_CHECK_CLIENT: Final = read_query(__package__, "server/check_client")
+_BEGIN: Final = "BEGIN ISOLATION LEVEL READ COMMITTED"
+_BEGIN_READ_ONLY: Final = f"{_BEGIN}, READ ONLY"
+# In place of an incarnation, because a pooler can move a connection to another server.
+_ANY_SERVER: Final = "*"
 
 # With these options, the kernel closes a connection about 8 s after the peer stops responding.
 _TCP_OPTIONS: Final = {
@@ -101,19 +108,66 @@ class TrackedConnection(asyncpg.Connection):
         await self.restart_failed_transaction()
         return None
 
+    async def probe_client_check(self) -> None:
+        """Find out whether the server rejects `enable_client_check`, as it does on Windows.
+
+        Call this outside a transaction. After a rejection, no connection sends the setting again.
+        """
+        if not self._can_check_client:
+            return
+        try:
+            # Two statements form an implicit transaction, without which SET LOCAL logs a warning.
+            await self.execute(f"{_CHECK_CLIENT} SELECT 1")
+        except (*SETTING_REJECTED, *FUNCTION_UNSUPPORTED, asyncpg.InsufficientPrivilegeError):
+            self._unsupported_queries.add((_ANY_SERVER, _CHECK_CLIENT))
+
+    async def enable_client_check(self) -> None:
+        """Behind a pooler, make this transaction's statements end if the connection is closed.
+
+        This part of `configure_transaction` takes no snapshot, and sets no timeout.
+        """
+        if self._can_check_client:
+            await self.execute(_CHECK_CLIENT)
+
     async def configure_transaction(self) -> None:
         """Give a new transaction the settings that a direct connection receives at login.
 
-        A pooler does not pass those on. Call this before the transaction takes its first lock.
+        A pooler does not pass those on. This includes `enable_client_check`. Call it before the
+        transaction takes its first lock.
         """
         if self.is_pooled:
-            await self.execute(f"SET LOCAL row_security = off; {LIMIT_IDLE_TIME}")
+            await self.execute(self._transaction_settings)
+
+    @asynccontextmanager
+    async def transaction_if_pooled(self, *, read_only: bool = True) -> AsyncIterator[None]:
+        """Behind a pooler, run the block in a configured transaction, unless one is already open.
+
+        Every statement that can wait for a table's lock needs one. If the block is interrupted, the
+        connection is closed.
+        """
+        if not self.is_pooled or self.is_in_transaction():
+            yield
+            return
+        begin = _BEGIN_READ_ONLY if read_only else _BEGIN
+        try:
+            await self.execute(f"{begin}; {self._transaction_settings}")
+            yield
+            await self.execute("COMMIT")
+        except asyncpg.PostgresError:
+            try:
+                await self.execute("ROLLBACK")
+            except DRIVER_ERRORS:
+                self.terminate()
+            raise
+        except BaseException:
+            self.terminate()
+            raise
 
     async def restart_failed_transaction(self) -> None:
         """Replace the open read-only transaction, if any, on the same session of a pooler."""
         if self.is_in_transaction():
             # `ROLLBACK AND CHAIN` does not keep the access mode of a failed transaction.
-            await self.execute("ROLLBACK; BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY")
+            await self.execute(f"ROLLBACK; {_BEGIN_READ_ONLY}")
             await self.configure_transaction()
 
     def record_freshness(self, freshness: Freshness | None) -> None:
@@ -155,6 +209,15 @@ class TrackedConnection(asyncpg.Connection):
     def idle_seconds(self, now: float) -> float:
         """Return how long the connection had been idle in the pool at `now`."""
         return 0.0 if self.idle_since is None else now - self.idle_since
+
+    @property
+    def _can_check_client(self) -> bool:
+        return self.is_pooled and (_ANY_SERVER, _CHECK_CLIENT) not in self._unsupported_queries
+
+    @property
+    def _transaction_settings(self) -> str:
+        check_client = _CHECK_CLIENT if self._can_check_client else ""
+        return f"{check_client} SET LOCAL row_security = off; {LIMIT_IDLE_TIME}"
 
     def _watch_writes(self, transport: Any) -> None:
         """Keep `is_bloated` current. Neither asyncpg nor asyncio reports the sizes involved."""

@@ -60,6 +60,13 @@ FUNCTION_UNSUPPORTED: Final = (
     asyncpg.ObjectNotInPrerequisiteStateError,
     asyncpg.UndefinedFunctionError,
 )
+# The server does not know a setting, or does not allow its value.
+SETTING_REJECTED: Final = (
+    asyncpg.CantChangeRuntimeParamError,
+    asyncpg.InvalidParameterValueError,
+    asyncpg.PostgresSyntaxError,
+    asyncpg.UndefinedObjectError,
+)
 
 # The server or the driver rejected a value: a number out of range, or text that is too long or
 # contains NUL.

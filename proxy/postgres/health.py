@@ -10,7 +10,7 @@ from typing import Final
 import asyncpg
 
 from proxy import errors
-from proxy.postgres.connection import Connection, TrackedConnection
+from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.database import Database
 from proxy.postgres.dedicated import DedicatedConnection
 from proxy.postgres.errors import ROW_SECURITY_HINT, suggest_grant
@@ -35,7 +35,7 @@ _DATA_TABLES: Final = (
 )
 
 
-async def read_tables(connection: Connection) -> None:
+async def read_tables(connection: TrackedConnection) -> None:
     """Read `indexes` and `splits`. Driver errors propagate, including a lock timeout."""
     await connection.execute(read_query(__package__, "health/read_tables"))
 
@@ -43,12 +43,12 @@ async def read_tables(connection: Connection) -> None:
 async def read_index_uids(database: Database) -> frozenset[str]:
     """Read all index UIDs over a temporary `DedicatedConnection`, whose errors propagate."""
     with closing(DedicatedConnection(database, "metastore-proxy-check")) as dedicated:
-        async with dedicated.acquire() as connection:
+        async with dedicated.acquire() as connection, connection.transaction_if_pooled():
             rows = await connection.fetch("SELECT index_uid FROM indexes")
     return frozenset(row["index_uid"] for row in rows)
 
 
-async def reads_splits_slowly(connection: Connection) -> bool:
+async def reads_splits_slowly(connection: TrackedConnection) -> bool:
     """Return whether a small sample of `splits` takes too long to read. Driver errors propagate."""
     try:
         await connection.execute(read_query(__package__, "health/sample_splits"))
@@ -93,7 +93,7 @@ class SchemaHealth:
         """Make the next check read the schema again."""
         self._next_schema_check_at = 0.0
 
-    async def check(self, connection: Connection) -> None:
+    async def check(self, connection: TrackedConnection) -> None:
         """Check the privileges, and the schema if it is due. Connection errors propagate."""
         denied = await self._check_privileges(connection)
         if denied is not None and denied.code is ProblemCode.PRIVILEGES_MISSING:
@@ -113,7 +113,7 @@ class SchemaHealth:
         if self._needs_sync_indexes and self.status.index_problem is not None:
             self.warnings.append(self.status.index_problem)
 
-    async def _check_schema(self, connection: Connection) -> None:
+    async def _check_schema(self, connection: TrackedConnection) -> None:
         interval = SCHEMA_RECHECK_INTERVAL_SECONDS
         try:
             self.status = await read_schema_status(connection, self._database)
@@ -129,7 +129,7 @@ class SchemaHealth:
                 self.is_ready = False
         self._next_schema_check_at = time.monotonic() + interval
 
-    async def _check_privileges(self, connection: Connection) -> Problem | None:
+    async def _check_privileges(self, connection: TrackedConnection) -> Problem | None:
         user = self._database.uri.user
         read_only = self._database.read_only
         denied = await connection.fetch(

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from proxy.postgres.connection import Connection
+from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.queries import read_query
 
 HEARTBEAT_KEY: Final = "metastore-proxy/heartbeat"
@@ -76,7 +76,8 @@ class HeartbeatRow:
             return None
 
 
-async def read_heartbeat(connection: Connection) -> HeartbeatRow:
+async def read_heartbeat(connection: TrackedConnection) -> HeartbeatRow:
     """Read the heartbeat row. Driver errors propagate."""
-    (row,) = await connection.fetch(read_query(__package__, "lag/heartbeat"), HEARTBEAT_KEY)
+    async with connection.transaction_if_pooled():
+        (row,) = await connection.fetch(read_query(__package__, "lag/heartbeat"), HEARTBEAT_KEY)
     return HeartbeatRow(**row)

@@ -23,7 +23,7 @@ from typing import Final, TypeAlias
 
 from proxy import errors
 from proxy.postgres.commits import begin, commit
-from proxy.postgres.connection import LIMIT_IDLE_TIME, Connection
+from proxy.postgres.connection import LIMIT_IDLE_TIME, TrackedConnection
 from proxy.postgres.connector import close_quietly
 from proxy.postgres.database import Database
 from proxy.postgres.dedicated import DedicatedConnection
@@ -156,7 +156,7 @@ async def apply_deferred(
 
 async def _run_deferred(
     database: Database,
-    connection: Connection,
+    connection: TrackedConnection,
     on_progress: ProgressCallback | None,
     *,
     unless_restoring: bool,
@@ -223,7 +223,7 @@ async def _report_build_progress(
         observer.close()
 
 
-async def _acquire_lock(connection: Connection) -> None:
+async def _acquire_lock(connection: TrackedConnection) -> None:
     """Poll for the lock instead of blocking, because firewalls drop connections without traffic."""
     key = lock_key(await connection.fetchval("SELECT current_database()"))
     try_lock = schema_query("try_lock")
@@ -236,7 +236,7 @@ async def _acquire_lock(connection: Connection) -> None:
 
 
 async def _find_pending(
-    connection: Connection, migrations: Sequence[Migration], *, from_0_8: bool
+    connection: TrackedConnection, migrations: Sequence[Migration], *, from_0_8: bool
 ) -> tuple[Migration, ...]:
     statuses = await read_migration_states(connection, migrations)
     if (conflict := find_conflict(statuses)) is not None:
@@ -254,7 +254,7 @@ async def _find_pending(
     return pending
 
 
-async def _run_migration(connection: Connection, migration: Migration) -> None:
+async def _run_migration(connection: TrackedConnection, migration: Migration) -> None:
     log.info("applying migration", extra={"migration": str(migration)})
     started_ns = time.perf_counter_ns()
     try:
@@ -271,12 +271,12 @@ async def _run_migration(connection: Connection, migration: Migration) -> None:
     )
 
 
-async def _disable_timeouts(connection: Connection, *, is_local: bool) -> None:
+async def _disable_timeouts(connection: TrackedConnection, *, is_local: bool) -> None:
     await connection.execute(schema_query("disable_timeouts"), is_local)
 
 
 @asynccontextmanager
-async def _connect(database: Database) -> AsyncIterator[Connection]:
+async def _connect(database: Database) -> AsyncIterator[TrackedConnection]:
     """Open a connection outside the pool, whose timeouts are too short for migrations."""
     connection = await database.connect()
     try:
@@ -289,7 +289,7 @@ async def _connect(database: Database) -> AsyncIterator[Connection]:
 
 
 @asynccontextmanager
-async def _migration_transaction(database: Database) -> AsyncIterator[Connection]:
+async def _migration_transaction(database: Database) -> AsyncIterator[TrackedConnection]:
     """Run a transaction without timeouts. On error, closing the connection rolls it back."""
     async with _connect(database) as connection:
         if await connection.fetchval("SELECT pg_is_in_recovery()"):
@@ -305,6 +305,7 @@ async def _migration_transaction(database: Database) -> AsyncIterator[Connection
                 "`QW_POSTGRES_SKIP_MIGRATIONS` to only check the migrations",
             )
         transaction = await begin(connection)
+        await connection.enable_client_check()
         await _disable_timeouts(connection, is_local=True)
         yield connection
         await commit(connection, transaction)

@@ -21,7 +21,7 @@ import asyncpg
 
 from proxy import errors
 from proxy.package_data import package_text
-from proxy.postgres.connection import Connection
+from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.connector import close_quietly
 from proxy.postgres.database import Database
 from proxy.postgres.errors import CONNECTION_LOST, DRIVER_ERRORS
@@ -263,7 +263,7 @@ async def inspect_schema(database: Database) -> SchemaStatus:
         await close_quietly(connection)
 
 
-async def read_schema_status(connection: Connection, database: Database) -> SchemaStatus:
+async def read_schema_status(connection: TrackedConnection, database: Database) -> SchemaStatus:
     """Like `inspect_schema`, but over an existing connection to `database`."""
     expected = known_migrations(deferred=False) + known_migrations(deferred=True)
     with translate_schema_errors(CHECK_FAILED_MESSAGE, database):
@@ -273,27 +273,28 @@ async def read_schema_status(connection: Connection, database: Database) -> Sche
     return SchemaStatus(tuple(migrations), indexes, location)
 
 
-async def read_location(connection: Connection) -> SchemaLocation:
+async def read_location(connection: TrackedConnection) -> SchemaLocation:
     """Return where a session looks for the tables. Driver errors propagate."""
     (row,) = await connection.fetch(schema_query("location"))
     return SchemaLocation(**row)
 
 
-async def read_index_state(connection: Connection, name: str) -> IndexState:
+async def read_index_state(connection: TrackedConnection, name: str) -> IndexState:
     """Return the state of an index, without locking its table."""
     state = await connection.fetchval(schema_query("index_state"), name)
     return IndexState.MISSING if state is None else IndexState(state)
 
 
 async def read_migration_states(
-    connection: Connection, expected: Sequence[Migration]
+    connection: TrackedConnection, expected: Sequence[Migration]
 ) -> list[MigrationStatus]:
     """Return the state of the expected migrations and of all recorded ones, in version order."""
     has_table = await connection.fetchval(schema_query("table_exists"))
     rows = []
     if has_table:
-        await connection.execute(schema_query("check_visible"))
-        rows = await connection.fetch(schema_query("list"))
+        async with connection.transaction_if_pooled():
+            await connection.execute(schema_query("check_visible"))
+            rows = await connection.fetch(schema_query("list"))
     recorded = {row["version"]: row for row in rows}
     known = {migration.version: migration for migration in expected}
     statuses = []

@@ -303,6 +303,7 @@ class ServerSelector:
             connection = await dial(self._host_uris[host_index])
             try:
                 info = await read_server_info(connection)
+                await connection.probe_client_check()
                 heartbeat = None
                 if info.in_recovery or (self._is_multi_host and not self._needs_primary):
                     heartbeat = await self._measure(connection)

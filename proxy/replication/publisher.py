@@ -66,7 +66,8 @@ class HeartbeatPublisher:
         server = await read_server_info(connection)
         fields = {"timeline": server.timeline, "identity": server.identity, "writer": self._writer}
         document = msgspec.json.encode(fields).decode()
-        self._last_written = await connection.fetchval(
-            read_query(__package__, "write_heartbeat"), HEARTBEAT_KEY, expected, document
-        )
+        async with connection.transaction_if_pooled(read_only=False):
+            self._last_written = await connection.fetchval(
+                read_query(__package__, "write_heartbeat"), HEARTBEAT_KEY, expected, document
+            )
         return self._last_written is not None

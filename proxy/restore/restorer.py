@@ -59,10 +59,11 @@ class Restorer:
         async with self._connect() as target:
             await _rehearse(target, creates_schema=plan.creates_schema)
             if not plan.creates_schema:
-                stored = await target.index_uids()
-                _check_indexes(plan, stored)
-                stored_ids = stored.keys()
-                await _describe_leftovers(plan, target)
+                async with target.transaction():
+                    stored = await target.index_uids()
+                    _check_indexes(plan, stored)
+                    stored_ids = stored.keys()
+                    await _describe_leftovers(plan, target)
             elif not await target.is_usual_owner():
                 plan.warnings.append(
                     "this user is a superuser or does not own the database, so other users may be "

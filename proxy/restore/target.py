@@ -11,7 +11,7 @@ from proxy.cache.records import IDENTITY_KEY, RESTORE_KEY
 from proxy.metastore import documents
 from proxy.postgres import read_query
 from proxy.postgres.commits import begin, commit
-from proxy.postgres.connection import LIMIT_IDLE_TIME, Connection
+from proxy.postgres.connection import LIMIT_IDLE_TIME, TrackedConnection
 from proxy.postgres.schema import known_migrations, schema_query
 from proxy.restore.backup_file import NO_TIMESTAMP, Row, SavedIndex, SavedSplit
 
@@ -35,7 +35,7 @@ _SPLIT_COLUMNS: Final = (
 class Target:
     """The database to restore into. Timestamps are in binary format. Driver errors propagate."""
 
-    def __init__(self, connection: Connection, *, is_pooled: bool) -> None:
+    def __init__(self, connection: TrackedConnection, *, is_pooled: bool) -> None:
         self._connection = connection
         self._is_pooled = is_pooled
 
@@ -58,6 +58,7 @@ class Target:
         After an error, close the connection to roll it back.
         """
         transaction = await begin(self._connection)
+        await self._connection.enable_client_check()
         if self._is_pooled:
             await self._connection.execute(schema_query("disable_timeouts"), True)
         yield
@@ -69,6 +70,7 @@ class Target:
         # No real index has this ID.
         index = SavedIndex(":rehearsal", ":rehearsal", 0, None)
         await execute("BEGIN")
+        await self._connection.enable_client_check()
         await execute(LIMIT_IDLE_TIME)
         if creates_schema:
             await execute(schema_query("create_table"))

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from proxy.cache.file import cache_path
 from proxy.cache.sync.contents import CacheContents
 from proxy.cache.sync.session import SyncSession
-from proxy.config import CacheSettings, NodeConfig, parse_postgres_uri
+from proxy.config import CacheSettings, NodeConfig
 from proxy.node import state_tracker
 from proxy.node.lifecycle import Node
 from proxy.problems import ProblemCode
@@ -25,18 +25,13 @@ from tests.cache.test_recovery import hold, outage
 from tests.restore.conftest import Scenario, clean_process, harness, run, scenario
 from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.documents import uid_text
-from tests.support.local import address, local_config, running
+from tests.support.local import address, local_config, running, with_uri
 from tests.support.optional import present
 from tests.support.plain import wait_for_cache_sync
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until
 
 __all__ = ["clean_process", "harness", "run", "scenario"]
-
-
-def with_uri(config: NodeConfig, uri: str) -> NodeConfig:
-    parsed = parse_postgres_uri(uri)
-    return replace(config, metastore_uri=parsed, metastore_read_replica_uri=parsed)
 
 
 async def wait_for_problem(node: Node, code: ProblemCode) -> None:

@@ -15,9 +15,9 @@ from proxy.postgres.schema import SYNC_INDEXES
 from proxy.problems import ProblemCode
 from proxy.roles import Role
 from proxy.status.model import Severity
-from tests.node.test_rollout import wait_for_problem, with_uri
+from tests.node.test_rollout import wait_for_problem
 from tests.server.support import create_splits, wait_until_cached
-from tests.support.local import address, local_config, running
+from tests.support.local import address, local_config, running, with_uri
 from tests.support.optional import present
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until

@@ -24,7 +24,7 @@ PACKAGES = ("pgbouncer", "libc-ares2")
 
 @asynccontextmanager
 async def pgbouncer(
-    *uris: str, pool_size: int, ignored: str = ""
+    *uris: str, pool_size: int, ignored: str = "", **overrides: str
 ) -> AsyncIterator[tuple[str, ...]]:
     """Run PgBouncer and yield a pooled URI for each database. Skip the test if it is unavailable.
 
@@ -32,11 +32,13 @@ async def pgbouncer(
         *uris: The databases, all with the same user.
         pool_size: Server connections per database.
         ignored: The value of `ignore_startup_parameters`.
+        **overrides: Further settings.
     """
     program = await asyncio.to_thread(_find_program)
     directory = Path(tempfile.mkdtemp(prefix="metastore-proxy-pgbouncer-"))
     port = free_port()
-    process = _start(program, directory, port, [urlsplit(uri) for uri in uris], pool_size, ignored)
+    overrides |= {"default_pool_size": str(pool_size), "ignore_startup_parameters": ignored}
+    process = _start(program, directory, port, [urlsplit(uri) for uri in uris], overrides)
     log = directory / "log"
     try:
         await until(lambda: "process up" in log.read_text(), log.read_text)
@@ -54,8 +56,7 @@ def _start(
     directory: Path,
     port: int,
     targets: list[SplitResult],
-    pool_size: int,
-    ignored: str,
+    overrides: dict[str, str],
 ) -> subprocess.Popen[bytes]:
     # When started as root, PgBouncer switches to an unprivileged user.
     directory.chmod(0o755)
@@ -68,9 +69,8 @@ def _start(
         "auth_type": "scram-sha-256",
         "auth_file": users,
         "pool_mode": "transaction",
-        "default_pool_size": pool_size,
         "max_client_conn": 200,
-        "ignore_startup_parameters": ignored,
+        **overrides,
     }
     if os.geteuid() == 0:
         settings["user"] = "nobody"

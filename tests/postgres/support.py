@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from urllib.parse import urlsplit
 
@@ -150,6 +150,8 @@ class Network:
 
     Attributes:
         login_delay: Seconds for which each new connection is held up.
+        rewrite_request: Changes each chunk of data on its way to the server. An empty result closes
+            the connection.
     """
 
     def __init__(
@@ -157,6 +159,7 @@ class Network:
     ) -> None:
         self.uri = ""
         self.login_delay = 0.0
+        self.rewrite_request: Callable[[bytes], bytes] = bytes
         self._delay = delay
         self._request_delay = request_delay
         self._rewrites_pid = rewrites_pid
@@ -188,7 +191,11 @@ class Network:
             server_reader, server_writer = await asyncio.open_connection(host, port)
             await asyncio.gather(
                 self._relay(
-                    reader, server_writer, is_forwarding, self._delay + self._request_delay
+                    reader,
+                    server_writer,
+                    is_forwarding,
+                    self._delay + self._request_delay,
+                    self.rewrite_request,
                 ),
                 self._relay(server_reader, writer, is_forwarding, self._delay),
             )
@@ -200,9 +207,10 @@ class Network:
         writer: asyncio.StreamWriter,
         is_forwarding: asyncio.Event,
         delay: float,
+        rewrite: Callable[[bytes], bytes] = bytes,
     ) -> None:
         try:
-            while data := await reader.read(65536):
+            while data := rewrite(await reader.read(65536)):
                 await asyncio.sleep(delay)
                 if self._rewrites_pid:
                     data = _BACKEND_KEY_PID.sub(b"\0\0\0\1", data)

@@ -93,6 +93,31 @@ async def test_abandoned_commit_keeps_waiting(
         assert await scratch.value(COUNT_ROWS) == 0
 
 
+@pytest.mark.slow
+async def test_check_for_closed_connections_ends_a_statement_but_not_a_commit(
+    scratch: ScratchDatabase,
+) -> None:
+    server = scratch.pair.primary
+    is_blocked = "EXISTS (SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock')"
+    async with (
+        pgbouncer(scratch.primary_uri, pool_size=3) as (uri,),
+        opened(uri) as database,
+        synchronous_standbys(server, "nobody"),
+    ):
+        writer = QueryRunner(database, writes=True)
+        first = asyncio.create_task(writer.execute(INSERT))
+        await wait_for_waiting_commits(server)
+        retry = asyncio.create_task(writer.execute(INSERT))
+        await server.wait_until(f"SELECT {is_blocked}")
+        for connection in database.connector.open_connections:
+            connection.terminate()
+        await asyncio.gather(first, retry, return_exceptions=True)
+        # The commit's check was due before that of the retry.
+        await server.wait_until(f"SELECT NOT {is_blocked}")
+        await assert_commits_keep_waiting(server)
+        assert await scratch.value(COUNT_ROWS) == 0
+
+
 async def test_write_that_waits_for_a_lock_is_still_canceled(scratch: ScratchDatabase) -> None:
     """This is also what happens to the retry of a commit that is still waiting."""
     server = scratch.pair.primary

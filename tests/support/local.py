@@ -6,6 +6,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
+from msgspec.structs import replace
+
 from proxy.cli.demo.processes import free_port, scratch_directory
 from proxy.client import MetastoreClient
 from proxy.config import NodeConfig, ProxySettings, parse_postgres_uri
@@ -45,6 +47,12 @@ def local_config(
             **{"heartbeat_interval": None, "shutdown_delay": 0.0, "probe_interval": 0.2, **proxy}
         ),
     )
+
+
+def with_uri(config: NodeConfig, uri: str) -> NodeConfig:
+    """Return the configuration with another database URI, whatever the node's role."""
+    parsed = parse_postgres_uri(uri)
+    return replace(config, metastore_uri=parsed, metastore_read_replica_uri=parsed)
 
 
 @asynccontextmanager

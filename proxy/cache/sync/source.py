@@ -256,6 +256,7 @@ class SyncSource:
             transaction = self.connection.transaction(isolation="repeatable_read", readonly=True)
             async with asyncio.timeout(BEGIN_TIMEOUT_SECONDS):
                 await transaction.start()
+                await self.connection.enable_client_check()
             try:
                 await self.connection.execute(_sql("prepare_snapshot"))
             except asyncpg.LockNotAvailableError:

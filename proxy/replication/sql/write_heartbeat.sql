@@ -2,8 +2,12 @@
 -- the value $2 in the meantime.
 INSERT INTO kv (key, value)
 SELECT $1, ($3::jsonb || jsonb_build_object('at', extract(EPOCH FROM clock_timestamp())))::text
--- Do not wait for synchronous standbys: their lag is what the heartbeat measures.
-FROM set_config('synchronous_commit', 'local', true)
+FROM
+    -- Do not wait for synchronous standbys: their lag is what the heartbeat measures.
+    set_config('synchronous_commit', 'local', true) AS commit_mode,
+    -- Behind a pooler, the commit is a separate statement. A writer that disappears before sending
+    -- it must not keep the others from taking over.
+    set_config('idle_in_transaction_session_timeout', '3s', true) AS idle_timeout
 ON CONFLICT (key) DO UPDATE SET value = excluded.value
 WHERE kv.value = $2
 RETURNING value

@@ -1,0 +1,3 @@
+-- End a statement once its connection is closed, because poolers that share an address lose most
+-- cancel requests. A commit that is waiting for a synchronous standby is not affected.
+SET LOCAL client_connection_check_interval = '1s';
