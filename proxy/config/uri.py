@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Final
 from urllib.parse import parse_qsl, quote, unquote
 
@@ -153,10 +154,14 @@ class PostgresUri:
 
     @property
     def requested_settings(self) -> dict[str, str]:
-        """Every setting in `options` or `options[<setting>]`, by lowercase name."""
+        """Every setting in `options` or `options[<setting>]`, by lowercase name.
+
+        An argument without `-c` or `--`, such as Neon's `endpoint=ID`, is meant for a proxy.
+        """
         settings = {}
-        for argument in self._split_options():
-            if match := re.fullmatch(r"(?:-c|--)?([\w.-]+)=(.*)", argument):
+        for previous, argument in pairwise(["", *self._split_options()]):
+            option = f"-c{argument}" if previous == "-c" else argument
+            if match := re.fullmatch(r"(?:-c|--)([\w.-]+)=(.*)", option):
                 settings[match[1].lower().replace("-", "_")] = match[2]
         for name, value in self.server_settings.items():
             if name != "options":
@@ -166,7 +171,9 @@ class PostgresUri:
     @property
     def option_values(self) -> set[str]:
         """The parts of the options that may be secret, for redacting the server's errors."""
-        return {*self.requested_settings.values(), *self._split_options()} - {"", "-c"}
+        arguments = self._split_options()
+        values = [argument.partition("=")[2] for argument in arguments]
+        return {*self.requested_settings.values(), *arguments, *values} - {"", "-c"}
 
     def _split_options(self) -> list[str]:
         arguments = _OPTIONS_ARGUMENT.findall(self.server_settings.get("options", ""))
@@ -296,7 +303,8 @@ def _validate(parameters: dict[str, str]) -> None:
     if parameters.get("pgbouncer") == "true":
         if "target_session_attrs" in parameters:
             raise ConfigError("remove `target_session_attrs`: the pooler chooses the server")
-        if "options" in parameters:
+        arguments = _OPTIONS_ARGUMENT.findall(parameters.get("options", ""))
+        if any(argument.startswith("-") for argument in arguments):
             raise ConfigError(
                 "`pgbouncer=true` does not support `options`: pass settings as `options[<name>]`, "
                 "or use `ALTER ROLE ... SET`"

@@ -25,7 +25,10 @@ from proxy.postgres.errors import (
     LOGIN_REJECTED,
     POOLER_HINT,
     TEMPORARILY_UNAVAILABLE,
+    LoginRefusedError,
+    describe,
     explain,
+    is_refusal,
 )
 from proxy.postgres.lag import LagMeter
 from proxy.postgres.parameters import APPLICATION_NAME, load_connect_arguments, session_settings
@@ -201,7 +204,11 @@ class Connector:
             )
         except KeyError:
             # Raised by `getpass.getuser` for a UID without a name, which is common in containers.
-            raise ConnectionRefusedError("the URI has no user, and PGUSER is not set") from None
+            raise LoginRefusedError("the URI has no user, and PGUSER is not set") from None
+        except DRIVER_ERRORS as error:
+            if not isinstance(error, LOGIN_REJECTED) and is_refusal(error):
+                raise LoginRefusedError(describe(error)) from error
+            raise
         connection.is_pooled = uri.is_pooled
         connection.share_unsupported_queries(self._unsupported_queries)
         return connection
@@ -228,7 +235,7 @@ class Connector:
             raise
         if dropped is not None:
             connection.terminate()
-            raise ConnectionRefusedError(f"a proxy dropped the settings {dropped}: {POOLER_HINT}")
+            raise LoginRefusedError(f"a proxy dropped the settings {dropped}: {POOLER_HINT}")
 
     def _close_superseded(self, selected: DatabaseServer | None) -> None:
         """Close the connections that an attempt, which selected this server, has made obsolete."""
@@ -248,8 +255,7 @@ def _backoff_after(error: Exception, previous_seconds: float) -> float:
     """Return how long to refrain from connecting after an error."""
     if isinstance(error, (asyncpg.TooManyConnectionsError, SupersededServerError)):
         return LOGIN_BACKOFF_SECONDS
-    # PgBouncer reports a wrong password as a protocol violation.
-    if isinstance(error, LOGIN_REJECTED) or "authentication failed" in str(error):
+    if isinstance(error, LOGIN_REJECTED):
         return next_backoff(previous_seconds, LOGIN_BACKOFF_SECONDS, MAX_LOGIN_BACKOFF_SECONDS)
     if isinstance(error, asyncpg.InvalidCatalogNameError):
         return next_backoff(

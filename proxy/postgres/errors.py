@@ -7,7 +7,7 @@ that does not exist as `NotFound`.
 from __future__ import annotations
 
 import re
-from typing import Final
+from typing import Final, TypeAlias
 
 import asyncpg
 
@@ -39,9 +39,11 @@ CONNECTION_LOST: Final = (
 )
 # Everything that a statement or a connection attempt can raise.
 DRIVER_ERRORS: Final = (asyncpg.PostgresError, *CONNECTION_LOST)
+# `Connector` reports every refusal, including a pooler's or OpenSSL's, with PostgreSQL's own type.
+LoginRefusedError: TypeAlias = asyncpg.InvalidAuthorizationSpecificationError
 # The server is up but rejects the login: wrong password, missing privilege or no free slot.
 LOGIN_REJECTED: Final = (
-    asyncpg.InvalidAuthorizationSpecificationError,
+    LoginRefusedError,
     asyncpg.InsufficientPrivilegeError,
     asyncpg.TooManyConnectionsError,
 )
@@ -88,30 +90,61 @@ _ROW_SECURITY_FUNCTIONS: Final = ("check_enable_rls", "ExecWithCheckOptions")
 _PASSWORD_HINT: Final = "check the user and password in the URI or the password file"  # noqa: S105
 _CA_HINT: Final = "set `sslrootcert` in the URI to the server's CA certificate"
 _CRL_HINT: Final = "put a current revocation list for each CA in the file that `sslcrl` names"
-# Keyed by a fragment of a message from the driver, OpenSSL or PgBouncer. These are always in
-# English, and have no specific SQLSTATE.
-_HINTS: Final = {
+# Both tables are keyed by a fragment of a message from the driver, OpenSSL or a pooler. These are
+# always in English, and have no specific SQLSTATE. See `is_refusal` for the difference.
+_REFUSAL_HINTS: Final = {
     "rejected SSL upgrade": "the server does not support TLS, but `sslmode` in the URI requires it",
+    "SSL required": "set `sslmode=require` or `sslmode=verify-full` in the URI",
     "certificate is not valid for": (
         "use a host name from the server's certificate in the URI, or reissue the certificate "
         "with this host as a subject alternative name"
     ),
-    "certificate has expired": "renew the server's certificate or its CA, or correct the clock",
-    "certificate is not yet valid": "check the clocks of this host and the certificate's issuer",
-    "certificate revoked": "replace the server's certificate",
-    "CRL has expired": _CRL_HINT,
-    "unable to get certificate CRL": _CRL_HINT,
     "certificate signature failure": _CA_HINT,
     # These two cover all of OpenSSL's wordings for a missing issuer and a self-signed certificate.
     "issuer certificate": _CA_HINT,
     "signed certificate": _CA_HINT,
     "password authentication": _PASSWORD_HINT,
+    "SASL authentication failed": _PASSWORD_HINT,
+    "empty password returned": _PASSWORD_HINT,
+    "no such user": _PASSWORD_HINT,
     "unsupported startup parameter": POOLER_HINT,
+    "unsupported options startup parameter": POOLER_HINT,
+    "RDS Proxy currently": POOLER_HINT,
 }
+_OUTAGE_HINTS: Final = {
+    "certificate has expired": "renew the server's certificate or its CA, or correct the clock",
+    "certificate is not yet valid": "check the clocks of this host and the certificate's issuer",
+    "certificate revoked": "replace the server's certificate",
+    "CRL has expired": _CRL_HINT,
+    "unable to get certificate CRL": _CRL_HINT,
+}
+_HINTS: Final = _REFUSAL_HINTS | _OUTAGE_HINTS
+# A pooler's other ways to reject a user. PgBouncer 1.18 relays the server's without their SQLSTATE.
+_USER_REJECTED: Final = re.compile(
+    r"authentication failed|login rejected|no authentication method|pg_hba\.conf"
+    r'|permission denied for database|role ".*" (does not exist|is not permitted to log in)'
+)
 # Only the message names the object, so a GRANT is suggested only if that is in English.
 _PERMISSION_DENIED: Final = re.compile(
     r"permission denied for (table|sequence|schema|function|database) (\S+)"
 )
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Return whether a login failed for its user, password, settings, CA or host name.
+
+    A new node stays unready after a refusal, but not during an outage, in which it can forward
+    searches. An error that a correct URI can get, such as an expired certificate or a pooler whose
+    server is down, is therefore no refusal. Nor is an error that we do not recognize.
+    """
+    if isinstance(error, SETTING_REJECTED):
+        return True
+    if isinstance(error, FileNotFoundError | PermissionError) and error.filename is not None:
+        # The URI names a CA or a key that cannot be read. A socket's error has no file name.
+        return True
+    message = describe(error)
+    has_hint = any(fragment in message for fragment in _REFUSAL_HINTS)
+    return has_hint or _USER_REJECTED.search(message) is not None
 
 
 def to_metastore_error(error: BaseException, index_id: str | None = None) -> errors.MetastoreError:

@@ -97,8 +97,11 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         symptoms=_DATABASE_SYMPTOMS,
     ),
     ProblemCode.LOGIN_REJECTED: Cause(
-        title="PostgreSQL has been rejecting logins{scope} since {since}.",
-        advice="Check the user, password and database name in the URI, and `pg_hba.conf`.",
+        title="Logins to PostgreSQL have been rejected{scope} since {since}.",
+        advice=(
+            "Check the user, password, database name and TLS options in the URI, and "
+            "`pg_hba.conf`. Behind a connection pooler, the URI needs `pgbouncer=true`."
+        ),
         severity=Severity.ERROR,
         is_disruptive=True,
         symptoms=_DATABASE_SYMPTOMS,

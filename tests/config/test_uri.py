@@ -136,3 +136,8 @@ def test_ambiguous_uri_is_rejected_without_being_quoted(text: str) -> None:
     with pytest.raises(ConfigError) as raised:
         parse_postgres_uri(text)
     assert "hunter2" not in str(raised.value)
+
+
+def test_only_options_with_a_flag_are_settings() -> None:
+    uri = parse_postgres_uri("pg://h?options=-ca=1 endpoint=ep-1 -c b=2 --c-d=3")
+    assert uri.requested_settings == {"a": "1", "b": "2", "c_d": "3"}

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import closing, suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -21,18 +22,18 @@ ADVICE = {
 }
 
 
-@pytest.mark.parametrize("hosts", [["localhost"], ["127.0.0.1", "localhost"]], ids=["one", "two"])
-@pytest.mark.parametrize("fault", ADVICE)
-async def test_advice_fits_the_cause_and_is_given_once(
-    fault: str, hosts: list[str], tmp_path: Path
-) -> None:
-    authority = CertificateAuthority(tmp_path)
+@asynccontextmanager
+async def server_with_bad_certificate(
+    fault: str, hosts: list[str], directory: Path
+) -> AsyncIterator[str]:
+    """Yield the URI of a server whose certificate has one of the faults in `ADVICE`."""
+    authority = CertificateAuthority(directory)
     if fault == "name":
         issued = authority.issue("server", "elsewhere.example")
     elif fault == "expiry":
         issued = authority.issue("server", *hosts, not_after=datetime(2020, 1, 1, tzinfo=UTC))
     else:
-        issued = CertificateAuthority(tmp_path, "other").issue("server", *hosts)
+        issued = CertificateAuthority(directory, "other").issue("server", *hosts)
     context = create_context(is_server=True)
     context.load_cert_chain(issued.cert, issued.key)
 
@@ -46,7 +47,16 @@ async def test_advice_fits_the_cause_and_is_given_once(
     with closing(await asyncio.start_server(start_tls, "127.0.0.1", 0)) as server:
         addresses = ",".join(f"{host}:{server.sockets[0].getsockname()[1]}" for host in hosts)
         options = f"sslmode=verify-full&sslrootcert={authority.ca}"
-        database = database_at(f"postgresql://user@{addresses}/db?{options}")
+        yield f"postgresql://user@{addresses}/db?{options}"
+
+
+@pytest.mark.parametrize("hosts", [["localhost"], ["127.0.0.1", "localhost"]], ids=["one", "two"])
+@pytest.mark.parametrize("fault", ADVICE)
+async def test_advice_fits_the_cause_and_is_given_once(
+    fault: str, hosts: list[str], tmp_path: Path
+) -> None:
+    async with server_with_bad_certificate(fault, hosts, tmp_path) as uri:
+        database = database_at(uri)
         with pytest.raises(errors.Connection) as caught:
             await database.connector.check_login()
 

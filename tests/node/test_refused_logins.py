@@ -1,0 +1,190 @@
+"""A new replica node stays unready if its login is refused, but not during an outage."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+from proxy.cli.demo.processes import free_port
+from proxy.node.lifecycle import Node
+from proxy.problems import ProblemCode
+from proxy.roles import Role
+from tests.node.test_rollout import wait_for_problem
+from tests.postgres.pgbouncer import pgbouncer
+from tests.postgres.support import Network
+from tests.postgres.test_certificate_advice import ADVICE, server_with_bad_certificate
+from tests.postgres.test_pgbouncer import STARTUP_SETTINGS
+from tests.server.support import create_splits, wait_until_cached
+from tests.support.local import address, local_config, running, with_uri
+from tests.support.postgres import Credentials, ScratchDatabase
+from tests.support.waiting import until
+
+PASSWORD_ADVICE = "check the user and password"
+POOLER_ADVICE = "add `pgbouncer=true`"
+
+
+@pytest.fixture
+async def primary(migrated_database: ScratchDatabase) -> AsyncIterator[Node]:
+    """A node to which a replica node without a database could forward searches."""
+    async with running(local_config("primary", Role.METASTORE, migrated_database)) as node:
+        yield node
+
+
+async def assert_refused(primary: Node, uri: str, cause: str) -> None:
+    config = with_uri(local_config("replica", Role.READ_REPLICA, None, primary), uri)
+    async with running(config, is_ready=False) as node:
+        await wait_for_problem(node, ProblemCode.LOGIN_REJECTED)
+        await until(lambda: node.state.has_primary and not node.state.report.is_starting)
+        assert not node.state.is_ready
+        details = {problem.code: problem.detail for problem in node.state.problems}
+        assert ProblemCode.DATABASE_UNREACHABLE not in details
+        assert cause in details[ProblemCode.LOGIN_REJECTED]
+        assert "wrong-secret" not in str(details)
+
+
+async def assert_outage(primary: Node, uri: str) -> None:
+    config = with_uri(local_config("replica", Role.READ_REPLICA, None, primary), uri)
+    async with running(config, is_ready=False) as node:
+        await wait_for_problem(node, ProblemCode.DATABASE_UNREACHABLE)
+        await until(lambda: node.state.is_ready, lambda: node.state.problems)
+
+
+def with_login(uri: str, login: str) -> str:
+    return f"postgresql://{login}@{uri.rpartition('@')[2]}"
+
+
+@asynccontextmanager
+async def failing_proxy(sqlstate: str, message: str) -> AsyncIterator[str]:
+    """Yield the URI of a server that responds to every startup message with an error."""
+    fields = f"SFATAL\0C{sqlstate}\0M{message}\0\0".encode()
+
+    async def fail(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await reader.read(4096)
+            writer.write(struct.pack("!ci", b"E", len(fields) + 4) + fields)
+
+    with closing(await asyncio.start_server(fail, "127.0.0.1", 0)) as server:
+        yield f"postgresql://user@127.0.0.1:{server.sockets[0].getsockname()[1]}/db?sslmode=disable"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("auth_type", ["scram-sha-256", "md5", "plain"])
+@pytest.mark.parametrize("login", ["postgres:wrong-secret", "postgres", "unknown:wrong-secret"])
+async def test_pgbouncer_refuses_wrong_credentials(
+    primary: Node, migrated_database: ScratchDatabase, auth_type: str, login: str
+) -> None:
+    async with pgbouncer(migrated_database.primary_uri, pool_size=5, auth_type=auth_type) as (uri,):
+        await assert_refused(primary, with_login(uri, login), PASSWORD_ADVICE)
+
+
+@pytest.mark.slow
+async def test_auth_query_refuses_wrong_credentials(
+    primary: Node, migrated_database: ScratchDatabase, readonly_user: Credentials
+) -> None:
+    server = migrated_database.primary_uri
+    async with pgbouncer(server, pool_size=5, auth_user="postgres") as (uri,):
+        for user in ("unknown", readonly_user.user):
+            await assert_refused(primary, with_login(uri, f"{user}:wrong-secret"), PASSWORD_ADVICE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ignored", ["", STARTUP_SETTINGS], ids=["rejected", "dropped"])
+async def test_pgbouncer_refuses_quickwits_own_uri(
+    primary: Node, migrated_database: ScratchDatabase, ignored: str
+) -> None:
+    async with pgbouncer(migrated_database.primary_uri, pool_size=5, ignored=ignored) as (uri,):
+        await assert_refused(primary, uri.removesuffix("?pgbouncer=true"), POOLER_ADVICE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("user", ["postgres", "found_by_auth_query"])
+async def test_pgbouncer_without_its_server_is_an_outage(primary: Node, user: str) -> None:
+    server = f"postgresql://postgres:secret@127.0.0.1:{free_port()}/db"
+    async with pgbouncer(server, pool_size=5, auth_user="postgres", client_login_timeout="1") as (
+        uri,
+    ):
+        await assert_outage(primary, with_login(uri, f"{user}:secret"))
+
+
+@pytest.mark.parametrize("hosts", [["localhost"], ["127.0.0.1", "localhost"]], ids=["one", "two"])
+@pytest.mark.parametrize("fault", ["issuer", "name"])
+async def test_untrusted_certificate_is_a_refusal(
+    primary: Node, fault: str, hosts: list[str], tmp_path: Path
+) -> None:
+    async with server_with_bad_certificate(fault, hosts, tmp_path) as uri:
+        await assert_refused(primary, uri, ADVICE[fault])
+
+
+async def test_expired_certificate_is_an_outage(primary: Node, tmp_path: Path) -> None:
+    async with server_with_bad_certificate("expiry", ["localhost"], tmp_path) as uri:
+        await assert_outage(primary, uri)
+
+
+@pytest.mark.parametrize(
+    ("query", "cause"),
+    [
+        ("options[no_such_setting]=on", "no_such_setting"),
+        ("options[work_mem]=wrong-secret", "work_mem"),
+        ("sslmode=verify-full&sslrootcert=/nonexistent/ca.crt", "/nonexistent/ca.crt"),
+    ],
+)
+async def test_unusable_parameter_is_a_refusal(
+    primary: Node, migrated_database: ScratchDatabase, query: str, cause: str
+) -> None:
+    await assert_refused(primary, f"{migrated_database.primary_uri}?{query}", cause)
+
+
+async def test_missing_socket_is_an_outage(primary: Node) -> None:
+    await assert_outage(primary, "postgresql://user@%2Fnonexistent/db")
+
+
+async def test_unrecognized_error_is_an_outage(primary: Node) -> None:
+    async with failing_proxy("08P01", "all backends are resting") as uri:
+        await assert_outage(primary, uri)
+
+
+async def test_refusal_by_rds_proxy_suggests_the_pooler_flag(primary: Node) -> None:
+    message = "Feature not supported: RDS Proxy currently doesn't support the option row_security."
+    async with failing_proxy("0A000", message) as uri:
+        await assert_refused(primary, uri, POOLER_ADVICE)
+
+
+@pytest.mark.parametrize("is_pooled", ["false", "true"])
+async def test_option_that_neon_consumes_is_not_a_dropped_setting(
+    primary: Node, migrated_database: ScratchDatabase, is_pooled: str
+) -> None:
+    option = b"endpoint=ep-1"
+    uid = await create_splits(address(primary), migrated_database, "logs", 3)
+    async with Network(migrated_database.primary_uri, rewrites_pid=True).run() as neon:
+        neon.rewrite_request = lambda data: data.replace(option, b" " * len(option))
+        uri = f"{neon.uri}?options=endpoint%3Dep-1&pgbouncer={is_pooled}"
+        config = local_config("replica", Role.READ_REPLICA, None, primary)
+        async with running(with_uri(config, uri)) as node:
+            await wait_until_cached(address(node), uid, 3)
+
+
+@pytest.mark.slow
+async def test_restarted_node_serves_its_cache_despite_a_refusal_or_an_outage(
+    primary: Node, migrated_database: ScratchDatabase
+) -> None:
+    uid = await create_splits(address(primary), migrated_database, "logs", 3)
+    config = local_config("replica", Role.READ_REPLICA, gossip=False)
+
+    async def assert_serves_cache(uri: str, problem: ProblemCode) -> None:
+        async with running(with_uri(config, uri), is_ready=False) as node:
+            await wait_for_problem(node, problem)
+            await until(lambda: node.state.is_ready, lambda: node.state.problems)
+            await wait_until_cached(address(node), uid, 3)
+
+    async with pgbouncer(migrated_database.primary_uri, pool_size=5) as (uri,):
+        async with running(with_uri(config, uri)) as node:
+            await wait_until_cached(address(node), uid, 3)
+        wrong_password = with_login(uri, f"{urlsplit(uri).username}:wrong-secret")
+        await assert_serves_cache(wrong_password, ProblemCode.LOGIN_REJECTED)
+    await assert_serves_cache(uri, ProblemCode.DATABASE_UNREACHABLE)
