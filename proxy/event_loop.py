@@ -1,4 +1,4 @@
-"""An event loop that keeps working when DNS lookups hang.
+"""An event loop that keeps working when DNS lookups hang, and a safe way to wait for a thread.
 
 asyncio resolves host names in its default executor, and asyncpg offers no other way to connect by
 name. Lookups cannot be canceled, so during a DNS outage, reconnection attempts would occupy every
@@ -14,7 +14,7 @@ import asyncio
 import socket
 import threading
 from collections.abc import Callable, Coroutine, Hashable
-from concurrent.futures import Future
+from concurrent.futures import Executor, Future
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -112,3 +112,18 @@ def start_lookup_thread(function: Callable[[], T]) -> Future[T]:
 
     threading.Thread(target=work, name="dns-lookup", daemon=True).start()
     return future
+
+
+async def run_to_completion(executor: Executor, function: Callable[[], T]) -> T:
+    """Run a function in a thread. Once it has started, a cancellation waits for it to end.
+
+    A thread cannot be interrupted, so its caller must keep its share of any memory budget.
+    """
+    job = executor.submit(function)
+    try:
+        return await asyncio.wrap_future(job)
+    except asyncio.CancelledError:
+        while not job.done():
+            with suppress(asyncio.CancelledError, Exception):
+                await asyncio.wrap_future(job)
+        raise

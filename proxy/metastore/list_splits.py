@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing
+from functools import partial
 from itertools import starmap
 from typing import Final, TypeAlias
 
@@ -18,6 +19,7 @@ from proxy.metastore.split_query import UNBOUNDED, ListSplitsQuery, decode_query
 from proxy.metastore.split_rows import SPLIT_SCALAR_COLUMNS, SplitRow, render_split
 from proxy.metastore.statements import BIGINT_MAX, statement
 from proxy.metastore.tag_filter import TagGroup, TagMatcher, normalize
+from proxy.metastore.translation import translate
 from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.telemetry.calls import current_call
@@ -63,7 +65,10 @@ async def list_splits(
         Internal: A stored split is corrupt.
     """
     splits_per_message = _INITIAL_SPLITS_PER_MESSAGE
-    async with aclosing(_find_splits(database, decode_query(request))) as batches:
+    batches = await translate(
+        partial(_plan, database, request), request_bytes=len(request.query_json)
+    )
+    async with aclosing(batches):
         async for rows in batches:
             if (call := current_call.get()) is not None:
                 call.buffered_bytes = sum(len(row.split_metadata_json) for row in rows)
@@ -108,7 +113,9 @@ def encode_response(splits: bytes) -> bytes:
     return b"".join((_SPLITS_FIELD_TAG, varint, b"[", splits, b"]"))
 
 
-def _find_splits(database: QueryRunner, query: ListSplitsQuery) -> _SplitBatches:
+def _plan(database: QueryRunner, request: pb.ListSplitsRequest) -> _SplitBatches:
+    """Decode a request, and return a generator of its splits that has not started yet."""
+    query = decode_query(request)
     if query.tags is None:
         return _filter_in_database(database, query, None)
     tags = normalize(query.tags)
@@ -116,7 +123,7 @@ def _find_splits(database: QueryRunner, query: ListSplitsQuery) -> _SplitBatches
     query.tags = None
     if tags.count_groups() <= _MAX_SQL_TAG_GROUPS:
         return _filter_in_database(database, query, tags)
-    return _filter_on_node(database, query, tags)
+    return _filter_on_node(database, query, TagMatcher(tags))
 
 
 async def _filter_in_database(
@@ -182,7 +189,7 @@ async def _list_small_indexes(
 
 
 async def _filter_on_node(
-    database: QueryRunner, query: ListSplitsQuery, tags: TagGroup
+    database: QueryRunner, query: ListSplitsQuery, matcher: TagMatcher
 ) -> _SplitBatches:
     """Fetch the splits that match the other filters, then apply the tag filter and pagination."""
     where = split_sql.column_filters(query)
@@ -195,7 +202,6 @@ async def _filter_on_node(
         document="tags_and_metadata",
         expect_single_batch=False,
     )
-    matcher = await asyncio.to_thread(TagMatcher, tags)
     to_skip = query.offset or 0
     remaining = BIGINT_MAX if query.limit is None else query.limit
     async with aclosing(fetch_batches(database, select)) as batches:

@@ -7,11 +7,11 @@ between RPCs, to match Quickwit.
 
 from __future__ import annotations
 
-import asyncio
 import math
 import time
 from collections.abc import Sequence
 from enum import StrEnum
+from functools import partial
 from typing import Annotated, Final, TypeAlias
 
 import msgspec
@@ -24,13 +24,12 @@ from proxy.metastore.documents import U64, Count, Integer
 from proxy.metastore.index_metadata import FormatVersion
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.statements import BIGINT_MAX, statement
+from proxy.metastore.translation import translate
 from proxy.postgres import QueryRunner
 from proxy.proto.quickwit import metastore_pb2 as pb
 
 STAGED_STRUCT_NAME: Final = "alloc::vec::Vec<quickwit_metastore::split_metadata::SplitMetadata>"
 
-# Larger StageSplits requests are prepared in a thread, to keep the event loop responsive.
-_MAX_INLINE_STAGE_BYTES: Final = 1024 * 1024
 _SplitFields: TypeAlias = Annotated[documents.Fields, Meta(max_length=1000)]
 
 # A bulk change commits in a few equal slices, because every statement may be slow. The upper limit
@@ -154,10 +153,9 @@ async def stage_splits(database: QueryRunner, request: pb.StageSplitsRequest) ->
     """
     index_uid = required_index_uid(request)
     splits_json = request.split_metadata_list_serialized_json
-    if len(splits_json) > _MAX_INLINE_STAGE_BYTES:
-        split_ids, rows_json = await asyncio.to_thread(_prepare_rows, index_uid, splits_json)
-    else:
-        split_ids, rows_json = _prepare_rows(index_uid, splits_json)
+    split_ids, rows_json = await translate(
+        partial(_prepare_rows, index_uid, splits_json), request_bytes=len(splits_json)
+    )
     if not split_ids:
         return
     async with database.transaction() as connection:

@@ -24,7 +24,7 @@ QUERY_STRUCT_NAME: Final = "quickwit_metastore::metastore::ListSplitsQuery"
 
 # The deepest filter that Quickwit's JSON parser accepts.
 _MAX_DEPTH: Final = 61
-# Groups are built on the event loop. A conjunction of terms needs one group per term.
+# Limits the time and memory of a translation. A conjunction of terms needs one group per term.
 _MAX_GROUPS: Final = 100_000
 _MAX_MEMOIZED_RESULTS: Final = 256
 

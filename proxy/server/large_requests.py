@@ -7,10 +7,10 @@ any number of them concurrently before the first handler runs.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, asynccontextmanager
+from functools import partial
 from typing import Any, Final
 
 import grpc
@@ -20,6 +20,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
 from proxy import errors
+from proxy.event_loop import run_to_completion
 from proxy.rpcs import Rpc
 from proxy.server.byte_budget import ByteBudget, Reservation
 from proxy.server.request_limits import (
@@ -66,9 +67,8 @@ class LargeRequestAdmission:
         weight = len(payload)
         if is_compressed(payload) and decompress(payload, SMALL_REQUEST_BYTES) is None:
             weight = _MAX_WEIGHT_BYTES
-        loop = asyncio.get_running_loop()
         async with self.reserve(weight, len(payload)):
-            return await loop.run_in_executor(self._executor, self._check, rpc, payload)
+            return await run_to_completion(self._executor, partial(self._check, rpc, payload))
 
     def _check(self, rpc: Rpc, payload: bytes) -> tuple[bytes, int]:
         """Enforce all limits, and return the uncompressed request and its weight."""

@@ -12,6 +12,7 @@ from proxy import errors
 from proxy.client.attempt import Attempt
 from proxy.config import NodeConfig
 from proxy.dispatch import Dispatch
+from proxy.metastore.translation import translate
 from proxy.routing import consistency
 from proxy.routing.ranking import LagLimits
 from proxy.routing.requirements import Requirements, resolve_requirements
@@ -96,7 +97,7 @@ class ReplicaHandler:
         new_dispatch: Callable[..., Dispatch[StartedResponse[bytes], Attempt]]
         new_dispatch = partial(Dispatch, call.method, call.payload, prepare_remote=remote)
         try:
-            read = self._read_type(self._config, self._upstreams, call, requirements)
+            read = await self._prepare_read(call, requirements)
         except errors.Unsupported as rejection:
             # A peer with a newer version may understand the request.
             return await new_dispatch(requirements, local_error=rejection).run()
@@ -104,3 +105,10 @@ class ReplicaHandler:
             return await new_dispatch(read.requirements, local=read).run()
         finally:
             read.count_cache_misses()
+
+    async def _prepare_read(self, call: ServerCall, requirements: Requirements) -> UpstreamRead:
+        prepare = partial(self._read_type, self._config, self._upstreams, call, requirements)
+        if call.rpc_name != "ListSplits":
+            # These have no tag filter, and may consult state that belongs to the event loop.
+            return prepare()
+        return await translate(prepare, request_bytes=len(call.payload))

@@ -10,6 +10,7 @@ import copy
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, cast
 
 import msgspec
@@ -23,6 +24,7 @@ from proxy.metastore.index_reads import IndexReader
 from proxy.metastore.parquet_splits import decode_list_query
 from proxy.metastore.requests import reject_unknown_fields, required_index_uid
 from proxy.metastore.split_query import ListSplitsQuery, decode_query
+from proxy.metastore.translation import translate
 from proxy.postgres.pool import FailFast
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.ranking import Candidate
@@ -127,10 +129,13 @@ class UnionRead(UpstreamRead):
                 "`sort_by`, `limit`, `offset` and `after_split` require all indexes to be in one "
                 f"database, but they are in {names}: set `index_uids` to the indexes of one of them"
             )
-        operations = [
-            (upstream, self._operation if uids == query.index_uids else self._restricted_to(uids))
-            for upstream, uids in located.items()
-        ]
+        operations = []
+        for upstream, uids in located.items():
+            operation = self._operation
+            if uids != query.index_uids:
+                restrict = partial(self._restricted_to, uids)
+                operation = await translate(restrict, request_bytes=len(self._call.payload))
+            operations.append((upstream, operation))
         async with aclosing(parts.concatenate(operations)) as messages:
             async for message in messages:
                 yield message
