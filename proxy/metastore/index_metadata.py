@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, Self, TypeAlias
 
 import asyncpg
 import msgspec
@@ -64,6 +64,14 @@ class LockedIndex:
             for source, config in zip(metadata.sources, configs, strict=True)
         }
 
+    @classmethod
+    def from_row(cls, index_uid: str, row: asyncpg.Record | None) -> Self:
+        """Decode the result of `indexes/lock`. The errors are those of `lock`."""
+        index_id = index_id_of(index_uid)
+        if row is None:
+            raise errors.NotFound(errors.index(index_id))
+        return cls(index_id, row["index_metadata_json"], row["create_timestamp"])
+
     def source(self, source_id: str) -> msgspec.Raw:
         """Return the config of a source.
 
@@ -97,12 +105,9 @@ async def lock(
         NotFound: This incarnation of the index does not exist.
         JsonDeserializeError: The stored document is corrupt, or its version is unknown.
     """
-    index_id = index_id_of(index_uid)
     async with database.transaction() as connection:
         row = await connection.fetchrow(statement("indexes/lock"), index_uid)
-        if row is None:
-            raise errors.NotFound(errors.index(index_id))
-        index = LockedIndex(index_id, row["index_metadata_json"], row["create_timestamp"])
+        index = LockedIndex.from_row(index_uid, row)
         before = index.to_json()
         yield connection, index
         after = index.to_json()

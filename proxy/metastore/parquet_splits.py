@@ -80,8 +80,7 @@ async def publish_splits(
     """
     staged = request.staged_split_ids
     replaced = request.replaced_split_ids
-    sql = statement("parquet/publish", table=table)
-    async with publish_transaction(database, request, sql) as counts:
+    async with publish_transaction(database, request, "parquet/publish", table=table) as counts:
         if counts["published"] != len(staged):
             raise errors.NotFound(errors.splits(staged))
         if counts["marked"] != len(replaced):

@@ -6,15 +6,18 @@ the former and `FailedPrecondition` for the latter.
 
 Unlike Quickwit, which only logs it, we also reject a delta that skips positions of a replayable
 source. That happens when a pipeline outlives a restore. It then restarts, and fills the gap.
+
+The publishes of an index run one at a time, so each round trip under its lock limits their rate. A
+publish is therefore two statements and a commit: one locks and reads, and the other writes.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import asyncpg
 
@@ -22,7 +25,7 @@ from proxy import errors
 from proxy.ids import index_id_of
 from proxy.metastore import documents
 from proxy.metastore.checkpoints import STRUCT_NAME, CheckpointDelta, find_conflict, find_gaps
-from proxy.metastore.index_metadata import LockedIndex, lock
+from proxy.metastore.index_metadata import LockedIndex
 from proxy.metastore.requests import required_index_uid
 from proxy.metastore.shards import ORDERED_TOKEN
 from proxy.metastore.sources import is_replayable, is_shard_tracked
@@ -34,7 +37,26 @@ PublishRequest: TypeAlias = (
     pb.PublishSplitsRequest | pb.PublishMetricsSplitsRequest | pb.PublishSketchSplitsRequest
 )
 
+_LOCK_INDEX: Final = statement("indexes/lock")
+_LOCK_WITH_SHARDS: Final = statement("publish/lock_with_shards", lock_index=_LOCK_INDEX)
+
 log = logging.getLogger(__name__)
+
+
+class _LockedShard(NamedTuple):
+    shard_id: str
+    position: str
+    publish_token: str | None
+
+
+class _CheckpointUpdate(NamedTuple):
+    """A common table expression for a publish's second statement, and its parameters from `$4`."""
+
+    sql: str
+    parameters: tuple[object, ...]
+
+
+_NO_UPDATE: Final = _CheckpointUpdate("", ())
 
 
 async def publish_splits(database: QueryRunner, request: pb.PublishSplitsRequest) -> None:
@@ -46,7 +68,7 @@ async def publish_splits(database: QueryRunner, request: pb.PublishSplitsRequest
         NotFound: A split does not exist.
         FailedPrecondition: A new split is not staged, or a replaced split is not published.
     """
-    async with publish_transaction(database, request, statement("splits/publish")) as outcome:
+    async with publish_transaction(database, request, "splits/publish") as outcome:
         if missing := outcome["missing"]:
             raise errors.NotFound(errors.splits(missing))
         if rejected := outcome["not_staged"]:
@@ -60,13 +82,15 @@ async def publish_splits(database: QueryRunner, request: pb.PublishSplitsRequest
 
 @asynccontextmanager
 async def publish_transaction(
-    database: QueryRunner, request: PublishRequest, sql: str
+    database: QueryRunner, request: PublishRequest, name: str, **fragments: str
 ) -> AsyncIterator[asyncpg.Record]:
     """Lock the index, advance the checkpoint and update the splits, then commit on exit.
 
     Args:
         request: A publish request for any kind of split.
-        sql: A statement that takes the index UID, the staged IDs and the replaced IDs.
+        name: The statement that updates the splits. It takes the index UID, the staged IDs and the
+            replaced IDs, and has a `{checkpoint_update}` placeholder.
+        **fragments: Trusted SQL for its other placeholders.
 
     Yields:
         The statement's result row. The caller raises an exception to roll back.
@@ -87,27 +111,50 @@ async def publish_transaction(
         delta = documents.decode_strict(
             request.index_checkpoint_delta_json_opt, CheckpointDelta, STRUCT_NAME
         )
-    # The lock is exclusive even if the row does not change. PostgreSQL grants a shared row lock
-    # ahead of any waiting exclusive one, so overlapping publishes would starve all other writers.
-    async with lock(database, index_uid) as (connection, index):
-        if delta is not None:
-            has_token = request.HasField("publish_token_opt")
-            if not is_shard_tracked(index.source(delta.source_id), has_token=has_token):
-                _advance_checkpoint(index, delta)
-            elif has_token:
-                await _advance_shards(connection, index_uid, delta, request.publish_token_opt)
-            else:
-                raise errors.InvalidArgument(
-                    f"publish token is required for publishing splits for source "
-                    f"`{delta.source_id}`"
-                )
-        staged = list(request.staged_split_ids)
-        replaced = list(request.replaced_split_ids)
-        (outcome,) = await connection.fetch(sql, index_uid, staged, replaced)
+    token = request.publish_token_opt if request.HasField("publish_token_opt") else None
+    staged = list(request.staged_split_ids)
+    replaced = list(request.replaced_split_ids)
+    async with database.transaction() as connection:
+        index, shards = await _lock(connection, index_uid, delta, has_token=token is not None)
+        if delta is None:
+            update = _NO_UPDATE
+        elif is_shard_tracked(index.source(delta.source_id), has_token=token is not None):
+            update = _advance_shards(index_uid, shards, delta, token)
+        else:
+            update = _advance_checkpoint(index, delta)
+        sql = statement(name, checkpoint_update=update.sql, **fragments)
+        (outcome,) = await connection.fetch(sql, index_uid, staged, replaced, *update.parameters)
         yield outcome
 
 
-def _advance_checkpoint(index: LockedIndex, delta: CheckpointDelta) -> None:
+async def _lock(
+    connection: asyncpg.Connection,
+    index_uid: str,
+    delta: CheckpointDelta | None,
+    *,
+    has_token: bool,
+) -> tuple[LockedIndex, list[_LockedShard]]:
+    """Lock and read an index, and then the delta's shards if the publish could advance them.
+
+    The lock is exclusive even if the row does not change. PostgreSQL grants a shared row lock ahead
+    of any waiting exclusive one, so overlapping publishes would starve all other writers.
+    """
+    if delta is None or not has_token or _has_nul(delta):
+        row = await connection.fetchrow(_LOCK_INDEX, index_uid)
+        shards = []
+    else:
+        shard_ids = list(delta.partitions)
+        row = await connection.fetchrow(_LOCK_WITH_SHARDS, index_uid, delta.source_id, shard_ids)
+        shards = [] if row is None else [_LockedShard(*shard) for shard in row["shards"]]
+    return LockedIndex.from_row(index_uid, row), shards
+
+
+def _has_nul(delta: CheckpointDelta) -> bool:
+    """PostgreSQL would reject such an ID ahead of the errors that take precedence."""
+    return any("\0" in name for name in (delta.source_id, *delta.partitions))
+
+
+def _advance_checkpoint(index: LockedIndex, delta: CheckpointDelta) -> _CheckpointUpdate:
     positions = index.checkpoint.get(delta.source_id, {})
     entity = errors.checkpoint_delta(index.index_id, delta.source_id)
     if conflict := find_conflict(positions, delta):
@@ -122,29 +169,37 @@ def _advance_checkpoint(index: LockedIndex, delta: CheckpointDelta) -> None:
                 f"checkpoint delta skips positions {gap} of partition `{partition_id}`: the "
                 "pipeline must restart from its checkpoint",
             )
-    for partition_id, interval in delta.partitions.items():
-        index.checkpoint.setdefault(delta.source_id, {})[partition_id] = interval.end
+    advanced = positions | {name: interval.end for name, interval in delta.partitions.items()}
+    if advanced == positions:
+        return _NO_UPDATE
+    index.checkpoint[delta.source_id] = advanced
+    return _CheckpointUpdate(statement("publish/save_index"), (index.to_json(),))
 
 
-async def _advance_shards(
-    connection: asyncpg.Connection, index_uid: str, delta: CheckpointDelta, publish_token: str
-) -> None:
+def _advance_shards(
+    index_uid: str, shards: Sequence[_LockedShard], delta: CheckpointDelta, token: str | None
+) -> _CheckpointUpdate:
+    if token is None:
+        raise errors.InvalidArgument(
+            f"publish token is required for publishing splits for source `{delta.source_id}`"
+        )
+    if _has_nul(delta):
+        raise errors.InvalidArgument("a shard ID in the checkpoint delta contains a NUL character")
     queue_id = f"{index_uid}/{delta.source_id}"
-    shard_keys = (index_uid, delta.source_id, list(delta.partitions))
-    rows = await connection.fetch(statement("shards/lock"), *shard_keys)
-    if len(rows) < len(delta.partitions):
+    if len(shards) < len(delta.partitions):
         raise errors.NotFound(errors.shard(queue_id))
-    for row in rows:
-        if row["publish_token"] != publish_token:
-            raise _token_error(publish_token, f"{queue_id}/{row['shard_id']}")
-    positions = {row["shard_id"]: row["publish_position_inclusive"] for row in rows}
+    for shard in shards:
+        if shard.publish_token != token:
+            raise _token_error(token, f"{queue_id}/{shard.shard_id}")
+    positions = {shard.shard_id: shard.position for shard in shards}
     if conflict := find_conflict(positions, delta):
         raise errors.InvalidArgument(conflict)
     if gaps := find_gaps(positions, delta):
         _log_gaps(index_id_of(index_uid), delta.source_id, gaps, is_rejected=False)
     new_positions = [interval.end for interval in delta.partitions.values()]
     # Shard timestamps come from the node's clock, not the database's.
-    await connection.execute(statement("shards/advance"), *shard_keys, new_positions, time.time())
+    parameters = (delta.source_id, list(delta.partitions), new_positions, time.time())
+    return _CheckpointUpdate(statement("publish/advance_shards"), parameters)
 
 
 def _log_gaps(index_id: str, source_id: str, gaps: Mapping[str, str], *, is_rejected: bool) -> None:

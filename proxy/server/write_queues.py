@@ -25,7 +25,7 @@ from proxy.server.server_call import QUICKWIT_TIMEOUT_SECONDS, ServerCall
 from proxy.telemetry.metrics import Metrics
 
 # While one write holds the index's lock, the next ones begin their transactions.
-SLOTS_PER_QUEUE: Final = 3
+SLOTS_PER_QUEUE: Final = 4
 # The part of its caller's timeout after which a waiting write fails, so that the caller learns why.
 _WAIT_FRACTION: Final = 0.9
 # A write is expected to take up to this many times as long as the previous one.

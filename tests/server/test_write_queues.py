@@ -24,7 +24,7 @@ from proxy.rpcs import RPCS
 from proxy.server import write_queues
 from proxy.server.forwarding_handler import MAX_TIMEOUT_SECONDS
 from proxy.server.server_call import ServerCall
-from proxy.server.write_queues import MAX_WAITING_BYTES, SLOTS_PER_QUEUE, WriteQueues
+from proxy.server.write_queues import MAX_WAITING_BYTES, WriteQueues
 from proxy.telemetry.metrics import Metrics
 from tests.support.documents import DOC_MAPPING_UID, compact, shard_ids, split_metadata
 from tests.support.local import address, local_config, running
@@ -193,7 +193,7 @@ async def test_canceled_writes_are_not_applied_and_free_their_places(writer: Wri
     await writer.stage(uid, *names(30))
 
     async def is_queue_blocked() -> bool:
-        return await writer.count_lock_waiters() == SLOTS_PER_QUEUE
+        return await writer.count_lock_waiters() == 4
 
     publishes = (writer.publish(uid, name) for name in names(30))
     stages = (writer.stage(uid, f"new-{name}") for name in names(30))

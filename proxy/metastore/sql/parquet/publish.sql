@@ -1,6 +1,7 @@
 -- Publish staged splits $2, mark published splits $3 for deletion, and return both counts.
 -- A trigger sets the publish timestamp. Rows are locked in ID order to prevent deadlocks.
-WITH locked AS (
+WITH {checkpoint_update}
+locked AS (
     SELECT split_id
     FROM {table}
     WHERE index_uid = $1 AND (split_id = ANY ($2) OR split_id = ANY ($3))

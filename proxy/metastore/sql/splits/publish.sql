@@ -1,6 +1,8 @@
 -- Publish splits $2 and mark splits $3 for deletion. If any split is missing or in the wrong state,
--- change nothing and return the offending IDs. See mark.sql for the planner workarounds.
-WITH locked AS MATERIALIZED (
+-- change no split and return the offending IDs. The caller then rolls back the checkpoint update.
+-- See mark.sql for the planner workarounds.
+WITH {checkpoint_update}
+locked AS MATERIALIZED (
     -- Lock in ID order, so that overlapping requests cannot deadlock.
     SELECT ARRAY[splits.index_uid] AS index_uids, splits.split_id, splits.split_state
     FROM (SELECT DISTINCT unnest($2::text[] || $3::text[]) AS split_id) AS requested
