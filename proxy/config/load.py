@@ -54,6 +54,15 @@ _IGNORED_KEYS: Final = (
     "storage",
     "version",
 )
+_ROLES_HINT: Final = (
+    "run this node with `--service metastore`, `metastore_read_replica` or `metastore_router`"
+)
+# The `PostgresFlags` that a role turns on, whatever the configuration says.
+_IMPLIED_FLAGS: Final = {
+    Role.METASTORE: (),
+    Role.READ_REPLICA: ("read_only", "skip_migrations", "skip_deferred_migrations"),
+    Role.ROUTER: ("skip_migrations", "skip_deferred_migrations"),
+}
 # Variables that Kubernetes injects if there is a Service named `qw-proxy` or `qw-proxy-...`.
 _KUBERNETES_VARIABLE: Final = re.compile(r".*_(SERVICE_HOST|(SERVICE_)?PORT(_.+)?)")
 # Clients keep their connections open. A maximum age moves them off a router that is draining.
@@ -124,6 +133,7 @@ def load_config(
         origins=reader.origins,
         **_with_derived_defaults(settings, role),
     )
+    config = _with_implied_flags(config)
     violations = list(check_settings(config))
     if is_node and role is not None:
         violations += check_node(config)
@@ -260,11 +270,9 @@ class _SettingsReader:
         role = next((role for role in reversed(Role) if role.value in services), None)
         hint = f"run this node with `--service {(role or Role.METASTORE).value}`"
         if unknown:
-            problem = f"an unknown service `{unknown[0]}`: {suggest(unknown[0], SERVICE_NAMES)}"
+            problem = f"an unknown service `{unknown[0]}`: {_ROLES_HINT}"
         elif role is None:
-            problem = (
-                f"no supported service: {hint}, `metastore_read_replica` or `metastore_router`"
-            )
+            problem = f"no supported service: {_ROLES_HINT}"
         elif role is not Role.METASTORE and len(services) > 1:
             problem = (
                 f"`{role.value}`, which must run standalone and cannot be combined with any other "
@@ -306,6 +314,16 @@ def _split_list(text: str) -> tuple[str, ...]:
     if text == "[]":
         return ()
     return tuple(item.strip() for item in text.split(",") if item.strip())
+
+
+def _with_implied_flags(config: NodeConfig) -> NodeConfig:
+    flags = _IMPLIED_FLAGS[config.role]
+    origins = {f"postgres.{flag}": "implied by the role" for flag in flags}
+    return replace(
+        config,
+        postgres=replace(config.postgres, **dict.fromkeys(flags, True)),
+        origins={**config.origins, **origins},
+    )
 
 
 def _canonical_services(names: Sequence[str]) -> tuple[str, ...]:

@@ -51,3 +51,32 @@ async def test_config_of_a_running_node_is_accepted(
     with socket.create_server(("127.0.0.1", 0)) as listener:
         monkeypatch.setenv("QW_REST_LISTEN_PORT", str(listener.getsockname()[1]))
         assert (await run("check-config")).status == 0
+
+
+@pytest.mark.parametrize(
+    ("role", "read_only", "skip_migrations"),
+    [
+        ("metastore", "false", "false"),
+        ("metastore_read_replica", "true", "true"),
+        ("metastore_router", "false", "true"),
+    ],
+)
+async def test_output_shows_what_the_role_does(
+    run: Run, monkeypatch: pytest.MonkeyPatch, role: str, read_only: str, skip_migrations: str
+) -> None:
+    monkeypatch.setenv("QW_METASTORE_READ_REPLICA_URI", "postgresql://user@127.0.0.1:1/quickwit")
+    monkeypatch.setenv("QW_POSTGRES_READ_ONLY", "false")
+    out = (await run("check-config", "--service", role)).out
+    assert f"  read_only: {read_only}" in out
+    assert f"  skip_migrations: {skip_migrations}" in out
+    assert "true  # env QW_POSTGRES_READ_ONLY" not in out
+
+
+@pytest.mark.parametrize("service", ["replica", "metastore_replica", "search", "searcher"])
+async def test_error_for_a_service_that_is_not_a_role_names_the_roles(
+    run: Run, service: str
+) -> None:
+    result = await run("check-config", "--service", service)
+    assert result.status == 2
+    assert "metastore`, `metastore_read_replica` or `metastore_router`" in result.err
+    assert "janitor" not in result.err

@@ -110,7 +110,7 @@ TLS = "grpc: {tls: {cert_path: /a, key_path: /b}}"
         (f"{REPLICA},searcher", "", "must run standalone and cannot be combined"),
         (f"{ROUTER},metastore", "", "must run standalone and cannot be combined"),
         ("searcher,indexer", "", "contains no supported service: run this node with `--s"),
-        ("metastore_replica", "", "unknown service `metastore_replica`: did you mean"),
+        ("metastore_replica", "", "unknown service `metastore_replica`: run this node"),
         (REPLICA, "metastore_read_replica_uri:", "requires `metastore_read_replica_uri` to be set"),
         (ROUTER, "proxy: {search_only: true}", "requires the `metastore_read_replica` role"),
         (REPLICA, "proxy: {search_only: true, primary: ['a:1']}", "combined with `proxy.primary`"),
