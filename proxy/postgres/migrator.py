@@ -31,6 +31,11 @@ class Migrator:
         self._health = health
         self._metrics = metrics
 
+    @property
+    def may_build_indexes(self) -> bool:
+        """Whether the configuration allows `maintain_indexes`."""
+        return not (self._flags.skip_migration_locking or self._flags.skip_deferred_migrations)
+
     async def apply_required(self) -> None:
         """Apply the required migrations. See `migrations.apply` for the errors."""
         lock = not self._flags.skip_migration_locking
@@ -39,8 +44,6 @@ class Migrator:
 
     async def maintain_indexes(self) -> None:
         """Apply the deferred migrations, and again whenever a sync index is missing or invalid."""
-        if self._flags.skip_migration_locking or self._flags.skip_deferred_migrations:
-            return
         while True:
             await self._apply_deferred_with_retries()
             self._health.invalidate()

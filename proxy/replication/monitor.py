@@ -37,7 +37,7 @@ from proxy.replication.stopped_heartbeat import StoppedHeartbeatDetector
 from proxy.roles import Role
 from proxy.routing.backends import MAX_BUSY_SECONDS
 from proxy.routing.freshness import is_stale
-from proxy.state.database_report import DatabaseReport
+from proxy.state.database_report import DatabaseConnection, DatabaseReport
 from proxy.telemetry.metrics import Metrics
 
 # Consecutive failed probes after which the failure is reported as a problem.
@@ -119,6 +119,7 @@ class DatabaseMonitor:
         self._may_be_slow = False
         self._was_standby = False
         self._writes_heartbeat = False
+        self._builds_indexes = False
         self._logged_stale = False
         self._ping_requests: asyncio.Queue[asyncio.Future[bool]] = asyncio.Queue()
         self.report = DatabaseReport(problem=self._problem, is_schema_ready=False)
@@ -149,7 +150,8 @@ class DatabaseMonitor:
                 tasks.create_task(self._database.connector.follow_uri(self._record_login))
                 if self._database.needs_primary and config.proxy.heartbeat_interval is not None:
                     tasks.create_task(self._heartbeat_loop(writer, config.proxy.heartbeat_interval))
-                if migrator is not None:
+                if migrator is not None and migrator.may_build_indexes:
+                    self._builds_indexes = True
                     tasks.create_task(migrator.maintain_indexes())
 
     def measure_speed(self) -> None:
@@ -319,13 +321,17 @@ class DatabaseMonitor:
             self.report = replace(
                 self.report,
                 freshness=sample.freshness,
-                is_standby=sample.server.in_recovery,
+                connection=DatabaseConnection(
+                    is_standby=sample.server.in_recovery,
+                    # Behind a pooler, each transaction is read-only instead of the session.
+                    is_read_only=self._database.read_only or sample.server.is_read_only,
+                ),
                 is_promoted=ProblemCode.STANDBY_PROMOTED in self._warnings,
                 identity=sample.identity,
                 timeline=sample.server.timeline,
                 heartbeat_at=sample.heartbeat_at,
             )
-        _log_new_problems(previous, self.report)
+        _log_changes(previous, self.report, builds_indexes=self._builds_indexes)
         self._log_staleness()
         self._on_change()
 
@@ -354,11 +360,16 @@ def _count_migrations(status: SchemaStatus | None) -> dict[str, int]:
     return counts
 
 
-def _log_new_problems(previous: DatabaseReport, report: DatabaseReport) -> None:
+def _log_changes(previous: DatabaseReport, report: DatabaseReport, *, builds_indexes: bool) -> None:
+    if report.connection != previous.connection:
+        log.info("using a %s", report.connection)
     problem = report.problem
     if problem and problem != previous.problem and problem.code is not ProblemCode.STARTING:
         log.warning("cannot serve from the database", extra={"reason": problem.detail})
     for warning in report.warnings:
+        if builds_indexes and warning.code is ProblemCode.SYNC_INDEX_MISSING:
+            # The migrator logs its builds, and warns if it cannot complete one.
+            continue
         if warning not in previous.warnings:
             log.warning(warning.detail, extra={"problem": warning.code.value})
 

@@ -10,6 +10,24 @@ from proxy.problems import Problem, ProblemCode
 from proxy.routing.freshness import Freshness, lag_since
 
 
+@dataclass(frozen=True, slots=True)
+class DatabaseConnection:
+    """What a node is connected to.
+
+    Attributes:
+        is_standby: Whether the server is a standby, rather than a primary database.
+        is_read_only: Whether PostgreSQL rejects writes in the node's transactions.
+    """
+
+    is_standby: bool
+    is_read_only: bool
+
+    def __str__(self) -> str:
+        access = "read-only" if self.is_read_only else "read-write"
+        server = "a standby" if self.is_standby else "the primary database"
+        return f"{access} connection to {server}"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DatabaseReport:
     """An immutable snapshot of a database's health and replication state.
@@ -26,7 +44,7 @@ class DatabaseReport:
         is_schema_ready: Whether the tables have been validated and may be queried. An outage does
             not reset this.
         migration_counts: The number of `applied`, `pending`, `failed` and `unknown` migrations.
-        is_standby: Whether the server was in recovery when last reached.
+        connection: What the last successful probe found, or None before the first.
         is_promoted: Whether the server is a primary, although the node has used a standby or is a
             replica node with several hosts.
         identity: The primary database that the data comes from, or empty if unknown.
@@ -43,12 +61,17 @@ class DatabaseReport:
     freshness: Freshness | None = None
     is_schema_ready: bool = True
     migration_counts: Mapping[str, int] = field(default_factory=dict)
-    is_standby: bool = False
+    connection: DatabaseConnection | None = None
     is_promoted: bool = False
     identity: str = ""
     timeline: int = 0
     heartbeat_at: float | None = None
     writes_heartbeat: bool = False
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether the server was in recovery when last reached."""
+        return self.connection is not None and self.connection.is_standby
 
     @property
     def is_usable(self) -> bool:

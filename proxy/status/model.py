@@ -13,6 +13,7 @@ import msgspec
 from proxy.problems import ProblemCode
 from proxy.roles import Role
 from proxy.state.cache_status import CacheState
+from proxy.state.database_report import DatabaseConnection
 
 
 class Severity(StrEnum):
@@ -157,6 +158,7 @@ class DatabaseSummary(msgspec.Struct, frozen=True):
         lag: The age of the data that the node serves from it.
         indexes: The patterns of the visible index IDs.
         cache: Null if the cache is disabled. Hits and misses are those of the whole node.
+        connection: Null until the node has probed the database, and during an outage.
     """
 
     name: str
@@ -165,6 +167,7 @@ class DatabaseSummary(msgspec.Struct, frozen=True):
     lag_is_estimate: bool
     indexes: Sequence[str]
     cache: CacheSummary | None
+    connection: DatabaseConnection | None = None
 
 
 class RouteStatus(msgspec.Struct, frozen=True):
@@ -205,6 +208,8 @@ class Status(msgspec.Struct, frozen=True):
         diagnostics: The cluster's problems grouped by cause, most severe first.
         advice: Recommendations for a cluster that works, but could be more resilient.
         lacks_fallback: Whether the cluster has a primary node that searchers cannot fall back to.
+        connection: This node's connection to its database. Null until the first probe, during an
+            outage, on a router, and with `proxy.databases`.
         cache: Null on a node without a cache, or with `proxy.databases`.
         databases: Empty on a node without `proxy.databases`.
         omitted_nodes: The number of nodes that did not fit into `nodes`.
@@ -229,6 +234,7 @@ class Status(msgspec.Struct, frozen=True):
     diagnostics: Sequence[Diagnostic] = ()
     advice: Sequence[str] = ()
     lacks_fallback: bool = False
+    connection: DatabaseConnection | None = None
     cache: CacheSummary | None = None
     databases: Sequence[DatabaseSummary] = ()
     nodes: Sequence[NodeStatus] = ()

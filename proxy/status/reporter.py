@@ -14,11 +14,12 @@ from msgspec.structs import replace
 from proxy import __version__
 from proxy.config import NodeConfig, render
 from proxy.gossip import Membership
-from proxy.problems import Problem, ProblemCode
+from proxy.problems import Problem, ProblemCode, ProblemKind
 from proxy.redaction import redact
 from proxy.routing.backends import BackendStatus
 from proxy.routing.freshness import lag_seconds
 from proxy.state.cache_status import CacheStatus
+from proxy.state.database_report import DatabaseConnection, DatabaseReport
 from proxy.state.node_state import NodeState
 from proxy.state.upstream_state import UpstreamState
 from proxy.status import peers
@@ -118,7 +119,8 @@ class StatusReporter:
         fallbacks = None
         if report.peers is not None:
             fallbacks = FallbackUsage(report.peers.fallbacks, report.peers.max_fallbacks)
-        cache = next((upstream.cache for upstream in report.upstreams if not upstream.name), None)
+        unnamed = next((upstream for upstream in report.upstreams if not upstream.name), None)
+        cache = None if unnamed is None else unnamed.cache
         named = [upstream for upstream in state.upstreams if upstream.report.name]
         status = Status(
             cluster_id=config.cluster_id,
@@ -134,6 +136,7 @@ class StatusReporter:
             max_lag=config.proxy.max_lag,
             serve_stale=config.proxy.serve_stale,
             lacks_fallback=view is not None and view.lacks_fallback,
+            connection=None if unnamed is None else _current_connection(unnamed.database),
             cache=None if cache is None else self._describe_cache(cache),
             databases=[self._describe_database(upstream) for upstream in named],
             nodes=listed,
@@ -166,6 +169,7 @@ class StatusReporter:
             lag_is_estimate=upstream.freshness is not None and upstream.freshness.is_estimate,
             indexes=self._config.proxy.databases[report.name].indexes,
             cache=None if report.cache is None else self._describe_cache(report.cache),
+            connection=_current_connection(report.database),
         )
 
     def _describe_cache(self, cache: CacheStatus) -> CacheSummary:
@@ -262,3 +266,9 @@ class StatusReporter:
             detail = f"{detail[:MAX_DETAIL_LENGTH]}..."
         detail = "".join(character if character.isprintable() else " " for character in detail)
         return NodeProblem(problem.code, since, detail or None, problem.database or None)
+
+
+def _current_connection(report: DatabaseReport) -> DatabaseConnection | None:
+    if report.problem is not None and report.problem.code.kind is ProblemKind.DATABASE_OUTAGE:
+        return None
+    return report.connection

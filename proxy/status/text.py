@@ -22,6 +22,7 @@ def render_text(status: Status) -> str:
     """Render everything in `status` except the histories and the configuration."""
     sections = [
         list(_overview_lines(status)),
+        list(_connection_lines(status)),
         list(_cache_lines(status.cache, status.time)) if status.cache else [],
         list(_database_lines(status)) if status.databases else [],
         list(_node_lines(status)),
@@ -97,6 +98,14 @@ def _overview_lines(status: Status) -> Iterator[str]:
         yield "No problems detected."
     for advice in status.advice:
         yield f"Advice: {advice}"
+
+
+def _connection_lines(status: Status) -> Iterator[str]:
+    if status.connection is not None:
+        yield f"database: {status.connection}"
+    for database in status.databases:
+        if database.connection is not None:
+            yield f"database {database.name}: {database.connection}"
 
 
 def _cache_lines(cache: CacheSummary, now: float) -> Iterator[str]:

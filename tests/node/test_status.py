@@ -1,7 +1,8 @@
-"""What the status of running nodes says after their database or its URI has changed."""
+"""What the status of running nodes says about their database, and after it has changed."""
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 
 import msgspec
@@ -9,12 +10,14 @@ import pytest
 
 from proxy.cache import unused_files
 from proxy.cache.file import cache_path
+from proxy.config import DatabaseSettings, PostgresFlags, parse_postgres_uri
 from proxy.node.lifecycle import Node
 from proxy.postgres import health
 from proxy.postgres.schema import SYNC_INDEXES
 from proxy.problems import ProblemCode
 from proxy.roles import Role
-from proxy.status.model import Severity
+from proxy.status.model import Severity, Status
+from proxy.status.text import render_text
 from tests.node.test_rollout import wait_for_problem
 from tests.server.support import create_splits, wait_until_cached
 from tests.support.local import address, local_config, running, with_uri
@@ -110,3 +113,72 @@ async def test_cache_file_of_the_previous_user_is_named_and_kept(
 
         old_path.unlink()
         await until(lambda: all(problem.code is not code for problem in node.state.problems))
+
+
+@pytest.mark.parametrize(
+    ("role", "uses_standby", "expected"),
+    [
+        (Role.READ_REPLICA, True, "read-only connection to a standby"),
+        (Role.READ_REPLICA, False, "read-only connection to the primary database"),
+        (Role.METASTORE, False, "read-write connection to the primary database"),
+    ],
+)
+async def test_status_and_log_describe_the_connection(
+    migrated_database: ScratchDatabase,
+    caplog: pytest.LogCaptureFixture,
+    role: Role,
+    uses_standby: bool,
+    expected: str,
+) -> None:
+    caplog.set_level(logging.INFO)
+    uri = migrated_database.standby_uri if uses_standby else migrated_database.primary_uri
+    async with running(with_uri(local_config("node", role, gossip=False), uri)) as node:
+        report = node.state.report.upstreams[0].database
+        await until(lambda: node.state.report.upstreams[0].database is not report)
+        status = node.status.read()
+    assert f"database: {expected}" in render_text(status).splitlines()
+    assert caplog.text.count(expected) == 1
+
+
+async def test_each_database_has_a_connection_once_it_is_probed(
+    migrated_database: ScratchDatabase,
+) -> None:
+    uris = {
+        "standby": migrated_database.standby_uri,
+        "primary": migrated_database.primary_uri,
+        "down": "postgresql://user@127.0.0.1:1/quickwit",
+    }
+    databases = {name: DatabaseSettings(uri=parse_postgres_uri(uri)) for name, uri in uris.items()}
+    config = local_config("node", Role.READ_REPLICA, search_only=True, databases=databases)
+    async with running(config, is_ready=False) as node:
+        await until(lambda: all(item.connection for item in node.status.read().databases[:2]))
+        status = node.status.read()
+    assert "database standby: read-only connection to a standby" in render_text(status)
+    document = msgspec.json.decode(msgspec.json.encode(status))
+    assert document.pop("connection") is None
+    assert [database.pop("connection") for database in document["databases"]] == [
+        {"is_standby": True, "is_read_only": True},
+        {"is_standby": False, "is_read_only": True},
+        None,
+    ]
+    # What is left is the status of version 1.1.
+    assert msgspec.convert(document, Status).databases[0].connection is None
+
+
+@pytest.mark.parametrize("builds_indexes", [True, False])
+async def test_first_start_warns_only_if_the_node_will_not_build_the_sync_indexes(
+    fresh_database: ScratchDatabase, caplog: pytest.LogCaptureFixture, builds_indexes: bool
+) -> None:
+    config = local_config("primary", Role.METASTORE, fresh_database, heartbeat_interval=1.0)
+    flags = PostgresFlags(skip_deferred_migrations=not builds_indexes)
+    async with fresh_database.pair.primary.connection(fresh_database.name) as reader:
+        # A concurrent build waits for older snapshots.
+        await reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        async with running(msgspec.structs.replace(config, postgres=flags), is_ready=False) as node:
+            await wait_for_problem(node, ProblemCode.SYNC_INDEX_MISSING)
+            await reader.execute("COMMIT")
+            if builds_indexes:
+                await until(lambda: not node.state.problems, lambda: node.state.problems)
+                assert [item for item in caplog.records if item.levelno >= logging.WARNING] == []
+            else:
+                assert "run `metastore-proxy migrate`" in caplog.text

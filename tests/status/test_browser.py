@@ -50,6 +50,7 @@ async def test_healthy_replica_node(fresh_database: ScratchDatabase) -> None:
         page.text("cache"),
     )
     assert f'<a href="http://127.0.0.1:{primary.http.port}/">primary-1</a>' in page.markup
+    assert "· read-only connection to a standby</p>" in page.markup
     assert "Busiest indexes Last minute web-logs" in page.text("requests")
     assert "Busiest callers Last minute 127.0.0.1" in page.text("requests")
     # The wording must also suit a node without a standby, and nothing may suggest a breach.

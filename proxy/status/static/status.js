@@ -121,6 +121,11 @@ function formatCount(count, singular, plural) {
   return `${formatNumber(count)} ${count === 1 ? singular : plural}`;
 }
 
+function formatConnection(connection) {
+  const access = connection.is_read_only ? "read-only" : "read-write";
+  return `${access} connection to ${connection.is_standby ? "a standby" : "the primary database"}`;
+}
+
 /** Renders `backticks` as code, and keeps numbers on the same line as their units. */
 function richText(text) {
   const parts = text.replace(/(\d) (s|min|h|d|UTC)\b/g, "$1\u00a0$2").split("`");
@@ -291,7 +296,9 @@ function databaseRow(database, now) {
   const { cache } = database;
   let age = database.lag === null ? "unknown" : formatDuration(database.lag);
   if (database.lag_is_estimate) age += " (estimate)";
-  const cells = [database.name, badge(database.condition), age, database.indexes.join(", ")];
+  const name = element("div", "", database.name);
+  if (database.connection) name.append(note(formatConnection(database.connection)));
+  const cells = [name, badge(database.condition), age, database.indexes.join(", ")];
   if (cache === null) return [...cells, "Disabled", "", "", ""];
   const finishedAt = cache.last_reconciliation;
   return [
@@ -448,6 +455,7 @@ function render(status) {
     `metastore-proxy ${status.version}`,
     `up ${formatDuration(status.time - status.started)}`,
   ];
+  if (status.connection) info.push(formatConnection(status.connection));
   setText("node-id", status.node_id);
   setText("node-info", info.join(" · "));
   setText("config", status.config);
