@@ -1,5 +1,7 @@
-# Prometheus config for docker-compose.yml. The rules in config/helm/metastore-proxy/rules and the
-# dashboards work with any scrape config that meets these requirements:
+# Prometheus config for docker-compose.yml. To use it elsewhere, change the targets, `rule_files`
+# and `alerting`. The rules need Prometheus 2.42 or newer.
+#
+# The rules and the dashboards work with any scrape config that meets these requirements:
 #
 #   - All nodes of a cluster, whatever their role, are in one job, and in only one. The job may have other
 #     targets. Alerts are aggregated by `namespace` and `job`, so separate clusters must differ in one.
@@ -10,9 +12,13 @@ global:
   scrape_timeout: 4s
   evaluation_interval: 15s
 
+# Copy config/helm/metastore-proxy/rules/*.yml to this directory, or change the path. Prometheus
+# silently ignores a pattern that matches no file, so make sure that `promtool check config` on this
+# file prints "3 rule files found".
 rule_files:
   - /etc/prometheus/rules/*.yml
 
+# Without an Alertmanager, alerts appear only on Prometheus's own page.
 # alerting:
 #   alertmanagers:
 #     - static_configs:

@@ -32,9 +32,14 @@ from tests.support.processes import PostgresPair
 from tests.support.programs import find_program
 from tests.support.waiting import until
 
-# Starts `run` in the background, as if the reader had opened another terminal.
+# Starts `run` in the background, as if the reader had opened another terminal. A script that
+# manages its own jobs sets USES_JOBS.
 _WRAPPER_SCRIPT: Final = """#!/bin/sh
 [ "$1" = run ] || exec "{python}" -m proxy "$@"
+if [ -n "$USES_JOBS" ]; then
+  echo $$ >>"{directory}/nodes"
+  exec "{python}" -m proxy "$@" >>"{directory}/$QW_NODE_ID.log" 2>&1
+fi
 "{python}" -m proxy "$@" >>"{directory}/nodes.log" 2>&1 </dev/null &
 echo $! >>"{directory}/nodes"
 """
@@ -109,10 +114,9 @@ class Machine:
         await self._pair.primary.execute(f"CREATE DATABASE {name} OWNER quickwit")
         await self._pair.wait_caught_up()
 
-    async def wait_until_healthy(self, *http_ports: str) -> None:
-        """Wait until the nodes on these documented ports, or on all, report no diagnostic."""
-        documented = http_ports or [port for port in self._ports if port.endswith("0")]
-        ports = [self._port(port) for port in documented]
+    async def wait_until_healthy(self) -> None:
+        """Wait until all nodes report no diagnostic."""
+        ports = [self._port(port) for port in self._ports if port.endswith("0")]
 
         async def is_healthy() -> bool:
             for port in ports:
@@ -135,6 +139,10 @@ class Machine:
         await create_sample_index(self.localize("localhost:7281"))
         await self._pair.wait_caught_up()
         await wait_for_cache_sync(self.localize("localhost:7381"))
+
+    def read_log(self, node_id: str) -> str:
+        """Return the log of a node that a script started as one of its jobs."""
+        return (self._directory / f"{node_id}.log").read_text()
 
     def kill_nodes(self) -> None:
         """Kill all nodes that the examples started."""

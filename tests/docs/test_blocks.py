@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -46,20 +47,29 @@ async def test_example_runs_successfully(machine: Machine, block: Block) -> None
     await machine.run(block)
 
 
-async def test_readme_starts_two_nodes_and_shows_which_serves_a_read() -> None:
+async def test_readme_shows_all_three_parts_of_the_routing_rule() -> None:
     find_program("curl")
     start, calls, client, scrape = README_BLOCKS
-    served_by = re.compile(r"served by \S+ route \w+")
-    documented = served_by.findall((ROOT / "README.md").read_text("utf-8"))
-    assert len(documented) == 2
+    routes = [("replica-1", "replica"), ("metastore-1", "primary"), ("metastore-1", "fallback")]
+    served_by = re.compile(r"served by (\S+), route (\w+)")
+    assert served_by.findall((ROOT / "README.md").read_text("utf-8")) == routes
+    wait = "until curl -s localhost:7380 | grep '^No problems detected'; do sleep 0.2; done"
+    # Job numbers are valid only within one shell.
+    session = replace(start, text="\n".join(["export USES_JOBS=1", start.text, wait, calls.text]))
     async with documentation_sandbox() as machine:
         await machine.create_database("trial")
-        await machine.run(start)
-        await machine.wait_until_healthy("7380")
-        assert served_by.findall(await machine.run(calls)) == documented
-        await machine.create_sample_index()
-        assert "hdfs-logs split-0" in await machine.run(client)
+        assert served_by.findall(await machine.run(session)) == routes
+        assert await machine.run(client) == "indexes: 0, served by metastore-1\n"
         assert "metastore_proxy_ready 1" in await machine.run(scrape)
+        assert "read-only connection to a standby" in machine.read_log("replica-1")
+        for line in machine.read_log("metastore-1").splitlines():
+            # Only stopping the replica node deserves a warning.
+            assert " INFO " in line or "searchers read from the primary" in line
+
+
+async def test_readme_client_lists_splits(machine: Machine) -> None:
+    (client,) = (block for block in README_BLOCKS if block.language == "python")
+    assert "hdfs-logs split-0" in await machine.run(client)
 
 
 @pytest.mark.parametrize("block", CONFIG_BLOCKS, ids=str)
