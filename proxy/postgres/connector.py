@@ -26,9 +26,7 @@ from proxy.postgres.errors import (
     POOLER_HINT,
     TEMPORARILY_UNAVAILABLE,
     LoginRefusedError,
-    describe,
     explain,
-    is_refusal,
 )
 from proxy.postgres.lag import LagMeter
 from proxy.postgres.parameters import APPLICATION_NAME, load_connect_arguments, session_settings
@@ -205,10 +203,6 @@ class Connector:
         except KeyError:
             # Raised by `getpass.getuser` for a UID without a name, which is common in containers.
             raise LoginRefusedError("the URI has no user, and PGUSER is not set") from None
-        except DRIVER_ERRORS as error:
-            if not isinstance(error, LOGIN_REJECTED) and is_refusal(error):
-                raise LoginRefusedError(describe(error)) from error
-            raise
         connection.is_pooled = uri.is_pooled
         connection.share_unsupported_queries(self._unsupported_queries)
         return connection

@@ -7,6 +7,8 @@ that does not exist as `NotFound`.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final, TypeAlias
 
 import asyncpg
@@ -39,7 +41,7 @@ CONNECTION_LOST: Final = (
 )
 # Everything that a statement or a connection attempt can raise.
 DRIVER_ERRORS: Final = (asyncpg.PostgresError, *CONNECTION_LOST)
-# `Connector` reports every refusal, including a pooler's or OpenSSL's, with PostgreSQL's own type.
+# Every refusal, including a pooler's or OpenSSL's, is reported with PostgreSQL's own type.
 LoginRefusedError: TypeAlias = asyncpg.InvalidAuthorizationSpecificationError
 # The server is up but rejects the login: wrong password, missing privilege or no free slot.
 LOGIN_REJECTED: Final = (
@@ -90,11 +92,12 @@ _ROW_SECURITY_FUNCTIONS: Final = ("check_enable_rls", "ExecWithCheckOptions")
 _PASSWORD_HINT: Final = "check the user and password in the URI or the password file"  # noqa: S105
 _CA_HINT: Final = "set `sslrootcert` in the URI to the server's CA certificate"
 _CRL_HINT: Final = "put a current revocation list for each CA in the file that `sslcrl` names"
+_TLS_REQUIRED: Final = "SSL required"
 # Both tables are keyed by a fragment of a message from the driver, OpenSSL or a pooler. These are
-# always in English, and have no specific SQLSTATE. See `is_refusal` for the difference.
+# always in English, and have no specific SQLSTATE. See `recognize_refusals` for the difference.
 _REFUSAL_HINTS: Final = {
     "rejected SSL upgrade": "the server does not support TLS, but `sslmode` in the URI requires it",
-    "SSL required": "set `sslmode=require` or `sslmode=verify-full` in the URI",
+    _TLS_REQUIRED: "set `sslmode=require` or `sslmode=verify-full` in the URI",
     "certificate is not valid for": (
         "use a host name from the server's certificate in the URI, or reissue the certificate "
         "with this host as a subject alternative name"
@@ -121,8 +124,9 @@ _OUTAGE_HINTS: Final = {
 _HINTS: Final = _REFUSAL_HINTS | _OUTAGE_HINTS
 # A pooler's other ways to reject a user. PgBouncer 1.18 relays the server's without their SQLSTATE.
 _USER_REJECTED: Final = re.compile(
-    r"authentication failed|login rejected|no authentication method|pg_hba\.conf"
-    r'|permission denied for database|role ".*" (does not exist|is not permitted to log in)'
+    r"authentication failed|failed to authenticate|login rejected|no authentication method"
+    r"|pg_hba\.conf|permission denied for database"
+    r'|role ".*" (does not exist|is not permitted to log in)'
 )
 # Only the message names the object, so a GRANT is suggested only if that is in English.
 _PERMISSION_DENIED: Final = re.compile(
@@ -130,21 +134,33 @@ _PERMISSION_DENIED: Final = re.compile(
 )
 
 
-def is_refusal(error: BaseException) -> bool:
-    """Return whether a login failed for its user, password, settings, CA or host name.
+@contextmanager
+def recognize_refusals() -> Iterator[None]:
+    """Raise `LoginRefusedError` if a login fails for its user, password, settings, CA or host name.
 
     A new node stays unready after a refusal, but not during an outage, in which it can forward
-    searches. An error that a correct URI can get, such as an expired certificate or a pooler whose
-    server is down, is therefore no refusal. Nor is an error that we do not recognize.
+    searches. Errors that a correct URI can get, such as an expired certificate or a pooler whose
+    server is down, therefore keep their type. So do errors that we do not recognize.
     """
-    if isinstance(error, SETTING_REJECTED):
-        return True
-    if isinstance(error, FileNotFoundError | PermissionError) and error.filename is not None:
-        # The URI names a CA or a key that cannot be read. A socket's error has no file name.
-        return True
+    try:
+        yield
+    except DRIVER_ERRORS as error:
+        cause = error
+        if _TLS_REQUIRED in str(error) and isinstance(error.__cause__, DRIVER_ERRORS):
+            # With `sslmode=prefer`, asyncpg has retried without TLS after the real error.
+            cause = error.__cause__
+        if not isinstance(cause, LOGIN_REJECTED) and _is_refusal(cause):
+            raise LoginRefusedError(describe(cause)) from cause
+        raise cause from cause.__cause__
+
+
+def _is_refusal(error: BaseException) -> bool:
     message = describe(error)
-    has_hint = any(fragment in message for fragment in _REFUSAL_HINTS)
-    return has_hint or _USER_REJECTED.search(message) is not None
+    return (
+        isinstance(error, SETTING_REJECTED)
+        or any(fragment in message for fragment in _REFUSAL_HINTS)
+        or _USER_REJECTED.search(message) is not None
+    )
 
 
 def to_metastore_error(error: BaseException, index_id: str | None = None) -> errors.MetastoreError:

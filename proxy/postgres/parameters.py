@@ -21,6 +21,7 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 from proxy.config import PostgresUri
+from proxy.postgres.errors import LoginRefusedError
 from proxy.tls import create_context
 
 DEFAULT_PORT: Final = 5432
@@ -76,8 +77,16 @@ def session_settings(
 
 
 async def load_connect_arguments(uri: PostgresUri) -> dict[str, Any]:
-    """Return `connect_arguments` without blocking the event loop."""
-    return await asyncio.get_running_loop().run_in_executor(_FILE_READER, connect_arguments, uri)
+    """Return `connect_arguments` without blocking the event loop.
+
+    Raises:
+        LoginRefusedError: The password file, a certificate or a key is unusable.
+    """
+    loop = asyncio.get_running_loop()
+    try:
+        return await loop.run_in_executor(_FILE_READER, connect_arguments, uri)
+    except (FileNotFoundError, IsADirectoryError, PermissionError, ssl.SSLError) as error:
+        raise LoginRefusedError(str(error)) from error
 
 
 def connect_arguments(uri: PostgresUri) -> dict[str, Any]:

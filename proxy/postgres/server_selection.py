@@ -19,7 +19,7 @@ import asyncpg
 from proxy.addresses import join_address
 from proxy.config import PostgresUri
 from proxy.postgres.connection import TrackedConnection
-from proxy.postgres.errors import DRIVER_ERRORS, LOGIN_REJECTED, describe
+from proxy.postgres.errors import DRIVER_ERRORS, LOGIN_REJECTED, describe, recognize_refusals
 from proxy.postgres.heartbeat import Heartbeat
 from proxy.postgres.lag import LagMeter
 from proxy.postgres.parameters import DEFAULT_PORT
@@ -300,9 +300,12 @@ class ServerSelector:
     async def _open(self, host_index: int, dial: Dial) -> tuple[DatabaseServer, TrackedConnection]:
         started = time.monotonic()
         async with asyncio.timeout(self._login_timeout):
-            connection = await dial(self._host_uris[host_index])
+            with recognize_refusals():
+                connection = await dial(self._host_uris[host_index])
             try:
-                info = await read_server_info(connection)
+                # A pooler may not log in to its server until the first query.
+                with recognize_refusals():
+                    info = await read_server_info(connection)
                 await connection.probe_client_check()
                 heartbeat = None
                 if info.in_recovery or (self._is_multi_host and not self._needs_primary):

@@ -24,7 +24,7 @@ from proxy.config import NodeConfig
 from proxy.postgres import Database
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.dedicated import DedicatedConnection
-from proxy.postgres.errors import LOGIN_REJECTED
+from proxy.postgres.errors import LOGIN_REJECTED, LoginRefusedError
 from proxy.postgres.health import SchemaHealth, read_tables, reads_splits_slowly
 from proxy.postgres.heartbeat import Heartbeat, HeartbeatWriter
 from proxy.postgres.migrator import Migrator
@@ -43,6 +43,9 @@ from proxy.telemetry.metrics import Metrics
 # Consecutive failed probes after which the failure is reported as a problem.
 FAILURE_THRESHOLD: Final = 3
 STARTUP_RETRY_INTERVAL_SECONDS: Final = 0.75
+# After its server has refused a login, PgBouncer holds the next ones for 15 s by default. For this
+# long after a refusal, a timeout is therefore no evidence of an outage.
+REFUSAL_MEMORY_SECONDS: Final = 30.0
 
 _CERTIFICATE_UNVERIFIED: Final = (
     "the database's certificate is not verified: set `sslmode=verify-full` in the URI, and "
@@ -111,6 +114,7 @@ class DatabaseMonitor:
         self._stopped_heartbeat = StoppedHeartbeatDetector(database.meter)
         self._problem: Problem | None = Problem(ProblemCode.STARTING, "waiting for the database")
         self._is_uri_rejected = False
+        self._refused_at = -math.inf
         self._warnings: dict[ProblemCode, Problem] = {}
         self._sample: ServerSample | None = None
         self._is_probe_failing = False
@@ -263,6 +267,12 @@ class DatabaseMonitor:
             self._on_heartbeat(reading.heartbeat, reading.freshness.lag(time.monotonic()))
 
     def _record_error(self, error: errors.MetastoreError) -> None:
+        now = time.monotonic()
+        was_refused = self._is_uri_rejected and now - self._refused_at < REFUSAL_MEMORY_SECONDS
+        if was_refused and isinstance(error.__cause__, TimeoutError):
+            return
+        if isinstance(error.__cause__, LoginRefusedError):
+            self._refused_at = now
         self._problem = _connection_problem(error)
         self._is_uri_rejected = isinstance(error.__cause__, _WRONG_URI_ERRORS)
 

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from urllib.parse import urlsplit
 
 import pytest
 
 from proxy.cli.demo.processes import free_port
+from proxy.config import PoolSettings
 from proxy.node.lifecycle import Node
 from proxy.problems import ProblemCode
 from proxy.roles import Role
@@ -20,8 +23,11 @@ from tests.postgres.pgbouncer import pgbouncer
 from tests.postgres.support import Network
 from tests.postgres.test_certificate_advice import ADVICE, server_with_bad_certificate
 from tests.postgres.test_pgbouncer import STARTUP_SETTINGS
+from tests.replication.support import monitoring
 from tests.server.support import create_splits, wait_until_cached
+from tests.support.certificates import CertificateAuthority
 from tests.support.local import address, local_config, running, with_uri
+from tests.support.optional import present
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until
 
@@ -112,6 +118,48 @@ async def test_pgbouncer_without_its_server_is_an_outage(primary: Node, user: st
         await assert_outage(primary, with_login(uri, f"{user}:secret"))
 
 
+@pytest.mark.slow
+async def test_retry_without_tls_does_not_hide_the_cause(
+    primary: Node, migrated_database: ScratchDatabase
+) -> None:
+    with TemporaryDirectory() as directory:
+        issued = CertificateAuthority(Path(directory)).issue("server", "localhost")
+        # When started as root, PgBouncer switches to an unprivileged user.
+        for path in (directory, issued.cert, issued.key):
+            os.chmod(path, 0o755)
+        settings = {
+            "client_tls_sslmode": "require",
+            "client_tls_cert_file": str(issued.cert),
+            "client_tls_key_file": str(issued.key),
+            "auth_user": "postgres",
+            "client_login_timeout": "1",
+        }
+        stopped = f"postgresql://127.0.0.1:{free_port()}/db"
+        servers = (migrated_database.primary_uri, stopped)
+        async with pgbouncer(*servers, pool_size=5, **settings) as (uri, stopped_uri):
+            await assert_outage(primary, with_login(stopped_uri, "found_by_auth_query:secret"))
+            await assert_refused(primary, with_login(uri, "postgres:wrong-secret"), PASSWORD_ADVICE)
+            await assert_refused(primary, f"{uri}&sslmode=disable", "set `sslmode=require`")
+
+
+@pytest.mark.slow
+async def test_logins_that_pgbouncer_holds_after_a_refusal_are_not_an_outage(
+    migrated_database: ScratchDatabase,
+) -> None:
+    server = with_login(migrated_database.primary_uri, "postgres:wrong-secret")
+    pool = PoolSettings(acquire_timeout=2.0)
+    async with (
+        pgbouncer(server, pool_size=5) as (uri,),
+        monitoring(Role.READ_REPLICA, uri, wait=False, pool=pool) as (database, monitor),
+    ):
+        await until(lambda: monitor.report.is_uri_rejected, lambda: monitor.report)
+        await until(lambda: database.connector.unavailable_at)
+        report = monitor.report
+        await until(lambda: monitor.report is not report)
+        assert monitor.report.is_uri_rejected
+        assert PASSWORD_ADVICE in present(monitor.report.problem).detail
+
+
 @pytest.mark.parametrize("hosts", [["localhost"], ["127.0.0.1", "localhost"]], ids=["one", "two"])
 @pytest.mark.parametrize("fault", ["issuer", "name"])
 async def test_untrusted_certificate_is_a_refusal(
@@ -132,6 +180,7 @@ async def test_expired_certificate_is_an_outage(primary: Node, tmp_path: Path) -
         ("options[no_such_setting]=on", "no_such_setting"),
         ("options[work_mem]=wrong-secret", "work_mem"),
         ("sslmode=verify-full&sslrootcert=/nonexistent/ca.crt", "/nonexistent/ca.crt"),
+        ("sslmode=verify-full&sslrootcert=/dev/null", "no certificate"),
     ],
 )
 async def test_unusable_parameter_is_a_refusal(

@@ -46,7 +46,8 @@ async def pgbouncer(
         login = f"{first.username}:{first.password}@127.0.0.1:{port}"
         yield tuple(f"postgresql://{login}/db{n}?pgbouncer=true" for n in range(len(uris)))
     finally:
-        process.terminate()
+        # After SIGTERM, newer versions wait for their clients.
+        process.kill()
         process.wait()
         shutil.rmtree(directory, ignore_errors=True)
 
