@@ -16,5 +16,16 @@ SELECT coalesce(nullif(:'database', ''), 'quickwit') AS database
 \connect :"database"
 SET search_path = pg_catalog, pg_temp;
 
+BEGIN;
 REVOKE ALL ON DATABASE :"database" FROM PUBLIC;
-REVOKE ALL ON SCHEMA public FROM PUBLIC;
+-- REVOKE only warns if the user does not own the database.
+DO $$
+BEGIN
+    IF has_database_privilege('public', current_database(), 'CONNECT') THEN
+        RAISE EXCEPTION 'every user can still connect: run this as the database''s owner or as a superuser';
+    END IF;
+END
+$$;
+SELECT 'REVOKE ALL ON SCHEMA public FROM PUBLIC' FROM pg_namespace WHERE nspname = 'public'
+\gexec
+COMMIT;

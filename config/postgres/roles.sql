@@ -6,14 +6,16 @@
 --   quickwit_ro     reads rows; used by replica nodes, whose caches also back up `shards`,
 --                   `delete_tasks`, `index_templates` and `kv`
 --
--- Run with psql 15 or newer on the primary, as a superuser or as a managed service's administrator
--- (with CREATEROLE and CREATEDB). Do not use a connection pooler, because the script relies on its session:
+-- Run with psql 15 or newer on the primary, as a superuser or as a user with CREATEROLE (and CREATEDB, for a
+-- new database). Since PostgreSQL 16, that user must also be the tables' owner, a member of that role, or
+-- its creator. Do not use a connection pooler, because the script relies on its session:
 --
 --   OWNER_PASSWORD=... READ_WRITE_PASSWORD=... READ_ONLY_PASSWORD=... \
 --     psql -h primary -d postgres -f roles.sql
 --
 -- The script never revokes privileges; see revoke_public.sql for that. Rerunning it only updates the
 -- passwords whose variables are set. All databases of a server share these roles and their passwords.
+-- The roles get access to all of the owner's tables in the schema, including those of other applications.
 --
 -- If Quickwit already runs, set these to the database and the user of its `metastore_uri`:
 --
@@ -100,6 +102,10 @@ SELECT
             'To prepare a new, empty metastore instead, set NEW_METASTORE=true',
             :'database', :'other_databases'
         )
+        WHEN NOT :'has_database'::boolean
+            AND NOT (SELECT rolsuper OR rolcreatedb FROM pg_roles WHERE rolname = current_user) THEN format(
+            'database "%s" does not exist, and "%s" lacks CREATEDB', :'database', current_user
+        )
         WHEN count(*) > 1 THEN format(
             'database "%s" has Quickwit tables in the schemas %s: set METASTORE_SCHEMA to the one that Quickwit uses',
             :'database', string_agg(quote_ident(schemaname), ', ' ORDER BY schemaname)
@@ -115,6 +121,19 @@ FROM found
 SELECT format('DO %L', format('BEGIN RAISE EXCEPTION USING MESSAGE = %L; END', :'problem'))
 \gexec
 \endif
+
+-- A transaction is chosen for logging when it begins, so this cannot wait for the other settings below.
+DO $$
+BEGIN
+    SET log_transaction_sample_rate = 0;
+EXCEPTION WHEN insufficient_privilege THEN
+    NULL;
+END
+$$;
+
+-- A failure must leave no role behind. Since PostgreSQL 16, only its creator could alter that role, so a
+-- retry as another user would fail too.
+BEGIN;
 
 SELECT format('CREATE ROLE %I LOGIN', name)
 FROM unnest(ARRAY[:'owner', 'quickwit_rw', 'quickwit_ro']) AS name
@@ -184,16 +203,40 @@ RESET ALL;
 SET search_path = pg_catalog, pg_temp;
 
 -- A non-superuser must be a member of a role to act on its behalf.
-SELECT format('GRANT %I TO CURRENT_USER', :'owner')
-WHERE NOT pg_has_role(:'owner', 'USAGE')
-\gexec
+SET LOCAL metastore_proxy.owner = :'owner';
+DO $$
+DECLARE
+    owner name := current_setting('metastore_proxy.owner');
+BEGIN
+    IF NOT pg_has_role(owner, 'USAGE') THEN
+        EXECUTE format('GRANT %I TO CURRENT_USER', owner);
+    END IF;
+    IF NOT pg_has_role(owner, 'USAGE') THEN
+        RAISE insufficient_privilege USING MESSAGE = 'it does not inherit the privileges of its roles';
+    END IF;
+EXCEPTION WHEN insufficient_privilege OR invalid_grant_operation THEN
+    RAISE EXCEPTION '"%" cannot act on behalf of "%": %', current_user, owner, SQLERRM
+    USING HINT = format(
+        'Nothing was changed. Run this script as a superuser, as the user that created "%1$s", '
+        'or as "%1$s" if it has CREATEROLE.', owner
+    );
+END
+$$;
 
 \if :has_database
 \else
+-- CREATE DATABASE cannot run in a transaction, so try out the remaining privileges before committing.
+SAVEPOINT privilege_check;
+ALTER ROLE quickwit_rw RESET search_path;
+ALTER ROLE quickwit_ro RESET search_path;
+SET LOCAL ROLE :"owner";
+ROLLBACK TO privilege_check;
+COMMIT;
 -- The C locale makes index order independent of the C library, which may differ on a standby.
 CREATE DATABASE :"database" OWNER :"owner" TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C';
 \connect :"database"
 SET search_path = pg_catalog, pg_temp;
+BEGIN;
 \endif
 
 GRANT CONNECT ON DATABASE :"database" TO :"owner", quickwit_rw, quickwit_ro;
@@ -217,5 +260,15 @@ ALTER DEFAULT PRIVILEGES FOR ROLE :"owner" IN SCHEMA :"schema"
 GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO quickwit_rw;
 ALTER DEFAULT PRIVILEGES FOR ROLE :"owner" IN SCHEMA :"schema" GRANT USAGE ON SEQUENCES TO quickwit_rw;
 ALTER DEFAULT PRIVILEGES FOR ROLE :"owner" IN SCHEMA :"schema" GRANT SELECT ON TABLES TO quickwit_ro;
+
+-- GRANT only warns if the user has a privilege but may not pass it on.
+SELECT format('DO %L', format('BEGIN RAISE EXCEPTION USING MESSAGE = %L; END', format(
+    '"%s" cannot grant access to database "%s" and schema "%s": run this as their owner or as a superuser',
+    current_user, :'database', :'schema'
+)))
+FROM unnest(ARRAY['quickwit_rw', 'quickwit_ro']) AS role
+WHERE NOT (has_database_privilege(role, :'database', 'CONNECT') AND has_schema_privilege(role, :'schema', 'USAGE'))
+\gexec
+COMMIT;
 
 \echo The users have access to database :"database" and schema :"schema"
