@@ -97,7 +97,7 @@ FEATURES: dict[str, tuple[Values, list[str]]] = {
     "defaults": ({}, []),
     "primary nodes": ({"metastore": {"enabled": True}}, ROLE_KINDS),
     "migration": ({"metastore": ALL_FEATURES["metastore"]}, [*ROLE_KINDS, "Job"]),
-    "routers": ({"router": {"enabled": True}}, ROLE_KINDS),
+    "routers": ({"router": {"enabled": True}}, [*ROLE_KINDS, "Service"]),
     "autoscaling": (AUTOSCALED, ["HorizontalPodAutoscaler"]),
     "network policy": ({"networkPolicy": {"enabled": True}}, ["NetworkPolicy"]),
     "pod monitor": ({"monitoring": {"podMonitor": True}}, ["PodMonitor"]),
@@ -107,7 +107,7 @@ FEATURES: dict[str, tuple[Values, list[str]]] = {
         ROLE_KINDS * 2
         + ["NetworkPolicy"] * 4
         + ["HorizontalPodAutoscaler"] * 2
-        + ["Job", "PodMonitor", "PrometheusRule"]
+        + ["Job", "PodMonitor", "PrometheusRule", "Service"]
         + ["Deployment", "PodDisruptionBudget"]
         + ["ConfigMap"] * 2,
     ),
@@ -606,7 +606,34 @@ def test_selectors_do_not_match_other_roles_or_releases() -> None:
         if manifest["kind"] == "PodMonitor":
             assert selected == [f"{name}-{component}" for component in SERVICE_BY_COMPONENT]
         else:
-            assert selected == [name]
+            assert selected == [name.removesuffix("-headless")]
+
+
+@pytest.mark.parametrize("service_type", ["ClusterIP", "NodePort", "LoadBalancer"])
+def test_routers_also_have_a_headless_service(service_type: str) -> None:
+    service = {"type": service_type, "annotations": {"example.org/hostname": "metastore"}}
+    manifests = render({"router": {"enabled": True, "service": service}}, release="r" * 53)
+    exposed = find_manifest(manifests, "Service", "router")["spec"]
+    # The field is immutable, so setting it would fail the upgrade of an existing release.
+    assert "clusterIP" not in exposed
+    assert exposed["type"] == service_type
+    headless = find_manifest(manifests, "Service", "router-headless")
+    assert headless["spec"] == {
+        "clusterIP": "None",
+        "selector": exposed["selector"],
+        "ports": exposed["ports"],
+    }
+    assert not headless["metadata"]["annotations"]
+    assert len(headless["metadata"]["name"]) <= 63
+
+
+def test_memory_limits_leave_room_for_large_searches() -> None:
+    """Three searchers have taken a replica node to 848 MiB."""
+    all_roles = render({"metastore": {"enabled": True}, "router": {"enabled": True}})
+    for workload in workloads(all_roles + render()):
+        resources = main_container(workload)["resources"]
+        assert resources["limits"]["memory"] == "1Gi"
+        assert resources["requests"]["memory"] == "128Mi"
 
 
 def test_common_values_apply_to_all_resources_and_pods() -> None:
@@ -809,7 +836,7 @@ def test_helm_test_fits_on_a_full_cluster_and_needs_no_database(tmp_path: Path) 
     pod = render_test_pod({"readReplica": replica, "config": ALL_FEATURES["config"]})
     assert pod["spec"]["containers"][0]["resources"] == {
         "requests": {"cpu": "10m", "memory": "64Mi"},
-        "limits": {"cpu": "2", "memory": "512Mi"},
+        "limits": {"cpu": "2", "memory": "1Gi"},
     }
     file = tmp_path / "node.yaml"
     file.write_text(config_file(pod))

@@ -70,7 +70,7 @@ readReplica:
       storageClass: ""
   resources:
     requests: {cpu: 250m, memory: 128Mi}
-    limits: {memory: 512Mi}
+    limits: {memory: 1Gi}
   nodeSelector: {}
   tolerations: []
   # A rollout starts a new pod before it stops an old one. If a required anti-affinity leaves no spare zone
@@ -108,7 +108,7 @@ metastore:
   # Do not add a CPU limit, because a throttled primary node slows down indexing.
   resources:
     requests: {cpu: 250m, memory: 128Mi}
-    limits: {memory: 512Mi}
+    limits: {memory: 1Gi}
   nodeSelector: {}
   tolerations: []
   affinity: {}
@@ -134,7 +134,7 @@ router:
   # Deny all writes at the routers, regardless of `config.proxy.allowed_writers`. Works without TLS.
   readOnly: false
   # The routers' Service. The other roles' Services are always headless, because their clients need each
-  # pod's address.
+  # pod's address. The routers also get a headless Service, NAME-router-headless, which ignores these values.
   service:
     # ClusterIP, NodePort or LoadBalancer. Restrict writes before you expose a router.
     type: ClusterIP
@@ -142,7 +142,7 @@ router:
     loadBalancerSourceRanges: []
   resources:
     requests: {cpu: 250m, memory: 128Mi}
-    limits: {memory: 512Mi}
+    limits: {memory: 1Gi}
   nodeSelector: {}
   tolerations: []
   affinity: {}

@@ -22,8 +22,8 @@ app.kubernetes.io/component: {{ . }}
 {{- end -}}
 
 {{/*
-A resource's metadata. Takes the `.root` context and, optionally, `.component`, `.namespace`, `.labels`
-and `.annotations`.
+A resource's metadata. Takes the `.root` context and, optionally, `.component`, `.namespace`, `.labels`,
+`.annotations` and a `.suffix` for the name.
 */}}
 {{- define "metastore-proxy.metadata" -}}
 {{- $root := .root -}}
@@ -31,7 +31,7 @@ and `.annotations`.
 {{- $_ := set $labels "app.kubernetes.io/version" $root.Chart.AppVersion -}}
 {{- $_ = set $labels "app.kubernetes.io/managed-by" $root.Release.Service -}}
 {{- $_ = set $labels "helm.sh/chart" (printf "%s-%s" $root.Chart.Name $root.Chart.Version | replace "+" "_") -}}
-name: {{ include "metastore-proxy.name" $root }}{{ with .component }}-{{ . }}{{ end }}
+name: {{ include "metastore-proxy.name" $root }}{{ with .component }}-{{ . }}{{ end }}{{ .suffix | default "" }}
 namespace: {{ .namespace | default $root.Release.Namespace | quote }}
 labels:
   {{- include "metastore-proxy.merge" (list $labels .labels $root.Values.additionalLabels) | nindent 2 }}

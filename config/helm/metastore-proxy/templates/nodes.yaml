@@ -15,13 +15,22 @@
 {{- $scheme := ternary "http" "https" (empty ($.Values.config.rest).tls) }}
 {{- $podAnnotations = merge $podAnnotations (dict "prometheus.io/scrape" "true" "prometheus.io/port" "7280" "prometheus.io/scheme" $scheme) }}
 {{- end }}
+{{- /*
+With strict mTLS, Istio reaches a pod's address only if a headless Service selects the pod. The routers
+get a second Service for that, because the `clusterIP` of their first one is immutable.
+*/}}
+{{- $settingsBySuffix := dict "" $role.service }}
+{{- if $role.service }}
+{{- $_ := set $settingsBySuffix "-headless" dict }}
+{{- end }}
+{{- range $suffix, $settings := $settingsBySuffix }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  {{- include "metastore-proxy.metadata" (dict "root" $ "component" $component "annotations" ($role.service).annotations) | nindent 2 }}
+  {{- include "metastore-proxy.metadata" (dict "root" $ "component" $component "suffix" $suffix "annotations" ($settings).annotations) | nindent 2 }}
 spec:
-  {{- with $role.service }}
+  {{- with $settings }}
   type: {{ .type }}
   {{- with .loadBalancerSourceRanges }}
   loadBalancerSourceRanges: {{ toJson . }}
@@ -36,6 +45,7 @@ spec:
   ports:
     - {name: grpc, port: 7281, targetPort: grpc, appProtocol: tcp}
     - {name: rest, port: 7280, targetPort: rest, appProtocol: tcp}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: {{ $kind }}
