@@ -76,10 +76,12 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ),
     # Database
     ProblemCode.DATABASE_UNREACHABLE: Cause(
-        title="PostgreSQL has been unreachable{scope} since {since}.",
+        # The server may well respond, but lack the database or have the wrong role.
+        title="Attempts to use the database have failed{scope} since {since}.",
         advice=(
-            "Check that the server is running and reachable. Nodes reconnect automatically. If the "
-            "database is lost, keep the replica nodes and their volumes, and see docs/recovery.md."
+            "Check that the server is running and reachable, and that the URI names the right "
+            "server and database. Nodes reconnect automatically. If the database is lost, keep the "
+            "replica nodes and their volumes, and see docs/recovery.md."
         ),
         severity=Severity.ERROR,
         is_disruptive=True,

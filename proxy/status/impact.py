@@ -110,11 +110,24 @@ def write_impact(status: Status) -> Impact:
     ready = _in_condition(primaries, NodeCondition.READY, NodeCondition.EJECTED)
     writable = [node for node in ready if node.has_database and not node.codes & _WRITE_BLOCKERS]
     if writable:
-        return Impact(f"Writes are served by {_count(writable, 'primary')}.")
+        return _describe_writers(writable)
     is_standalone = status.members is None and status.fallbacks is None
     if is_standalone and not primaries:
         return Impact("This node is read-only.")
     return Impact("Writes are failing.", is_failing=True)
+
+
+def _describe_writers(nodes: Sequence[NodeStatus]) -> Impact:
+    """Say that writes are served only by nodes that would report it if they were not.
+
+    Probes only read, so Quickwit's nodes pass them even if their database is read-only.
+    """
+    sentences = []
+    if own_nodes := [node for node in nodes if not node.is_quickwit]:
+        sentences.append(f"Writes are served by {_count(own_nodes, 'primary')}.")
+    if any(node.is_quickwit for node in nodes):
+        sentences.append("Quickwit's metastore responds, but its writes are not checked.")
+    return Impact(" ".join(sentences))
 
 
 def _to_backend(node: NodeStatus) -> Backend | None:

@@ -15,7 +15,7 @@ from proxy.gossip import MemberStatus, MemberView
 from proxy.gossip.reports import MemberReport, sanitize_name
 from proxy.problems import Problem, ProblemCode
 from proxy.roles import Role
-from proxy.routing.backends import BackendRole, BackendStatus, Eligibility
+from proxy.routing.backends import BackendRole, BackendStatus, Eligibility, Peers
 from proxy.routing.freshness import lag_since
 from proxy.status.causes import CAUSES, DATABASE_FAILURES, STALENESS
 from proxy.status.model import NodeCondition, NodeKind, NodeProblem, NodeStatus
@@ -81,6 +81,13 @@ def match_peers(
         yield _merge_backend(node, backend), backend
 
 
+def is_quickwit_backend(backend: BackendStatus | None, peers: Peers | None) -> bool:
+    """Return whether a backend has responded as one of Quickwit's nodes. This needs no gossip."""
+    if backend is None or peers is None:
+        return False
+    return backend.is_serving and not peers.backends[backend.address].has_proxy_service
+
+
 def describe_member(member: MemberView, now: float) -> NodeStatus:
     """Describe a member from its gossip keys, none of which are trusted. `now` is Unix time."""
     report = MemberReport.from_keys(member.keys) if member.is_live else MemberReport()
@@ -95,6 +102,7 @@ def describe_member(member: MemberView, now: float) -> NodeStatus:
         kind=_member_kind(member),
         condition=condition,
         problems=[NodeProblem(code, min(since, now)) for code, since in report.problems.items()],
+        is_quickwit=member.is_quickwit,
         has_database=not report.is_probe_failing,
         request_rate=report.request_rate,
         last_search=report.last_search,

@@ -195,7 +195,9 @@ class StatusReporter:
         members = () if view is None else view.members
         nodes = [self._add_observations(self._describe_self(state, now), None, now)]
         for node, backend in peers.match_peers(members, state.reported_backends, now):
-            nodes.append(self._add_observations(node, backend, now))
+            is_quickwit = node.is_quickwit or peers.is_quickwit_backend(backend, state.report.peers)
+            identified = replace(node, is_quickwit=is_quickwit)
+            nodes.append(self._add_observations(identified, backend, now))
         self._previous_nodes = {node.name: node for node in nodes}
         kinds = list(NodeKind)
         return sorted(nodes, key=lambda node: (kinds.index(node.kind), node.name))

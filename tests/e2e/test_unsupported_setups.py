@@ -60,6 +60,25 @@ async def wait_for_diagnostic(node: NodeProcess, code: ProblemCode) -> Any:
     return diagnostics[0]
 
 
+@pytest.mark.parametrize("cause", ["does not exist", "is a standby"])
+async def test_server_that_responds_is_not_called_unreachable(
+    migrated_database: ScratchDatabase, tmp_path: Path, cause: str
+) -> None:
+    pair = migrated_database.pair
+    uris = {
+        "does not exist": pair.primary_uri("missing"),
+        "is a standby": migrated_database.standby_uri,
+    }
+    async with cluster_with_postgres(pair, tmp_path) as cluster:
+        node = cluster.add("primary", Role.METASTORE, uris[cause], proxy={"gossip": False})
+        node.start()
+        diagnostic = await wait_for_diagnostic(node, ProblemCode.DATABASE_UNREACHABLE)
+    assert cause in diagnostic["details"][0]
+    assert "unreachable" not in diagnostic["text"]
+    # A missing database may be a lost one.
+    assert "docs/recovery.md" in diagnostic["advice"]
+
+
 @pytest.mark.parametrize("version", [16, 27], ids=["0.8", "edge"])
 async def test_status_warns_against_migrating_the_database_of_an_older_quickwit(
     migrated_database: ScratchDatabase,

@@ -46,7 +46,7 @@ async def test_default_id_does_not_evict_quickwit_on_the_same_host(
     # This is Quickwit's default.
     existing = await start_quickwit(cluster, quickwit, socket.gethostname().partition(".")[0])
     await cluster.start()
-    await wait_for_text(replica, "/status.txt", "Writes are served by 1 primary node")
+    await wait_for_text(replica, "/status.txt", "Quickwit's metastore responds")
     assert await can_search(existing)
     assert "duplicate_node_id" not in await read_text(replica, "/status.json")
 

@@ -62,6 +62,25 @@ def test_healthy_cluster() -> None:
     assert status.is_healthy
 
 
+@pytest.mark.parametrize("source", ["backend", "gossip", "both"])
+def test_quickwits_metastore_is_only_known_to_respond(source: str) -> None:
+    node = ScriptedNode()
+    backends = [FRESH]
+    if source != "gossip":
+        backends.append(backend("primary-2", has_proxy_service=False))
+    if source != "backend":
+        node.set_members(replace(member("primary-2"), keys={view.ENABLED_SERVICES: "metastore"}))
+    responds = "Quickwit's metastore responds, but its writes are not checked."
+
+    node.update(backends=backends)
+    status = node.status_after(AFTER_STARTUP)
+    assert status.summary == f"{BY_REPLICA} {responds}"
+    assert status.diagnostics == []
+
+    node.update(backends=[PRIMARY, *backends])
+    assert node.status_after().summary == f"{BY_REPLICA} {WRITES_WORK} {responds}"
+
+
 @pytest.mark.parametrize(
     ("last_search", "expected"),
     [
@@ -166,7 +185,7 @@ def test_database_outage_hides_all_of_its_symptoms() -> None:
     )
     [diagnostic] = node.status_after(84).diagnostics
     assert diagnostic.text == (
-        "PostgreSQL has been unreachable since 08:00 UTC. "
+        "Attempts to use the database have failed since 08:00 UTC. "
         "Searches are served from the cache (84 s old). Writes are failing."
     )
     assert diagnostic.nodes == ["local", "primary-2", "replica-1", "replica-2"]
@@ -202,7 +221,9 @@ def test_partial_outage_states_its_scope() -> None:
     node = ScriptedNode(Role.READ_REPLICA)
     node.update(database=UNREACHABLE, backends=[PRIMARY, FRESH])
     [diagnostic] = node.status_after().diagnostics
-    assert diagnostic.text.startswith("PostgreSQL has been unreachable from 1 of 3 nodes since")
+    assert diagnostic.text.startswith(
+        "Attempts to use the database have failed from 1 of 3 nodes since"
+    )
     assert diagnostic.text.endswith(f"{BY_REPLICA} {WRITES_WORK}")
 
 

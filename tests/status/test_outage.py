@@ -41,7 +41,7 @@ ROLES = {
     "router-1": Role.ROUTER,
 }
 HEADLINE = (
-    r"PostgreSQL has been unreachable since \d\d:\d\d UTC\. "
+    r"Attempts to use the database have failed since \d\d:\d\d UTC\. "
     r"Searches can be served from the cache \([\d.]+ s old\), but no searcher .*\. "
     r"Writes are failing\."
 )
