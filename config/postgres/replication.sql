@@ -1,4 +1,5 @@
--- Creates the role and slot for streaming replication. Not needed on managed PostgreSQL services.
+-- Creates the role and slot for streaming replication. Do not use it if Patroni, a Kubernetes operator or
+-- a cloud provider manages PostgreSQL, because those set up replication themselves.
 --
 --   REPLICATION_PASSWORD=... psql -h primary -d postgres -f replication.sql
 --

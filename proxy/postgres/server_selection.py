@@ -97,8 +97,9 @@ def reject_superseded(
         raise SupersededServerError(
             f"the server is on timeline {timelines.of_server(info)}, which was superseded by "
             f"timeline {timelines.newest(info)}",
-            "stop or rewind it if it was left behind by a failover, or restart this process if it "
-            "was restored on purpose",
+            "if it was left behind by a failover, have its manager, such as Patroni, stop or "
+            "rewind it, and do so by hand only if it has none; restart this process if it was "
+            "restored on purpose",
         )
     return remaining
 

@@ -33,7 +33,8 @@ _IDENTITY_UNAVAILABLE: Final = Problem(
 )
 _STANDBY_MISSING: Final = Problem(
     ProblemCode.SYNCHRONOUS_STANDBY_MISSING,
-    "commits are waiting for a synchronous standby: start it, or remove it from "
+    "commits are waiting for a synchronous standby: if PostgreSQL is managed, as by Patroni, "
+    "repair the standby with the manager's own tool; otherwise, start it, or remove it from "
     "`synchronous_standby_names` on the primary",
 )
 

@@ -50,6 +50,11 @@ _GRANT_ADVICE: Final = (
     "Run the `GRANT` statement, or disable the row-level security, as shown on the affected node's "
     "status page."
 )
+# A manager undoes manual changes, and undoing a promotion can lose commits.
+_MANAGED_ADVICE: Final = (
+    "If Patroni, a Kubernetes operator or a cloud provider manages PostgreSQL, change its servers "
+    "and their settings only with that manager's own tool."
+)
 
 # Diagnostics of equal severity are displayed in this order.
 CAUSES: Final[Mapping[ProblemCode, Cause]] = {
@@ -90,9 +95,9 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ProblemCode.TIMELINE_SUPERSEDED: Cause(
         title="PostgreSQL has been on an older timeline than before{scope} since {since}.",
         advice=(
-            "Nodes reject it, because it may be a former primary. If it is, stop or rewind it. If "
-            "you restored it on purpose, restart these nodes and any heartbeat writers to accept "
-            "it."
+            f"Nodes reject the server, because it may be a former primary. {_MANAGED_ADVICE} "
+            "Stop or rewind a former primary. If you restored the server on purpose, restart these "
+            "nodes and any heartbeat writers to accept it."
         ),
         severity=Severity.ERROR,
         is_disruptive=True,
@@ -138,7 +143,10 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ),
     ProblemCode.DATABASE_READ_ONLY: Cause(
         title="The primary database is read-only.",
-        advice="Check its free disk space and `default_transaction_read_only`.",
+        advice=(
+            f"{_MANAGED_ADVICE} Check the database's free disk space and "
+            "`default_transaction_read_only`."
+        ),
         severity=Severity.ERROR,
         is_disruptive=True,
         symptoms=frozenset({ProblemCode.HEARTBEAT_FAILED}),
@@ -146,8 +154,8 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ProblemCode.SYNCHRONOUS_STANDBY_MISSING: Cause(
         title="Commits are waiting for a synchronous standby.",
         advice=(
-            "Start the standby, or remove it from `synchronous_standby_names`. Do not promote a "
-            "removed standby until it has caught up."
+            f"{_MANAGED_ADVICE} Start the standby, or remove it from `synchronous_standby_names`. "
+            "Do not promote a removed standby until it has caught up."
         ),
         severity=Severity.ERROR,
         is_disruptive=True,
@@ -155,7 +163,10 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ),
     ProblemCode.PRIMARY_IN_RECOVERY: Cause(
         title="A primary node is connected to a standby.",
-        advice="Promote the standby, or point `metastore_uri` at the primary database.",
+        advice=(
+            f"{_MANAGED_ADVICE} Point `metastore_uri` at the primary database. If there is none, "
+            "see docs/postgresql.md#failover before you promote a standby."
+        ),
         is_disruptive=True,
     ),
     ProblemCode.LOCK_WAIT: Cause(
@@ -176,7 +187,8 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ProblemCode.NEW_CONNECTIONS_REJECTED: Cause(
         title="PostgreSQL is rejecting new connections. Existing ones still work.",
         advice=(
-            "Check the password, `pg_hba.conf` and `max_connections` before restarting any node."
+            "Check the password, `pg_hba.conf` and `max_connections` before restarting any node. "
+            f"{_MANAGED_ADVICE}"
         ),
     ),
     ProblemCode.PRIVILEGES_INCOMPLETE: Cause(

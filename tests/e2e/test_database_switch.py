@@ -148,7 +148,7 @@ async def test_snapshot_from_before_a_failover_is_rejected_until_a_restart(
                 problem = "timeline_superseded"
                 await wait_for_metric(node, "metastore_proxy_problem", 1, problem=problem)
                 await wait_for_text(node, "/status.json", "superseded by timeline 2")
-                await wait_for_text(node, "/status.json", "restored it on purpose, restart")
+                await wait_for_text(node, "/status.json", "on purpose, restart these")
             assert CACHE in await read_trailers(replica)
             heartbeat = "SELECT value FROM kv WHERE key = $1"
             assert await pair.primary.value(heartbeat, HEARTBEAT_KEY, database=DATABASE) is None
