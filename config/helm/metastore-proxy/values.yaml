@@ -9,7 +9,8 @@
 
 # The Quickwit cluster that the nodes join.
 cluster:
-  # Defaults to NAMESPACE-quickwit, which matches a Quickwit release named `quickwit`. To look it up:
+  # Defaults to NAMESPACE-quickwit, which matches a Quickwit release named `quickwit`. If Quickwit's
+  # values set `config.cluster_id`, use that. Otherwise, look it up:
   # kubectl exec quickwit-searcher-0 -- printenv QW_CLUSTER_ID
   id: ""
   # Quickwit's headless Service. Use `quickwit-headless.NAMESPACE` if it is in another namespace. The
