@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -135,3 +136,32 @@ def test_missing_value_has_no_color(title: str) -> None:
         result = {"text": defaults["noValue"], "color": "transparent"}
         mapping = {"type": "special", "options": {"match": "null", "result": result}}
         assert mapping in defaults.get("mappings", ())
+
+
+def test_unknown_lag_is_not_formatted_as_a_duration() -> None:
+    """Nodes export an unknown lag as +Inf, which Grafana would show as infinitely many years."""
+    for title, panel in PANELS.items():
+        defaults = panel["fieldConfig"]["defaults"]
+        shows_lag = re.search("(replica|cache)_lag_seconds", " ".join(queries(title)))
+        if shows_lag and defaults.get("unit") == "s":
+            mappings = {item["type"]: item["options"] for item in defaults.get("mappings", ())}
+            assert mappings["range"]["to"] is None, title
+            assert mappings["range"]["result"]["text"] == "Unknown", title
+
+
+def test_saved_cache_turns_a_tile_red(tmp_path: Path) -> None:
+    (query,) = queries("Critical alerts")
+    saved_files = f"metastore_proxy_cache_saved_files{{{REPLICA}}}"
+    scenario = {
+        "interval": "1m",
+        "input_series": [{"series": saved_files, "values": "0x4 1x5"}],
+        "promql_expr_test": [
+            {"expr": query, "eval_time": time, "exp_samples": [{"labels": "{}", "value": value}]}
+            for time, value in {"3m": 0, "8m": 1}.items()
+        ],
+    }
+    path = tmp_path / "scenario.yml"
+    path.write_text(json.dumps({"rule_files": list(map(str, RULE_FILES)), "tests": [scenario]}))
+    run_promtool("test", "rules", str(path))
+    thresholds = PANELS["Critical alerts"]["fieldConfig"]["defaults"]["thresholds"]
+    assert thresholds["steps"][-1] == {"value": 1, "color": "red"}
