@@ -41,6 +41,10 @@ jobs:
           container=$(docker create apache/kafka:4.1.0)
           docker cp "$container:/opt/kafka" "$RUNNER_TEMP/kafka"
           echo "KAFKA_HOME=$RUNNER_TEMP/kafka" >> "$GITHUB_ENV"
+      - name: Install Prometheus
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes --no-install-recommends prometheus
       - run: make test-quickwit
       # These suites do nothing without Quickwit, so `.ci/run` does not cover them.
       - run: make bench-smoke BENCH_ARGS="read-throughput searcher-latency"

@@ -18,6 +18,7 @@ from proxy.cli.demo.processes import HOST, ChildProcess, free_port
 from tests.monitoring.definitions import ALERTS, RULE_FILES
 from tests.support.processes import NodeProcess
 from tests.support.programs import find_program
+from tests.support.quickwit import QuickwitProcess
 from tests.support.waiting import until
 
 # One minute in the rules lasts two seconds.
@@ -51,11 +52,19 @@ class PrometheusServer(ChildProcess):
     """Scrapes the given nodes for the duration of an `async with` block."""
 
     def __init__(
-        self, directory: Path, nodes: Sequence[NodeProcess], *, speedup: int = SPEEDUP
+        self,
+        directory: Path,
+        nodes: Sequence[NodeProcess],
+        *,
+        speedup: int = SPEEDUP,
+        quickwit_nodes: Sequence[QuickwitProcess] = (),
+        extra_rules: str = "",
     ) -> None:
         super().__init__("prometheus", directory)
         self._directory = directory
         self._nodes = nodes
+        self._quickwit_nodes = quickwit_nodes
+        self._extra_rules = extra_rules
         self._speedup = speedup
         self._address = f"{HOST}:{free_port()}"
 
@@ -137,17 +146,21 @@ class PrometheusServer(ChildProcess):
             return False
 
     def _write_config(self) -> Path:
-        for path in RULE_FILES:
-            (self._directory / path.name).write_text(speed_up(path.read_text(), self._speedup))
+        rule_files = {path.name: path.read_text() for path in RULE_FILES}
+        rule_files["extra.yml"] = self._extra_rules
+        for name, rules in rule_files.items():
+            (self._directory / name).write_text(speed_up(rules, self._speedup))
+        quickwit_targets = [node.rest_url.removeprefix("http://") for node in self._quickwit_nodes]
         targets = [f"{HOST}:{node.rest_port}" for node in self._nodes]
         config = {
             "global": {"scrape_interval": "1s", "evaluation_interval": "500ms"},
-            "rule_files": [path.name for path in RULE_FILES],
+            "rule_files": list(rule_files),
             "scrape_configs": [
                 {
                     "job_name": "pods",
                     "static_configs": [{"targets": targets, "labels": TARGET_LABELS}],
-                }
+                },
+                {"job_name": "quickwit", "static_configs": [{"targets": quickwit_targets}]},
             ],
         }
         path = self._directory / "prometheus.json"

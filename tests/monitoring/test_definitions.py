@@ -19,6 +19,7 @@ from tests.monitoring.definitions import (
     RUNBOOK,
     expand_variables,
     run_promtool,
+    runbook_rules,
 )
 
 SELECTOR = re.compile(r"\b([a-zA-Z_][\w:]*)(?![\w:])(?!\s*\()(?:\{([^}]*)\})?")
@@ -157,3 +158,34 @@ def test_promtool_parses_every_panel(tmp_path: Path) -> None:
     path = tmp_path / "panels.yml"
     path.write_text(json.dumps({"groups": [{"name": "panels", "rules": rules}]}))
     run_promtool("check", "rules", str(path))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("errors", "publishes", "is_paged"),
+    [
+        pytest.param("_x5 1+1x25", "0+1x5 5x25", True, id="one failure per commit"),
+        pytest.param("1+1x30", "_x30", True, id="nothing was ever published"),
+        pytest.param("1x5 2x25", "5x30", False, id="one failure in an idle cluster"),
+        pytest.param("1+60x30", "0+1x30", False, id="other indexes keep publishing"),
+        pytest.param("1x5 60 120x24", "0+1x5 5 5+1x24", False, id="switchover"),
+    ],
+)
+def test_runbook_rule_at_the_scrape_interval_of_quickwits_chart(
+    tmp_path: Path, errors: str, publishes: str, *, is_paged: bool
+) -> None:
+    calls = 'quickwit_grpc_requests_total{kind="server", metastore_kind="primary"'
+    has_paged = 'group(last_over_time(ALERTS{alertstate="firing"}[30m])) or vector(0)'
+    expected = [{"labels": "{}", "value": int(is_paged)}]
+    scenario = {
+        "interval": "1m",
+        "input_series": [
+            {"series": f'{calls}, rpc="stage_splits", status="error"}}', "values": errors},
+            {"series": f'{calls}, rpc="publish_splits", status="success"}}', "values": publishes},
+        ],
+        "promql_expr_test": [{"expr": has_paged, "eval_time": "25m", "exp_samples": expected}],
+    }
+    (tmp_path / "rules.yml").write_text(runbook_rules())
+    path = tmp_path / "scenario.yml"
+    path.write_text(json.dumps({"rule_files": ["rules.yml"], "tests": [scenario]}))
+    run_promtool("test", "rules", str(path))
