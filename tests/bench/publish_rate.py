@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from itertools import count
 from statistics import median
 from typing import Any, Final, TypeAlias
@@ -26,9 +27,9 @@ from tests.support.documents import ULID_TEXT, delta, offset, source_config
 from tests.support.metastore import MetastoreDriver
 from tests.upgrade import releases
 
-KINDS: Final = ("merges", "shard-tracked source", "checkpoint in the index")
 PIPELINES: Final = 8
 PUBLISHES_PER_PIPELINE: Final = sized(20, smoke=2)
+LARGE_CHECKPOINT_PARTITIONS: Final = 1000
 # More than the connections of a default pool, but too few for Quickwit's node to shed load.
 BUSY_PIPELINES: Final = 16
 PUBLISHES_PER_BUSY_PIPELINE: Final = sized(10, smoke=2)
@@ -78,11 +79,20 @@ async def _measure(deployment: Deployment, settings: Settings, report: Report) -
             channel = grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
             drivers[name] = MetastoreDriver(await stack.enter_async_context(channel), connection)
 
-        for kind in KINDS:
+        kinds: dict[str, Callable[[MetastoreDriver], Awaitable[float]]] = {
+            "merges": partial(_publish_rate, is_merge=True),
+            "shard-tracked source": partial(_publish_rate, source_type="ingest"),
+            "checkpoint in the index": _publish_rate,
+            f"checkpoint of {LARGE_CHECKPOINT_PARTITIONS:,} partitions": partial(
+                _publish_rate, idle_partitions=LARGE_CHECKPOINT_PARTITIONS - PIPELINES
+            ),
+            f"{BUSY_PIPELINES} pipelines that also stage, with shards": _ingest_rate,
+        }
+        for kind, measure_rate in kinds.items():
             rates: Samples = defaultdict(list)
             for _ in range(settings.rounds):
                 for name, driver in drivers.items():
-                    rates[name].append(await _publish_rate(driver, kind))
+                    rates[name].append(await measure_rate(driver))
             _report_rates(report, kind, rates)
         await _measure_isolation(drivers, settings.rounds, report)
 
@@ -118,7 +128,10 @@ async def primary_nodes(
 
 def _report_rates(report: Report, kind: str, rates: Samples) -> None:
     ours = median(rates[OUR_NODE])
-    report.add(f"Publishes to one index: {kind}", ours, "/s")
+    spread = "; ".join(
+        f"{name}: {min(samples):.0f} to {max(samples):.0f}" for name, samples in rates.items()
+    )
+    report.add(f"Publishes to one index: {kind}", ours, "/s", detail=spread)
     for name, theirs in rates.items():
         if name != OUR_NODE:
             report.add_ratio(f"Publishes vs. {name}: {kind}", ours, median(theirs), "/s")
@@ -149,25 +162,39 @@ async def _measure_isolation(
         report.add(f"Median publish to a quiet index, next to a busy one: {name}", latency, "ms")
 
 
-async def _indexing_rate(driver: MetastoreDriver, uid: IndexUid) -> float:
+async def _ingest_rate(driver: MetastoreDriver) -> float:
+    """Return the indexing rate with one shard per pipeline, as in Quickwit's default ingest API."""
+    uid = await _create_index(driver, "ingest")
+    for pipeline in _pipeline_names(BUSY_PIPELINES):
+        await driver.insert_shard(uid, pipeline, offset(0))
+    return await _indexing_rate(driver, uid, ULID_TEXT)
+
+
+async def _indexing_rate(driver: MetastoreDriver, uid: IndexUid, token: str | None = None) -> float:
     """Return the publishes per second of concurrent pipelines that stage each split first."""
 
     async def commit_all(pipeline: str) -> None:
         for step in range(1, PUBLISHES_PER_BUSY_PIPELINE + 1):
-            await _commit_split(driver, uid, pipeline, step)
+            await _commit_split(driver, uid, pipeline, step, token)
 
     started = time.perf_counter()
-    await asyncio.gather(*(commit_all(f"pipeline-{number}") for number in range(BUSY_PIPELINES)))
+    await asyncio.gather(*map(commit_all, _pipeline_names(BUSY_PIPELINES)))
     return BUSY_PIPELINES * PUBLISHES_PER_BUSY_PIPELINE / (time.perf_counter() - started)
 
 
-async def _commit_split(driver: MetastoreDriver, uid: IndexUid, pipeline: str, step: int) -> float:
+async def _commit_split(
+    driver: MetastoreDriver, uid: IndexUid, pipeline: str, step: int, token: str | None = None
+) -> float:
     """Stage and publish a pipeline's next split, and return the publish's latency in ms."""
     await driver.stage(uid, f"{pipeline}-{step}")
     checkpoint = delta("source", {pipeline: (offset(step - 1), offset(step))})
     started = time.perf_counter()
-    await driver.publish(uid, f"{pipeline}-{step}", checkpoint=checkpoint)
+    await driver.publish(uid, f"{pipeline}-{step}", checkpoint=checkpoint, token=token)
     return 1000 * (time.perf_counter() - started)
+
+
+def _pipeline_names(pipelines: int) -> list[str]:
+    return [f"pipeline-{number}" for number in range(pipelines)]
 
 
 async def _create_index(driver: MetastoreDriver, source_type: str) -> IndexUid:
@@ -200,10 +227,19 @@ async def round_trip_ms(uri: str) -> float:
     return median(samples)
 
 
-async def _publish_rate(driver: MetastoreDriver, kind: str) -> float:
+async def _publish_rate(
+    driver: MetastoreDriver,
+    *,
+    source_type: str = "void",
+    is_merge: bool = False,
+    idle_partitions: int = 0,
+) -> float:
     """Return the publishes per second of concurrent pipelines, whose splits are already staged."""
-    uid = await _create_index(driver, "ingest" if kind == "shard-tracked source" else "void")
-    pipelines = [f"pipeline-{number}" for number in range(PIPELINES)]
+    uid = await _create_index(driver, source_type)
+    if idle_partitions:
+        idle = {f"idle-{number}": (offset(0), offset(1)) for number in range(idle_partitions)}
+        await driver.publish(uid, checkpoint=delta("source", idle))
+    pipelines = _pipeline_names(PIPELINES)
     steps = range(1, PUBLISHES_PER_PIPELINE + 1)
     await driver.stage_and_publish(uid, *(f"{pipeline}-0" for pipeline in pipelines))
     await driver.stage(uid, *(f"{pipeline}-{step}" for pipeline in pipelines for step in steps))
@@ -213,7 +249,7 @@ async def _publish_rate(driver: MetastoreDriver, kind: str) -> float:
     async def publish_all(pipeline: str) -> None:
         for step in steps:
             arguments: dict[str, Any] = {"replaced": [f"{pipeline}-{step - 1}"]}
-            if kind != "merges":
+            if not is_merge:
                 positions = {pipeline: (offset(step - 1), offset(step))}
                 arguments = {"checkpoint": delta("source", positions), "token": ULID_TEXT}
             await driver.publish(uid, f"{pipeline}-{step}", **arguments)
