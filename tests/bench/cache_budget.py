@@ -8,7 +8,7 @@ from typing import Final
 
 from proxy.roles import Role
 from tests.bench import corpus
-from tests.bench.cache_sync import Writer
+from tests.bench.cache_sync import MAX_SYNC_CPU_PERCENT, Writer
 from tests.bench.caller import Caller
 from tests.bench.environment import Environment
 from tests.bench.report import Report, console
@@ -49,4 +49,9 @@ async def run(environment: Environment, report: Report) -> None:
                     await asyncio.sleep(DELETE_INTERVAL_SECONDS)
             cpu_seconds = deployment.database_cpu_seconds(replica) - cpu_before
             cpu_percent = 100 * cpu_seconds / (time.monotonic() - started)
-        report.add("Database CPU for sync of skewed data, of one core", cpu_percent, "%", limit=4)
+        report.add(
+            "Database CPU for sync of skewed data, of one core",
+            cpu_percent,
+            "%",
+            limit=MAX_SYNC_CPU_PERCENT,
+        )

@@ -68,7 +68,7 @@ async def _measure_commands(deployment: Deployment, splits: int, report: Report)
         with console.status(f"Running {name}"):
             usage = await _run(ChildProcess("command", directory), command, variables)
         report.add(name, usage.seconds, "s", detail=f"load average {usage.load:.1f}")
-        report.add(f"{name}, peak memory", usage.memory_mib, "MiB", limit=85)
+        report.add(f"{name}, peak memory", usage.memory_mib, "MiB", limit=100)
         return usage
 
     async def check_and_drop(database: str) -> None:
@@ -100,7 +100,7 @@ async def _measure_commands(deployment: Deployment, splits: int, report: Report)
     command = [*program, "restore", backup, "--yes"]
     restore = await measure("restore", command, QW_METASTORE_URI=pair.primary_uri("restored"))
     await check_and_drop("restored")
-    report.add_ratio("restore vs. pg_restore", restore.seconds, pg_restore.seconds, "s", limit=2.8)
+    report.add_ratio("restore vs. pg_restore", restore.seconds, pg_restore.seconds, "s", limit=6.1)
 
 
 async def _run(

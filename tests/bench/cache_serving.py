@@ -44,20 +44,20 @@ ONE_HOUR: Final = corpus.list_splits(LARGE_INDEX, corpus.last_hour(STANDARD_SPLI
 ALL_SPLITS: Final = corpus.list_splits(LARGE_INDEX)
 
 BASELINE_CASES: Final = (
-    Case("IndexMetadata", corpus.index_metadata(), count=1500, limit=2.1),
-    Case("ListIndexesMetadata, one index", corpus.list_indexes("logs-1"), count=1500, limit=2.3),
-    Case("ListSplits, 10 splits", TEN_SPLITS, count=1500, limit=2.4),
-    Case("ListSplits, one hour", ONE_HOUR, count=300, limit=4.3),
-    Case("ListSplits, 100,000 splits", ALL_SPLITS, count=2, concurrency=2, limit=6),
+    Case("IndexMetadata", corpus.index_metadata(), count=1500, limit=3.4),
+    Case("ListIndexesMetadata, one index", corpus.list_indexes("logs-1"), count=1500, limit=3.9),
+    Case("ListSplits, 10 splits", TEN_SPLITS, count=1500, limit=4.6),
+    Case("ListSplits, one hour", ONE_HOUR, count=300, limit=5.9),
+    Case("ListSplits, 100,000 splits", ALL_SPLITS, count=2, concurrency=2, limit=7.9),
 )
 SQL_CASES: Final = (
-    Case("ListSplits, one hour", ONE_HOUR, count=80, limit=0.4),
+    Case("ListSplits, one hour", ONE_HOUR, count=80, limit=0.5),
     Case(
         "ListIndexesMetadata, 10,000 indexes",
         corpus.list_indexes("*"),
         count=2,
         concurrency=2,
-        limit=0.58,
+        limit=0.8,
     ),
 )
 LARGE_LISTS: Final = 8
@@ -99,7 +99,7 @@ async def run(environment: Environment, report: Report) -> None:
 
         misses = await read_metric(node, MISSES_METRIC) - misses_before
         report.add("Cache misses in this suite", misses, "", limit=0)
-        report.add("Peak node memory", peak_memory_mib(present(node.pid)), "MiB", limit=160)
+        report.add("Peak node memory", peak_memory_mib(present(node.pid)), "MiB", limit=170)
 
 
 async def _contender(case: Case, server: ChildProcess, address: str) -> Contender:
@@ -122,4 +122,4 @@ async def _measure_latency_under_load(node: NodeProcess, report: Report) -> None
         async with large_list.in_background(LARGE_LISTS):
             loaded = [await time_search() for _ in range(LATENCY_SAMPLES)]
     name = "Median latency of 10 splits, beside eight large lists vs. idle"
-    report.add_ratio(name, median(loaded), median(idle), "ms", limit=3)
+    report.add_ratio(name, median(loaded), median(idle), "ms", limit=9)

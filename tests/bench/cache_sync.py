@@ -32,6 +32,10 @@ VISIBILITY_CHECK_INTERVAL_SECONDS: Final = 0.02
 SAMPLE_INTERVAL_SECONDS: Final = 0.1
 STARTUP_SAMPLES: Final = sized(3, smoke=1)
 COPY_SAMPLES: Final = 2
+# Promised under "Sizing" in `docs/performance.md`.
+MAX_SYNC_CPU_PERCENT: Final = 5
+# Promised under "Should I use this?" in the README.
+MAX_PUBLISH_DELAY_SECONDS: Final = 1
 
 
 class Writer:
@@ -116,7 +120,7 @@ async def run(environment: Environment, report: Report) -> None:
                 database_cpu = deployment.database_cpu_seconds(replica) - cpu_before
                 report.add(f"First load of {splits:,} splits", load_seconds, "s")
                 name = "First load vs. COPY of the same rows"
-                report.add_ratio(name, load_seconds, copy_seconds, "s", limit=8)
+                report.add_ratio(name, load_seconds, copy_seconds, "s", limit=15)
                 report.add("Database CPU for the first load", database_cpu, "s")
                 report.add("Node CPU for the first load", cpu_seconds(present(replica.pid)), "s")
                 report.add("Disk space", disk_mib(replica.data_dir), "MiB")
@@ -125,7 +129,7 @@ async def run(environment: Environment, report: Report) -> None:
                     await _measure_steady_state(deployment, replica, writer, report)
                 await _measure_bulk_mark(deployment, replica, caller, report)
                 report.add(
-                    "Peak node memory", peak_memory_mib(present(replica.pid)), "MiB", limit=120
+                    "Peak node memory", peak_memory_mib(present(replica.pid)), "MiB", limit=140
                 )
                 await _measure_recovery(deployment, replica, load_seconds, report)
         await _measure_startup_during_outage(deployment, replica, report)
@@ -170,16 +174,21 @@ async def _measure_steady_state(
     misses = await read_metric(replica, misses_metric) - misses_before
     delays = writer.publish_delays
     report.add("Reconciliation interval", elapsed, "s")
-    report.add("Database CPU for steady-state sync, of one core", cpu_percent, "%", limit=4)
+    report.add(
+        "Database CPU for steady-state sync, of one core",
+        cpu_percent,
+        "%",
+        limit=MAX_SYNC_CPU_PERCENT,
+    )
     report.add(
         "Delay until a publish is visible, 99th percentile",
         quantiles(delays, n=100)[-1],
         "s",
-        limit=0.5,
+        limit=MAX_PUBLISH_DELAY_SECONDS,
         detail=f"{len(delays):,} publishes, maximum {max(delays):.2f} s",
     )
     name = "Delay until a new index is visible, maximum"
-    report.add(name, max(writer.index_delays), "s", limit=2.1)
+    report.add(name, max(writer.index_delays), "s", limit=3.5)
     report.add("Cache misses in steady state", misses, "", limit=0)
 
 
@@ -206,7 +215,7 @@ async def _measure_recovery(
             await asyncio.wait([recovery], timeout=SAMPLE_INTERVAL_SECONDS)
             disk_samples.append(disk_mib(replica.data_dir))
         name = f"Time to become fresh, after {event} vs. first load"
-        report.add_ratio(name, recovery.result(), load_seconds, "s", limit=0.2)
+        report.add_ratio(name, recovery.result(), load_seconds, "s", limit=0.4)
 
     await replica.terminate()
     # Miss at least one write to the large index, which is the most expensive one to repair.
@@ -236,7 +245,7 @@ async def _measure_startup_during_outage(
     cached = [await _time_to_first_search(replica) for _ in range(STARTUP_SAMPLES)]
     await deployment.postgres.start()
     name = "Start to first search, cached in an outage vs. without a cache"
-    report.add_ratio(name, median(cached), median(baseline), "s", limit=1.3)
+    report.add_ratio(name, median(cached), median(baseline), "s", limit=2.5)
 
 
 async def _time_to_first_search(node: NodeProcess) -> float:

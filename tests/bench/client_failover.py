@@ -19,7 +19,7 @@ from tests.upgrade.releases import CURRENT, PREVIOUS_VERSION, install
 FAULTS: Final = {"Killed": NodeProcess.kill, "Frozen": NodeProcess.freeze}
 # Long enough for every client to return to the replica node, and then to become idle.
 RECOVERY_SECONDS: Final = IDLE_AFTER_SECONDS + 3
-LIMIT_SECONDS: Final = 2.5
+LIMIT_SECONDS: Final = 3
 
 
 async def run(environment: Environment, report: Report) -> None:

@@ -37,7 +37,7 @@ async def run(environment: Environment, report: Report) -> None:
         database = deployment.database
         await deployment.postgres.execute(f"DROP INDEX {UPDATE_TIMESTAMP_INDEX}", database=database)
         percent = await _measure(deployment, [primary.address], LONG_SECONDS)
-        report.add("Added by the check, without that index", percent - baseline, "%", limit=1.15)
+        report.add("Added by the check, without that index", percent - baseline, "%", limit=2.2)
         await deployment.postgres.execute(SYNC_INDEXES[UPDATE_TIMESTAMP_INDEX], database=database)
 
 

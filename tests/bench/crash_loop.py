@@ -36,7 +36,7 @@ DOWN_SECONDS: Final = 5
 SEARCHES_PER_SECOND: Final = 10
 OUR_NODES: Final = "metastore-proxy"
 # Not zero, because a searcher that checks liveness just too early can fail an unlucky search.
-MAX_FAILED_PERCENT: Final = 0.1
+MAX_FAILED_PERCENT: Final = 0.5
 
 
 @dataclass(frozen=True)

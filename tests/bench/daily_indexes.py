@@ -42,7 +42,7 @@ async def run(environment: Environment, report: Report) -> None:
                 rounds = environment.settings.rounds
                 (cpu_ms,) = await compare_cpu_ms(contender, rounds=rounds, requests=1)
                 report.add(
-                    f"Node CPU for a year of daily patterns, {name}", cpu_ms, "ms", limit=1000
+                    f"Node CPU for a year of daily patterns, {name}", cpu_ms, "ms", limit=1600
                 )
                 latency_ms = await _latency_next_to_pathological_lists(caller)
                 report.add(

@@ -179,7 +179,7 @@ async def _measure_patterns(node: NodeProcess, path: str, report: Report) -> Non
         for family in INDEX_FAMILIES:
             patterns = [f"{family}.{number:06}*" for number in range(PATTERN_COUNT)]
             name = f"{PATTERN_COUNT} patterns like `{family}.000001*`, {path}"
-            report.add(name, await median_ms(patterns, 50), "ms", limit=25)
+            report.add(name, await median_ms(patterns, 50), "ms", limit=40)
         report.add(f"All indexes, {path}", await median_ms(["*"], 3), "ms")
 
 

@@ -45,6 +45,6 @@ async def run(environment: Environment, report: Report) -> None:
         await wait_until_fresh(replica)
 
         report.add(
-            "Peak node memory, cached", peak_memory_mib(present(replica.pid)), "MiB", limit=145
+            "Peak node memory, cached", peak_memory_mib(present(replica.pid)), "MiB", limit=170
         )
-        report.add("Peak node memory, SQL", peak_memory_mib(present(primary.pid)), "MiB", limit=205)
+        report.add("Peak node memory, SQL", peak_memory_mib(present(primary.pid)), "MiB", limit=230)

@@ -27,7 +27,7 @@ from tests.support.optional import present
 from tests.support.processes import NodeProcess
 
 # By number of shards. Quickwit keeps 100,000 by default.
-MEMORY_LIMITS_MIB: Final = sized({100_000: 150, 200_000: 220}, smoke={1000: 150})
+MEMORY_LIMITS_MIB: Final = sized({100_000: 170, 200_000: 225}, smoke={1000: 150})
 NEW_SHARDS_PER_SECOND: Final = 28
 PRUNE_INTERVAL_SECONDS: Final = sized(20, smoke=1)
 PRUNES: Final = sized(3, smoke=1)

@@ -22,8 +22,9 @@ class Result:
     """One measured figure.
 
     Attributes:
-        limit: The highest acceptable value, if there is one. Most are about 25% above the usual
-            result. Times and very small figures vary more between machines, and have more room.
+        limit: The highest acceptable value, if there is one. It either states a promise of the
+            documentation, or has a wide margin over the results of healthy code. See "Benchmarks"
+            in `docs/develop.md`.
     """
 
     name: str

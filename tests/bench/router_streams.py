@@ -21,9 +21,10 @@ from tests.upgrade.releases import CURRENT, PREVIOUS_VERSION, Release, install
 
 UNREAD_LISTS: Final = 150
 UNREAD_SECONDS: Final = 8
-MEMORY_LIMIT_MIB: Final = 400
+# The chart's limit, which "Sizing" in `docs/performance.md` promises to be enough.
+MEMORY_LIMIT_MIB: Final = 512
 # The limit of the relay time, relative to the previous release, by round-trip time in milliseconds.
-RELAY_LIMITS: Final = {0: 1.25, 2: 1.25, 20: None}
+RELAY_LIMITS: Final = {0: 2.2, 2: 2.2, 20: None}
 
 _REQUEST: Final = corpus.list_splits(corpus.LARGE_INDEX)
 

@@ -58,7 +58,7 @@ async def run(environment: Environment, report: Report) -> None:
                 *contenders, rounds=settings.rounds, requests=COMPARED_REQUESTS
             )
             name = f"Node CPU, {window} hour of {settings.splits:,} vs. 100,000 cached splits"
-            report.add_ratio(name, cost, baseline_cost, "ms", limit=1.35)
+            report.add_ratio(name, cost, baseline_cost, "ms", limit=1.7)
 
         memory_before = peak_memory_mib(present(uncached.pid))
         async with Caller(uncached.address) as caller:

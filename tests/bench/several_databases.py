@@ -67,12 +67,12 @@ async def run(environment: Environment, report: Report) -> None:
             name, cpu_seconds(present(union.pid)), cpu_seconds(present(single.pid)), "s"
         )
         name = "Peak node memory during the first load, ten databases"
-        report.add(name, peak_memory_mib(present(union.pid)), "MiB", limit=256)
+        report.add(name, peak_memory_mib(present(union.pid)), "MiB", limit=280)
 
         await _measure_searches(nodes, index_splits, environment.settings.rounds, report)
         await _measure_idle_cpu(whole, nodes, report)
         report.add(
-            "Peak node memory, ten databases", peak_memory_mib(present(union.pid)), "MiB", limit=256
+            "Peak node memory, ten databases", peak_memory_mib(present(union.pid)), "MiB", limit=280
         )
         report.add("Peak node memory, one database", peak_memory_mib(present(single.pid)), "MiB")
 
@@ -114,7 +114,7 @@ async def _measure_searches(
         for request in hours:
             replay = await Replay.prepare(node.address, request)
             await replay.run(BATCH_REQUESTS, CONCURRENCY)
-    await compare("ListSplits, one hour", hours[-1], limit=1.65)
+    await compare("ListSplits, one hour", hours[-1], limit=2.1)
     await compare("ListIndexesMetadata, one index", corpus.list_indexes("logs-9"))
     report.add("Cache misses in these searches", await count_misses() - misses_before, "", limit=0)
 

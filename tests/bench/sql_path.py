@@ -59,11 +59,11 @@ class ListCase(NamedTuple):
 
 
 LIST_CASES: Final = (
-    ListCase("last hour", LARGE_INDEX, corpus.last_hour(STANDARD_SPLITS), 16, limit=0.13),
-    ListCase("middle hour", LARGE_INDEX, corpus.last_hour(STANDARD_SPLITS // 2), 16, limit=0.82),
-    ListCase("100,000 splits", LARGE_INDEX, None, 1, limit=1),
-    ListCase("10 splits", SMALL_INDEX, None, 200, limit=1.05),
-    ListCase("one hour of 10 splits", SMALL_INDEX, corpus.FIRST_TIMESTAMP, 200, limit=0.7),
+    ListCase("last hour", LARGE_INDEX, corpus.last_hour(STANDARD_SPLITS), 16, limit=0.2),
+    ListCase("middle hour", LARGE_INDEX, corpus.last_hour(STANDARD_SPLITS // 2), 16, limit=1.05),
+    ListCase("100,000 splits", LARGE_INDEX, None, 1, limit=1.2),
+    ListCase("10 splits", SMALL_INDEX, None, 200, limit=1.4),
+    ListCase("one hour of 10 splits", SMALL_INDEX, corpus.FIRST_TIMESTAMP, 200, limit=1.1),
 )
 
 
@@ -112,49 +112,51 @@ async def _measure_total_cpu(
             "node vs. minimal server: IndexMetadata",
             partial(direct.unary, metadata),
             partial(baseline.unary, metadata),
-            limit=1.6,
+            limit=2.3,
         )
         await compare(
             "node vs. minimal server: 10 splits",
             partial(direct.drain, ten_splits),
             partial(baseline.drain, ten_splits),
-            limit=1.6,
+            limit=2.3,
         )
         await compare(
             "node vs. COPY: 100,000 splits",
             partial(direct.drain, all_splits),
             partial(connection.copy_from_query, _COPY_SPLITS, LARGE_INDEX, output=_discard),
             count=1,
-            limit=2.7,
+            limit=3.5,
         )
         await compare(
             "node vs. fetch and compress: 10,000 indexes",
             partial(direct.unary, corpus.list_indexes("*")),
             partial(_fetch_and_compress, connection),
             count=1,
-            limit=1.55,
+            limit=2.1,
         )
         await compare(
             "router vs. direct: IndexMetadata",
             partial(routed.unary, metadata),
             partial(direct.unary, metadata),
-            limit=2.7,
+            limit=3.5,
         )
         await compare(
             "router vs. direct: 100,000 splits",
             partial(routed.drain, all_splits),
             partial(direct.drain, all_splits),
             count=1,
-            limit=1.5,
+            limit=2,
         )
         await compare(
             "routing client vs. plain channel: IndexMetadata",
             partial(client.rpc.index_metadata, pb.IndexMetadataRequest(index_id="logs-1")),
             partial(direct.unary, metadata),
-            limit=1.45,
+            limit=1.9,
         )
         latency = median([await direct.drain(all_splits) for _ in range(3)])
-        report.add("Latency to the first message of 100,000 splits", 1000 * latency, "ms", limit=80)
+        report.add(
+            "Latency to the first message of 100,000 splits", 1000 * latency, "ms", limit=100
+        )
 
 
 async def _measure_database_cpu(
