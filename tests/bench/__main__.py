@@ -93,7 +93,7 @@ SUITES: Final = DEFAULT_SUITES | {
 @click.option(
     "--output",
     type=click.Path(file_okay=False, path_type=Path),
-    default=sized("docs/benchmarks", smoke="build/bench-smoke"),
+    default=sized("build/bench", smoke="build/bench-smoke"),
     help="Directory for results and charts.",
 )
 @click.option(
