@@ -35,7 +35,7 @@ from tests.bench import (
     sql_path,
 )
 from tests.bench.environment import STANDARD_SPLITS, Settings, open_environment
-from tests.bench.report import Report, console
+from tests.bench.report import Report, console, python_build
 from tests.bench.sizes import IS_SMOKE_RUN, sized
 from tests.support.quickwit import MISSING_BINARY_MESSAGE, find_quickwit
 
@@ -113,6 +113,9 @@ def main(suites: Sequence[str], output: Path, baseline_python: Path | None, **si
     settings = Settings(quickwit=find_quickwit(), baseline_python=baseline_python, **sizes)
     if settings.quickwit is None:
         console.print(f"{MISSING_BINARY_MESSAGE}. Continuing without it.")
+    build = python_build()
+    if not (build.pgo and build.lto) and not IS_SMOKE_RUN:
+        console.print("This Python does not report PGO and LTO, so the image's may be faster.")
     output.mkdir(parents=True, exist_ok=True)
     exceeded = asyncio.run(run_suites(suites or list(DEFAULT_SUITES), settings, output))
     if IS_SMOKE_RUN:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import platform
+import re
+import sysconfig
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -15,6 +17,27 @@ from proxy import __version__
 from tests.bench.sizes import IS_SMOKE_RUN
 
 console = Console(highlight=False, markup=False, soft_wrap=True)
+
+
+@dataclass(frozen=True)
+class PythonBuild:
+    """Whether Python was configured with profile-guided and link-time optimization."""
+
+    pgo: bool
+    lto: bool
+
+
+def python_build() -> PythonBuild:
+    """Return the optimizations that the running interpreter reports.
+
+    This misses any that a distribution, such as Debian, applies without `configure`'s options.
+    """
+    # conda-forge's build has no spaces between the quoted arguments, so they cannot be split.
+    arguments = sysconfig.get_config_var("CONFIG_ARGS") or ""
+    return PythonBuild(
+        pgo=re.search(r"--enable-optimizations(?!=no)", arguments) is not None,
+        lto=re.search(r"--with-lto(?!=no)", arguments) is not None,
+    )
 
 
 @dataclass(frozen=True)
@@ -83,6 +106,7 @@ class Report:
             "version": __version__,
             "date": datetime.now(UTC).date(),
             "python": platform.python_version(),
+            "python_build": python_build(),
             "cores": os.cpu_count(),
             "results": [
                 {key: value for key, value in asdict(result).items() if key != "limit"}
