@@ -47,4 +47,4 @@ jobs:
           sudo apt-get install --yes --no-install-recommends prometheus
       - run: make test-quickwit
       # These suites do nothing without Quickwit, so `.ci/run` does not cover them.
-      - run: make bench-smoke BENCH_ARGS="read-throughput searcher-latency"
+      - run: make bench-smoke BENCH_ARGS="database-load read-throughput searcher-latency"

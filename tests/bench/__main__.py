@@ -22,6 +22,7 @@ from tests.bench import (
     crash_detection,
     crash_loop,
     daily_indexes,
+    database_load,
     large_deployment,
     large_splits,
     many_shards,
@@ -51,6 +52,7 @@ DEFAULT_SUITES: Final = {
     "publish-rate": publish_rate.run,
     "overload": overload.run,
     "searcher-latency": searcher_latency.run,
+    "database-load": database_load.run,
     "client-lists": client_lists.run,
     "cache-sync": cache_sync.run,
     "cache-budget": cache_budget.run,
@@ -135,7 +137,9 @@ async def run_suites(names: Sequence[str], settings: Settings, output: Path) -> 
             await SUITES[name](environment, report)
             report.save(output / f"{name}.json")
             if report.search_costs:
-                charts.draw(report.search_costs, output)
+                charts.draw_search_costs(report.search_costs, output)
+            if report.database_loads:
+                charts.draw_database_load(report.database_loads, output)
             exceeded += [result.name for result in report.results if result.exceeds_limit]
     return exceeded
 

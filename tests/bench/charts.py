@@ -9,11 +9,13 @@ from typing import Final
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from tests.bench.report import SearchCost
+from tests.bench.report import LoadComparison, SearchCost
 
 CACHED: Final = "metastore-proxy, cached"
 UNCACHED: Final = "metastore-proxy, SQL"
 QUICKWIT: Final = "Quickwit's node"
+OUR_REPLICAS: Final = "metastore-proxy"
+QUICKWIT_REPLICAS: Final = "Quickwit's read replicas"
 COLORS: Final = {CACHED: "#0969da", UNCACHED: "#80b8f0", QUICKWIT: "#8c959f"}
 STYLE: Final = {
     "axes.spines.right": False,
@@ -23,13 +25,47 @@ STYLE: Final = {
 }
 
 
-def draw(costs: Sequence[SearchCost], directory: Path) -> None:
+def draw_search_costs(costs: Sequence[SearchCost], directory: Path) -> None:
     """Write `search-cost.png` and `scaling.png`."""
     with mpl.rc_context(STYLE):
         most_splits = max(cost.splits for cost in costs)
         largest = [cost for cost in costs if cost.splits == most_splits]
         _search_cost_chart(largest).savefig(directory / "search-cost.png", dpi=160)
         _scaling_chart(costs).savefig(directory / "scaling.png", dpi=160)
+
+
+def draw_database_load(comparisons: Sequence[LoadComparison], directory: Path) -> None:
+    """Write `database-load.png`."""
+    with mpl.rc_context(STYLE):
+        _database_load_chart(comparisons).savefig(directory / "database-load.png", dpi=160)
+
+
+def _database_load_chart(comparisons: Sequence[LoadComparison]) -> Figure:
+    figure = Figure(figsize=(9, 3.8), layout="constrained")
+    figure.suptitle("PostgreSQL's load with two replica nodes (lower is better)", weight="bold")
+    panels = figure.subplots(ncols=len(comparisons), sharey=True)
+    for axes, comparison in zip(panels, comparisons, strict=True):
+        for name, color, loads in (
+            (QUICKWIT_REPLICAS, COLORS[QUICKWIT], comparison.quickwit),
+            (OUR_REPLICAS, COLORS[CACHED], comparison.proxy),
+        ):
+            axes.plot(
+                list(loads), list(loads.values()), "o-", color=color, label=name, clip_on=False
+            )
+        if (rate := comparison.break_even_rate) is not None:
+            axes.axvline(rate, color="black", linestyle=":", linewidth=1)
+            label = f"  Break-even: {rate:.2g} per second"
+            axes.text(rate, 0.94, label, fontsize=9, transform=axes.get_xaxis_transform())
+        axes.set_title(f"Searching the {comparison.search}")
+        axes.set_xlabel("Searches per second")
+        axes.set_xlim(left=0)
+        axes.margins(y=0.15)
+        axes.grid(axis="y", alpha=0.2)
+    panels[0].set_ylabel("Database CPU (% of one core)")
+    panels[0].set_ylim(bottom=0)
+    handles, labels = panels[0].get_legend_handles_labels()
+    figure.legend(handles, labels, loc="outside lower center", ncols=2, frameon=False)
+    return figure
 
 
 def _search_cost_chart(costs: Sequence[SearchCost]) -> Figure:

@@ -111,6 +111,11 @@ def split_start(number: int) -> int:
     return FIRST_TIMESTAMP + number * SPLIT_INTERVAL_SECONDS
 
 
+def split_end(number: int) -> int:
+    """Return the last timestamp in the time range of the split with this number."""
+    return split_start(number) + 59
+
+
 def last_hour(splits: int) -> int:
     """Return the start of the last hour of an index with this many splits."""
     return split_start(splits) - HOUR_SECONDS
@@ -125,7 +130,7 @@ def split_document(index_uid: str, number: int, tag_count: int = TAGS_PER_SPLIT)
         source_id="_ingest-source",
         num_docs=10_482_113,
         uncompressed_docs_size_in_bytes=7_340_032_511,
-        time_range={"start": split_start(number), "end": split_start(number) + 59},
+        time_range={"start": split_start(number), "end": split_end(number)},
         tags=["tenant_id!", *tenants],
         footer_offsets={"start": 1_204_113_920, "end": 1_209_356_800},
         num_merge_ops=3,

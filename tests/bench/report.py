@@ -8,6 +8,7 @@ import re
 import sysconfig
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
@@ -74,12 +75,41 @@ class SearchCost:
     response_bytes: int
 
 
+@dataclass(frozen=True)
+class LoadComparison:
+    """The database's CPU use at each sustained rate of one kind of search.
+
+    Attributes:
+        quickwit: Percent of one core by searches per second, with Quickwit's read replicas.
+        proxy: The same with our replica nodes.
+    """
+
+    search: str
+    quickwit: dict[int, float]
+    proxy: dict[int, float]
+
+    @property
+    def savings(self) -> dict[int, float]:
+        """The net saving in percent of one core, at each rate that both sides sustained."""
+        rates = sorted(self.quickwit.keys() & self.proxy.keys())
+        return {rate: self.quickwit[rate] - self.proxy[rate] for rate in rates}
+
+    @property
+    def break_even_rate(self) -> float | None:
+        """The interpolated rate at which the saving becomes positive, or None if it never does."""
+        for (low_rate, low), (high_rate, high) in pairwise(self.savings.items()):
+            if low <= 0 < high:
+                return low_rate + (high_rate - low_rate) * -low / (high - low)
+        return None
+
+
 @dataclass
 class Report:
     """The results of one suite, printed as they arrive."""
 
     results: list[Result] = field(default_factory=list)
     search_costs: list[SearchCost] = field(default_factory=list)
+    database_loads: list[LoadComparison] = field(default_factory=list)
 
     def add(
         self, name: str, value: float, unit: str, *, limit: float | None = None, detail: str = ""
@@ -115,4 +145,6 @@ class Report:
         }
         if self.search_costs:
             document["search_costs"] = self.search_costs
+        if self.database_loads:
+            document["database_loads"] = self.database_loads
         path.write_bytes(msgspec.json.format(msgspec.json.encode(document)) + b"\n")

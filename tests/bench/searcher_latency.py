@@ -120,10 +120,16 @@ async def _searcher(
 
 @asynccontextmanager
 async def running_quickwit(
-    binary: Path, cluster: Cluster, services: Sequence[str], /, **config: Any
+    binary: Path,
+    cluster: Cluster,
+    services: Sequence[str],
+    node_id: str | None = None,
+    /,
+    **config: Any,
 ) -> AsyncIterator[QuickwitProcess]:
     """Run a Quickwit node, which is ready when the block starts."""
-    node = QuickwitProcess(binary, cluster, services[0].replace("_", "-"), services, **config)
+    node_id = node_id or services[0].replace("_", "-")
+    node = QuickwitProcess(binary, cluster, node_id, services, **config)
     node.start()
     try:
         await node.wait_ready()
