@@ -21,6 +21,8 @@ from tests.client import fake_node
 from tests.client.conftest import Nodes
 from tests.client.fake_node import FakeNode, Gate
 from tests.docs.pages import ROOT
+from tests.e2e.test_routing_rule import SIX_READS
+from tests.support.metastore import METHODS
 from tests.support.waiting import until
 
 REQUEST = pb.IndexMetadataRequest(index_id="hdfs-logs")
@@ -40,12 +42,12 @@ def state_of(client: MetastoreClient, node: FakeNode) -> BackendState | None:
 
 
 @pytest.mark.parametrize("name", [rpc.name for rpc in RPCS.values() if not rpc.is_streaming])
-async def test_each_rpc_is_routed_by_its_stale_tolerance(nodes: Nodes, name: str) -> None:
+async def test_each_method_sends_its_own_rpc(nodes: Nodes, name: str) -> None:
     rpc = RPCS[name]
     async with nodes.client() as client:
         response = await getattr(client.rpc, rpc.metric_name)(rpc.request_type())
-    assert response.route == ("replica" if rpc.is_stale_tolerant else "primary")
-    assert type(response.message) is rpc.response_type
+    assert response.route == ("replica" if name in SIX_READS else "primary")
+    assert response.message.DESCRIPTOR is METHODS[name].output_type
     assert sum((node.calls for node in nodes.all), Counter()) == {name: 1}
 
 

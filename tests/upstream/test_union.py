@@ -21,12 +21,15 @@ from proxy.problems import ProblemCode
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.consistency import LAG, SERVED_BY
 from proxy.routing.freshness import Freshness, LagSource
+from proxy.rpcs import RPCS
 from proxy.server.admission import DatabaseAdmission
 from proxy.upstream import union_check
 from tests.support.cluster import create_index_request
+from tests.support.documents import uid_message
 from tests.support.local import running
 from tests.support.metastore import CallError
 from tests.support.optional import present
+from tests.support.requests import requests
 from tests.support.waiting import until
 from tests.upstream.conftest import Clusters, Reader, running_union, union_config
 
@@ -142,6 +145,17 @@ async def test_sorting_and_paging_need_one_database(
         for key, value in paging.items():
             with pytest.raises(CallError, match=r"in one database.*`payments`, `platform`"):
                 await reader.list_splits(index_uids=[*local, platform.uids["docs"]], **{key: value})
+
+
+async def test_every_stale_tolerant_rpc_is_served(indexing_clusters: Clusters) -> None:
+    """The names come from the routing table, so that a new RPC fails here until it is served."""
+    uid = uid_message(indexing_clusters["payments"].uids["orders"])
+    examples = requests(uid, uid)
+    async with running_union(union_config(indexing_clusters, BOTH)) as (_, reader):
+        for name, rpc in RPCS.items():
+            if rpc.is_stale_tolerant:
+                await reader.call(name, rpc.request_type(**examples[name]))
+                assert reader.trailers[SERVED_BY] == "search-1"
 
 
 async def test_other_calls_are_rejected(indexing_clusters: Clusters) -> None:
