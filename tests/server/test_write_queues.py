@@ -333,3 +333,15 @@ async def test_full_queue_rejects_only_its_own_writes_with_a_retryable_error() -
         assert MAX_WAITING_BYTES / 4 < outcomes.count(None) * MIB <= MAX_WAITING_BYTES / 2
         assert isinstance(outcomes[-1], errors.Unavailable)
         assert outcomes[-1].is_retryable
+
+
+async def test_write_that_times_out_in_the_queue_frees_its_place(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(write_queues, "MAX_WAITING_BYTES", 2 * MIB)
+    queues = new_queues()
+    async with queues.admit(new_call()):
+        for _ in range(3):
+            with pytest.raises(errors.Db, match="timed out"):
+                await take_turn(queues, new_call(size=MIB, timeout=0.01))
+    await take_turn(queues, new_call(timeout=1))

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
@@ -16,6 +17,7 @@ from proxy.telemetry.log_queue import (
     LogQueue,
     dropped_lines,
 )
+from tests.support.waiting import until
 
 LINE_BYTES = 10_000
 CAPACITY_LINES = MAX_QUEUED_BYTES // LINE_BYTES
@@ -76,3 +78,17 @@ def test_lines_are_counted_if_standard_error_is_closed(monkeypatch: pytest.Monke
         with LogQueue() as logs:
             emit(logs, "other")
     assert Counter(dropped_lines) - previous_drops == {LineKind.OTHER: 1}
+
+
+async def test_line_that_cannot_be_written_frees_its_space(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr("proxy.telemetry.log_queue.MAX_QUEUED_BYTES", 1)
+    path = tmp_path / "log"
+    previous_drops = dropped_lines[LineKind.OTHER]
+    with path.open("w") as writable, path.open() as target, LogQueue(target.fileno()) as logs:
+        emit(logs, "other")
+        await until(lambda: dropped_lines[LineKind.OTHER] > previous_drops)
+        os.dup2(writable.fileno(), target.fileno())
+        emit(logs, "other")
+        await until(lambda: "x" * LINE_BYTES in path.read_text())
