@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import suppress
 from dataclasses import replace
 
@@ -98,3 +99,20 @@ async def test_stale_replica_serves_while_a_ready_quickwit_node_lacks_its_databa
         quickwit.probe = empty_response
         gate.is_open.set()
         await client.wait_until(lambda backends: backends[0].eligibility is Eligibility.ELIGIBLE)
+
+
+async def test_busy_quickwit_node_is_not_reported_as_failing_after_a_reconnection() -> None:
+    async with (
+        FakeNode("quickwit", is_quickwit=True) as node,
+        MetastoreClient(primaries=node.address, options=OPTIONS) as client,
+    ):
+        await client.wait_until(lambda backends: backends[0].eligibility is Eligibility.ELIGIBLE)
+        last_working_at = time.monotonic()
+        await node.stop()
+        await client.wait_until(lambda backends: backends[0].state is BackendState.DOWN)
+        node.probe = hang
+        await node.start()
+        await client.wait_until(lambda backends: backends[0].eligibility is Eligibility.NO_DATABASE)
+        backend = client.executor.peers().backends[node.address]
+        assert backend.as_reported(last_working_at + 2).has_database
+        assert not backend.as_reported(last_working_at + 60).has_database

@@ -107,6 +107,17 @@ async def test_graceful_shutdown_is_distinguished_from_a_crash() -> None:
         assert first.conflicts == ()
 
 
+async def test_waiting_cache_counts_only_while_its_node_is_alive() -> None:
+    async with members(Role.METASTORE, Role.READ_REPLICA) as [primary, replica]:
+        replica.publish(Availability.READY, 0.0)
+        replica.publish_report(MemberReport(problems={ProblemCode.CACHE_WAITING: 1_800_000_000.0}))
+        await until(lambda: primary.has_waiting_peer)
+        assert not replica.has_waiting_peer
+        await replica.close()
+        await until(lambda: get(primary.view, "node-1").status is MemberStatus.DEAD)
+        assert not primary.has_waiting_peer
+
+
 async def test_node_without_gossip_is_the_only_member() -> None:
     proxy = ProxySettings(gossip=False)
     async with members(Role.READ_REPLICA, proxy=proxy) as [membership]:

@@ -25,7 +25,7 @@ from proxy.replication.publisher import HeartbeatPublisher
 from proxy.routing.freshness import Freshness, LagSource
 from proxy.routing.primary_database import PrimaryDatabase
 from tests.postgres.pgbouncer import pgbouncer
-from tests.postgres.support import Network, database_at, paused_replay
+from tests.postgres.support import Network, database_at, opened, paused_replay
 from tests.replication.support import WRITER
 from tests.support.optional import present
 from tests.support.postgres import Credentials, ScratchDatabase
@@ -72,6 +72,18 @@ async def test_heartbeat_never_expires_on_any_server(
         freshness = (await measure(uri)).freshness
         assert present(freshness).source is LagSource.HEARTBEAT
         assert started - 1 < present(freshness).as_of + age <= written
+
+
+async def test_divergence_overrides_the_lag_that_a_connection_remembers(
+    clean_database: ScratchDatabase,
+) -> None:
+    seen: list[Freshness | None] = []
+    async with opened(clean_database.primary_uri, read_only=True) as database:
+        runner = QueryRunner(database, lag_check=LagCheck(60.0, seen.append))
+        for missing_split in (None, "split `lost`", None):
+            database.meter.missing_split = missing_split
+            await runner.execute("SELECT 1")
+    assert [freshness is not None for freshness in seen] == [True, False, True]
 
 
 async def test_lag_is_an_estimate_without_access_to_a_heartbeat(

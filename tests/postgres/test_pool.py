@@ -20,6 +20,7 @@ from proxy.roles import Role
 from tests.postgres.support import (
     SMALL_POOL,
     Network,
+    count_sessions,
     has_no_sessions,
     opened,
     synchronous_standbys,
@@ -348,3 +349,24 @@ async def test_write_that_waits_for_a_synchronous_standby_is_reported(
             await wait_for_warning(monitor, ProblemCode.SYNCHRONOUS_STANDBY_MISSING)
         await write
         await wait_until_cleared(monitor, ProblemCode.SYNCHRONOUS_STANDBY_MISSING)
+
+
+async def test_bloated_connection_is_closed_only_once_it_is_idle(
+    clean_database: ScratchDatabase,
+) -> None:
+    async with opened(clean_database.primary_uri) as database:
+        runner = QueryRunner(database)
+        async with runner.transaction() as connection:
+            # The embedded PostgreSQL has no TLS, so watch the writes of a plain connection.
+            connection._watch_writes(connection._transport)  # type: ignore[attr-defined]  # noqa: SLF001
+            is_same_session = f"pid = {connection.get_server_pid()}"
+            await connection.execute("SELECT $1::text IS NULL", "x" * 2 * 1024 * 1024)
+            assert connection.is_bloated
+            # The release of any connection looks for bloated ones.
+            await runner.execute("SELECT 1")
+            assert await connection.fetchval("SELECT 1") == 1
+
+        async def is_closed() -> bool:
+            return await count_sessions(clean_database, is_same_session) == 0
+
+        await until(is_closed)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from cryptography import x509
@@ -216,6 +217,15 @@ async def test_renewed_ca_is_dropped_as_it_expires(
     watch.cancel()
     assert old.certificate not in x509.load_pem_x509_certificates(files.material.roots)
     assert connection_failure(files) is None
+
+
+async def test_ca_that_has_already_expired_causes_no_reloads(tmp_path: Path) -> None:
+    roots = [issue("retired", days=-1), ROOT]
+    files = load(write_files(tmp_path, [issue("node", ROOT)], roots))
+    with mock.patch.object(files, "reload") as reload, pytest.raises(TimeoutError):
+        async with asyncio.timeout(0.2):
+            await files.watch()
+    assert reload.call_count == 0
 
 
 def test_client_without_a_certificate_prefers_the_renewed_ca(tmp_path: Path) -> None:
