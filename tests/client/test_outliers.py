@@ -14,7 +14,6 @@ from proxy import errors
 from proxy.client import MetastoreClient, executor
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing import retries, slow_reads
-from proxy.routing.slow_reads import TIMEOUT_THRESHOLD
 from tests.client.conftest import Nodes
 from tests.client.fake_node import Gate, aborting, empty_response, hang
 from tests.support.waiting import until
@@ -47,7 +46,7 @@ async def test_hanging_node_is_demoted_only_for_the_rpc_that_hangs(nodes: Nodes)
         for _ in range(60):
             await read(client)
             await client.rpc.list_indexes_metadata(pb.ListIndexesMetadataRequest())
-    assert nodes.fresh.calls["IndexMetadata"] == TIMEOUT_THRESHOLD
+    assert nodes.fresh.calls["IndexMetadata"] == 3
     assert nodes.fresh.calls["ListIndexesMetadata"] > 10
     assert nodes.primary.calls.total() == nodes.observer.ejected.call_count == 0
 
@@ -78,7 +77,7 @@ async def test_reads_that_their_callers_cancel_demote_a_node(nodes: Nodes) -> No
         for _ in range(60):
             with suppress(TimeoutError):
                 await asyncio.wait_for(client.rpc.index_metadata(REQUEST), TIMEOUT_SECONDS)
-    assert nodes.fresh.calls.total() == TIMEOUT_THRESHOLD
+    assert nodes.fresh.calls.total() == 3
 
 
 @pytest.mark.usefixtures("no_probes")
@@ -87,7 +86,7 @@ async def test_timeouts_of_a_sidecar_demote_a_node(nodes: Nodes) -> None:
     async with nodes.client() as client:
         for _ in range(60):
             await read(client)
-    assert nodes.fresh.calls.total() == TIMEOUT_THRESHOLD
+    assert nodes.fresh.calls.total() == 3
 
 
 async def test_demoted_node_recovers(

@@ -327,7 +327,7 @@ async def test_request_that_fails_everywhere_is_not_tried_on_every_replica(nodes
             await client.wait_until(lambda backends: all(item.is_serving for item in backends))
             with pytest.raises(errors.Db):
                 await client.rpc.index_metadata(REQUEST)
-        assert sum(node.calls.total() for node in replicas) == dispatch.MAX_ERRORS_PER_KIND
+        assert sum(node.calls.total() for node in replicas) == 3
         assert nodes.primary.calls.total() == 1
 
 

@@ -7,7 +7,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from proxy.gossip.discovery import MAX_BACKENDS, find_backends
+from proxy.gossip.discovery import find_backends
 from proxy.gossip.members import MAX_FORGOTTEN_MEMBERS
 from proxy.gossip.messages import MessageKind, write_header
 from proxy.gossip.settings import GossipLimits
@@ -106,7 +106,7 @@ def test_flood_of_ready_members_does_not_displace_existing_backends() -> None:
         for number in range(250)
     ]
     backends = find_backends(cluster_view(real, *forged))
-    assert len(backends) == MAX_BACKENDS
+    assert len(backends) == 128
     assert real.grpc_address in backends
 
 

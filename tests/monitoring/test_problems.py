@@ -67,6 +67,49 @@ def runbook_section(alert: str) -> str:
     return RUNBOOK.partition(f"## {alert}\n")[2].partition("\n## ")[0]
 
 
+@pytest.mark.parametrize(
+    ("kind", "codes"),
+    [
+        (
+            "database_outage",
+            "database_unreachable login_rejected privileges_missing timeline_superseded",
+        ),
+        ("database_unusable", "schema_incomplete schema_too_old"),
+        ("partial_access", "privileges_incomplete"),
+        ("writes_rejected", "database_read_only"),
+        ("writes_stalled", "synchronous_standby_missing"),
+        ("divergence", "database_diverged"),
+        ("staleness", "data_stale lag_unknown"),
+        ("cache_paused", "cache_waiting cache_ahead_of_standby"),
+        ("isolation", "no_peers no_quickwit"),
+        (
+            "cache_storage",
+            (
+                "cache_too_large cache_directory_unusable cache_file_system_unsupported "
+                "cache_file_locked cache_storage_failed"
+            ),
+        ),
+        (
+            "advisory",
+            (
+                "draining config_warning database_certificate_unverified cluster_check_failed "
+                "database_identity_unavailable cache_file_unused"
+            ),
+        ),
+        (
+            "observed",
+            (
+                "databases_differ foreign_database no_primary no_replica node_ejected "
+                "node_not_ready node_unreachable primary_in_recovery"
+            ),
+        ),
+    ],
+)
+def test_kinds_that_drive_decisions_or_silence_alerts(kind: str, codes: str) -> None:
+    """The other tests here take each code's kind from `ProblemCode`, and would follow a mistake."""
+    assert codes_of(ProblemKind(kind)) == set(codes.split())
+
+
 def test_rules_select_groups_of_codes_by_kind() -> None:
     assert "problem=~" not in EXPRESSIONS
     assert selected_values("problem") <= set(ProblemCode)

@@ -45,7 +45,7 @@ def test_successful_probe_closes_the_breaker() -> None:
     breaker.record_start(10.0)
     # Other calls are blocked until the probe finishes.
     assert not breaker.allows_call(10.0)
-    assert present(breaker.open_until) == 10.0 + HALF_OPEN_TIMEOUT_SECONDS
+    assert present(breaker.open_until) == 11.0
     breaker.record_success()
     assert breaker.open_until is None
     assert not breaker.record_failure(11.0)
@@ -67,7 +67,7 @@ def test_another_probe_is_allowed_after_a_timeout() -> None:
     breaker = open_breaker()
     breaker.record_start(10.0)
     breaker.record_start(10.0 + HALF_OPEN_TIMEOUT_SECONDS)
-    assert breaker.open_until == 10.0 + 2 * HALF_OPEN_TIMEOUT_SECONDS
+    assert breaker.open_until == 12.0
     breaker.record_success()
     assert breaker.open_until is None
 

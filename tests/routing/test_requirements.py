@@ -10,7 +10,6 @@ from proxy.routing.freshness import NO_LAG, Freshness, LagSource
 from proxy.routing.ranking import NO_LIMITS, LagLimits
 from proxy.routing.requirements import (
     CLOCK_SKEW_MARGIN_SECONDS,
-    PRIMARY_ONLY,
     Requirements,
     is_cacheable,
     lag_limit_after_write,
@@ -20,6 +19,7 @@ from proxy.rpcs import RPCS
 from tests.support.documents import compact, split_query, uid_text, unknown_uid
 
 READ = RPCS["ListSplits"]
+PRIMARY_ONLY = Requirements(allows_replica=False, allows_cache=False)
 NODE_LIMITS = LagLimits(preferred_lag=10.0)
 
 
@@ -91,7 +91,7 @@ def test_read_just_after_a_write_requires_the_primary() -> None:
     assert not read_your_writes(None).allows_replica
     assert not read_your_writes(lag_limit_after_write(CLOCK_SKEW_MARGIN_SECONDS)).allows_replica
     assert lag_limit_after_write(0.1) == 0.0
-    assert lag_limit_after_write(3.0) == 3.0 - CLOCK_SKEW_MARGIN_SECONDS
+    assert lag_limit_after_write(3.0) == 2.5
 
 
 @pytest.mark.parametrize(
@@ -146,3 +146,12 @@ def test_only_lists_are_decoded() -> None:
     assert not is_cacheable(READ, b"\xff")
     assert is_cacheable(RPCS["IndexMetadata"], b"\xff")
     assert not is_cacheable(RPCS["ListShards"], b"")
+
+
+def test_cache_may_serve_only_index_metadata_and_splits() -> None:
+    names = {
+        name
+        for name, rpc in RPCS.items()
+        if resolve_requirements(rpc, NO_HEADERS, NO_LIMITS).allows_cache
+    }
+    assert names == {"IndexMetadata", "IndexesMetadata", "ListIndexesMetadata", "ListSplits"}

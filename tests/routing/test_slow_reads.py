@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from proxy.routing.slow_reads import (
     INITIAL_BACKOFF_SECONDS,
-    MAX_BACKOFF_SECONDS,
     TIMEOUT_THRESHOLD,
     SlowReadDetector,
 )
@@ -45,7 +44,7 @@ def test_probes_do_not_overlap_and_back_off() -> None:
         # Reads without an alternative must not postpone the probe.
         detector.record_start(now, TIMEOUT_SECONDS)
     assert probes == [2, 9, 20, 33, 46]
-    assert probes[-1] - probes[-2] == TIMEOUT_SECONDS + MAX_BACKOFF_SECONDS
+    assert probes[-1] - probes[-2] == TIMEOUT_SECONDS + 10.0
 
 
 def test_successful_probe_ends_the_demotion() -> None:

@@ -54,14 +54,14 @@ def test_denials_are_limited_per_caller_and_rpc(output: io.StringIO) -> None:
     audit_log = AuditLog(clock=lambda: now)
     for _ in range(DENIALS_PER_WINDOW + 5):
         audit_log.record(make_call("PublishSplits"), CALLER, AuditOutcome.DENIED)
-    assert len(read_lines(output)) == DENIALS_PER_WINDOW
+    assert len(read_lines(output)) == 10
 
     audit_log.record(make_call("DeleteIndex"), CALLER, AuditOutcome.DENIED)
     assert read_lines(output)[-1]["suppressed_denials"] == 5
     audit_log.record(make_call("PublishSplits"), CallerInfo("10.0.0.2:1"), AuditOutcome.DENIED)
     now += DENIAL_WINDOW_SECONDS
     audit_log.record(make_call("PublishSplits"), CALLER, AuditOutcome.DENIED)
-    assert len(read_lines(output)) == DENIALS_PER_WINDOW + 3
+    assert len(read_lines(output)) == 13
 
 
 @pytest.mark.parametrize("log_format", ["console", "json"])

@@ -11,7 +11,7 @@ from proxy.problems import Problem, ProblemCode
 from proxy.roles import Role
 from proxy.routing.backends import BackendStatus
 from proxy.state.database_report import DatabaseReport
-from proxy.status.causes import CAUSES, DATABASE_FAILURES
+from proxy.status.causes import CAUSES
 from proxy.status.diagnostics import RESTART_GRACE_SECONDS, STARTUP_GRACE_SECONDS
 from proxy.status.model import Status
 from tests.status.support import (
@@ -227,7 +227,17 @@ def test_partial_outage_states_its_scope() -> None:
     assert diagnostic.text.endswith(f"{BY_REPLICA} {WRITES_WORK}")
 
 
-@pytest.mark.parametrize("code", sorted(DATABASE_FAILURES))
+UNUSABLE_DATABASE_CODES = [
+    ProblemCode.DATABASE_UNREACHABLE,
+    ProblemCode.LOGIN_REJECTED,
+    ProblemCode.PRIVILEGES_MISSING,
+    ProblemCode.SCHEMA_INCOMPLETE,
+    ProblemCode.SCHEMA_TOO_OLD,
+    ProblemCode.TIMELINE_SUPERSEDED,
+]
+
+
+@pytest.mark.parametrize("code", UNUSABLE_DATABASE_CODES)
 def test_unusable_database_is_an_error_even_if_the_node_can_forward(code: ProblemCode) -> None:
     node = ScriptedNode(Role.READ_REPLICA)
     node.update(database=DatabaseReport(problem=Problem(code)), backends=[PRIMARY])
@@ -237,7 +247,7 @@ def test_unusable_database_is_an_error_even_if_the_node_can_forward(code: Proble
     assert outline(status) == [f"error {code} local"]
 
 
-@pytest.mark.parametrize("code", sorted(DATABASE_FAILURES))
+@pytest.mark.parametrize("code", UNUSABLE_DATABASE_CODES)
 def test_waiting_cache_is_an_error_that_comes_before_any_other(code: ProblemCode) -> None:
     node = ScriptedNode(Role.METASTORE)
     node.set_members(member("replica-1", MemberStatus.READY, ProblemCode.CACHE_WAITING))

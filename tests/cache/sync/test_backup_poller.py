@@ -42,6 +42,7 @@ async def until_equal(harness: CacheHarness, table: BackupTable) -> None:
 
 
 async def test_tables_follow_inserts_updates_and_deletes(harness: CacheHarness) -> None:
+    tables = [BackupTable(name) for name in ("shards", "delete_tasks", "index_templates", "kv")]
     uid = await harness.create_index()
     await harness.execute(INSERT_SHARDS, uid_text(uid), 1200)
     await harness.write("CreateIndexTemplate", index_template_json=template("one"))
@@ -53,12 +54,12 @@ async def test_tables_follow_inserts_updates_and_deletes(harness: CacheHarness) 
         # This changes no timestamp, like AcquireShards.
         await harness.execute("UPDATE shards SET publish_token = 'new' WHERE shard_id < '3'")
         await harness.execute("DELETE FROM shards WHERE shard_id > '8'")
-        for table in BackupTable:
+        for table in tables:
             await until_equal(harness, table)
 
     await harness.write("DeleteIndex", index_uid=uid)
     async with harness.synced_cache():
-        for table in BackupTable:
+        for table in tables:
             await until_equal(harness, table)
 
 
