@@ -13,6 +13,7 @@ NEWEST_PYTHON := 3.15
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 NEWEST := $(VENV)/python-$(NEWEST_PYTHON)
+MINIMUM := $(VENV)/minimum-versions
 CONDA_CREATE := "$(CONDA)" create --quiet --yes --override-channels --channel conda-forge
 LOCKS := config/requirements
 PYTEST := $(BIN)/pytest
@@ -46,7 +47,7 @@ export GRPC_VERBOSITY := NONE
 
 .PHONY: help demo bench bench-smoke coverage mutate lint format proto check-proto lock clean
 .PHONY: test test-all test-compose test-faults test-kubernetes test-prometheus test-quickwit
-.PHONY: test-newest-python test-scale test-upgrade
+.PHONY: test-minimum-versions test-newest-python test-scale test-upgrade
 
 help: ## Show this help
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-20s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -65,6 +66,9 @@ test-all: test $(if $(CONDA),$(VENV)/.programs) ## Also run the slow tests, and 
 
 test-newest-python: $(NEWEST)/bin/python ## Run the demo and the main tests on the newest Python (needs conda)
 	@$(MAKE) --no-print-directory -j1 demo test DEMO_ARGS=--exit PYTHON=$< VENV=$(NEWEST)-venv
+
+test-minimum-versions: $(MINIMUM)/.installed ## Run the main tests on the oldest dependencies that pyproject.toml allows
+	@$(MAKE) --no-print-directory test VENV=$(MINIMUM)
 
 test-quickwit: $(INSTALLED) ## Test against a real Quickwit (from QUICKWIT_BIN or PATH)
 	@$(PYTEST) tests/quickwit --fail-on-skip $(TEST_ARGS)
@@ -187,6 +191,18 @@ $(VENV)/.programs: Makefile | $(BIN)/pip
 	@rm -rf $(VENV)/programs
 	@$(CONDA_CREATE) --prefix "$(abspath $(VENV))/programs" $(CONDA_PACKAGES) && touch $@ \
 	  || echo "Installation failed. Tests that need these programs search PATH or are skipped." >&2
+
+# Starts from the lock file, and downgrades the direct dependencies. Each minimum is selected on its
+# own (--no-deps), so one that conflicts with another fails the installation instead of being raised.
+$(MINIMUM)/.installed: pyproject.toml requirements.txt | $(BIN)/uv
+	@echo "Installing the minimum versions into $(MINIMUM) (first run only)"
+	@"$(PYTHON)" -m venv --clear $(MINIMUM)
+	@$(BIN)/uv pip compile --quiet --python $(MINIMUM) --resolution lowest-direct --no-deps \
+	  --all-extras --group build pyproject.toml -o $(MINIMUM)/pins.txt
+	@$(BIN)/uv pip install --quiet --python $(MINIMUM) -r requirements.txt
+	@$(BIN)/uv pip install --python $(MINIMUM) --group dev -r $(MINIMUM)/pins.txt
+	@$(BIN)/uv pip install --quiet --python $(MINIMUM) --no-deps --no-build-isolation --editable .
+	@touch $@
 
 $(NEWEST)/bin/python:
 	$(if $(CONDA),,$(error installing Python $(NEWEST_PYTHON) needs micromamba or conda))
