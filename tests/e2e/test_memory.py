@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
 import sys
 from collections.abc import AsyncIterator
@@ -125,3 +126,20 @@ async def test_database_connection_with_a_large_tls_buffer_is_replaced(tmp_path:
         first = await session_for(MAX_TLS_BUFFER_BYTES // 2)
         assert await session_for(2 * MAX_TLS_BUFFER_BYTES) == first
         assert await session_for(1) != first
+
+
+async def test_large_statement_over_tls(tmp_path: Path) -> None:
+    find_postgresql()
+    process = psutil.Process()
+    async with (
+        TlsPair(CertificateAuthority(tmp_path)) as pair,
+        opened(pair.primary_uri() + pair.uri_query) as database,
+    ):
+        before = process.memory_info().rss
+        await QueryRunner(database).execute("SELECT $1::bytea IS NULL", bytes(64 * MIB))
+
+        def has_memory_returned() -> bool:
+            gc.collect()
+            return process.memory_info().rss < before + 48 * MIB
+
+        await until(has_memory_returned)
