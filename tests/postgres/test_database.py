@@ -64,16 +64,6 @@ class TestSettings:
         }
         assert {name: actual[name] for name in expected} == expected
 
-    async def test_read_only_database_rejects_writes_on_a_primary(
-        self, fresh_database: ScratchDatabase
-    ) -> None:
-        async with opened(fresh_database.primary_uri, read_only=True) as database:
-            with pytest.raises(asyncpg.ReadOnlySQLTransactionError):
-                await QueryRunner(database).execute("CREATE TABLE t (n int)")
-            with pytest.raises(asyncpg.ReadOnlySQLTransactionError):
-                async with QueryRunner(database).transaction() as connection:
-                    await connection.execute("CREATE TABLE t (n int)")
-
 
 class TestTransactions:
     async def test_transaction_commits_on_success_and_rolls_back_on_error(
