@@ -21,6 +21,7 @@ REVISIONS: Final = {
     "0.8.0": "82300db",
     "0.9.0": "6dac9f2",
     "1.0.0": "17ce6d8d",
+    "1.1.0": "1017aac0",
 }
 PREVIOUS_VERSION: Final = list(REVISIONS)[-1]
 
