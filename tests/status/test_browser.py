@@ -41,7 +41,7 @@ async def test_healthy_replica_node(fresh_database: ScratchDatabase) -> None:
     assert page.text("diagnostics") == (
         "● No problems detected. "
         "Searches can be served by 1 replica node, but no searcher has used a replica node yet. "
-        "Searchers need `use_metastore_read_replica: true`. Writes are served by 1 primary node."
+        "Searchers need use_metastore_read_replica: true . Writes are served by 1 primary node."
     )
     assert re.fullmatch(
         r"Cache ● available Hit ratio, last minute 100% No misses "
@@ -50,7 +50,7 @@ async def test_healthy_replica_node(fresh_database: ScratchDatabase) -> None:
         page.text("cache"),
     )
     assert f'<a href="http://127.0.0.1:{primary.http.port}/">primary-1</a>' in page.markup
-    assert "· read-only connection to a standby</p>" in page.markup
+    assert "· read-only connection to a standby</p>" in page.header
     assert "Busiest indexes Last minute web-logs" in page.text("requests")
     assert "Busiest callers Last minute 127.0.0.1" in page.text("requests")
     # The wording must also suit a node without a standby, and nothing may suggest a breach.

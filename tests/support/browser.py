@@ -25,8 +25,9 @@ _OPTIONS = (
 
 @dataclass(frozen=True)
 class RenderedPage:
-    """The markup of the page's `main` element after its script has run."""
+    """The markup of the page's `header` and `main` elements after its script has run."""
 
+    header: str
     markup: str
 
     def text(self, section_id: str) -> str:
@@ -56,6 +57,8 @@ async def render_page(url: str) -> RenderedPage:
     result = await run_chromium(url, "--dump-dom", "--enable-logging=stderr")
     assert [line for line in result.stderr.splitlines() if ":CONSOLE" in line] == []
     # The element has a `hidden` attribute until the first status has been rendered.
-    match = re.search('<main id="main">.*</main>', result.stdout, re.DOTALL)
+    match = re.search(
+        '(<header>.*</header>).*(<main id="main">.*</main>)', result.stdout, re.DOTALL
+    )
     assert match is not None, result.stderr
-    return RenderedPage(match[0])
+    return RenderedPage(header=match[1], markup=match[2])

@@ -224,7 +224,8 @@ function diagnosticsSection(status) {
   }
   const banners = status.diagnostics.map((diagnostic) => diagnosticBanner(diagnostic, status.time));
   if (banners.length === 0) {
-    banners.push(banner("good", "No problems detected.", element("p", "", status.summary)));
+    const summary = element("p", "", ...richText(status.summary));
+    banners.push(banner("good", "No problems detected.", summary));
   }
   const advice = status.advice.map((text) => element("p", "muted", ...richText(`Advice: ${text}`)));
   return [...banners, ...advice];
