@@ -107,7 +107,7 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         title="Logins to PostgreSQL have been rejected{scope} since {since}.",
         advice=(
             "Check the user, password, database name and TLS options in the URI, and "
-            "`pg_hba.conf`. Behind PgBouncer, the URI needs `pgbouncer=true`."
+            f"`pg_hba.conf`. Behind PgBouncer, the URI needs `pgbouncer=true`. {_MANAGED_ADVICE}"
         ),
         severity=Severity.ERROR,
         is_disruptive=True,
