@@ -127,3 +127,7 @@ async def run_to_completion(executor: Executor, function: Callable[[], T]) -> T:
             with suppress(asyncio.CancelledError, Exception):
                 await asyncio.wrap_future(job)
         raise
+    finally:
+        # A failed job refers to its traceback, and thus to this frame. That cycle would keep the
+        # function's buffers until the next garbage collection.
+        del job
