@@ -301,7 +301,7 @@ def test_malformed_value_is_rejected(key: str, value: str) -> None:
             "readReplica.resources.limits.ephemeral-storage=4G",
             "limits.ephemeral-storage must be at least readReplica.cache.size",
         ),
-        ("readReplica.resources.requests.memory=1G", "exceeds readReplica.resources.limits.memory"),
+        ("readReplica.resources.requests.memory=2G", "exceeds readReplica.resources.limits.memory"),
         ("readReplica.resources.limits.cpu=0.2", "readReplica.resources.requests.cpu exceeds"),
         (
             "heartbeat.enabled=true,heartbeat.resources.limits.memory=256m",

@@ -251,7 +251,7 @@ async def test_plan_does_not_rescan_the_index_per_split(
         runner, split_ids, "MarkedForDeletion" if query == "delete" else "Published"
     )
     types = {"update_opstamp": "text, text[], bigint", "publish": "text, text[], text[]"}
-    sql = statement(f"splits/{query}", table="splits")
+    sql = statement(f"splits/{query}", table="splits", checkpoint_update="")
     arguments = values.replace("$1", f"'{UID}'").replace("$2", f"'{{{','.join(split_ids[::50])}}}'")
     async with runner.transaction() as connection:
         await connection.execute(f"SET LOCAL plan_cache_mode = {plan}")
