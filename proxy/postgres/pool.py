@@ -224,9 +224,10 @@ class ConnectionPool:
         started = time.perf_counter()
         release_timeout: float | None = CLEANUP_TIMEOUT_SECONDS
         try:
-            if check is not None:
-                await check(connection)
-            yield connection
+            with _report_if_closed(connection):
+                if check is not None:
+                    await check(connection)
+                yield connection
             release_timeout = None
         finally:
             if call is not None:
@@ -310,9 +311,9 @@ class ConnectionPool:
         is_new = False
         is_usable = False
         try:
-            # The proxy raises `InterfaceError` if the connection is closed during the checks.
             is_new = connection.opened_at >= started
-            is_usable = await self._is_usable(connection, writes=writes)
+            with _report_if_closed(connection):
+                is_usable = await self._is_usable(connection, writes=writes)
             if is_new:
                 self._check_failure = None
         except DRIVER_ERRORS as error:
@@ -393,3 +394,16 @@ class ConnectionPool:
     async def _on_idle(self, connection: Any) -> None:
         connection.mark_idle()
         self.last_response_at = time.monotonic()
+
+
+@contextmanager
+def _report_if_closed(proxy: TrackedConnection) -> Iterator[None]:
+    """Raise `InterfaceError` for any use of a pooled connection that is closed during the block.
+
+    asyncpg's proxy does so only for its own methods, and loses the attributes of a subclass.
+    """
+    try:
+        yield
+    except AttributeError:
+        proxy.is_closed()  # This raises if the proxy no longer has a connection.
+        raise

@@ -370,3 +370,30 @@ async def test_bloated_connection_is_closed_only_once_it_is_idle(
             return await count_sessions(clean_database, is_same_session) == 0
 
         await until(is_closed)
+
+
+@pytest.mark.parametrize("is_during_check", [True, False], ids=["during its check", "in use"])
+async def test_closed_connection_raises_a_driver_error_instead_of_an_attribute_error(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch, is_during_check: bool
+) -> None:
+    """Any login can close the other connections, if it shows that their server is superseded."""
+    meter = LagMeter(max_lag=None)
+    uri = parse_postgres_uri(migrated_database.primary_uri)
+    database = Database(uri, PoolSettings(), read_only=True, meter=meter)
+
+    async def close_and_measure(connection: TrackedConnection) -> None:
+        monkeypatch.undo()
+        connection.terminate()
+        await meter.read(connection)
+
+    await database.pool.open()
+    try:
+        if is_during_check:
+            monkeypatch.setattr(meter, "read", close_and_measure)
+            assert await QueryRunner(database).fetchval("SELECT 1") == 1
+        else:
+            with pytest.raises(asyncpg.InterfaceError):
+                async with QueryRunner(database).acquire() as connection:
+                    await close_and_measure(connection)
+    finally:
+        await database.pool.close()
