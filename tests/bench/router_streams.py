@@ -21,7 +21,7 @@ from tests.upgrade.releases import CURRENT, PREVIOUS_VERSION, Release, install
 
 UNREAD_LISTS: Final = 150
 UNREAD_SECONDS: Final = 8
-# The chart's limit, which "Sizing" in `docs/performance.md` promises to be enough.
+# The chart's former limit, which the changelog of 1.2 lets operators keep.
 MEMORY_LIMIT_MIB: Final = 512
 # The limit of the relay time, relative to the previous release, by round-trip time in milliseconds.
 RELAY_LIMITS: Final = {0: 2.2, 2: 2.2, 20: None}

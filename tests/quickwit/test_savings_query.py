@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+import pytest
+
 from tests.docs.pages import ROOT, blocks
 from tests.quickwit.conftest import QuickwitLauncher
 from tests.quickwit.workload import INDEX_CONFIG, search_numbers
@@ -14,9 +16,16 @@ SEARCHES: Final = 20
 # A search lists the matching indexes, and then their splits.
 STATEMENTS_PER_SEARCH: Final = 2
 HAS_PROBES: Final = "SELECT sum(calls) >= 3 FROM pg_stat_statements WHERE query ~ 'index_id <>'"
+# Unlike the documented query, this recognizes the list of splits by its number of calls.
+SEARCH_PERCENT: Final = """
+SELECT sum(total_exec_time) / 10 / extract(epoch FROM now() - min(stats_reset))
+FROM public.pg_stat_statements, public.pg_stat_statements_info
+WHERE query LIKE 'SELECT * FROM %' AND query !~ '<>' AND (calls = $1 OR query ~ 'FROM indexes')
+"""
+TWO_NODES_PERCENT: Final = 8
 
 
-async def test_savings_query_counts_the_statements_of_searches(
+async def test_savings_query_subtracts_sync_from_the_cost_of_searches(
     cluster: Cluster, quickwit: QuickwitLauncher
 ) -> None:
     [query] = [block for block in blocks(ROOT / "docs/performance.md") if block.language == "sql"]
@@ -40,8 +49,12 @@ async def test_savings_query_counts_the_statements_of_searches(
         await until(lambda: connection.fetchval(HAS_PROBES))
         set_path, select = query.text.split(";", 1)
         await connection.execute(set_path)
-        calls = {row["traffic"]: row["calls"] for row in await connection.fetch(select)}
+        # Within a transaction, `now()` is the same for both queries.
+        async with connection.transaction():
+            [estimate] = await connection.fetch(select)
+            expected_percent = await connection.fetchval(SEARCH_PERCENT, SEARCHES)
 
     # The control plane may still have been loading the list of indexes.
-    assert calls["search"] - SEARCHES * STATEMENTS_PER_SEARCH in (0, 1)
-    assert calls["other"] > 0
+    assert estimate["search_statements"] - SEARCHES * STATEMENTS_PER_SEARCH in (0, 1)
+    assert float(estimate["search_percent"]) == pytest.approx(expected_percent, abs=0.01)
+    assert estimate["net_saving_percent"] == estimate["search_percent"] - TWO_NODES_PERCENT
