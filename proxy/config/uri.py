@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
-from itertools import pairwise
 from typing import Final
 from urllib.parse import parse_qsl, quote, unquote
 
@@ -36,6 +35,8 @@ _HOST_AND_PORT: Final = re.compile(r"(?:^|,)(\[[^]]*\]|[^:,]*):?([^,]*)")
 _OPTIONS_PARAMETER: Final = re.compile(r"options(?:\[([A-Za-z_][\w.]*)\])?")
 # In `options`, whitespace separates arguments unless it is escaped with a backslash.
 _OPTIONS_ARGUMENT: Final = re.compile(r"(?:\\.|\S)+")
+# Neon's proxy consumes these arguments in `options`, so they never reach the server.
+_PROXY_OPTION_PREFIXES: Final = ("endpoint=", "project=")
 
 _ALIASES: Final = {
     "hostaddr": "host",
@@ -156,12 +157,13 @@ class PostgresUri:
     def requested_settings(self) -> dict[str, str]:
         """Every setting in `options` or `options[<setting>]`, by lowercase name.
 
-        An argument without `-c` or `--`, such as Neon's `endpoint=ID`, is meant for a proxy.
+        This includes one that lacks its `-c`, so that a pooler cannot drop it unnoticed.
         """
         settings = {}
-        for previous, argument in pairwise(["", *self._split_options()]):
-            option = f"-c{argument}" if previous == "-c" else argument
-            if match := re.fullmatch(r"(?:-c|--)([\w.-]+)=(.*)", option):
+        for argument in self._split_options():
+            if argument.startswith(_PROXY_OPTION_PREFIXES):
+                continue
+            if match := re.fullmatch(r"(?:-c|--)?([\w.-]+)=(.*)", argument):
                 settings[match[1].lower().replace("-", "_")] = match[2]
         for name, value in self.server_settings.items():
             if name != "options":
@@ -304,7 +306,7 @@ def _validate(parameters: dict[str, str]) -> None:
         if "target_session_attrs" in parameters:
             raise ConfigError("remove `target_session_attrs`: the pooler chooses the server")
         arguments = _OPTIONS_ARGUMENT.findall(parameters.get("options", ""))
-        if any(argument.startswith("-") for argument in arguments):
+        if not all(argument.startswith(_PROXY_OPTION_PREFIXES) for argument in arguments):
             raise ConfigError(
                 "`pgbouncer=true` does not support `options`: pass settings as `options[<name>]`, "
                 "or use `ALTER ROLE ... SET`"

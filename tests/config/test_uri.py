@@ -40,6 +40,7 @@ def test_options_become_server_settings_and_unknown_parameters_are_ignored() -> 
         ("postgresql://u:12%FFss@h/d", "not valid UTF-8"),
         ("postgresql://h?sslmode=maybe", "`sslmode` must be one of disable, allow, prefer"),
         ("postgresql://h?pgbouncer=true&options=-c%20a=b", "settings as `options[<name>]`"),
+        ("pg://h?pgbouncer=true&options=endpoint=e search_path=a", "as `options[<name>]`"),
     ],
 )
 def test_malformed_uri_is_rejected_without_quoting_the_password(text: str, expected: str) -> None:
@@ -138,6 +139,6 @@ def test_ambiguous_uri_is_rejected_without_being_quoted(text: str) -> None:
     assert "hunter2" not in str(raised.value)
 
 
-def test_only_options_with_a_flag_are_settings() -> None:
-    uri = parse_postgres_uri("pg://h?options=-ca=1 endpoint=ep-1 -c b=2 --c-d=3")
-    assert uri.requested_settings == {"a": "1", "b": "2", "c_d": "3"}
+def test_all_options_but_neons_are_settings() -> None:
+    uri = parse_postgres_uri("pg://h?options=-ca=1 endpoint=ep-1 -c b=2 --c-d=3 project=p e=4")
+    assert uri.requested_settings == {"a": "1", "b": "2", "c_d": "3", "e": "4"}
