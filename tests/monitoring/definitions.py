@@ -51,10 +51,11 @@ def expand_variables(expression: str) -> str:
     )
 
 
-def run_promtool(*arguments: str) -> None:
-    """Run promtool and assert that it succeeds. Skips the test if promtool is not installed."""
+def run_promtool(*arguments: str) -> str:
+    """Return the output of promtool, which must succeed. Skips the test if it is not installed."""
     command: list[str | Path] = [find_program("promtool"), *arguments]
     result = subprocess.run(
         command, cwd=PROMETHEUS_DIRECTORY, capture_output=True, text=True, check=False
     )
     assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout

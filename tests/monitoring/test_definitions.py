@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from proxy.telemetry.metrics import SERIES
+from tests.docs.pages import ROOT
 from tests.monitoring.definitions import (
     ALERTS,
     DASHBOARDS,
@@ -139,6 +140,16 @@ def test_runbook_matches_alerts() -> None:
 def test_promtool_accepts_config_and_rules() -> None:
     run_promtool("check", "config", "prometheus.yml")
     run_promtool("check", "rules", "--lint-fatal", *map(str, RULE_FILES))
+
+
+@pytest.mark.slow
+def test_copy_of_the_config_loads_the_rules_as_its_comment_says(tmp_path: Path) -> None:
+    config = (PROMETHEUS_DIRECTORY / "prometheus.yml").read_text()
+    (rules,) = re.findall(r"# Copy (\S+) to this directory", config)
+    (promised_output,) = re.findall(r'prints "(.+)"', config)
+    copy = tmp_path / "prometheus.yml"
+    copy.write_text(config.replace("/etc/prometheus/rules/*.yml", str(ROOT / rules)))
+    assert promised_output in run_promtool("check", "config", str(copy))
 
 
 @pytest.mark.slow
