@@ -106,3 +106,13 @@ async def test_unreachable_database_is_a_one_line_error(
     assert err.endswith("; check that the database is running and that its URI is correct\n")
     assert err.count("\n") == 1
     assert "hunter2" not in err
+
+
+async def test_inaccessible_home_is_ignored(
+    fresh_database: ScratchDatabase, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Unlike a missing permission, a name that is too long also stops root.
+    monkeypatch.setenv("HOME", "/" + "x" * 300)
+    monkeypatch.setenv("QW_METASTORE_URI", fresh_database.primary_uri)
+    status, _, err = await run("migrate")
+    assert status == 0, err

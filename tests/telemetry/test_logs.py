@@ -8,9 +8,12 @@ import io
 import json
 import logging
 import re
-from collections.abc import Iterator
+import socket
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager
 from typing import Any
 
+import asyncpg
 import grpc
 import pytest
 
@@ -19,7 +22,8 @@ from proxy.redaction import REDACTED
 from proxy.telemetry.calls import CallRecord, current_call
 from proxy.telemetry.logs import configure_logs
 from tests.postgres.support import Network, count_sessions, opened
-from tests.support.plain import unary_method
+from tests.server.test_invalid_headers import PLACEHOLDER, sidecar
+from tests.support.plain import stream_method, unary_method
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
@@ -157,6 +161,69 @@ async def test_abandoned_release_of_a_connection_logs_no_traceback(
         del query
     gc.collect()
     assert "Traceback" not in stream.getvalue(), stream.getvalue()
+
+
+async def test_canceled_login_logs_no_error(stream: io.StringIO) -> None:
+    configure_logs(handler=logging.StreamHandler(stream))
+    with socket.create_server(("127.0.0.1", 0)) as unresponsive:
+        uri = f"postgresql://user@127.0.0.1:{unresponsive.getsockname()[1]}/db"
+        # The fault occurs in only one step of the login, so cancel each step in turn.
+        for steps in range(20):
+            login = asyncio.create_task(asyncpg.connect(uri))
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            login.cancel()
+            await asyncio.wait({login})
+    gc.collect()
+    assert "ERROR" not in stream.getvalue(), stream.getvalue()
+
+
+@asynccontextmanager
+async def serving(handler: Callable[[bytes, Any], Awaitable[bytes]]) -> AsyncIterator[int]:
+    """Yield the port of a plain grpcio server for `/Any/Method`."""
+    method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(handler)
+    methods = {"Method": method}
+    server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("Any", methods)])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        yield port
+    finally:
+        await server.stop(None)
+
+
+async def test_disconnected_caller_logs_no_traceback(stream: io.StringIO) -> None:
+    responding = asyncio.Event()
+
+    async def respond(_request: bytes, _context: Any) -> bytes:
+        responding.set()
+        return bytes(8 * 1024 * 1024)
+
+    configure_logs(handler=logging.StreamHandler(stream))
+    async with serving(respond) as port:
+        # The fault needs the send to fail before grpcio notices the disconnection, which is a race.
+        for _ in range(20):
+            responding.clear()
+            async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+                unread = stream_method(channel, "/Any/Method")(b"")
+                await responding.wait()
+                unread.cancel()
+    assert "Traceback" not in stream.getvalue(), stream.getvalue()
+
+
+async def test_header_that_is_not_utf_8_is_not_logged(stream: io.StringIO) -> None:
+    async def read_headers(request: bytes, context: Any) -> bytes:
+        assert "x-token" in dict(context.invocation_metadata())
+        return request
+
+    configure_logs(handler=logging.StreamHandler(stream))
+    async with (
+        serving(read_headers) as port,
+        sidecar(port, b"hunter2\xe9") as relay,
+        grpc.aio.insecure_channel(relay) as channel,
+    ):
+        await unary_method(channel, "/Any/Method")(b"", metadata=(("x-token", PLACEHOLDER),))
+    assert "hunter2" not in stream.getvalue()
 
 
 def test_console_format_escapes_controls_in_tracebacks(stream: io.StringIO) -> None:
