@@ -1,4 +1,4 @@
-"""A cached read gives back its pin, its slot and its snapshot, however the read ends."""
+"""A read gives back its pin, slot and snapshot however it ends, and a file its disk space."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from pathlib import Path
 import pytest
 
 from proxy import errors
+from proxy.cache.file import new_saved_path
 from proxy.cache.serving.connections import ReadPool
 from proxy.cache.serving.index_queries import MAX_CONCURRENT_LISTS
 from proxy.cache.serving.reader import CacheReader, to_cache_query
+from proxy.cache.size_limit import SizeLimit
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.cache.support import CacheHarness, list_request
 from tests.support.optional import present
+from tests.support.waiting import until
 
 MIB = 1024 * 1024
 ERRORS = [errors.Unavailable, asyncio.CancelledError]
@@ -77,3 +80,19 @@ async def test_connections_and_bulk_turns(tmp_path: Path, error: type[BaseExcept
                 async with asyncio.timeout(5):
                     await pool.run_bulk(fail)
         assert used == [snapshot] * 3
+
+
+@pytest.mark.parametrize("ending", ["deletion", "cancellation"])
+async def test_saved_file(harness: CacheHarness, ending: str) -> None:
+    size_limit = SizeLimit(16 * MIB)
+    path = new_saved_path(harness.file, 0)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    # An unreadable file is kept too. This one is far larger than the live cache.
+    path.write_bytes(bytes(8 * MIB))
+    async with harness.synced_cache(size_limit=size_limit) as cache:
+        assert size_limit.reserved_bytes > 8 * MIB
+        if ending == "deletion":
+            path.unlink()
+            await until(lambda: not cache.status.saved)
+            assert size_limit.reserved_bytes < 8 * MIB
+    assert size_limit.reserved_bytes == 0

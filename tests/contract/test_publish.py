@@ -59,6 +59,26 @@ async def test_each_shard_advances_to_its_own_position(metastore: MetastoreDrive
     }
 
 
+async def test_only_the_shard_of_the_given_index_and_source_is_updated(
+    metastore: MetastoreDriver,
+) -> None:
+    uid = await metastore.create_index("web-logs", INGEST)
+    other_uid = await metastore.create_index("other-logs", INGEST)
+    for index_uid, source_id in [(uid, "source"), (uid, "other"), (other_uid, "source")]:
+        await metastore.insert_shard(index_uid, "s1", source_id=source_id, token="own", age=7200)
+    await metastore.publish(uid, checkpoint=delta("source", s1=("", offset(1))), token="own")
+    rows = await metastore.sql.fetch(
+        "SELECT index_id, source_id, publish_position_inclusive,"
+        " shards.update_timestamp > now() AT TIME ZONE 'UTC' - interval '1 hour'"
+        " FROM shards JOIN indexes USING (index_uid)"
+    )
+    assert {tuple(row) for row in rows} == {
+        ("web-logs", "source", offset(1), True),
+        ("web-logs", "other", "", False),
+        ("other-logs", "source", "", False),
+    }
+
+
 @any_partition
 async def test_delta_must_not_overlap_any_partition_of_a_checkpoint(
     metastore: MetastoreDriver, faulty: str

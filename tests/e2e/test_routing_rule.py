@@ -66,10 +66,12 @@ async def test_six_reads_go_to_the_replica_node_whenever_it_is_up(
         assert await routes() == SIX_ON_REPLICA
 
 
+@pytest.mark.parametrize("query", ["", "?pgbouncer=true"], ids=["direct", "pooled"])
 async def test_replica_node_cannot_write_even_to_a_primary_database(
-    clean_database: ScratchDatabase,
+    clean_database: ScratchDatabase, query: str
 ) -> None:
-    config = with_uri(local_config("replica", Role.READ_REPLICA), clean_database.primary_uri)
+    uri = clean_database.primary_uri + query
+    config = with_uri(local_config("replica", Role.READ_REPLICA), uri)
     async with running(config) as replica, PlainClient(address(replica)) as client:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await client.call("CreateIndex", create_index_request("logs"))

@@ -14,15 +14,18 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from proxy.config import parse_postgres_uri
+from proxy.config import PostgresFlags, parse_postgres_uri
 from proxy.node import lifecycle, state_tracker
 from proxy.node.lifecycle import Node
+from proxy.postgres.migrations import lock_key
 from proxy.problems import ProblemCode
 from proxy.roles import Role
 from proxy.status.reporter import StatusReporter
 from tests.client.fake_node import FakeNode, reporting
+from tests.postgres.support import count_sessions
 from tests.support.certificates import CertificateAuthority, tls_settings
 from tests.support.local import address, local_config, running
+from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
 
@@ -126,3 +129,23 @@ async def test_overdue_certificate_is_a_problem(
         authority.issue("node")
         node.reload_tls()
         await until(lambda: code not in {problem.code for problem in node.state.problems})
+
+
+@pytest.mark.parametrize("skips_locking", [False, True])
+async def test_primary_node_takes_the_migration_lock_unless_told_to_skip_it(
+    fresh_database: ScratchDatabase, caplog: pytest.LogCaptureFixture, skips_locking: bool
+) -> None:
+    config = local_config("primary", Role.METASTORE, fresh_database, gossip=False)
+    config = replace(config, postgres=PostgresFlags(skip_migration_locking=skips_locking))
+    async with fresh_database.pair.primary.connection(fresh_database.name) as rival:
+        await rival.execute("SELECT pg_advisory_lock($1)", lock_key(fresh_database.name))
+        async with running(config, is_ready=False):
+            if skips_locking:
+                # Without the lock, the node also leaves the sync indexes to the operator.
+                await until(lambda: "run `metastore-proxy migrate`" in caplog.text)
+            else:
+                await until(
+                    lambda: count_sessions(fresh_database, "query LIKE '%pg_try_advisory%'")
+                )
+            has_tables = await rival.fetchval("SELECT to_regclass('splits') IS NOT NULL")
+            assert has_tables == skips_locking

@@ -11,16 +11,18 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from urllib.parse import urlsplit
 
+import asyncpg
 import pytest
 
 from proxy.cli.demo.processes import free_port
 from proxy.config import PoolSettings
 from proxy.node.lifecycle import Node
+from proxy.postgres.errors import recognize_refusals
 from proxy.problems import ProblemCode
 from proxy.roles import Role
 from tests.node.test_rollout import wait_for_problem
 from tests.postgres.pgbouncer import pgbouncer
-from tests.postgres.support import Network
+from tests.postgres.support import Network, unresponsive_server
 from tests.postgres.test_certificate_advice import ADVICE, server_with_bad_certificate
 from tests.postgres.test_pgbouncer import STARTUP_SETTINGS
 from tests.replication.support import monitoring
@@ -52,6 +54,14 @@ async def assert_refused(primary: Node, uri: str, cause: str) -> None:
         assert ProblemCode.DATABASE_UNREACHABLE not in details
         assert cause in details[ProblemCode.LOGIN_REJECTED]
         assert "wrong-secret" not in str(details)
+
+
+async def assert_monitor_is_refused(uri: str, cause: str) -> None:
+    async with monitoring(Role.READ_REPLICA, uri, wait=False) as (_, monitor):
+        initial = monitor.report
+        await until(lambda: monitor.report is not initial)
+        assert monitor.report.is_uri_rejected
+        assert cause in present(monitor.report.problem).detail
 
 
 async def assert_outage(primary: Node, uri: str) -> None:
@@ -237,3 +247,55 @@ async def test_restarted_node_serves_its_cache_despite_a_refusal_or_an_outage(
         wrong_password = with_login(uri, f"{urlsplit(uri).username}:wrong-secret")
         await assert_serves_cache(wrong_password, ProblemCode.LOGIN_REJECTED)
     await assert_serves_cache(uri, ProblemCode.DATABASE_UNREACHABLE)
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "SASL authentication failed",
+        "no such user",
+        "SSL required",
+        "unsupported startup parameter: row_security",
+        "login rejected",
+        'no pg_hba.conf entry for host "10.0.0.1"',
+        'role "user" is not permitted to log in',
+    ],
+)
+async def test_poolers_refusal_is_recognized_by_its_message(message: str) -> None:
+    async with failing_proxy("08P01", message) as uri:
+        await assert_monitor_is_refused(uri, message)
+
+
+async def test_dropped_read_only_setting_is_a_refusal(clean_database: ScratchDatabase) -> None:
+    uri = f"{clean_database.primary_uri}?sslmode=disable"
+    async with Network(uri, rewrites_pid=True).run() as network:
+        # At login, turn the setting into a custom one, which has no effect.
+        network.rewrite_request = lambda data: data.replace(b"read_only\0on", b"read.only\0on")
+        await assert_monitor_is_refused(network.uri, "default_transaction_read_only")
+
+
+async def test_timeouts_hide_only_an_old_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("proxy.replication.monitor.STARTUP_RETRY_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr("proxy.postgres.connector.LOGIN_BACKOFF_SECONDS", 0.01)
+    pool = PoolSettings(acquire_timeout=0.3)
+    async with (
+        failing_proxy("28P01", "wrong password") as uri,
+        unresponsive_server() as unresponsive,
+        Network(uri).run() as network,
+        monitoring(Role.READ_REPLICA, network.uri, wait=False, pool=pool) as (_, monitor),
+    ):
+        await until(lambda: monitor.report.is_uri_rejected, lambda: monitor.report)
+        network.targets = [unresponsive]
+        logins = network.connection_count
+        # The second login starts once the first has timed out.
+        await until(lambda: network.connection_count >= logins + 2)
+        assert monitor.report.is_uri_rejected
+
+        monkeypatch.setattr("proxy.replication.monitor.REFUSAL_MEMORY_SECONDS", 0.0)
+        await until(lambda: not monitor.report.is_uri_rejected)
+
+
+def test_retry_without_tls_does_not_turn_an_outage_into_a_refusal() -> None:
+    outage = asyncpg.ProtocolViolationError("client_login_timeout (server down)")
+    with pytest.raises(asyncpg.ProtocolViolationError, match="server down"), recognize_refusals():
+        raise asyncpg.ProtocolViolationError("SSL required") from outage

@@ -182,3 +182,26 @@ async def test_first_start_warns_only_if_the_node_will_not_build_the_sync_indexe
                 assert [item for item in caplog.records if item.levelno >= logging.WARNING] == []
             else:
                 assert "run `metastore-proxy migrate`" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("role", "query", "flags"),
+    [
+        (Role.READ_REPLICA, "pgbouncer=true", PostgresFlags()),
+        (
+            Role.METASTORE,
+            "options[default_transaction_read_only]=on",
+            PostgresFlags(skip_migrations=True),
+        ),
+        (Role.METASTORE, "", PostgresFlags(read_only=True, skip_migrations=True)),
+    ],
+    ids=["pooler", "server setting", "node setting"],
+)
+async def test_connection_is_reported_as_read_only_whatever_the_cause(
+    clean_database: ScratchDatabase, role: Role, query: str, flags: PostgresFlags
+) -> None:
+    uri = f"{clean_database.primary_uri}?{query}"
+    config = with_uri(local_config("node", role, gossip=False), uri)
+    async with running(msgspec.structs.replace(config, postgres=flags), is_ready=False) as node:
+        connection = await until(lambda: node.status.read().connection)
+    assert connection.is_read_only

@@ -25,8 +25,6 @@ from tests.support.local import address, local_config, running, with_uri
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
-
 CANCEL_REQUEST = struct.pack("!ii", 16, 80877102)
 IS_BLOCKED = "wait_event_type = 'Lock'"
 LOCK_TABLES = "LOCK indexes, splits, kv, _sqlx_migrations"
@@ -83,6 +81,7 @@ OPERATIONS: dict[str, Callable[[Database], Coroutine[Any, Any, object]]] = {
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
+@pytest.mark.slow
 async def test_canceled_operation_leaves_no_waiting_session(
     migrated_database: ScratchDatabase, pooler: Network, operation: str
 ) -> None:
@@ -101,6 +100,7 @@ async def test_canceled_operation_leaves_no_waiting_session(
 
 
 @pytest.mark.parametrize("role", [Role.METASTORE, Role.READ_REPLICA])
+@pytest.mark.slow
 async def test_background_work_leaves_no_waiting_session(
     migrated_database: ScratchDatabase, pooler: Network, role: Role
 ) -> None:
@@ -125,6 +125,7 @@ async def test_background_work_leaves_no_waiting_session(
     [b"check_interval = '-1'", b"check_unknown_ = '1s'"],
     ids=["invalid value", "unknown setting"],
 )
+@pytest.mark.slow
 async def test_nodes_work_if_the_server_rejects_the_setting(
     migrated_database: ScratchDatabase, pooler: Network, replacement: bytes
 ) -> None:
@@ -146,6 +147,7 @@ async def test_nodes_work_if_the_server_rejects_the_setting(
             await wait_until_cached(address(replica), uid, 3)
 
 
+@pytest.mark.slow
 async def test_setting_reaches_neither_other_clients_nor_direct_connections(
     migrated_database: ScratchDatabase,
 ) -> None:
@@ -160,6 +162,7 @@ async def test_setting_reaches_neither_other_clients_nor_direct_connections(
         assert await QueryRunner(direct, writes=True).fetchval(SHOW_INTERVAL) == "0"
 
 
+@pytest.mark.slow
 async def test_heartbeat_writer_that_freezes_before_its_commit_does_not_block_others(
     migrated_database: ScratchDatabase, pooler: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,3 +182,33 @@ async def test_heartbeat_writer_that_freezes_before_its_commit_does_not_block_ot
         # Replica nodes consider themselves stale after this long.
         await migrated_database.execute("SET lock_timeout = '10s'; LOCK kv")
         writer.cancel()
+
+
+@pytest.mark.parametrize("operation", ["schema check", "index check", "migration"])
+async def test_closed_connection_ends_its_statement_without_an_actual_pooler(
+    clean_database: ScratchDatabase, operation: str
+) -> None:
+    scratch = clean_database
+    async with (
+        Network(f"{scratch.primary_uri}?pgbouncer=true&sslmode=disable").run() as network,
+        scratch.pair.primary.connection(scratch.name) as locker,
+        locker.transaction(),
+    ):
+        # Check every 10 ms instead of every second.
+        network.rewrite_request = lambda data: data.replace(b"interval = '1s'", b"interval = '10'")
+        database = database_at(network.uri)
+        await locker.execute(LOCK_TABLES)
+        task = asyncio.create_task(OPERATIONS[operation](database))
+        await until(lambda: count_sessions(scratch, IS_BLOCKED))
+        for connection in database.connector.open_connections:
+            connection.terminate()
+        await asyncio.gather(task, return_exceptions=True)
+        await wait_until_unblocked(scratch)
+
+
+async def test_rejected_setting_is_left_out(clean_database: ScratchDatabase) -> None:
+    uri = f"{clean_database.primary_uri}?pgbouncer=true&sslmode=disable"
+    async with Network(uri).run() as network:
+        network.rewrite_request = lambda data: data.replace(b"interval = '1s'", b"interval = '-1'")
+        async with opened(network.uri) as database:
+            assert await QueryRunner(database).fetchval(SHOW_INTERVAL) == "0"

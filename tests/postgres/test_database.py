@@ -15,6 +15,7 @@ import pytest
 from proxy import errors
 from proxy.config import PoolSettings
 from proxy.postgres import Database, QueryRunner
+from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.cursors import FetchBatch, open_cursor
 from proxy.postgres.errors import CONNECTION_LOST, to_metastore_error
 from proxy.postgres.pool import PoolStats
@@ -386,3 +387,53 @@ class TestLifecycle:
                     await until(lambda: database.pool.stats().waiting == 1)
                 await waiting
         assert "slow to acquire a database connection" in caplog.text
+
+
+class TestPoolerFlag:
+    """What `pgbouncer=true` changes in a node's transactions. This needs no actual pooler."""
+
+    @pytest.fixture
+    async def connection(self, clean_database: ScratchDatabase) -> AsyncIterator[TrackedConnection]:
+        connection = await database_at(f"{clean_database.primary_uri}?pgbouncer=true").connect()
+        yield connection
+        connection.terminate()
+
+    @pytest.mark.parametrize("is_restarted", [False, True])
+    async def test_settings_last_for_one_transaction(
+        self, connection: TrackedConnection, is_restarted: bool
+    ) -> None:
+        expected = {
+            "client_connection_check_interval": "1s",
+            "idle_in_transaction_session_timeout": "1min",
+            "row_security": "off",
+            "transaction_read_only": "on",
+        }
+
+        async def settings() -> dict[str, str]:
+            return {name: await connection.fetchval(f"SHOW {name}") for name in expected}
+
+        async with connection.transaction_if_pooled():
+            if is_restarted:
+                assert await connection.fetch_if_allowed("SELECT no_such_function()") is None
+            assert await settings() == expected
+        assert not (await settings()).items() & expected.items()
+
+    async def test_nested_block_does_not_commit(self, connection: TrackedConnection) -> None:
+        async with connection.transaction_if_pooled():
+            async with connection.transaction_if_pooled():
+                pass
+            assert connection.is_in_transaction()
+
+    async def test_failed_block_rolls_back(self, connection: TrackedConnection) -> None:
+        with pytest.raises(asyncpg.DivisionByZeroError):
+            async with connection.transaction_if_pooled():
+                await connection.execute("SELECT 1 / 0")
+        assert await connection.fetchval("SELECT 1") == 1
+
+    async def test_canceled_block_closes_the_connection(
+        self, connection: TrackedConnection
+    ) -> None:
+        with pytest.raises(asyncio.CancelledError):
+            async with connection.transaction_if_pooled():
+                raise asyncio.CancelledError
+        assert connection.is_closed()

@@ -210,6 +210,18 @@ async def test_lag_is_read_in_each_transaction_behind_a_pooler(
     assert present(seen[2]).is_estimate
 
 
+async def test_pooler_flag_keeps_a_read_from_using_a_remembered_lag(
+    clean_database: ScratchDatabase,
+) -> None:
+    seen: list[Freshness | None] = []
+    async with opened(f"{clean_database.primary_uri}?pgbouncer=true", read_only=True) as database:
+        checked = QueryRunner(database, lag_check=LagCheck(600.0, seen.append))
+        for age in (0.0, 60.0):
+            await write_heartbeat(clean_database, age)
+            await checked.fetchval("SELECT 1")
+    assert present(seen[0]).as_of > present(seen[1]).as_of + 30
+
+
 async def test_skew_belongs_to_one_server_and_ends_when_the_clock_is_corrected(
     migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -107,3 +107,17 @@ async def test_missing_write_privilege_is_a_warning_that_names_the_grant(
 )
 def test_malformed_heartbeat_is_ignored(value: str | None) -> None:
     assert HeartbeatRow(value, 0.0, False, "").heartbeat is None
+
+
+async def test_pooled_write_commits_and_has_a_short_idle_timeout(
+    migrated_database: ScratchDatabase,
+) -> None:
+    await migrated_database.execute(
+        "ALTER TABLE kv ADD idle_timeout text"
+        " DEFAULT current_setting('idle_in_transaction_session_timeout')"
+    )
+    database = database_at(f"{migrated_database.primary_uri}?pgbouncer=true")
+    with closing(HeartbeatPublisher(database, WRITER, interval=1)) as publisher:
+        await publisher.beat()
+    query = "SELECT idle_timeout FROM kv WHERE key = $1"
+    assert await migrated_database.value(query, HEARTBEAT_KEY) == "3s"

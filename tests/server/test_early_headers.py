@@ -27,8 +27,6 @@ from tests.support.plain import PlainClient, stream_method
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
-
 # Long enough for early headers to arrive, if any are sent.
 SILENCE_SECONDS = 0.6
 
@@ -72,6 +70,7 @@ async def has_headers(stream: SplitStream, timeout: float = 10) -> bool:
 
 
 @pytest.mark.parametrize("role", list(Role))
+@pytest.mark.slow
 async def test_every_role_sends_the_headers_of_a_slow_list(
     migrated_database: ScratchDatabase, role: Role
 ) -> None:
@@ -141,6 +140,7 @@ async def test_node_takes_over_the_retries_of_a_searcher(
 
 
 @pytest.mark.parametrize("timeout", [None, 60], ids=["Quickwit", "with a deadline"])
+@pytest.mark.slow
 async def test_only_the_first_message_of_a_searchers_list_has_a_timeout(
     monkeypatch: pytest.MonkeyPatch, timeout: float | None
 ) -> None:
@@ -170,6 +170,7 @@ async def test_only_the_first_message_of_a_searchers_list_has_a_timeout(
             assert await stuck.read() == b""
 
 
+@pytest.mark.slow
 async def test_immediate_failure_is_left_to_the_searcher(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(early_headers, "HEADER_DELAY_SECONDS", 5)
     async with routed() as (primary, client, _):
@@ -179,6 +180,7 @@ async def test_immediate_failure_is_left_to_the_searcher(monkeypatch: pytest.Mon
             await start_list(client).read()
 
 
+@pytest.mark.slow
 async def test_headers_are_withheld_while_the_backend_is_unresponsive() -> None:
     async with routed() as (primary, client, _):
         primary.replication = hang
@@ -189,6 +191,7 @@ async def test_headers_are_withheld_while_the_backend_is_unresponsive() -> None:
         stream.cancel()
 
 
+@pytest.mark.slow
 async def test_headers_are_withheld_while_the_database_is_unresponsive() -> None:
     async with dedicated_cluster() as cluster:
         node = cluster.add_metastore()
@@ -201,6 +204,7 @@ async def test_headers_are_withheld_while_the_database_is_unresponsive() -> None
             assert not (await read_listing(stream)).split_ids
 
 
+@pytest.mark.slow
 async def test_burst_of_slow_lists_waits_instead_of_failing() -> None:
     async with routed(fallback_concurrency=4, replicas=("127.0.0.1:1",)) as (primary, client, _):
         streams = [start_list(client) for _ in range(6)]
@@ -210,6 +214,7 @@ async def test_burst_of_slow_lists_waits_instead_of_failing() -> None:
         assert [await stream.read() for stream in streams] == [b""] * 6
 
 
+@pytest.mark.slow
 async def test_simultaneous_lists_beyond_the_database_limit_wait(
     migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -233,6 +238,7 @@ async def test_simultaneous_lists_beyond_the_database_limit_wait(
             assert len(listing.split_ids) == 3
 
 
+@pytest.mark.slow
 async def test_canceled_lists_return_their_quota() -> None:
     async with routed(fallback_concurrency=2) as (_, client, _):
         for _ in range(3):
@@ -241,6 +247,7 @@ async def test_canceled_lists_return_their_quota() -> None:
             stream.cancel()
 
 
+@pytest.mark.slow
 async def test_list_with_early_headers_outlasts_an_overload_of_one_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

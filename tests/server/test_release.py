@@ -8,6 +8,7 @@ A leak has no effect until a limit is used up, so these tests read the counters 
 from __future__ import annotations
 
 import asyncio
+import threading
 from contextlib import suppress
 
 import grpc
@@ -160,3 +161,29 @@ async def test_canceled_health_watch() -> None:
         await until(lambda: server.health._watcher_count == 1)
         watch.cancel()
         await until(lambda: server.health._watcher_count == 0)
+
+
+async def test_canceled_check_keeps_its_budget_until_its_thread_ends(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    has_started = threading.Event()
+    may_end = threading.Event()
+
+    def check_structure(*_: object) -> int:
+        has_started.set()
+        may_end.wait(20)
+        raise errors.InvalidArgument("injected")
+
+    monkeypatch.setattr(large_requests, "check_structure", check_structure)
+    admission = large_requests.LargeRequestAdmission(20 * MIB)
+    check = asyncio.create_task(admission.check(RPCS["ListSplits"], bytes(MIB)))
+    await until(has_started.is_set)
+    # A shutdown can cancel a call that its caller has already canceled.
+    for _ in range(2):
+        check.cancel()
+        await asyncio.wait([check], timeout=0.02)
+    used_while_running = admission._budget.used
+    may_end.set()
+    with pytest.raises(asyncio.CancelledError):
+        await check
+    assert (used_while_running, admission._budget.used) == (MIB, 0)

@@ -146,9 +146,8 @@ async def test_all_writes_to_a_locked_index_leave_room_for_others(writer: Writer
         )
 
 
-@pytest.mark.slow
 async def test_writes_to_many_indexes_wait_and_leave_a_connection_for_reads(writer: Writer) -> None:
-    uids = [await writer.create_index(f"locked-{number}") for number in range(50)]
+    uids = [await writer.create_index(f"locked-{number}") for number in range(12)]
 
     async def are_writes_blocked() -> bool:
         return await writer.count_lock_waiters() == 9
@@ -158,7 +157,6 @@ async def test_writes_to_many_indexes_wait_and_leave_a_connection_for_reads(writ
         await writer.call("IndexMetadata", index_id="locked-0")
 
 
-@pytest.mark.slow
 async def test_janitor_does_not_block_publishes_to_the_same_index(writer: Writer) -> None:
     uid = await writer.create_index()
     await writer.stage_and_publish(uid, *names(12))
@@ -220,7 +218,6 @@ async def test_draining_node_finishes_its_waiting_writes(writer: Writer) -> None
     assert len(await writer.states()) == 30
 
 
-@pytest.mark.slow
 async def test_slow_lists_leave_a_connection_for_other_calls(writer: Writer) -> None:
     # With early headers, a single searcher can start this many.
     lists = (writer.split_ids(limit=10) for _ in range(16))
@@ -345,3 +342,18 @@ async def test_write_that_times_out_in_the_queue_frees_its_place(
             with pytest.raises(errors.Db, match="timed out"):
                 await take_turn(queues, new_call(size=MIB, timeout=0.01))
     await take_turn(queues, new_call(timeout=1))
+
+
+async def test_busy_queues_leave_a_third_of_the_connections_to_other_indexes() -> None:
+    queues = new_queues(connections=9)
+    started = []
+
+    async def write(index_id: str) -> None:
+        async with queues.admit(new_call(index_id)):
+            started.append(index_id)
+            await asyncio.sleep(0)
+
+    tasks = [asyncio.create_task(write(index_id)) for index_id in "aaaaabbbbbcdef"]
+    await asyncio.sleep(0)
+    assert "".join(started) == "aaaabbcde"
+    await asyncio.gather(*tasks)
