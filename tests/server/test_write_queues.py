@@ -146,8 +146,11 @@ async def test_all_writes_to_a_locked_index_leave_room_for_others(writer: Writer
         )
 
 
-async def test_writes_to_many_indexes_wait_and_leave_a_connection_for_reads(writer: Writer) -> None:
-    uids = [await writer.create_index(f"locked-{number}") for number in range(12)]
+@pytest.mark.parametrize("indexes", [12, pytest.param(50, marks=pytest.mark.slow)])
+async def test_writes_to_many_indexes_wait_and_leave_a_connection_for_reads(
+    writer: Writer, indexes: int
+) -> None:
+    uids = [await writer.create_index(f"locked-{number}") for number in range(indexes)]
 
     async def are_writes_blocked() -> bool:
         return await writer.count_lock_waiters() == 9
