@@ -10,8 +10,10 @@ SELECT
     ARRAY(
         SELECT (shard_id, publish_position_inclusive, publish_token)
         FROM shards
-        -- Refer to the locked row instead of $1, so that no shard can be locked before the index.
-        WHERE shards.index_uid = locked_index.index_uid AND source_id = $2 AND shard_id = ANY($3::text[])
+        -- Compare with $1, because the planner cannot estimate a value from the locked row.
+        WHERE shards.index_uid = $1 AND source_id = $2 AND shard_id = ANY($3::text[])
+            -- This is always true, but no shard can be locked before the index's row is.
+            AND locked_index.index_uid IS NOT NULL
         ORDER BY shard_id
         FOR UPDATE
     ) AS shards
