@@ -33,6 +33,7 @@ from proxy.postgres.parameters import APPLICATION_NAME, load_connect_arguments, 
 from proxy.postgres.queries import read_query
 from proxy.postgres.server_selection import DatabaseServer, ServerSelector, SupersededServerError
 from proxy.redaction import redact, redact_words
+from proxy.routing.freshness import is_stale
 
 # Minimum interval between login attempts while the server rejects them, or is superseded.
 LOGIN_BACKOFF_SECONDS: Final = 1.0
@@ -41,9 +42,13 @@ MISSING_DATABASE_BACKOFF_SECONDS: Final = 0.001
 # While the URI's credentials or database stay invalid, the interval doubles up to this.
 MAX_LOGIN_BACKOFF_SECONDS: Final = 10.0
 CLOSE_TIMEOUT_SECONDS: Final = 2.0
-# How often a new connection checks where the URI leads, with one host and with several.
+# The longest interval between the logins that check where the URI leads.
 FOLLOW_INTERVAL_SECONDS: Final = 5.0
-MULTI_HOST_FOLLOW_INTERVAL_SECONDS: Final = 1.8
+# How often several hosts are compared, which takes a login to each of them.
+COMPARISON_INTERVAL_SECONDS: Final = 1.8
+# The same for a settled reader. Only a comparison reveals a newer timeline on another host, and it
+# must look up that host's name well within `event_loop.MAX_ADDRESS_AGE_SECONDS`.
+SETTLED_COMPARISON_INTERVAL_SECONDS: Final = 30.0
 
 log = logging.getLogger(__name__)
 
@@ -76,6 +81,7 @@ class Connector:
         )
         self.unavailable_at = 0.0
         self.uri = uri
+        self._meter = meter
         self._login_timeout = settings.acquire_timeout
         self._max_lifetime = settings.max_lifetime
         self._read_only = read_only
@@ -149,20 +155,24 @@ class Connector:
     async def follow_uri(self, on_result: Callable[[errors.Connection | None], None]) -> None:
         """Keep opening new connections to notice that the URI leads elsewhere. Never returns.
 
+        With several hosts, a writer compares all of them on each attempt. A reader on a healthy
+        standby mostly logs in to that host alone, to spare the primary database.
+
         Args:
             on_result: Called after each attempt, with its error if it failed.
         """
-        is_multi_host = len(self.uri.hosts) > 1
-        interval = MULTI_HOST_FOLLOW_INTERVAL_SECONDS if is_multi_host else FOLLOW_INTERVAL_SECONDS
+        comparison_due_at = time.monotonic() + SETTLED_COMPARISON_INTERVAL_SECONDS
         while True:
-            # Jitter keeps a round-robin balancer from always assigning the same server.
-            await asyncio.sleep(interval * random.uniform(0.8, 1.0))
+            await self._wait_for_next_login(comparison_due_at)
+            reselect = not self._is_settled() or time.monotonic() >= comparison_due_at
             try:
-                await self.check_login(reselect=True)
+                await self.check_login(reselect=reselect)
             except errors.Connection as error:
                 on_result(error)
             else:
                 on_result(None)
+            if reselect:
+                comparison_due_at = time.monotonic() + SETTLED_COMPARISON_INTERVAL_SECONDS
 
     async def check_login(self, *, reselect: bool = False) -> None:
         """Open a connection and close it again.
@@ -187,6 +197,29 @@ class Connector:
             yield
         except (*DRIVER_ERRORS, ValueError) as error:
             raise errors.Connection(self.describe_failure(error)) from error
+
+    async def _wait_for_next_login(self, comparison_due_at: float) -> None:
+        """Wait for the regular interval, or only until several hosts need to be compared."""
+        interval = _with_jitter(FOLLOW_INTERVAL_SECONDS)
+        if len(self.uri.hosts) == 1:
+            await asyncio.sleep(interval)
+            return
+        deadline = min(time.monotonic() + interval, comparison_due_at)
+        while (remaining := deadline - time.monotonic()) > 0:
+            await asyncio.sleep(min(remaining, _with_jitter(COMPARISON_INTERVAL_SECONDS)))
+            if not self._is_settled():
+                return
+
+    def _is_settled(self) -> bool:
+        """Return whether the current host is a standby that gives no reason to look for another."""
+        has_diverged = self._meter.missing_split is not None
+        if not self.selector.is_on_standby or self._last_error is not None or has_diverged:
+            return False
+        latest = max(
+            self.open_connections, key=lambda connection: connection.measured_at, default=None
+        )
+        freshness = None if latest is None else latest.freshness
+        return not is_stale(freshness, self._meter.lag_threshold, time.monotonic())
 
     async def _dial(
         self, application_name: str, command_timeout: float | None, uri: PostgresUri
@@ -243,6 +276,11 @@ class Connector:
             elif is_writable and server.info.is_read_only and connection.acquired_at is None:
                 # A session keeps the `ALTER DATABASE` settings that it started with.
                 connection.terminate()
+
+
+def _with_jitter(seconds: float) -> float:
+    """Shorten an interval at random, or a round-robin balancer could always assign one server."""
+    return seconds * random.uniform(0.8, 1.0)
 
 
 def _backoff_after(error: Exception, previous_seconds: float) -> float:

@@ -213,6 +213,11 @@ class ServerSelector:
         self._login_timeout = timeout
 
     @property
+    def is_on_standby(self) -> bool:
+        """Whether the current server was a standby at its last login."""
+        return self._current is not None and self._current.info.in_recovery
+
+    @property
     def login_seconds(self) -> float:
         """How long the current server's last login took, or 0 if there has been none."""
         return 0.0 if self._current is None else self._current.login_seconds
