@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.cli.progress import ProgressDisplay
 from proxy.cli.terminal import print_lines
-from proxy.config import config_path, load_config
+from proxy.config import ConfigError, config_path, load_config
 from proxy.errors import UPGRADE_HINT
 from proxy.postgres import Database, migrations
 from proxy.postgres.migrations import DeferredOutcome
@@ -19,6 +19,7 @@ async def apply_migrations(config_file: str | None, *, from_0_8: bool) -> int:
     with ProgressDisplay() as display:
         # The display wraps standard error, so that log lines appear above the progress bar.
         configure_logs(config.proxy.log_format, config.proxy.log_level, config.secrets)
+        await _reject_unrelated_hosts(database)
         applied = await migrations.apply(
             database,
             lock=not config.postgres.skip_migration_locking,
@@ -29,6 +30,22 @@ async def apply_migrations(config_file: str | None, *, from_0_8: bool) -> int:
         outcome = await migrations.apply_deferred(database, on_progress=display.update)
         display.print(f"deferred migrations: {outcome.value}")
     return 1 if outcome is DeferredOutcome.FAILED else 0
+
+
+async def _reject_unrelated_hosts(database: Database) -> None:
+    """Raise `ConfigError` if the URI lists a standby that belongs to another primary.
+
+    A replica node with such a URI reads from the standby, so its healthy status says nothing about
+    the database that would be migrated. Nodes accept the URI, because it is normal in a recovery.
+    """
+    if len(database.uri.hosts) == 1:
+        return
+    await database.connector.check_login()
+    if len(database.connector.selector.timelines.system_ids) > 1:
+        raise ConfigError(
+            "the hosts in `metastore_uri` belong to different PostgreSQL clusters: list only "
+            "Quickwit's primary database and its standbys"
+        )
 
 
 async def check_schema(config_file: str | None) -> int:

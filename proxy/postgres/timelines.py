@@ -16,6 +16,11 @@ class Timelines:
         self._by_incarnation: dict[str, int] = {}
         self._newest_by_system: dict[str | None, int] = {}
 
+    @property
+    def system_ids(self) -> set[str]:
+        """The system identifiers that have been seen."""
+        return {system_id for system_id in self._newest_by_system if system_id is not None}
+
     def record(self, server: ServerInfo, heartbeat: Heartbeat | None = None) -> None:
         """Record what a new connection has found.
 

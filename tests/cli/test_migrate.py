@@ -13,6 +13,7 @@ from tests.cli.conftest import Run
 from tests.postgres.support import database_at
 from tests.support.local import local_config
 from tests.support.postgres import ScratchDatabase
+from tests.support.processes import PostgresPair
 
 
 async def test_migrate_creates_the_schema_and_is_idempotent(
@@ -116,3 +117,17 @@ async def test_inaccessible_home_is_ignored(
     monkeypatch.setenv("QW_METASTORE_URI", fresh_database.primary_uri)
     status, _, err = await run("migrate")
     assert status == 0, err
+
+
+async def test_primary_that_does_not_belong_to_the_listed_standby_is_left_alone(
+    pg: PostgresPair, dedicated_pair: PostgresPair, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other = dedicated_pair.primary
+    await other.execute(f"ALTER ROLE postgres PASSWORD '{pg.password}'")
+    dedicated_pair.password = pg.password
+    uri = other.uri().replace("@", f"@127.0.0.1:{pg.standby.port},")
+    monkeypatch.setenv("QW_METASTORE_URI", uri)
+    status, _, err = await run("migrate")
+    assert await other.value("SELECT to_regclass('_sqlx_migrations')") is None
+    assert status != 0
+    assert "`metastore_uri` belong to different PostgreSQL clusters" in err
