@@ -99,6 +99,10 @@ class Server:
         host = f"{self.name}.{self.namespace.name}"
         return f"postgresql://{user}:{PASSWORD}@{host}:5432/quickwit"
 
+    def query(self, database: str, statement: str) -> str:
+        """Run a statement as the superuser, and return its unaligned output."""
+        return self.namespace.execute(self.name, "psql", "-At", "-c", statement, database).strip()
+
     def stop(self) -> None:
         self.namespace.execute(self.name, "sh", "-c", "touch /data/stopped; pg_ctl stop -m fast")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from dataclasses import dataclass
 from typing import Final
@@ -20,13 +21,13 @@ from tests.kubernetes.cluster import (
 from tests.kubernetes.postgres import PASSWORD
 from tests.support.programs import find_program
 
-MAX_COMMANDS: Final = 5
+MAX_COMMANDS: Final = 6
 
 
 def read_commands(page: str) -> list[str]:
-    """Return the commands on a page that need a Kubernetes cluster."""
+    """Return the commands on a page that need a Kubernetes cluster, with their here-documents."""
     scripts = [block.text for block in blocks(ROOT / page) if "Kubernetes" in (block.needs or "")]
-    return "".join(scripts).replace("\\\n", "").splitlines()
+    return re.findall(r".+<<'EOF'\n(?s:.+?)\nEOF|.+", "".join(scripts).replace("\\\n", ""))
 
 
 def _find_in_guide(text: str) -> str:
@@ -71,9 +72,13 @@ class QuickStart:
         install = install.replace("registry.example.org/metastore-proxy", image["repository"])
         self._run(f"{install.replace('tag=dev', 'tag=' + image['tag'])} --timeout={timeout}s")
 
+    def create_sync_indexes(self) -> str:
+        """Follow step 3, and return the output."""
+        return self._run(read_commands("README.md")[3])
+
     def turn_setting_on(self) -> None:
-        """Follow step 3."""
-        self._upgrade_quickwit(read_commands("README.md")[3])
+        """Follow step 4."""
+        self._upgrade_quickwit(read_commands("README.md")[4])
 
     def turn_setting_off(self) -> None:
         """Follow the Kubernetes guide."""
@@ -83,13 +88,13 @@ class QuickStart:
         """Follow the production checklist, and return the output."""
         return self._run(create_users_script("primary", database))
 
-    def create_sync_indexes(self, database: str) -> None:
-        """Follow the production checklist."""
-        self._run(_fill_in_uri(_find_in_guide("metastore-proxy migrate"), database))
+    def create_sync_indexes_as_owner(self, database: str) -> str:
+        """Follow the Kubernetes guide, and return the output."""
+        return self._run(_fill_in_uri(_find_in_guide("metastore-proxy migrate"), database))
 
     def check_status(self) -> str:
-        """Follow step 4, and return the output."""
-        return self._run(read_commands("README.md")[4])
+        """Follow step 5, and return the output."""
+        return self._run(read_commands("README.md")[5])
 
     def _upgrade_quickwit(self, command: str) -> None:
         command = command.replace("quickwit --repo https://helm.quickwit.io", QUICKWIT_CHART)

@@ -40,6 +40,7 @@ MAX_CALL_SECONDS = 4
 KILL_MAIN_PROCESS = "import resource; resource.prlimit(1, resource.RLIMIT_CPU, (1, 1))"
 # Prints the file's inode and creation time.
 DESCRIBE_CACHE_FILE = "stat -c '%i %W' /quickwit/qwdata/metastore-proxy-cache/*.sqlite"
+MISSING_INDEX_WARNING = "a database index is missing"
 REVISIONS = itertools.count(1)
 
 
@@ -56,6 +57,18 @@ def seed_indexes(*index_ids: str) -> Values:
 def is_healthy(installation: Installation) -> bool:
     pods = installation.proxy.pods("read-replica")
     return all("No problems detected" in installation.status(pod) for pod in pods)
+
+
+def count_cache_requests(installation: Installation) -> tuple[int, int]:
+    """Return the hits and the misses of all replica pods."""
+    hits = 0
+    misses = 0
+    for pod in installation.proxy.pods("read-replica"):
+        output = installation.namespace.execute(pod, "metastore-proxy", "status", "--json")
+        cache = json.loads(output)["cache"]
+        hits += cache["hits"]
+        misses += sum(cache["misses"].values())
+    return hits, misses
 
 
 def wait_until_healthy(installation: Installation) -> None:
@@ -143,6 +156,12 @@ def test_first_install_on_the_wrong_database_fails(main: Installation) -> None:
         assert list(pods.values()) == [False, False]
         for pod in pods:
             assert "tables were never created" in main.namespace.kubectl("logs", pod)
+        # Without this privilege, even an unguarded `migrate` would change nothing.
+        main.primary.query("postgres", "GRANT CREATE ON SCHEMA public TO quickwit_owner")
+        with pytest.raises(CommandError, match="tables were never created"):
+            QuickStart(main.namespace).create_sync_indexes()
+        tables = "SELECT count(*) FROM pg_tables WHERE schemaname = 'public'"
+        assert main.primary.query("postgres", tables) == "0"
         main.proxy.uninstall()
         main.namespace.kubectl("delete", "secret", "metastore-proxy")
 
@@ -160,6 +179,8 @@ def test_first_install_on_the_database_of_another_cluster_fails(
         assert list(pods.values()) == [False, False]
         for pod in pods:
             assert f"of index `{INDEX_ID}:" in main.namespace.kubectl("logs", pod)
+        with pytest.raises(CommandError, match="is not following the primary database"):
+            QuickStart(main.namespace).create_sync_indexes()
         main.proxy.uninstall()
         main.namespace.kubectl("delete", "secret", "metastore-proxy")
 
@@ -168,6 +189,9 @@ def test_quick_start(main: Installation) -> None:
     quick_start = QuickStart(main.namespace)
     with main.phase("installation"):
         quick_start.install("quickwit")
+        output = quick_start.create_sync_indexes()
+        assert MISSING_INDEX_WARNING in output
+        assert output.endswith("deferred migrations: applied\n")
         status = quick_start.check_status()
         assert "quickwit-metastore" in status
         assert "no searcher has used a replica node yet" in status
@@ -175,7 +199,15 @@ def test_quick_start(main: Installation) -> None:
     with main.phase("use_metastore_read_replica (Quickwit restarts)", may_fail=True):
         quick_start.turn_setting_on()
         main.quickwit.flags = [recipe("read-replica")]
-    assert "Searches are served by 2 replica nodes" in quick_start.check_status()
+    status = quick_start.check_status()
+    assert "Searches are served by 2 replica nodes" in status
+    assert MISSING_INDEX_WARNING not in status
+    hits, misses = count_cache_requests(main)
+    main.keep_searching(2)
+    later_hits, later_misses = count_cache_requests(main)
+    assert later_hits > hits
+    assert later_misses == misses
+    wait_until_healthy(main)
 
 
 def test_turning_the_setting_off_and_on_restarts_only_the_searchers(main: Installation) -> None:
@@ -188,17 +220,12 @@ def test_turning_the_setting_off_and_on_restarts_only_the_searchers(main: Instal
         )
 
     def are_replica_nodes_used() -> bool:
-        def count_hits() -> list[int]:
-            command = ("metastore-proxy", "status", "--json")
-            outputs = [main.namespace.execute(pod, *command) for pod in replica_pods]
-            return [json.loads(output)["cache"]["hits"] for output in outputs]
-
-        hits = count_hits()
+        hits, _ = count_cache_requests(main)
         main.keep_searching(2)
-        return count_hits() != hits
+        later_hits, _ = count_cache_requests(main)
+        return later_hits != hits
 
     quick_start = QuickStart(main.namespace)
-    replica_pods = main.proxy.pods("read-replica")
     pods = other_pods()
     assert main.quickwit.pods("indexer")
     with main.phase("turning the setting off (the searchers restart)", may_fail=True):
@@ -212,13 +239,21 @@ def test_turning_the_setting_off_and_on_restarts_only_the_searchers(main: Instal
 
 def test_production_checklist(main: Installation) -> None:
     """Persistent volumes are left out, because not every cluster can provision them."""
-    with main.phase("read-only user, sync indexes and heartbeat"):
+    with main.phase("read-only user and heartbeat"):
         quick_start = QuickStart(main.namespace)
         assert "The users have access" in quick_start.create_users("quickwit")
-        quick_start.create_sync_indexes("quickwit")
         main.create_secret()
         main.proxy.upgrade({"heartbeat": {"enabled": True}})
         wait_until_healthy(main)
+
+
+def test_pods_with_a_read_only_user_need_the_owners_uri(main: Installation) -> None:
+    quick_start = QuickStart(main.namespace)
+    main.primary.query("quickwit", "DROP INDEX metastore_proxy_splits_staged_idx")
+    with pytest.raises(CommandError):
+        quick_start.create_sync_indexes()
+    assert "deferred migrations: applied" in quick_start.create_sync_indexes_as_owner("quickwit")
+    wait_until_healthy(main)
 
 
 def test_rollout(main: Installation) -> None:
