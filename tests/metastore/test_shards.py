@@ -61,9 +61,9 @@ async def test_publish_reads_only_its_own_shards_of_a_large_source(runner: Query
         "SELECT array_agg(md5(n::text)) FROM generate_series(1, 100) AS n"
     )
     sql = f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {LOCK_WITH_SHARDS}"
-    [result] = json.loads(await runner.fetchval(sql, UID, "sqs", shard_ids))
+    [result] = json.loads(str(await runner.fetchval(sql, UID, "sqs", shard_ids)))
     pages = result["Plan"]["Shared Hit Blocks"] + result["Plan"]["Shared Read Blocks"]
-    assert pages < 10 * len(shard_ids)
+    assert pages < 1000
     # Without the UID, the planner expects one row. PostgreSQL 15 then scans the source, unlike 18.
     [lock] = (plan for plan in result["Plan"]["Plans"] if plan["Parent Relationship"] == "SubPlan")
     assert lock["Plan Rows"] > 10
