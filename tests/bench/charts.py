@@ -9,14 +9,19 @@ from typing import Final
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from tests.bench.report import LoadComparison, SearchCost
+from tests.bench.load_curves import LoadCurve, Replicas, Server
+from tests.bench.report import SearchCost
 
 CACHED: Final = "metastore-proxy, cached"
 UNCACHED: Final = "metastore-proxy, SQL"
 QUICKWIT: Final = "Quickwit's node"
-OUR_REPLICAS: Final = "metastore-proxy"
-QUICKWIT_REPLICAS: Final = "Quickwit's read replicas"
 COLORS: Final = {CACHED: "#0969da", UNCACHED: "#80b8f0", QUICKWIT: "#8c959f"}
+DEPLOYMENT_LINES: Final = {
+    Replicas.NONE: ("No replica nodes", "#bc4c00", "s--"),
+    Replicas.QUICKWIT: ("Two of Quickwit's read replicas", COLORS[QUICKWIT], "^-"),
+    Replicas.PROXY: ("Two metastore-proxy replica nodes", COLORS[CACHED], "o-"),
+}
+SERVER_TITLES: Final = {Server.PRIMARY: "Primary database", Server.STANDBY: "Standby"}
 STYLE: Final = {
     "axes.spines.right": False,
     "axes.spines.top": False,
@@ -34,29 +39,31 @@ def draw_search_costs(costs: Sequence[SearchCost], directory: Path) -> None:
         _scaling_chart(costs).savefig(directory / "scaling.png", dpi=160)
 
 
-def draw_database_load(comparisons: Sequence[LoadComparison], directory: Path) -> None:
-    """Write `database-load.png`."""
+def draw_database_load(curves: Sequence[LoadCurve], directory: Path) -> None:
+    """Write `database-load.png`, which shows the first kind of search."""
+    shown = [curve for curve in curves if curve.search == curves[0].search]
     with mpl.rc_context(STYLE):
-        _database_load_chart(comparisons).savefig(directory / "database-load.png", dpi=160)
+        _database_load_chart(shown).savefig(directory / "database-load.png", dpi=160)
 
 
-def _database_load_chart(comparisons: Sequence[LoadComparison]) -> Figure:
+def _database_load_chart(curves: Sequence[LoadCurve]) -> Figure:
     figure = Figure(figsize=(9, 3.8), layout="constrained")
-    figure.suptitle("PostgreSQL's load with two replica nodes (lower is better)", weight="bold")
-    panels = figure.subplots(ncols=len(comparisons), sharey=True)
-    for axes, comparison in zip(panels, comparisons, strict=True):
-        for name, color, loads in (
-            (QUICKWIT_REPLICAS, COLORS[QUICKWIT], comparison.quickwit),
-            (OUR_REPLICAS, COLORS[CACHED], comparison.proxy),
-        ):
+    title = f"PostgreSQL's load while searching the {curves[0].search} (lower is better)"
+    figure.suptitle(title, weight="bold")
+    panels = figure.subplots(ncols=len(Server), sharey=True)
+    for axes, server in zip(panels, Server, strict=True):
+        by_replicas = {curve.replicas: curve for curve in curves if curve.server is server}
+        for replicas, (label, color, style) in DEPLOYMENT_LINES.items():
+            loads = by_replicas[replicas].cpu_percent
             axes.plot(
-                list(loads), list(loads.values()), "o-", color=color, label=name, clip_on=False
+                list(loads), list(loads.values()), style, color=color, label=label, clip_on=False
             )
-        if (rate := comparison.break_even_rate) is not None:
+        rate = by_replicas[Replicas.PROXY].break_even_rate(by_replicas[Replicas.QUICKWIT])
+        if server is Server.STANDBY and rate is not None:
             axes.axvline(rate, color="black", linestyle=":", linewidth=1)
-            label = f"  Break-even: {rate:.2g} per second"
+            label = f"  Break-even: {rate:.0f} per second"
             axes.text(rate, 0.94, label, fontsize=9, transform=axes.get_xaxis_transform())
-        axes.set_title(f"Searching the {comparison.search}")
+        axes.set_title(SERVER_TITLES[server])
         axes.set_xlabel("Searches per second")
         axes.set_xlim(left=0)
         axes.margins(y=0.15)
@@ -64,7 +71,7 @@ def _database_load_chart(comparisons: Sequence[LoadComparison]) -> Figure:
     panels[0].set_ylabel("Database CPU (% of one core)")
     panels[0].set_ylim(bottom=0)
     handles, labels = panels[0].get_legend_handles_labels()
-    figure.legend(handles, labels, loc="outside lower center", ncols=2, frameon=False)
+    figure.legend(handles, labels, loc="outside lower center", ncols=len(Replicas), frameon=False)
     return figure
 
 

@@ -8,13 +8,13 @@ import re
 import sysconfig
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
-from itertools import pairwise
 from pathlib import Path
 
 import msgspec
 from rich.console import Console
 
 from proxy import __version__
+from tests.bench.load_curves import LoadCurve
 from tests.bench.sizes import IS_SMOKE_RUN
 
 console = Console(highlight=False, markup=False, soft_wrap=True)
@@ -75,41 +75,13 @@ class SearchCost:
     response_bytes: int
 
 
-@dataclass(frozen=True)
-class LoadComparison:
-    """The database's CPU use at each sustained rate of one kind of search.
-
-    Attributes:
-        quickwit: Percent of one core by searches per second, with Quickwit's read replicas.
-        proxy: The same with our replica nodes.
-    """
-
-    search: str
-    quickwit: dict[int, float]
-    proxy: dict[int, float]
-
-    @property
-    def savings(self) -> dict[int, float]:
-        """The net saving in percent of one core, at each rate that both sides sustained."""
-        rates = sorted(self.quickwit.keys() & self.proxy.keys())
-        return {rate: self.quickwit[rate] - self.proxy[rate] for rate in rates}
-
-    @property
-    def break_even_rate(self) -> float | None:
-        """The interpolated rate at which the saving becomes positive, or None if it never does."""
-        for (low_rate, low), (high_rate, high) in pairwise(self.savings.items()):
-            if low <= 0 < high:
-                return low_rate + (high_rate - low_rate) * -low / (high - low)
-        return None
-
-
 @dataclass
 class Report:
     """The results of one suite, printed as they arrive."""
 
     results: list[Result] = field(default_factory=list)
     search_costs: list[SearchCost] = field(default_factory=list)
-    database_loads: list[LoadComparison] = field(default_factory=list)
+    database_loads: list[LoadCurve] = field(default_factory=list)
 
     def add(
         self, name: str, value: float, unit: str, *, limit: float | None = None, detail: str = ""
