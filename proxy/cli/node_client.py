@@ -152,7 +152,9 @@ async def find_grpc_address(node: Target, config: NodeConfig) -> Target:
     candidate = Target(node.host, expected.grpc_port, node.has_dns_scheme)
     actual = await NodeClient(candidate, config).get_status()
     # Behind port forwarding, the port that the node reports can lead to an unrelated node.
-    if (actual.cluster_id, actual.node_id) != (expected.cluster_id, expected.node_id):
+    # A `dns:///` name stands for several nodes, of which each request can reach another.
+    is_other_node = actual.node_id != expected.node_id and not node.has_dns_scheme
+    if is_other_node or actual.cluster_id != expected.cluster_id:
         raise ConnectionError(
             f"{node} is the HTTP address of {expected.node_id}, but {candidate} leads to "
             f"{actual.node_id}: pass a gRPC address to --node"

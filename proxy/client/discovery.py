@@ -50,7 +50,8 @@ class Discovery:
         source: BackendSource | None,
         observer: ClientObserver,
     ) -> None:
-        self.has_dns_targets = any(target.has_dns_scheme for target in targets)
+        self._dns_targets = [target for target in targets if target.has_dns_scheme]
+        self.has_dns_targets = bool(self._dns_targets)
         self.has_seeds = BackendRole.UNKNOWN in targets.values()
         self.has_replicas = BackendRole.REPLICA in targets.values()
         self.dns_errors: dict[Target, str] = {}
@@ -62,7 +63,7 @@ class Discovery:
         self._members: Mapping[str, DiscoveredBackend] = {}
         self._cluster_problem: str | None = None
         self._has_warned = False
-        self._is_dns_pending = self.has_dns_targets
+        self._pending_names = set(self._dns_targets)
         self._is_query_pending = self.has_seeds
 
     async def open(self, on_change: Callable[[], None]) -> None:
@@ -81,12 +82,17 @@ class Discovery:
             await self._source.close()
         self._members = {}
         self.behind_router = {}
+        self._pending_names = set(self._dns_targets)
         self._is_query_pending = self.has_seeds
+
+    def is_resolving(self, role: BackendRole | None = None) -> bool:
+        """Return whether any name, or any with `role`, is still in its first DNS lookup."""
+        return any(role in (None, self._targets[target]) for target in self._pending_names)
 
     @property
     def is_complete(self) -> bool:
         """Whether the first round of DNS lookups and cluster queries has finished."""
-        return not self._is_dns_pending and not self._is_query_pending
+        return not self.is_resolving() and not self._is_query_pending
 
     @property
     def no_primary_reason(self) -> str:
@@ -131,13 +137,20 @@ class Discovery:
                 backends[target.address] = DiscoveredBackend(role)
         return backends
 
-    async def resolve_names(self) -> None:
-        """Resolve all `dns:///` targets concurrently."""
+    async def resolve_names(self, on_result: Callable[[], None]) -> None:
+        """Resolve all `dns:///` targets concurrently.
+
+        Args:
+            on_result: Called after each lookup, so that a slow name does not hold up the others.
+        """
+
+        async def resolve(target: Target) -> None:
+            await self._resolve(target)
+            self._pending_names.discard(target)
+            on_result()
+
         # gRPC's own resolver runs only after a disconnect, so it would never find newly added pods.
-        await asyncio.gather(
-            *(self._resolve(target) for target in self._targets if target.has_dns_scheme)
-        )
-        self._is_dns_pending = False
+        await asyncio.gather(*map(resolve, self._dns_targets))
 
     async def _resolve(self, target: Target) -> None:
         try:

@@ -214,10 +214,13 @@ class TopologyMonitor:
             wait_for_primaries=self._wait_for_primaries,
         )
 
+    def _is_connecting(self, role: BackendRole | None = None) -> bool:
+        """Like `Topology.is_connecting`, but include the backends that DNS has yet to name."""
+        return self.discovery.is_resolving(role) or self.topology.is_connecting(role)
+
     async def _wait_for_primaries(self) -> None:
         await self.wait_until(
-            lambda: not self.topology.is_connecting(BackendRole.PRIMARY),
-            self._options.settle_timeout,
+            lambda: not self._is_connecting(BackendRole.PRIMARY), self._options.settle_timeout
         )
 
     def _drain(self, watcher: BackendWatcher, timeout: float) -> None:
@@ -244,20 +247,21 @@ class TopologyMonitor:
     async def _resolve_names(self) -> None:
         due_at = time.monotonic() + self._options.resolve_interval
         self._lookup_due_at = min(self._lookup_due_at, due_at)
-        await self.discovery.resolve_names()
+        await self.discovery.resolve_names(self._sync_watchers)
         interval = due_at - time.monotonic()
         if self.discovery.dns_errors:
             interval = _RETRY_INTERVAL_SECONDS
             # Calls must not keep waiting for a DNS server that is down.
             due_at = time.monotonic() + interval + self._options.resolve_interval
         self._lookup_due_at = due_at
-        self._sync_watchers()
+        # Calls may be waiting in `refresh_primaries`.
+        self._publish()
         await self._wait_for_rediscovery(interval)
 
     async def _query_cluster(self) -> None:
         def can_query() -> bool:
             has_node = any(backend.has_proxy_service for backend in self.topology.backends.values())
-            return has_node or not self.topology.is_connecting()
+            return has_node or not self._is_connecting()
 
         await self.wait_until(can_query, timeout=None)
         due_at = time.monotonic() + _CLUSTER_QUERY_INTERVAL_SECONDS

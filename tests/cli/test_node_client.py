@@ -8,9 +8,10 @@ import pytest
 
 from proxy.addresses import Target
 from proxy.cli.http_status import decode_status
-from proxy.cli.node_client import NodeClient
+from proxy.cli.node_client import NodeClient, find_grpc_address
 from proxy.config import load_config
 from proxy.problems import Problem, ProblemCode
+from proxy.status.model import Status
 from proxy.status.text import render_text
 from tests.status.support import ScriptedNode
 
@@ -40,3 +41,24 @@ async def test_missing_grpc_service_suggests_node_option() -> None:
             await client.get_status()
     finally:
         await server.stop(None)
+
+
+async def test_http_address_may_lead_to_another_node_only_for_a_dns_target(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A headless Service returns its pods in another order for each lookup."""
+    node = ScriptedNode()
+    config = load_config(None, is_node=False)
+
+    async def get_status(_client: NodeClient, timeout: float | None = None) -> Status:
+        if timeout is not None:
+            raise ConnectionError("the first probe has reached the HTTP port")
+        return msgspec.structs.replace(node.status_after(), node_id="sibling")
+
+    monkeypatch.setattr(NodeClient, "get_status", get_status)
+    async with node.serve() as url:
+        port = int(url.rpartition(":")[2])
+        found = await find_grpc_address(Target("127.0.0.1", port, has_dns_scheme=True), config)
+        assert str(found) == "dns:///127.0.0.1:7281"
+        with pytest.raises(ConnectionError, match="leads to sibling"):
+            await find_grpc_address(Target("127.0.0.1", port), config)

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import grpc
 import pytest
 
-from proxy.client import ClientOptions, MetastoreClient, MetastoreError, discovery, monitor
+from proxy.client import (
+    ClientOptions,
+    MetastoreClient,
+    MetastoreError,
+    discovery,
+    monitor,
+)
 from proxy.proto.metastore_proxy.v1 import proxy_pb2
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.client.conftest import Nodes
@@ -103,3 +110,81 @@ async def test_quickwit_seed_explains_what_to_pass(
         with pytest.raises(MetastoreError, match=f"{quickwit.address}.*searcher, {hint}"):
             await client.list_indexes()
     assert [record.name for record in caplog.records].count(discovery.__name__) == 1
+
+
+@pytest.fixture
+def dns(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str]]:
+    """The addresses of each name. A lookup takes a moment, and that of `silent` never ends."""
+    records = {"nodes": ["127.0.0.1"], "both": ["::1", "127.0.0.1"]}
+
+    async def resolve(host: str, _port: int, _kind: int) -> list[str]:
+        await asyncio.sleep(3600 if host == "silent" else 0.05)
+        if host not in records:
+            raise OSError("no such name")
+        return records[host]
+
+    monkeypatch.setattr(discovery, "resolve_host", resolve)
+    monkeypatch.setattr(discovery, "_DNS_TIMEOUT_SECONDS", 3600)
+    # A later query must not make up for a first one that came too early.
+    monkeypatch.setattr(monitor, "_CLUSTER_QUERY_INTERVAL_SECONDS", 3600)
+    return records
+
+
+@pytest.mark.usefixtures("dns")
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        "127.0.0.1:PORT",
+        "localhost:PORT",
+        "dns:///nodes:PORT",
+        "dns:///both:PORT",
+        "127.0.0.1:1 dns:///nodes:PORT",
+        "dns:///unknown:1 dns:///nodes:PORT",
+    ],
+)
+async def test_first_calls_follow_the_routing_rule(nodes: Nodes, seeds: str) -> None:
+    options = ClientOptions(settle_timeout=10.0, connect_timeout=0.0)
+    for seed in (nodes.primary, nodes.fresh):
+        addresses = seeds.replace("PORT", str(seed.port)).split()
+        async with MetastoreClient(addresses, allow_writes=True, options=options) as client:
+            assert (await client.list_indexes()).info.route == "replica"
+            assert (await client.rpc.delete_index(WRITE)).served_by == "primary"
+
+
+async def test_reopened_client_waits_for_a_new_lookup(
+    nodes: Nodes, dns: dict[str, list[str]]
+) -> None:
+    options = ClientOptions(settle_timeout=10.0)
+    client = MetastoreClient(f"dns:///later:{nodes.primary.port}", options=options)
+    async with asyncio.timeout(5), client:
+        # Like a refused connection, a failed lookup does not use up `settle_timeout`.
+        assert not client.backends()
+    dns["later"] = ["127.0.0.1"]
+    async with client:
+        assert (await client.list_indexes()).info.route == "replica"
+
+
+@pytest.mark.usefixtures("dns")
+async def test_silent_name_holds_up_neither_opening_nor_the_other_names(nodes: Nodes) -> None:
+    seeds = ["dns:///silent:1", f"dns:///nodes:{nodes.primary.port}"]
+    async with asyncio.timeout(10), MetastoreClient(seeds) as client:
+        await client.wait_until(lambda backends: len(backends) == 3)
+
+
+@pytest.mark.usefixtures("dns")
+async def test_replica_is_not_used_before_the_primarys_name_has_resolved(nodes: Nodes) -> None:
+    """Only a primary node can show that a replica node belongs to another cluster."""
+    client = MetastoreClient(
+        primaries="dns:///silent:1",
+        replicas=nodes.fresh.address,
+        options=ClientOptions(settle_timeout=60.0),
+    )
+    opening = asyncio.create_task(client.open())
+    try:
+        await until(client.backends)
+        # The replica would have responded by now.
+        await asyncio.sleep(0.2)
+        assert [backend.state for backend in client.backends()] == ["connecting"]
+    finally:
+        opening.cancel()
+        await client.close()
