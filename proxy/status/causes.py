@@ -107,7 +107,8 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         title="Logins to PostgreSQL have been rejected{scope} since {since}.",
         advice=(
             "Check the user, password, database name and TLS options in the URI, and "
-            f"`pg_hba.conf`. Behind PgBouncer, the URI needs `pgbouncer=true`. {_MANAGED_ADVICE}"
+            "`pg_hba.conf`. Behind PgBouncer, the URI needs `pgbouncer=true`, and the pooler's "
+            f"user list and `auth_user` password must be current. {_MANAGED_ADVICE}"
         ),
         severity=Severity.ERROR,
         is_disruptive=True,
@@ -277,7 +278,7 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         title="{nodes_are} unreachable.",
         advice=(
             "Check that the process is running, the end of its log, and that its ports are "
-            "reachable."
+            "reachable. A firewall can admit gossip but block the gRPC port."
         ),
         is_disruptive=True,
     ),

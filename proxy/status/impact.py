@@ -65,12 +65,30 @@ def search_impact(status: Status) -> Impact:
             names = " or ".join(f"`{database.name}`" for database in failing)
             return Impact(f"Searches that need {names} are failing.", is_failing=True)
         return Impact("Searches are failing.", is_failing=True)
+
+    # Searchers choose by gossip alone. They neither avoid these nodes nor get the fallback.
+    replicas = status.nodes_of(NodeKind.REPLICA)
+    advertised = [node for node in replicas if node.is_ready_in_gossip]
+    if unreachable := _in_condition(advertised, NodeCondition.UNREACHABLE):
+        count = _count(unreachable, "replica")
+        reason = f"gossip directs searchers to {count} that this node cannot reach over gRPC"
+        if best[0].kind is NodeKind.PRIMARY:
+            return Impact(f"Searches may be failing: {reason}.", is_failing=True)
+        served = _describe_replicas(status, best).text
+        return Impact(f"{served} Some searches may be failing: {reason}.")
     if best[0].kind is NodeKind.PRIMARY:
-        replicas = status.nodes_of(NodeKind.REPLICA)
+        if connecting := _in_condition(advertised, NodeCondition.CONNECTING):
+            count = _count(connecting, "replica")
+            return Impact(f"Gossip directs searchers to {count} that this node has yet to reach.")
         if status.lacks_fallback and all(node.condition in _UNREADY for node in replicas):
             # Not necessarily a failure: during an installation, no searcher has the setting yet.
             return Impact("Only searchers without `use_metastore_read_replica` can search.")
         return Impact("Searches are served by the primary database.")
+    return _describe_replicas(status, best)
+
+
+def _describe_replicas(status: Status, best: Sequence[NodeStatus]) -> Impact:
+    """Describe searches that go to these replica nodes."""
     if ready := _in_condition(best, NodeCondition.READY):
         return _describe_replica_use(status, f"by {_count(ready, 'replica')}")
 

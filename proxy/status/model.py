@@ -66,6 +66,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
         since: When the node entered its current condition.
         problems: What the node reports about itself or, failing that, what was observed.
         is_quickwit: Whether it is known to be one of Quickwit's nodes, which report no problems.
+        is_ready_in_gossip: Whether Quickwit's nodes use it, even if they cannot connect to it.
         has_database: Whether its database probe succeeds or it is only busy, as far as is known.
         request_rate: All requests that the node receives. Approximate for other nodes.
         last_search: When a searcher last used a replica node through it, rounded down to the
@@ -85,6 +86,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     problems: Sequence[NodeProblem] = ()
     is_self: bool = False
     is_quickwit: bool = False
+    is_ready_in_gossip: bool = False
     has_database: bool = True
     request_rate: float | None = None
     last_search: float | None = None

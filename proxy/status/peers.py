@@ -103,6 +103,7 @@ def describe_member(member: MemberView, now: float) -> NodeStatus:
         condition=condition,
         problems=[NodeProblem(code, min(since, now)) for code, since in report.problems.items()],
         is_quickwit=member.is_quickwit,
+        is_ready_in_gossip=member.is_ready,
         has_database=not report.is_probe_failing,
         request_rate=report.request_rate,
         last_search=report.last_search,

@@ -61,7 +61,7 @@ class Machine:
         """Replace the documented hosts and ports with local ones."""
         text = text.replace("primary:5432", f"127.0.0.1:{self._pair.primary.port}")
         text = text.replace("replica:5432", f"127.0.0.1:{self._pair.standby.port}")
-        text = re.sub(r"quickwit-host|0\.0\.0\.0", "127.0.0.1", text)
+        text = re.sub(r"(quickwit|replica|router)-host|0\.0\.0\.0", "127.0.0.1", text)
         return re.sub(r"\b7[2-5]8[01]\b", lambda match: str(self._port(match[0])), text)
 
     def _port(self, documented: str) -> int:

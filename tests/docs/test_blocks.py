@@ -47,6 +47,14 @@ async def test_example_runs_successfully(machine: Machine, block: Block) -> None
     await machine.run(block)
 
 
+async def test_port_check_tells_open_ports_from_closed_ones(machine: Machine) -> None:
+    (check,) = (block for block in GUIDE_BLOCKS if "/dev/tcp" in block.text)
+    verdict = re.compile("reachable|BLOCKED")
+    assert verdict.findall(await machine.run(check)) == ["reachable", "reachable"]
+    closed = replace(check, line=0, text=check.text.replace("7381", "1"))
+    assert verdict.findall(await machine.run(closed)) == ["BLOCKED", "reachable"]
+
+
 async def test_readme_shows_all_three_parts_of_the_routing_rule() -> None:
     find_program("curl")
     start, calls, client, scrape = README_BLOCKS

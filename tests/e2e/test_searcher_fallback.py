@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.searcher import Searcher, service_pool
 from tests.support.cluster import SCALE, create_index_request, dedicated_cluster
-from tests.support.endpoints import read_text, wait_for_text
+from tests.support.endpoints import read_text, wait_for_metric, wait_for_text
 from tests.support.plain import PlainClient
 from tests.support.waiting import until
 
@@ -101,3 +101,24 @@ async def test_router_is_the_fallback_of_a_primary_node_without_one() -> None:
 
         router.kill()
         await wait_for_text(primary, "/status.txt", "Only searchers without")
+
+
+@pytest.mark.slow
+async def test_router_claims_no_fallback_for_a_replica_node_behind_a_firewall() -> None:
+    """Nothing listens at the advertised address, so only the node's outgoing gossip works."""
+    async with dedicated_cluster() as cluster:
+        cluster.add_metastore(proxy={"searcher_fallback": False})
+        router = cluster.add_router()
+        replica = cluster.add_replica(advertise_address="127.0.0.2")
+        await cluster.start()
+        text = await wait_for_text(router, "/status.txt", "Searches may be failing")
+        assert "ERROR: 1 node is unreachable" in text
+        assert "served by the primary database" not in text
+        await wait_for_metric(router, "metastore_proxy_searcher_fallback", 0)
+        # `MetastoreProxyBackendUnhealthy` selects this series.
+        labels = {"backend_role": "replica", "reason": "down"}
+        await wait_for_metric(router, "metastore_proxy_backend_eligibility", 1, **labels)
+        await router.wait_ready()
+
+        await replica.terminate()
+        await wait_for_text(router, "/status.txt", "Searches are served by the primary database")

@@ -465,3 +465,33 @@ def test_stopped_heartbeat_is_a_symptom_of_a_missing_primary() -> None:
     node = ScriptedNode(Role.READ_REPLICA)
     node.update(database=HEARTBEAT_STOPPED, backends=[PRIMARY_DOWN])
     assert outline(node.status_after(AFTER_STARTUP)) == ["error node_unreachable primary-1"]
+
+
+@pytest.mark.parametrize(
+    ("gossip", "connection", "summary", "is_healthy"),
+    [
+        (MemberStatus.READY, "down", "Searches may be failing: gossip directs searchers", False),
+        (MemberStatus.READY, "connecting", "Gossip directs searchers to 1 replica node", True),
+        (MemberStatus.DEAD, "down", BY_PRIMARY, True),
+        (MemberStatus.NOT_READY, "down", BY_PRIMARY, True),
+    ],
+)
+def test_searchers_do_not_fall_back_while_a_replica_node_is_ready_in_gossip(
+    gossip: MemberStatus, connection: str, summary: str, is_healthy: bool
+) -> None:
+    node = ScriptedNode()
+    node.update(backends=[PRIMARY, backend("replica-2", connection)])
+    node.set_members(member("replica-2", gossip))
+    status = node.status_after(AFTER_STARTUP)
+    assert status.summary.startswith(summary)
+    assert status.is_healthy == is_healthy
+    assert status.is_ready
+
+
+def test_searchers_use_an_unreachable_replica_node_next_to_a_reachable_one() -> None:
+    node = ScriptedNode()
+    node.update(backends=[PRIMARY, FRESH, DOWN])
+    node.set_members(member("replica-1"), member("replica-2"))
+    status = node.status_after(AFTER_STARTUP)
+    assert status.summary.startswith(f"{BY_REPLICA} Some searches may be failing")
+    assert outline(status) == ["warning node_unreachable replica-2"]

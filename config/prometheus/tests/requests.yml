@@ -177,3 +177,29 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="MetastoreProxyBackendUnhealthy", severity="warning"}', value: 1}
+
+  - name: A ready replica node that a peer cannot reach is a warning
+    interval: 1m
+    input_series:
+      - &replica_down
+        series: metastore_proxy_backend_eligibility{job="a", instance="router", backend="peer", backend_role="replica", reason="down"}
+        values: 1x20
+      - series: metastore_proxy_ready{job="a", instance="replica-1"}
+        values: 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyBackendUnhealthy", severity="warning"}', value: 1}
+
+  - name: A replica node that is reported as unavailable is not also an unhealthy backend
+    interval: 1m
+    input_series:
+      - *replica_down
+      - series: up{job="a", instance="replica-1", app_kubernetes_io_name="metastore-proxy"}
+        values: 0x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="MetastoreProxyNodeUnavailable", severity="warning"}', value: 1}

@@ -311,19 +311,30 @@ groups:
           description: They are shedding requests, waiting for database connections or short of CPU.
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxyoverloaded
 
+      # A replica node that is `down` for a peer although every node is up and ready is usually behind a firewall.
       - alert: MetastoreProxyBackendUnhealthy
         expr: |
           group by (namespace, job) (
-            increase(metastore_proxy_backend_ejections_total[10m]) >= 3
-            or increase(metastore_proxy_resolve_failures_total[10m]) >= 3
-            or metastore_proxy_backend_eligibility{reason="foreign"} == 1
+            (
+              (
+                increase(metastore_proxy_backend_ejections_total[10m]) >= 3
+                or increase(metastore_proxy_resolve_failures_total[10m]) >= 3
+                or metastore_proxy_backend_eligibility{reason="foreign"} == 1
+              )
+              unless on (namespace, job) metastore_proxy:database_unavailable
+            )
+            or (
+              metastore_proxy_backend_eligibility{backend_role="replica", reason="down"} == 1
+              unless on (namespace, job) metastore_proxy:node_unavailable
+            )
           )
-          unless on (namespace, job) metastore_proxy:database_unavailable
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: Some backends are excluded from routing
-          description: A backend keeps failing requests, does not resolve in DNS, or serves another cluster's database.
+          description: >-
+            A backend keeps failing requests, does not resolve in DNS, serves another cluster's database, or is a replica
+            node whose gRPC port is unreachable. If searchers cannot reach that port either, their searches fail.
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxybackendunhealthy
 
       - alert: MetastoreProxyCertificateExpiring
