@@ -143,6 +143,15 @@ def collect_warnings(config: NodeConfig) -> Iterator[str]:
             "`proxy.heartbeat_interval` should be at most a third of `proxy.max_lag`, or replica "
             "nodes treat current data as stale"
         )
+    for key, interval in (
+        ("probe_interval", proxy.probe_interval),
+        ("freshness_interval", proxy.freshness_interval),
+    ):
+        if proxy.max_lag is not None and interval >= proxy.max_lag:
+            yield (
+                f"`proxy.{key}` should be below `proxy.max_lag`, or current data counts as stale: "
+                "lower the interval, or raise the limit"
+            )
     needs_peers = proxy.forward or not proxy.search_only
     if config.role.is_read_only and needs_peers and tls is not None and not tls.ca_path:
         yield (

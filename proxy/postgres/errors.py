@@ -89,7 +89,10 @@ _INDEX_ENTRY_FUNCTIONS: Final = (
     "index_form_tuple_context",
 )
 _ROW_SECURITY_FUNCTIONS: Final = ("check_enable_rls", "ExecWithCheckOptions")
-_PASSWORD_HINT: Final = "check the user and password in the URI or the password file"  # noqa: S105
+_PASSWORD_HINT: Final = (
+    "check the user and password in the URI or the password file and, behind a connection "  # noqa: S105
+    "pooler, the pooler's own user list and `auth_user` password"
+)
 _CA_HINT: Final = "set `sslrootcert` in the URI to the server's CA certificate"
 _CRL_HINT: Final = "put a current revocation list for each CA in the file that `sslcrl` names"
 _TLS_REQUIRED: Final = "SSL required"

@@ -129,6 +129,8 @@ def test_role_requirements(problems: Problems, services: str, text: str, expecte
     [
         (PRIMARY, "proxy: {shutdown_delay: 30s}", "should exceed `proxy.shutdown_delay`"),
         (PRIMARY, "proxy: {heartbeat_interval: 4s}", "at most a third of `proxy.max_lag`"),
+        (REPLICA, "proxy: {probe_interval: 10s}", "`proxy.probe_interval` should be below"),
+        (REPLICA, "proxy: {freshness_interval: 10s}", "`proxy.freshness_interval` should be below"),
         (REPLICA, TLS, "`grpc.tls.ca_path` is not set"),
         (REPLICA, f"{TLS}\nproxy: {{forward: false}}", "the cluster check cannot detect"),
         (PRIMARY, "metastore_uri: postgresql://h/d?foo=1", "query parameter `foo` is ignored"),

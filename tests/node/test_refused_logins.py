@@ -75,15 +75,26 @@ def with_login(uri: str, login: str) -> str:
     return f"postgresql://{login}@{uri.rpartition('@')[2]}"
 
 
+def backend_message(kind: bytes, body: bytes) -> bytes:
+    return struct.pack("!ci", kind, len(body) + 4) + body
+
+
 @asynccontextmanager
-async def failing_proxy(sqlstate: str, message: str) -> AsyncIterator[str]:
-    """Yield the URI of a server that responds to every startup message with an error."""
+async def failing_proxy(
+    sqlstate: str, message: str, *, accepts_login: bool = False
+) -> AsyncIterator[str]:
+    """Yield the URI of a server that fails every login, or else the first query after it."""
     fields = f"SFATAL\0C{sqlstate}\0M{message}\0\0".encode()
 
     async def fail(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
             await reader.read(4096)
-            writer.write(struct.pack("!ci", b"E", len(fields) + 4) + fields)
+            if accepts_login:
+                writer.write(backend_message(b"R", bytes(4)))
+                writer.write(backend_message(b"S", b"server_version\x0018.0\0"))
+                writer.write(backend_message(b"Z", b"I"))
+                await reader.read(4096)
+            writer.write(backend_message(b"E", fields))
 
     with closing(await asyncio.start_server(fail, "127.0.0.1", 0)) as server:
         yield f"postgresql://user@127.0.0.1:{server.sockets[0].getsockname()[1]}/db?sslmode=disable"
@@ -299,3 +310,10 @@ def test_retry_without_tls_does_not_turn_an_outage_into_a_refusal() -> None:
     outage = asyncpg.ProtocolViolationError("client_login_timeout (server down)")
     with pytest.raises(asyncpg.ProtocolViolationError, match="server down"), recognize_refusals():
         raise asyncpg.ProtocolViolationError("SSL required") from outage
+
+
+async def test_refusal_on_a_poolers_first_query_names_the_pooler() -> None:
+    """A pooler accepts the URI's password, and then logs in to its server with an outdated one."""
+    message = 'password authentication failed for user "user"'
+    async with failing_proxy("08P01", message, accepts_login=True) as uri:
+        await assert_monitor_is_refused(f"{uri}&pgbouncer=true", "the pooler's own user list")
