@@ -204,12 +204,17 @@ async def test_search_only_node_stays_on_the_newer_side_of_a_split_brain(
                 return is_current and listings[0].is_cached
 
             async def assert_reads_new_side() -> None:
-                try:
-                    is_new_side = await reads_new_side()
-                except grpc.aio.AioRpcError as error:
-                    raise AssertionError("several connections in a row were rejected") from error
-                if not is_new_side:
-                    pytest.fail("the node has returned to the old timeline")
+                """Unlike `pytest.fail`, an `AssertionError` is retried."""
+                listings = []
+                for limit in (None, 100):
+                    try:
+                        listing = await search(node.address, index_uid, limit=limit)
+                    except grpc.aio.AioRpcError as error:
+                        raise AssertionError("several logins in a row were rejected") from error
+                    if listing.split_ids != ["logs-1"]:
+                        pytest.fail(f"the node has returned to the old timeline: {listing}")
+                    listings.append(listing)
+                assert listings[0].is_cached
 
             await until(is_on_new_timeline, writer.log_tail)
             reader_address.targets.append(Network.target(new_standby.uri()))

@@ -6,6 +6,7 @@ import asyncio
 import struct
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ from proxy.postgres.schema import inspect_schema
 from proxy.replication.publisher import HeartbeatPublisher
 from proxy.restore.target import Target
 from proxy.roles import Role
+from tests.cache.support import CacheHarness
 from tests.postgres.pgbouncer import pgbouncer
 from tests.postgres.support import Network, count_sessions, database_at, opened
 from tests.replication.support import WRITER
@@ -27,7 +29,7 @@ from tests.support.waiting import until
 
 CANCEL_REQUEST = struct.pack("!ii", 16, 80877102)
 IS_BLOCKED = "wait_event_type = 'Lock'"
-LOCK_TABLES = "LOCK indexes, splits, kv, _sqlx_migrations"
+LOCK_TABLES = "LOCK indexes, splits, kv, index_templates, _sqlx_migrations"
 SHOW_INTERVAL = "SHOW client_connection_check_interval"
 
 
@@ -68,6 +70,14 @@ async def start_restore(database: Database) -> None:
         connection.terminate()
 
 
+async def rehearse_restore(database: Database) -> None:
+    connection = await database.connect()
+    try:
+        await Target(connection, is_pooled=True).rehearse(creates_schema=False)
+    finally:
+        connection.terminate()
+
+
 OPERATIONS: dict[str, Callable[[Database], Coroutine[Any, Any, object]]] = {
     "read": lambda database: QueryRunner(database).fetch("TABLE splits"),
     "stream": read_stream,
@@ -77,6 +87,7 @@ OPERATIONS: dict[str, Callable[[Database], Coroutine[Any, Any, object]]] = {
     "index check": read_index_uids,
     "migration": migrations.apply,
     "restore": start_restore,
+    "rehearsal": rehearse_restore,
 }
 
 
@@ -184,7 +195,9 @@ async def test_heartbeat_writer_that_freezes_before_its_commit_does_not_block_ot
         writer.cancel()
 
 
-@pytest.mark.parametrize("operation", ["schema check", "index check", "migration"])
+@pytest.mark.parametrize(
+    "operation", ["schema check", "index check", "migration", "restore", "rehearsal"]
+)
 async def test_closed_connection_ends_its_statement_without_an_actual_pooler(
     clean_database: ScratchDatabase, operation: str
 ) -> None:
@@ -204,6 +217,30 @@ async def test_closed_connection_ends_its_statement_without_an_actual_pooler(
             connection.terminate()
         await asyncio.gather(task, return_exceptions=True)
         await wait_until_unblocked(scratch)
+
+
+async def test_closed_sync_connection_ends_its_statement(
+    clean_database: ScratchDatabase, tmp_path: Path
+) -> None:
+    def leave_only_the_check(data: bytes) -> bytes:
+        """Check every 10 ms, and keep sync's own timeout from ending the statement first."""
+        data = data.replace(b"interval = '1s'", b"interval = '10'")
+        return data.replace(b"lock_timeout = '700ms'", b"lock_timeout = '10min'")
+
+    scratch = clean_database
+    async with Network(f"{scratch.primary_uri}?pgbouncer=true&sslmode=disable").run() as network:
+        network.rewrite_request = leave_only_the_check
+        async with (
+            CacheHarness(scratch.pair, scratch.name, tmp_path, network.uri) as harness,
+            harness.synced_cache(),
+            harness.uncommitted("LOCK splits"),
+        ):
+            await until(lambda: count_sessions(scratch, IS_BLOCKED))
+            # Neither a cancel request nor a new session gets through.
+            network.rewrite_request = lambda _data: b""
+            for connection in harness.standby.database.connector.open_connections:
+                connection.terminate()
+            await wait_until_unblocked(scratch)
 
 
 async def test_rejected_setting_is_left_out(clean_database: ScratchDatabase) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import AsyncIterator
 from typing import Any
@@ -23,13 +24,14 @@ from proxy.routing.consistency import LAG, SERVED_BY
 from proxy.routing.freshness import Freshness, LagSource
 from proxy.rpcs import RPCS
 from proxy.server.admission import DatabaseAdmission
-from proxy.upstream import union_check
+from proxy.upstream import union, union_check
 from tests.support.cluster import create_index_request
-from tests.support.documents import uid_message
+from tests.support.documents import terms_filter, uid_message
 from tests.support.local import running
 from tests.support.metastore import CallError
 from tests.support.optional import present
 from tests.support.requests import requests
+from tests.support.threads import record_threads
 from tests.support.waiting import until
 from tests.upstream.conftest import Clusters, Reader, running_union, union_config
 
@@ -347,3 +349,17 @@ async def test_new_node_leaves_searches_to_a_warm_peer_until_its_first_load_ends
             may_finish.set()
             await until(lambda: node.state.is_ready)
             assert all(upstream.report().has_cache for upstream in node.components.upstreams)
+
+
+async def test_large_filter_is_restricted_to_each_database_in_a_thread(
+    indexing_clusters: Clusters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    uids = [indexing_clusters[name].uids["docs"] for name in BOTH]
+    large_filter = terms_filter("host", range(5000), "And")
+    async with running_union(union_config(indexing_clusters, BOTH)) as (_, reader):
+        threads = record_threads(monkeypatch, union, "request_operation")
+        splits = await reader.list_splits(
+            index_uids=uids, split_states=["Published"], tags=large_filter
+        )
+    assert len(splits) == len(threads) == 2
+    assert threading.main_thread() not in threads
