@@ -16,7 +16,6 @@ from tests.bench import (
     cache_serving,
     cache_sync,
     charts,
-    client_failover,
     client_lists,
     cluster_check,
     crash_detection,
@@ -60,7 +59,6 @@ DEFAULT_SUITES: Final = {
     "several-databases": several_databases.run,
 }
 SUITES: Final = DEFAULT_SUITES | {
-    "client-failover": client_failover.run,
     "large-deployment": large_deployment.run,
     "cluster-check": cluster_check.run,
     "crash-detection": crash_detection.run,
@@ -106,8 +104,8 @@ SUITES: Final = DEFAULT_SUITES | {
 def main(suites: Sequence[str], output: Path, baseline_python: Path | None, **sizes: int) -> None:
     """Run the given benchmark suites, and fail if a result exceeds its limit.
 
-    By default, all suites run except for client-failover, cluster-check, crash-detection,
-    crash-loop, large-deployment and router-streams.
+    By default, all suites run except for cluster-check, crash-detection, crash-loop,
+    large-deployment and router-streams.
 
     Requires Linux and an otherwise idle machine. Quickwit's own node is included if QUICKWIT_BIN
     is set or `quickwit` is on PATH.

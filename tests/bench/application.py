@@ -1,7 +1,7 @@
-"""An application that the client benchmarks run with each release. It imports only the client.
+"""An application that `client-lists` runs with each release. It imports only the client.
 
 It opens a client to the addresses in its arguments. It then reads commands from its input, each
-with an index UID, and prints how many seconds the command took, and `ok` or the error's class.
+with an index UID, and prints how many seconds the command took.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 import sys
 import time
 
-from proxy.client import MetastoreClient, MetastoreError
+from proxy.client import MetastoreClient
 
 TIMEOUT_SECONDS = 600
 
@@ -50,12 +50,8 @@ async def main(seeds: list[str]) -> None:
         while line := await asyncio.to_thread(sys.stdin.readline):
             command, index = line.split()
             started = time.monotonic()
-            outcome = "ok"
-            try:
-                await COMMANDS[command](client, index)
-            except MetastoreError as error:
-                outcome = type(error).__name__
-            print(time.monotonic() - started, outcome, flush=True)
+            await COMMANDS[command](client, index)
+            print(time.monotonic() - started, flush=True)
 
 
 if __name__ == "__main__":

@@ -25,17 +25,10 @@ class Application:
 
     process: Process
 
-    async def attempt(self, command: str) -> tuple[float, str]:
-        """Run a command on the large index, and return its seconds and its outcome."""
-        present(self.process.stdin).write(f"{command} {corpus.LARGE_INDEX}\n".encode())
-        seconds, outcome = (await present(self.process.stdout).readline()).decode().split()
-        return float(seconds), outcome
-
     async def time(self, command: str) -> float:
-        """Run a command that must succeed, and return its seconds."""
-        seconds, outcome = await self.attempt(command)
-        assert outcome == "ok", outcome
-        return seconds
+        """Run a command on the large index, and return its seconds."""
+        present(self.process.stdin).write(f"{command} {corpus.LARGE_INDEX}\n".encode())
+        return float(await present(self.process.stdout).readline())
 
 
 @asynccontextmanager

@@ -80,6 +80,20 @@ async def test_first_read_leaves_a_frozen_node_even_if_it_is_then_removed(nodes:
         assert (await read).info.served_by == "primary"
 
 
+@pytest.mark.timing
+@pytest.mark.parametrize("is_idle", [False, True], ids=["busy", "idle"])
+async def test_read_leaves_a_frozen_node_within_three_seconds(nodes: Nodes, is_idle: bool) -> None:
+    """The client's guide promises this."""
+    client = MetastoreClient(primaries=nodes.primary.address, replicas=nodes.fresh.address)
+    async with client:
+        assert (await client.list_indexes()).info.served_by == "fresh"
+        if is_idle:
+            await wait_until_idle(nodes.fresh)
+        nodes.fresh.replication = hang
+        nodes.fresh.unary = hang
+        assert (await client.list_indexes(timeout=3.0)).info.served_by == "primary"
+
+
 @pytest.mark.parametrize("fault", ["promotion", "freeze"])
 async def test_first_write_notices_what_happened_while_idle(fault: str) -> None:
     async with (
