@@ -1,5 +1,6 @@
-# One image for all roles. It accepts the same arguments, environment variables and paths as
-# Quickwit's image, so Quickwit's Helm chart can run it too.
+# One image for all roles. It accepts the same arguments and environment variables as Quickwit's
+# image, so Quickwit's Helm chart can run it too. Unlike that image, it does not read
+# /quickwit/config/quickwit.yaml: mount the config at /quickwit/node.yaml, or set QW_CONFIG.
 #
 #   docker build -f config/docker/Dockerfile -t metastore-proxy .
 #   docker run -e QW_METASTORE_URI=... -p 7280-7281:7280-7281 metastore-proxy run --service metastore
@@ -17,6 +18,9 @@ COPY pyproject.toml README.md LICENSE ./
 COPY proxy proxy
 RUN pip wheel --no-deps --no-build-isolation --wheel-dir /wheels . \
     && pip --python /opt/metastore-proxy/bin/python install --no-deps /wheels/*.whl
+# Platforms inject tracers through PYTHONPATH, which break gRPC streams or replace our dependencies.
+# -I ignores all PYTHON* variables, so -B takes the place of PYTHONDONTWRITEBYTECODE.
+RUN sed -i '1s/$/ -IB/' /opt/metastore-proxy/bin/metastore-proxy /opt/metastore-proxy/bin/metastore-proxy-health
 
 FROM python:3.11.16-slim-bookworm
 

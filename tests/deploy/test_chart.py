@@ -908,10 +908,17 @@ def test_first_documented_installation_is_the_same_everywhere(page: str) -> None
     (key,) = re.findall(r"--from-literal=([\w-]+)=.*@replica:5432,primary:5432/", script)
     ((release, source),) = re.findall(r"helm install (\S+) (\S+) .*--wait", script)
     (image,) = re.findall(r"docker build --push .* -t (\S+)", script)
-    ((repository, tag),) = re.findall(r"--set image.repository=(\S+),image.tag=(\S+)", script)
-    assert f"{repository}:{tag}" == image
-    router, replica = workloads(render({}, release=release, chart=ROOT / source))
+    (repository,) = re.findall(r"--set image.repository=(\S+)", script)
+    values = {"image": {"repository": repository}}
+    router, replica = workloads(render(values, release=release, chart=ROOT / source))
+    assert main_container(router)["image"] == main_container(replica)["image"] == image
     assert is_fallback(router)
     assert replica["spec"]["replicas"] == 2
     reference = {"secretKeyRef": {"name": secret, "key": key}}
     assert reference in [entry.get("valueFrom") for entry in main_container(replica)["env"]]
+
+
+def test_pod_monitor_leaves_no_action_for_the_api_server_to_fill_in() -> None:
+    monitor = find_manifest(render({"monitoring": {"podMonitor": True}}), "PodMonitor")
+    (endpoint,) = monitor["spec"]["podMetricsEndpoints"]
+    assert [relabeling["action"] for relabeling in endpoint["relabelings"]] == ["replace"]

@@ -8,6 +8,7 @@ import subprocess
 from dataclasses import dataclass
 from typing import Final
 
+from proxy import __version__
 from tests.docs.pages import ROOT, blocks
 from tests.kubernetes.cluster import (
     CONTEXT_VARIABLE,
@@ -63,14 +64,16 @@ class QuickStart:
         commands = read_commands("README.md")
         assert len(commands) <= MAX_COMMANDS
         build, create_secret, install, *_ = commands
-        assert build.startswith("docker build --push -f config/docker/Dockerfile ")
+        assert re.match("docker build --push .*-f config/docker/Dockerfile ", build)
         create_secret = _fill_in_uri(create_secret, database)
         if servers_in is not None:
             create_secret = create_secret.replace(":5432", f".{servers_in.name}:5432")
         self._run(create_secret)
         image = image_values(PROXY_IMAGE)
         install = install.replace("registry.example.org/metastore-proxy", image["repository"])
-        self._run(f"{install.replace('tag=dev', 'tag=' + image['tag'])} --timeout={timeout}s")
+        if image["tag"] != __version__:
+            install += f" --set image.tag={image['tag']}"
+        self._run(f"{install} --timeout={timeout}s")
 
     def create_sync_indexes(self) -> str:
         """Follow step 3, and return the output."""
@@ -91,6 +94,10 @@ class QuickStart:
     def create_sync_indexes_as_owner(self, database: str) -> str:
         """Follow the Kubernetes guide, and return the output."""
         return self._run(_fill_in_uri(_find_in_guide("metastore-proxy migrate"), database))
+
+    def preview_upgrade(self) -> str:
+        """Return the manifests that the guide's upgrade would apply without a values file."""
+        return self._run(f"{_find_in_guide('--set image.tag=')} --dry-run=server")
 
     def check_status(self) -> str:
         """Follow step 5, and return the output."""

@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from proxy import __version__
 from tests.deploy.helm import Values
 from tests.docs.pages import KUBERNETES_PAGES, ROOT
 from tests.kubernetes.cluster import QUICKWIT_CHART, TIMEOUT_SECONDS, CommandError, run, wait_until
@@ -254,6 +255,25 @@ def test_pods_with_a_read_only_user_need_the_owners_uri(main: Installation) -> N
         quick_start.create_sync_indexes()
     assert "deferred migrations: applied" in quick_start.create_sync_indexes_as_owner("quickwit")
     wait_until_healthy(main)
+
+
+def test_documented_upgrade_drops_a_pinned_tag(main: Installation) -> None:
+    assert "tag:" in main.namespace.helm("get", "values", "metastore-proxy")
+    tags = re.findall(r"image: \S+:(\S+)", QuickStart(main.namespace).preview_upgrade())
+    assert set(tags) == {__version__}
+
+
+def test_image_ignores_an_injected_tracer(main: Installation) -> None:
+    script = """
+    export PYTHONPATH=/quickwit/qwdata/tracer
+    mkdir $PYTHONPATH
+    echo 'import os; os._exit(42)' > $PYTHONPATH/sitecustomize.py
+    for command in 'python -c pass' 'metastore-proxy --version' metastore-proxy-health; do
+        $command > /dev/null; echo $?
+    done
+    """
+    pod = next(iter(main.proxy.pods("read-replica")))
+    assert main.namespace.execute(pod, "sh", stdin=script).split() == ["42", "0", "0"]
 
 
 def test_rollout(main: Installation) -> None:

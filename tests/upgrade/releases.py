@@ -22,6 +22,7 @@ REVISIONS: Final = {
     "0.9.0": "6dac9f2",
     "1.0.0": "17ce6d8d",
     "1.1.0": "1017aac0",
+    "1.2.0": "9c18ab5b",
 }
 PREVIOUS_VERSION: Final = list(REVISIONS)[-1]
 

@@ -19,7 +19,7 @@ cluster:
 
 image:
   repository: metastore-proxy
-  # Defaults to the chart's appVersion.
+  # Defaults to the chart's appVersion. If you set a tag, upgrading the chart keeps the old image.
   tag: ""
   # Pins the image, as in `sha256:...`. Takes precedence over the tag.
   digest: ""

@@ -8,6 +8,8 @@
 # and they have no cache or lag check.
 config:
   searcher:
+    # Quickwit must expand this placeholder itself. Flux's `postBuild` silently turns it into `false`, so
+    # there, and in Terraform's `templatefile`, escape it as $${USE_METASTORE_READ_REPLICA:-false}.
     use_metastore_read_replica: ${USE_METASTORE_READ_REPLICA:-false}
 searcher:
   # Helm replaces lists instead of merging them. If your own values set `searcher.extraEnv`, add those

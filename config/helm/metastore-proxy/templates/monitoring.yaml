@@ -19,7 +19,9 @@ spec:
       {{- end }}
       # Identify nodes in alerts and dashboards by node ID, which is the pod name.
       relabelings:
-        - sourceLabels: [__meta_kubernetes_pod_name]
+        # Argo CD reports a difference if the API server has to fill in the default action.
+        - action: replace
+          sourceLabels: [__meta_kubernetes_pod_name]
           targetLabel: instance
 {{- end }}
 {{- if $monitoring.rules }}
