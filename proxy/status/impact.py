@@ -77,9 +77,9 @@ def search_impact(status: Status) -> Impact:
         served = _describe_replicas(status, best).text
         return Impact(f"{served} Some searches may be failing: {reason}.")
     if best[0].kind is NodeKind.PRIMARY:
-        if connecting := _in_condition(advertised, NodeCondition.CONNECTING):
-            count = _count(connecting, "replica")
-            return Impact(f"Gossip directs searchers to {count} that this node has yet to reach.")
+        if unusable := _in_condition(advertised, NodeCondition.CONNECTING, NodeCondition.NOT_READY):
+            count = _count(unusable, "replica")
+            return Impact(f"Gossip directs searchers to {count} that this node cannot use now.")
         if status.lacks_fallback and all(node.condition in _UNREADY for node in replicas):
             # Not necessarily a failure: during an installation, no searcher has the setting yet.
             return Impact("Only searchers without `use_metastore_read_replica` can search.")

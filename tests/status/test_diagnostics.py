@@ -472,6 +472,7 @@ def test_stopped_heartbeat_is_a_symptom_of_a_missing_primary() -> None:
     [
         (MemberStatus.READY, "down", "Searches may be failing: gossip directs searchers", False),
         (MemberStatus.READY, "connecting", "Gossip directs searchers to 1 replica node", True),
+        (MemberStatus.READY, "not_serving", "Gossip directs searchers to 1 replica node", True),
         (MemberStatus.DEAD, "down", BY_PRIMARY, True),
         (MemberStatus.NOT_READY, "down", BY_PRIMARY, True),
     ],
