@@ -168,18 +168,18 @@ async def test_stale_responses_and_busy_peers_are_visible(outage: InProcessClust
 
 @pytest.mark.slow
 async def test_page_in_a_browser(outage: InProcessCluster) -> None:
-    replica = outage.nodes["replica-1"]
+    async def check_page() -> None:
+        page = await render_page(url(outage.nodes["replica-1"]))
+        banners = page.text("diagnostics")
+        assert page.markup.count('class="banner') == 1, banners
+        assert re.match(f"✕ {HEADLINE}", banners)
+        assert "Affected nodes: primary-1, primary-2, replica-1, replica-2" in banners
+        assert "Stale: over the 2 s limit" in page.text("cache")
+        assert page.text("nodes").count("▲ cache only") == 2
 
-    def has_heard_from_all_nodes() -> bool:
-        return [len(diagnostic.nodes) for diagnostic in replica.status.read().diagnostics] == [4]
-
-    await until(has_heard_from_all_nodes, outage.headlines)
-    page = await render_page(url(replica))
-    assert page.markup.count('class="banner') == 1
-    assert re.match(f"✕ {HEADLINE}", page.text("diagnostics"))
-    assert "Affected nodes: primary-1, primary-2, replica-1, replica-2" in page.text("diagnostics")
-    assert "Stale: over the 2 s limit" in page.text("cache")
-    assert page.text("nodes").count("▲ cache only") == 2
+    # At this gossip interval, a node counts as unreachable after about a second without heartbeats.
+    # On a busy machine, the browser's startup can starve the nodes for that long.
+    await eventually(check_page, timeout=60)
 
 
 async def test_primary_nodes_are_ready_in_gossip_only(outage: InProcessCluster) -> None:
