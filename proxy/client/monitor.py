@@ -219,9 +219,13 @@ class TopologyMonitor:
         return self.discovery.is_resolving(role) or self.topology.is_connecting(role)
 
     async def _wait_for_primaries(self) -> None:
-        await self.wait_until(
-            lambda: not self._is_connecting(BackendRole.PRIMARY), self._options.settle_timeout
-        )
+        """Wait until a primary has identified its database, or no other is left to do so."""
+
+        def is_decided() -> bool:
+            is_identified = bool(self.topology.primary_database.identity)
+            return is_identified or not self._is_connecting(BackendRole.PRIMARY)
+
+        await self.wait_until(is_decided, self._options.settle_timeout)
 
     def _drain(self, watcher: BackendWatcher, timeout: float) -> None:
         """Close a watcher in the background, once the calls on its channel have finished."""

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Any
 
 import grpc
@@ -171,20 +174,43 @@ async def test_silent_name_holds_up_neither_opening_nor_the_other_names(nodes: N
         await client.wait_until(lambda backends: len(backends) == 3)
 
 
-@pytest.mark.usefixtures("dns")
-async def test_replica_is_not_used_before_the_primarys_name_has_resolved(nodes: Nodes) -> None:
-    """Only a primary node can show that a replica node belongs to another cluster."""
-    client = MetastoreClient(
-        primaries="dns:///silent:1",
-        replicas=nodes.fresh.address,
-        options=ClientOptions(settle_timeout=60.0),
-    )
+@asynccontextmanager
+async def still_opening(
+    primaries: list[str], replica: FakeNode
+) -> AsyncIterator[Callable[[], list[str]]]:
+    """Start opening a client, and yield a function that lists the states of its replicas."""
+    options = ClientOptions(settle_timeout=60.0)
+    client = MetastoreClient(primaries=primaries, replicas=replica.address, options=options)
     opening = asyncio.create_task(client.open())
     try:
         await until(client.backends)
-        # The replica would have responded by now.
-        await asyncio.sleep(0.2)
-        assert [backend.state for backend in client.backends()] == ["connecting"]
+        yield lambda: [backend.state for backend in client.backends() if backend.role == "replica"]
     finally:
         opening.cancel()
         await client.close()
+
+
+@pytest.mark.usefixtures("dns")
+@pytest.mark.parametrize("has_quickwit_node", [False, True])
+async def test_replica_is_not_used_before_the_primarys_name_has_resolved(
+    nodes: Nodes, has_quickwit_node: bool
+) -> None:
+    """Only our own primary nodes can show that a replica node belongs to another cluster."""
+    primaries = ["dns:///silent:1"]
+    if has_quickwit_node:
+        nodes.primary.replication = None
+        primaries.append(nodes.primary.address)
+    async with still_opening(primaries, nodes.fresh) as replica_states:
+        # The replica would have responded by now.
+        await asyncio.sleep(0.2)
+        assert replica_states() == ["connecting"]
+
+
+@pytest.mark.usefixtures("dns")
+@pytest.mark.parametrize("address", ["dns:///silent:1", "127.0.0.1:PORT"])
+async def test_replica_does_not_wait_for_a_second_primary(nodes: Nodes, address: str) -> None:
+    """Otherwise, the first reads would go to the primary that has responded."""
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        primaries = [nodes.primary.address, address.replace("PORT", str(frozen.getsockname()[1]))]
+        async with still_opening(primaries, nodes.fresh) as replica_states:
+            await until(lambda: replica_states() == ["serving"], timeout=5)
