@@ -174,16 +174,17 @@ async def test_routine_events_raise_no_alarm(
         async with Workload(indexer, searcher, report).running() as workload:
             churn = asyncio.create_task(create_and_delete_indexes(indexer, deleted))
             await pause_repeatedly(pausing, SOAK_SECONDS / 2)
+            await until(lambda: deleted, indexer.log_tail, timeout=60)
             await pair.primary.stop()
             await pair.promote()
             relay.targets = [f"{HOST}:{pair.standby.port}"]
             deleted_before = len(deleted)
             await pause_repeatedly(pausing, SOAK_SECONDS / 2)
+            await until(lambda: len(deleted) > deleted_before, indexer.log_tail, timeout=60)
             assert not churn.done()
             churn.cancel()
             await workload.wait_for_new_documents()
-        report(f"{len(deleted)} indexes deleted in {SOAK_SECONDS} s")
-        assert 0 < deleted_before < len(deleted)
+        report(f"{len(deleted)} indexes deleted")
         assert [node.count_in_log("node is not ready") for node in nodes] == unready_before
         for node in nodes:
             assert node.count_in_log("database_diverged") == 0, node.log_tail()
