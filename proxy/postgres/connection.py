@@ -219,6 +219,16 @@ class TrackedConnection(asyncpg.Connection):
         check_client = _CHECK_CLIENT if self._can_check_client else ""
         return f"{check_client} SET LOCAL row_security = off; {LIMIT_IDLE_TIME}"
 
+    def _abort(self) -> None:
+        """Close the connection, but keep the protocol object, which asyncpg would set to None.
+
+        A statement that is between two of its steps, such as preparing and executing, would
+        otherwise raise `AttributeError`. The closed protocol raises `InterfaceError` instead.
+        """
+        protocol: object = self._protocol
+        super()._abort()  # type: ignore[misc]
+        self._protocol: object = protocol
+
     def _watch_writes(self, transport: Any) -> None:
         """Keep `is_bloated` current. Neither asyncpg nor asyncio reports the sizes involved."""
         write = transport.write

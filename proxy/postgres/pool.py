@@ -392,6 +392,9 @@ class ConnectionPool:
             raise
 
     async def _on_idle(self, connection: Any) -> None:
+        if connection is None:
+            # asyncpg passes None if the connection was closed just after its rollback.
+            raise asyncpg.InterfaceError("connection is closed")
         connection.mark_idle()
         self.last_response_at = time.monotonic()
 
