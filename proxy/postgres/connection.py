@@ -55,6 +55,7 @@ class TrackedConnection(asyncpg.Connection):
         freshness: The result of the connection's latest lag measurement, or None if unknown.
         measured_at: When that measurement was taken.
         is_bloated: Whether its TLS buffer has outgrown `MAX_TLS_BUFFER_BYTES`.
+        is_retired: Whether it is to be replaced as soon as its current work is done.
     """
 
     def __init__(
@@ -70,6 +71,7 @@ class TrackedConnection(asyncpg.Connection):
         self.freshness: Freshness | None = None
         self.measured_at = -math.inf
         self.is_bloated = False
+        self.is_retired = False
         self._lifetime = math.inf
         self._lifetime_started_at = self.opened_at
         self._denied_queries: set[str] = set()
@@ -81,8 +83,8 @@ class TrackedConnection(asyncpg.Connection):
 
     @property
     def has_expired(self) -> bool:
-        """Whether the connection has reached its lifetime, so that its owner should renew it."""
-        return time.monotonic() - self._lifetime_started_at > self._lifetime
+        """Whether the connection is retired or past its lifetime, so that it should be renewed."""
+        return self.is_retired or time.monotonic() - self._lifetime_started_at > self._lifetime
 
     async def fetch_if_allowed(self, sql: str) -> asyncpg.Record | None:
         """Run a one-row query that calls functions which managed services may restrict.
@@ -195,6 +197,13 @@ class TrackedConnection(asyncpg.Connection):
     def restart_lifetime(self) -> None:
         """Postpone the connection's replacement by a full lifetime."""
         self._lifetime_started_at = time.monotonic()
+        self.is_retired = False
+
+    def retire(self) -> None:
+        """Close the connection if it is idle in the pool, or else have its owner replace it."""
+        self.is_retired = True
+        if self.idle_since is not None:
+            self.terminate()
 
     def mark_acquired(self) -> None:
         """Record that the pool has handed out the connection."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import time
 from collections.abc import Callable, Iterator
@@ -31,7 +32,13 @@ from proxy.postgres.errors import (
 from proxy.postgres.lag import LagMeter
 from proxy.postgres.parameters import APPLICATION_NAME, load_connect_arguments, session_settings
 from proxy.postgres.queries import read_query
-from proxy.postgres.server_selection import DatabaseServer, ServerSelector, SupersededServerError
+from proxy.postgres.server_selection import (
+    ATTEMPTS_PER_ADDRESS,
+    DatabaseServer,
+    Dial,
+    ServerSelector,
+    SupersededServerError,
+)
 from proxy.redaction import redact, redact_words
 from proxy.routing.freshness import is_stale
 
@@ -49,6 +56,8 @@ COMPARISON_INTERVAL_SECONDS: Final = 1.8
 # The same for a settled reader. Only a comparison reveals a newer timeline on another host, and it
 # must look up that host's name well within `event_loop.MAX_ADDRESS_AGE_SECONDS`.
 SETTLED_COMPARISON_INTERVAL_SECONDS: Final = 30.0
+# How long it can take until the owners of retired connections have all replaced them.
+RETIREMENT_SECONDS: Final = 15.0
 
 log = logging.getLogger(__name__)
 
@@ -91,6 +100,8 @@ class Connector:
         self._backoff_seconds = 0.0
         self._connections: dict[TrackedConnection, DatabaseServer] = {}
         self._unsupported_queries: UnsupportedQueries = set()
+        # When a reader last began to leave a primary database for a standby.
+        self._left_primary_at = -math.inf
 
     @property
     def open_connections(self) -> dict[TrackedConnection, DatabaseServer]:
@@ -131,9 +142,11 @@ class Connector:
         previous_backoff_seconds = self._backoff_seconds
         dial = partial(self._dial, application_name, command_timeout)
         try:
-            server, connection = await self.selector.connect(dial, reselect=reselect)
+            server, connection = await self._log_in(dial, reselect=reselect)
             # Do this before the next await, during which another server may be selected.
             self._close_superseded(server)
+            if self._read_only and server.info.in_recovery:
+                self._leave_primary(server)
             self._connections = self.open_connections | {connection: server}
             if server.info.backend_pid != connection.get_server_pid():
                 await self._verify_settings(connection)
@@ -221,6 +234,23 @@ class Connector:
         freshness = None if latest is None else latest.freshness
         return not is_stale(freshness, self._meter.lag_threshold, time.monotonic())
 
+    async def _log_in(
+        self, dial: Dial, *, reselect: bool
+    ) -> tuple[DatabaseServer, TrackedConnection]:
+        """Connect, and try again if that leads straight back to the primary that is being left.
+
+        An address can alternate between a primary and its standbys. Each periodic login could then
+        reach a standby and retire a connection, whose replacement would always reach the primary.
+        """
+        server, connection = await self.selector.connect(dial, reselect=reselect)
+        for _ in range(ATTEMPTS_PER_ADDRESS - 1):
+            is_leaving = time.monotonic() - self._left_primary_at < RETIREMENT_SECONDS
+            if server.info.in_recovery or not is_leaving:
+                break
+            connection.terminate()
+            server, connection = await self.selector.connect(dial)
+        return server, connection
+
     async def _dial(
         self, application_name: str, command_timeout: float | None, uri: PostgresUri
     ) -> TrackedConnection:
@@ -269,13 +299,38 @@ class Connector:
         is_writable = self._needs_primary and selected and not selected.info.is_read_only
         for connection, server in self.open_connections.items():
             is_replaced = selected is not None and _replaces(selected, server)
-            if is_replaced or self.selector.timelines.is_superseded(server.info):
+            is_obsolete = is_replaced or self.selector.timelines.is_superseded(server.info)
+            is_reading = self._read_only and connection.acquired_at is not None
+            if is_obsolete and is_reading and self._is_primary(server):
+                # A return to a standby is routine, so it must not fail a read.
+                connection.retire()
+            elif is_obsolete:
                 # Running statements fail, which is better than acknowledging writes that get lost.
                 log.warning("closing a connection to a database server that has been replaced")
                 connection.terminate()
             elif is_writable and server.info.is_read_only and connection.acquired_at is None:
                 # A session keeps the `ALTER DATABASE` settings that it started with.
                 connection.terminate()
+
+    def _leave_primary(self, standby: DatabaseServer) -> None:
+        """Retire a reader's connections to a primary database, unless this standby is behind it."""
+        connections = [
+            connection
+            for connection, server in self.open_connections.items()
+            if self._is_primary(server)
+        ]
+        for connection in connections:
+            # Lagging connections move to a fresher server, so they would only come back.
+            if self._meter.is_fresher(connection.freshness, standby.freshness):
+                return
+        for connection in connections:
+            connection.retire()
+            self._left_primary_at = time.monotonic()
+
+    def _is_primary(self, server: DatabaseServer) -> bool:
+        """Return whether a server was a primary database at login, or has been promoted since."""
+        info = server.info
+        return not info.in_recovery or info.incarnation in self._meter.primary_incarnations
 
 
 def _with_jitter(seconds: float) -> float:

@@ -62,6 +62,8 @@ class LagMeter:
         missing_split: Set by the cluster check while the database has diverged, to the name of a
             split that shows it. Every reading then has an unknown lag. A connection still records
             what its server claims, so that the node can move to a server that is further ahead.
+        primary_incarnations: The servers that a measurement has found out of recovery. Sessions
+            survive a promotion, so this includes servers that were standbys at login.
     """
 
     def __init__(
@@ -76,6 +78,7 @@ class LagMeter:
         self.max_lag = max_lag
         self.lag_threshold = DEFAULT_THRESHOLD_SECONDS if max_lag is None else max_lag / 2
         self.missing_split: str | None = None
+        self.primary_incarnations: set[str] = set()
         self._get_primary = get_primary
         # Both are keyed by the server's incarnation.
         self._skews: defaultdict[str, ClockSkew] = defaultdict(ClockSkew)
@@ -86,6 +89,16 @@ class LagMeter:
         """What the cluster's live primary nodes report about their database."""
         return self._get_primary()
 
+    def is_fresher(self, candidate: Freshness | None, current: Freshness | None) -> bool:
+        """Return whether data is clearly fresher. The margin keeps a choice from alternating."""
+        if candidate is None:
+            return False
+        if current is None:
+            return True
+        if candidate.is_estimate and not current.is_estimate:
+            return False
+        return candidate.as_of > current.as_of + self.lag_threshold / 2
+
     async def read(self, connection: TrackedConnection) -> LagReading:
         """Measure a connection, and record the result in its `freshness`. Driver errors propagate.
 
@@ -93,6 +106,8 @@ class LagMeter:
         """
         requested_at = time.monotonic()
         row = await _read_heartbeat_if_allowed(connection)
+        if not row.in_recovery:
+            self.primary_incarnations.add(row.incarnation)
         heartbeat = row.heartbeat
         primary = self.primary
         is_wrong_database = _is_wrong_database(heartbeat, connection.identity, primary)

@@ -235,13 +235,13 @@ class ConnectionPool:
             # The caller already has a result or a more relevant error.
             with suppress(*DRIVER_ERRORS):
                 await pool.release(connection, timeout=release_timeout)
-            self._close_bloated()
+            self._close_unwanted()
 
-    def _close_bloated(self) -> None:
-        """Close the idle connections that hold on to much memory, if they can be replaced."""
+    def _close_unwanted(self) -> None:
+        """Close idle connections that are retired, or that hold much memory and are replaceable."""
         for connection in self._connector.open_connections:
-            is_idle = connection.idle_since is not None
-            if connection.is_bloated and is_idle and not self._connector.is_login_rejected:
+            is_wasteful = connection.is_bloated and not self._connector.is_login_rejected
+            if connection.idle_since is not None and (connection.is_retired or is_wasteful):
                 connection.terminate()
 
     async def _connect(self) -> TrackedConnection:
@@ -337,7 +337,7 @@ class ConnectionPool:
     async def _is_usable(self, connection: TrackedConnection, *, writes: bool) -> bool:
         was_idle = connection.idle_seconds(time.monotonic()) > PING_AFTER_IDLE_SECONDS
         connection.mark_acquired()
-        if await self._is_expired(connection):
+        if connection.is_retired or await self._is_expired(connection):
             return False
         # A failed ping only replaces the connection, whereas a failed `BEGIN` fails the write.
         # A pooler could send the ping over another server connection than the write.

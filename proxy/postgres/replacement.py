@@ -1,4 +1,4 @@
-"""Replaces a connection that lags, or that has reached its lifetime.
+"""Replaces a connection that lags, is retired or has reached its lifetime.
 
 Behind a load-balanced address, another connection may reach a standby that is further ahead.
 """
@@ -48,7 +48,8 @@ class ConnectionReplacer:
         candidate = await self._open_measured(timeout)
         if candidate is None or candidate.incarnation == current.incarnation:
             return candidate
-        if not current.is_closed() and self._is_fresher(current, candidate):
+        lags_more = self._meter.is_fresher(current.freshness, candidate.freshness)
+        if lags_more and not current.is_closed():
             candidate.terminate()
             return None
         return candidate
@@ -77,7 +78,7 @@ class ConnectionReplacer:
             try:
                 # Measured last, or a new connection to the same server could appear fresher.
                 await self._meter.read(current)
-                is_accepted = self._is_fresher(candidate, current)
+                is_accepted = self._meter.is_fresher(candidate.freshness, current.freshness)
             finally:
                 if not is_accepted:
                     candidate.terminate()
@@ -103,13 +104,3 @@ class ConnectionReplacer:
                     raise
                 return connection
         return None
-
-    def _is_fresher(self, candidate: TrackedConnection, current: TrackedConnection) -> bool:
-        """Require a margin, so that connections do not alternate between two slow standbys."""
-        if candidate.freshness is None:
-            return False
-        if current.freshness is None:
-            return True
-        if candidate.freshness.is_estimate and not current.freshness.is_estimate:
-            return False
-        return candidate.freshness.as_of > current.freshness.as_of + self._threshold / 2
