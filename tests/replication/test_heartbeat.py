@@ -8,6 +8,7 @@ from contextlib import closing
 
 import pytest
 
+from proxy import errors
 from proxy.postgres.heartbeat import HEARTBEAT_KEY, HeartbeatRow, HeartbeatWriter
 from proxy.problems import ProblemCode
 from proxy.replication.publisher import HeartbeatPublisher
@@ -21,7 +22,7 @@ from tests.replication.support import (
     wait_for_warning,
     wait_until_cleared,
 )
-from tests.support.postgres import Credentials, ScratchDatabase
+from tests.support.postgres import Credentials, ScratchDatabase, create_schema
 from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
@@ -121,3 +122,52 @@ async def test_pooled_write_commits_and_has_a_short_idle_timeout(
         await publisher.beat()
     query = "SELECT idle_timeout FROM kv WHERE key = $1"
     assert await migrated_database.value(query, HEARTBEAT_KEY) == "3s"
+
+
+@pytest.mark.parametrize("options", ["", "?pgbouncer=true"], ids=["direct", "pooled"])
+async def test_access_check_takes_no_transaction_id(
+    dedicated_pair: PostgresPair, options: str
+) -> None:
+    """Every cache polls in full after any commit that has an ID."""
+    server = dedicated_pair.primary
+    await server.execute("ALTER SYSTEM SET autovacuum = off")
+    await server.execute("SELECT pg_reload_conf()")
+    await create_schema(server.uri())
+    next_id = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text"
+    database = database_at(server.uri() + options)
+    idle_writer = HeartbeatWriter("node-2", "cluster", 1)
+    with (
+        closing(HeartbeatPublisher(database, WRITER, interval=60)) as active,
+        closing(HeartbeatPublisher(database, idle_writer, interval=60)) as idle,
+    ):
+        await active.beat()
+        before = await server.value(next_id)
+        assert await idle.beat() is not None
+        await idle.check_write_access()
+        assert await server.value(next_id) == before
+        await active.beat()
+        assert await server.value(next_id) != before
+
+
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [
+        ("REVOKE INSERT ON kv FROM {user}", "permission denied"),
+        ("REVOKE UPDATE ON kv FROM {user}", "permission denied"),
+        ("ALTER ROLE {user} SET default_transaction_read_only = on", "read-only"),
+    ],
+    ids=["no insert", "no update", "read-only"],
+)
+async def test_access_check_fails_if_a_write_would(
+    migrated_database: ScratchDatabase, readonly_user: Credentials, fault: str, message: str
+) -> None:
+    await migrated_database.execute(f"GRANT INSERT, UPDATE ON kv TO {readonly_user.user}")
+    uri, _ = migrated_database.uris_for(readonly_user)
+    with closing(HeartbeatPublisher(database_at(uri), WRITER, interval=60)) as publisher:
+        await publisher.beat()
+        await publisher.check_write_access()
+        await migrated_database.execute(fault.format(user=readonly_user.user))
+        # A role's settings apply only to new sessions.
+        publisher.close()
+        with pytest.raises(errors.Db, match=message):
+            await publisher.check_write_access()
