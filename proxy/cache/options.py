@@ -25,8 +25,8 @@ class CacheOptions:
         redact_secrets: Whether to remove source credentials before storing index metadata.
         poll_interval: Time between the starts of consecutive polls.
         overlap: The longest transaction that polling is sure to find if it publishes no split.
-        reconcile_interval: Minimum time between routine reconciliations. On a large database, the
-            CPU budget determines the actual interval.
+        reconcile_interval: Time between the checks for cleared indexes, and the minimum between the
+            starts of routine reconciliations. Their cost determines the actual interval.
         retry_interval: Time between connection attempts, and the initial backoff after a failure.
         range_size: Number of splits that the reconciler compares in one step.
     """

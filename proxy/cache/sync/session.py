@@ -37,6 +37,10 @@ RECONCILE_CPU_SHARE: Final = 0.01
 INDEXED_POLL_CPU_SHARE: Final = 0.25
 UNINDEXED_POLL_CPU_SHARE: Final = 0.01
 INDEX_POLL_CPU_SHARE: Final = 0.05
+# Routine reconciliations rarely find anything, so they are spaced to cost this much on average.
+RECONCILE_AVERAGE_CPU_SHARE: Final = 0.001
+# However, their starts are at most this many times `CacheOptions.reconcile_interval` apart.
+MAX_RECONCILE_INTERVAL_FACTOR: Final = 12
 # Polling `indexes` scans the table, so the interval grows with the number of indexes.
 INDEX_POLL_SECONDS_PER_INDEX: Final = 0.00015
 MAX_INDEX_POLL_INTERVAL_SECONDS: Final = 1.5
@@ -111,6 +115,10 @@ class SyncSession:
         # The start of the latest reconciliation, and its progress.
         self._reconciliation_start = clock.now()
         self._is_reconciling = False
+        # The database time that the comparisons of the latest routine reconciliation have taken.
+        self._reconciliation_cpu_seconds = 0.0
+        # The time from the start of the last finished reconciliation until the next one is due.
+        self._reconcile_interval = options.reconcile_interval
         self._scan = RangeScan(source, self._reconciler, clock, options.range_size)
         self._last_reconciliation = self._reconciliation_start.unix_time
         # When the latest reconciliation finished, or else when the session started.
@@ -124,7 +132,7 @@ class SyncSession:
     def is_reconciliation_overdue(self) -> bool:
         """Whether the next reconciliation is well past due, allowing for the cache's size."""
         allowed_seconds = OVERDUE_BASE_SECONDS + OVERDUE_SECONDS_PER_ROW * self._store.row_count
-        due_at = self._reconciled_at + self._options.reconcile_interval + allowed_seconds
+        due_at = self._reconciled_at + self._reconcile_interval + allowed_seconds
         return self._clock.monotonic() > due_at
 
     @property
@@ -355,24 +363,37 @@ class SyncSession:
         """Compare as many ranges as the budget allows, and return the indexes that differ."""
         if not self._is_reconciling:
             elapsed = now.monotonic - self._reconciliation_start.monotonic
-            if elapsed < self._options.reconcile_interval:
+            if elapsed < self._reconcile_interval:
                 return set()
             self._reconciliation_start = now
+            self._reconciliation_cpu_seconds = 0.0
             self._is_reconciling = True
             await self._scan.start(self._store.index_versions)
         # A database that is slow but not busy would never exhaust the budget.
         next_poll_at = self._clock.monotonic() + self._options.poll_interval
         while self._clock.monotonic() < next_poll_at and not self._reconcile_budget.is_exhausted():
+            cpu_before = self._source.cpu_seconds
             with self._charging(self._reconcile_budget):
                 differing = await self._scan.step()
+            self._reconciliation_cpu_seconds += self._source.cpu_seconds - cpu_before
             if differing:
                 return differing
             if not self._scan.has_ranges:
                 self._is_reconciling = False
                 self._last_reconciliation = self._reconciliation_start.unix_time
                 self._reconciled_at = self._clock.monotonic()
+                self._reconcile_interval = self._next_reconcile_interval()
                 break
         return set()
+
+    def _next_reconcile_interval(self) -> float:
+        """Return the spacing that the cost of the finished reconciliation calls for, in seconds."""
+        shortest = self._options.reconcile_interval
+        if self.is_database_slow:
+            # Only further comparisons can show that the database has recovered.
+            return shortest
+        affordable = self._reconciliation_cpu_seconds / RECONCILE_AVERAGE_CPU_SHARE
+        return min(max(affordable, shortest), MAX_RECONCILE_INTERVAL_FACTOR * shortest)
 
     # Accounting
 

@@ -8,23 +8,26 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 
-from proxy.cache import Cache
+from proxy.cache import Cache, CacheOptions
 from proxy.cache.file import FileHeader
-from proxy.cache.records import SplitRange
+from proxy.cache.records import RowDigest, SplitRange
+from proxy.cache.size_limit import SizeLimit
 from proxy.cache.sync import backup_poller, poller, session
 from proxy.cache.sync.cpu_budget import CpuBudget
+from proxy.cache.sync.range_scan import RangeScan
 from proxy.cache.sync.reconciler import Reconciler
 from proxy.cache.sync.session import SyncSession
 from proxy.cache.sync.source import SyncSource
 from proxy.cache.sync.verifier import Verifier
 from proxy.postgres.lag import LagReading
 from proxy.restore.backup_file import BackupFile
-from tests.cache.support import NEVER, CacheHarness, listed, numbered
+from tests.cache.support import NEVER, CacheHarness, ShiftedClock, listed, numbered
 from tests.support.documents import uid_text
 from tests.support.optional import present
 
@@ -230,3 +233,118 @@ async def test_latest_change_outlasts_its_split_and_ignores_the_future(
         await stepped.step()
         assert await listed(stepped.cache, uid) == {"old", "future"}
         assert stepped.header().latest_change == latest_change
+
+
+class StoppedClock(ShiftedClock):
+    """A monotonic clock that advances only by its shift."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._stopped_at = time.monotonic()
+
+    def monotonic(self) -> float:
+        return self._stopped_at + self.monotonic_shift
+
+
+@dataclass
+class ReconcilingCache:
+    """A cache with the default intervals, on a clock that the test advances."""
+
+    stepped: SteppedCache
+    clock: ShiftedClock
+
+    async def reconciles_after(self, seconds: float) -> bool:
+        """Advance the clock, and return whether the next step runs a routine reconciliation."""
+        before = self.stepped.cache.status.last_reconciliation
+        self.clock.monotonic_shift += seconds
+        assert self.stepped.cache.status.problem is None
+        await self.stepped.step()
+        return self.stepped.cache.status.last_reconciliation != before
+
+
+@asynccontextmanager
+async def reconciled_cache(
+    harness: CacheHarness, cpu_seconds: float
+) -> AsyncIterator[ReconcilingCache]:
+    """Yield a cache that has just finished a routine reconciliation, which had the given cost."""
+    range_digests = SyncSource.range_digests
+
+    async def charge(source: SyncSource, split_range: SplitRange) -> dict[str, RowDigest]:
+        before = source.cpu_seconds
+        digests = await range_digests(source, split_range)
+        source.cpu_seconds = before + cpu_seconds
+        return digests
+
+    clock = StoppedClock()
+    interval = CacheOptions(data_dir=Path(), size_limit=SizeLimit(0)).reconcile_interval
+    with patch.object(SyncSource, "range_digests", charge):
+        async with stepped_cache(harness, clock=clock, reconcile_interval=interval) as stepped:
+            cache = ReconcilingCache(stepped, clock)
+            assert await cache.reconciles_after(5.1)
+            yield cache
+
+
+@pytest.mark.parametrize(
+    ("cpu_seconds", "interval"), [(0.001, 5), (0.02, 20), (0.06, 60), (0.25, 60), (30, 60)]
+)
+async def test_routine_reconciliations_are_spaced_by_their_cost(
+    harness: CacheHarness, cpu_seconds: float, interval: float
+) -> None:
+    await harness.publish(await harness.create_index(), "a")
+    async with reconciled_cache(harness, cpu_seconds) as cache:
+        for _ in range(2):
+            assert not await cache.reconciles_after(interval - 0.5)
+            assert await cache.reconciles_after(1)
+
+
+async def test_reconciliations_are_spaced_from_start_to_start(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await harness.publish(await harness.create_index(), "a")
+    async with reconciled_cache(harness, cpu_seconds=30) as cache:
+        with monkeypatch.context() as paused:
+            exhaust_budget(paused, session.RECONCILE_CPU_SHARE)
+            assert not await cache.reconciles_after(61)
+        # This would be overdue if the limit ignored the spacing.
+        assert await cache.reconciles_after(25)
+        assert not await cache.reconciles_after(34)
+        assert await cache.reconciles_after(2)
+
+
+async def test_cleared_index_and_verification_do_not_wait_for_a_reconciliation(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(poller, "MAX_CHEAP_RECOUNT_SPLITS", 0)
+    uid = await harness.create_index()
+    await harness.publish(uid, "a", "b", "c")
+    async with reconciled_cache(harness, cpu_seconds=30) as cache:
+        await harness.execute("DELETE FROM splits WHERE split_id = 'c'")
+        assert not await cache.reconciles_after(6)
+        assert await listed(cache.stepped.cache, uid) == {"a", "b", "c"}
+
+        async def verify() -> None:
+            async for _ in cache.stepped.cache.verify():
+                pass
+
+        verification = asyncio.create_task(verify())
+        while not verification.done():
+            await cache.stepped.step()
+        await verification
+        assert await listed(cache.stepped.cache, uid) == {"a", "b"}
+
+        await harness.execute("DELETE FROM splits")
+        assert not await cache.reconciles_after(6)
+        assert await listed(cache.stepped.cache, uid) == set()
+
+
+async def test_slow_database_is_compared_again_soon(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its warning would otherwise outlast the slowness by a minute."""
+    await harness.publish(await harness.create_index(), "a")
+    async with reconciled_cache(harness, cpu_seconds=30) as cache:
+        cache.clock.monotonic_shift += 61
+        with monkeypatch.context() as slow:
+            slow.setattr(RangeScan, "is_database_slow", True)
+            await cache.stepped.step()
+        assert await cache.reconciles_after(6)
