@@ -40,7 +40,7 @@ from proxy.postgres.server_selection import (
     SupersededServerError,
 )
 from proxy.redaction import redact, redact_words
-from proxy.routing.freshness import is_stale
+from proxy.routing.freshness import Freshness, is_stale
 
 # Minimum interval between login attempts while the server rejects them, or is superseded.
 LOGIN_BACKOFF_SECONDS: Final = 1.0
@@ -49,13 +49,16 @@ MISSING_DATABASE_BACKOFF_SECONDS: Final = 0.001
 # While the URI's credentials or database stay invalid, the interval doubles up to this.
 MAX_LOGIN_BACKOFF_SECONDS: Final = 10.0
 CLOSE_TIMEOUT_SECONDS: Final = 2.0
-# The longest interval between the logins that check where the URI leads.
+# The longest interval between the logins that check where the URI leads, unless the process is a
+# reader that sees a current heartbeat.
 FOLLOW_INTERVAL_SECONDS: Final = 5.0
 # How often several hosts are compared, which takes a login to each of them.
 COMPARISON_INTERVAL_SECONDS: Final = 1.8
 # The same for a settled reader. Only a comparison reveals a newer timeline on another host, and it
 # must look up that host's name well within `event_loop.MAX_ADDRESS_AGE_SECONDS`.
 SETTLED_COMPARISON_INTERVAL_SECONDS: Final = 30.0
+# An older heartbeat does not show that the server is still the one being written to.
+CURRENT_HEARTBEAT_SECONDS: Final = 3.0
 # How long it can take until the owners of retired connections have all replaced them.
 RETIREMENT_SECONDS: Final = 15.0
 
@@ -95,6 +98,7 @@ class Connector:
         self._max_lifetime = settings.max_lifetime
         self._read_only = read_only
         self._needs_primary = needs_primary
+        self._is_multi_host = len(uri.hosts) > 1
         self._last_error: Exception | None = None
         self._last_error_at = 0.0
         self._backoff_seconds = 0.0
@@ -119,6 +123,24 @@ class Connector:
             # A full server usually has free slots again soon.
             return time.monotonic() - self._last_error_at < 2 * LOGIN_BACKOFF_SECONDS
         return isinstance(self._last_error, LOGIN_REJECTED)
+
+    @property
+    def is_confirmed_by_heartbeat(self) -> bool:
+        """Whether this is a reader whose preferred host has a current heartbeat, and no problem.
+
+        The heartbeat shows that the server, or its primary, is still the one being written to. That
+        is what frequent logins would find out, at about 16 ms of the server's CPU time each.
+        """
+        freshness = self._latest_freshness()
+        if not self._read_only or freshness is None or freshness.is_estimate:
+            return False
+        if is_stale(freshness, CURRENT_HEARTBEAT_SECONDS, time.monotonic()):
+            return False
+        for server in self.open_connections.values():
+            # The address of a standby that has been promoted is about to lead to another one.
+            if server.info.in_recovery and self._is_primary(server):
+                return False
+        return self._is_settled() if self._is_multi_host else not self._has_problem()
 
     async def connect(
         self,
@@ -169,7 +191,8 @@ class Connector:
         """Keep opening new connections to notice that the URI leads elsewhere. Never returns.
 
         With several hosts, a writer compares all of them on each attempt. A reader on a healthy
-        standby mostly logs in to that host alone, to spare the primary database.
+        standby mostly logs in to that host alone, to spare the primary database. While
+        `is_confirmed_by_heartbeat` holds, it logs in only for the periodic comparison.
 
         Args:
             on_result: Called after each attempt, with its error if it failed.
@@ -177,7 +200,9 @@ class Connector:
         comparison_due_at = time.monotonic() + SETTLED_COMPARISON_INTERVAL_SECONDS
         while True:
             await self._wait_for_next_login(comparison_due_at)
-            reselect = not self._is_settled() or time.monotonic() >= comparison_due_at
+            # With one host, every login is a comparison.
+            is_postponable = self._is_multi_host and self._is_settled()
+            reselect = not is_postponable or time.monotonic() >= comparison_due_at
             try:
                 await self.check_login(reselect=reselect)
             except errors.Connection as error:
@@ -212,27 +237,34 @@ class Connector:
             raise errors.Connection(self.describe_failure(error)) from error
 
     async def _wait_for_next_login(self, comparison_due_at: float) -> None:
-        """Wait for the regular interval, or only until several hosts need to be compared."""
-        interval = _with_jitter(FOLLOW_INTERVAL_SECONDS)
-        if len(self.uri.hosts) == 1:
-            await asyncio.sleep(interval)
-            return
-        deadline = min(time.monotonic() + interval, comparison_due_at)
-        while (remaining := deadline - time.monotonic()) > 0:
+        """Wait until a login is due. The conditions are reevaluated several times meanwhile."""
+        login_due_at = min(
+            time.monotonic() + _with_jitter(FOLLOW_INTERVAL_SECONDS), comparison_due_at
+        )
+        while True:
+            due_at = comparison_due_at if self.is_confirmed_by_heartbeat else login_due_at
+            remaining = due_at - time.monotonic()
+            if remaining <= 0:
+                return
             await asyncio.sleep(min(remaining, _with_jitter(COMPARISON_INTERVAL_SECONDS)))
-            if not self._is_settled():
+            if self._is_multi_host and not self._is_settled():
                 return
 
     def _is_settled(self) -> bool:
         """Return whether the current host is a standby that gives no reason to look for another."""
-        has_diverged = self._meter.missing_split is not None
-        if not self.selector.is_on_standby or self._last_error is not None or has_diverged:
+        if not self.selector.is_on_standby or self._has_problem():
             return False
+        return not is_stale(self._latest_freshness(), self._meter.lag_threshold, time.monotonic())
+
+    def _has_problem(self) -> bool:
+        """Return whether the last login failed, or the cluster check has rejected the database."""
+        return self._last_error is not None or self._meter.missing_split is not None
+
+    def _latest_freshness(self) -> Freshness | None:
         latest = max(
             self.open_connections, key=lambda connection: connection.measured_at, default=None
         )
-        freshness = None if latest is None else latest.freshness
-        return not is_stale(freshness, self._meter.lag_threshold, time.monotonic())
+        return None if latest is None else latest.freshness
 
     async def _log_in(
         self, dial: Dial, *, reselect: bool

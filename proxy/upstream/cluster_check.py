@@ -119,8 +119,10 @@ class ClusterCheck:
                 if not self._pacing.is_retry_pending(started_at):
                     self._failure = ""
                     self._warn_at = math.inf
-                if self._state.missing is None:
+                is_confirmed = self._database.connector.is_confirmed_by_heartbeat
+                if self._state.missing is None and not is_confirmed:
                     # Behind a load balancer, the next comparison can then reach another server.
+                    # A heartbeat makes that unnecessary, because it measures each connection.
                     self._connection.close()
                 await asyncio.sleep(started_at + INTERVAL_SECONDS - time.monotonic())
 

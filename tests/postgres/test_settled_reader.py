@@ -1,4 +1,4 @@
-"""When a process whose URI lists several hosts logs in to each of them."""
+"""When a process logs in to each of the hosts in its URI."""
 
 from __future__ import annotations
 
@@ -92,6 +92,8 @@ async def test_reader_logs_in_to_the_primary_only_while_its_standby_lags(
     heartbeat_interval: float | None,
 ) -> None:
     intervals.setattr(connector, "FOLLOW_INTERVAL_SECONDS", 0.1)
+    # A heartbeat that counted as current would also end the logins to the standby.
+    intervals.setattr(connector, "CURRENT_HEARTBEAT_SECONDS", -1.0)
     writer = monitoring(
         Role.METASTORE, migrated_database.primary_uri, heartbeat_interval=heartbeat_interval
     )

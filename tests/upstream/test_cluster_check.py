@@ -38,10 +38,11 @@ from proxy.upstream.database_handler import DatabaseHandler
 from proxy.upstream.primary_nodes import PrimaryNodes, SplitWindow
 from tests.client.fake_node import Context, FakeNode, hang
 from tests.postgres.support import Network
+from tests.replication.support import WRITER, monitoring
 from tests.server.support import search, wait_until_cached
 from tests.support.certificates import CertificateAuthority
 from tests.support.documents import ULID_TEXT, compact, split_metadata
-from tests.support.local import address, local_config, running
+from tests.support.local import address, local_config, running, with_uri
 from tests.support.plain import PlainClient
 from tests.support.postgres import ScratchDatabase, scratch_database
 from tests.support.processes import PostgresPair
@@ -632,6 +633,31 @@ async def test_each_comparison_can_reach_another_server(
     await setup.add_split("common", setup.own, setup.right)
     async with setup.replica():
         await until(lambda: len(sessions) > 1)
+
+
+async def test_check_keeps_its_connection_while_it_sees_a_current_heartbeat(setup: Setup) -> None:
+    query = """
+        SELECT max(pid) FROM pg_stat_activity
+        WHERE datname = $1 AND application_name = 'metastore-proxy-check'
+    """
+
+    async def find_session() -> int | None:
+        return await setup.right.pair.standby.value(query, setup.right.name)
+
+    async def is_kept() -> bool:
+        session = await find_session()
+        await setup.wait_for("find_other_split")
+        return session is not None and session == await find_session()
+
+    async def is_closed() -> bool:
+        return await find_session() is None
+
+    await setup.add_split("common", setup.right)
+    config = with_uri(setup.config(), setup.right.standby_uri)
+    async with running(replace(config, cluster_id=WRITER.cluster_id)):
+        async with monitoring(Role.METASTORE, setup.right.primary_uri):
+            await until(is_kept)
+        await until(is_closed)
 
 
 async def test_scans_of_a_small_table_are_not_paced(
