@@ -9,7 +9,10 @@ The lifecycle follows chitchat. In Quickwit, the grace period is 15 minutes.
 | live      | the `FailureDetector` times out      | dead                                       |
 | dead      | half of the grace period passes      | zombie: omitted from digests and deltas    |
 | zombie    | the grace period ends                | forgotten: only its last heartbeat is kept |
+| zombie    | a digest contains a higher heartbeat | dead                                       |
 | forgotten | a digest contains a higher heartbeat | dead                                       |
+
+Zombies and forgotten members are *dropped*. See `dropped_members` for peers that still list them.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from proxy.gossip.messages import KeyRecord
 from proxy.gossip.settings import GossipSettings
 from proxy.gossip.state import MemberState
 from proxy.gossip.view import MemberView, is_unicast, member_status
-from proxy.gossip.wire import Digest, MemberId
+from proxy.gossip.wire import DECLINED_MEMBER, Digest, MemberId
 
 # The number of forgotten members whose last heartbeat is retained.
 MAX_FORGOTTEN_MEMBERS: Final = 5_000
@@ -161,7 +164,10 @@ class MemberTable:
             The node IDs that were skipped because a remote peer gave them a loopback address.
         """
         loopback_nodes = []
-        for raw, (heartbeat, _, _) in digest.items():
+        for raw, entry in digest.items():
+            if entry == DECLINED_MEMBER:
+                continue
+            heartbeat, _, _ = entry
             member = self._members.get(raw)
             if member is None:
                 member_id = MemberId.from_raw(raw)
@@ -178,6 +184,11 @@ class MemberTable:
             if member.heartbeat != 0:
                 member.detector.record_heartbeat(now)
                 member.heartbeat_times = (*member.heartbeat_times[1:], now)
+                # Unlike chitchat, list it immediately, or its new keys would be declined.
+                if member.is_zombie:
+                    member.is_zombie = False
+                    member.dead_since = now
+                    self.is_dirty = True
             member.heartbeat = heartbeat
         return loopback_nodes
 

@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from enum import Enum, auto
 from random import Random
 from typing import Final
 
+from proxy.gossip.dropped_members import DeadMembersByPeer
 from proxy.gossip.members import Member, MemberSnapshot, MemberTable
 from proxy.gossip.messages import MessageKind, NodeDelta, decode, write_digest, write_header
 from proxy.gossip.searcher_heartbeats import HeartbeatRound, SearcherHeartbeats
@@ -26,6 +27,7 @@ from proxy.gossip.settings import GossipSettings
 from proxy.gossip.state import DeltaOutcome, build_delta
 from proxy.gossip.view import ClusterView
 from proxy.gossip.wire import (
+    DECLINED_MEMBER,
     MAX_DATAGRAM_BYTES,
     UNKNOWN_MEMBER,
     BlockCodec,
@@ -95,6 +97,7 @@ class GossipProtocol:
         self.members = MemberTable(self_id, settings, self.counters, now=now)
         self._me = self.members.me
         self._searcher_heartbeats = SearcherHeartbeats(self._me, settings)
+        self._dead_by_peer = DeadMembersByPeer(self.members, settings.interval)
         self._rng = rng
         self._codec = BlockCodec()
         self._view = ClusterView(settings.cluster_id, ())
@@ -132,7 +135,8 @@ class GossipProtocol:
         for member in self.members:
             member.state.collect_garbage(now, self.settings.key_grace)
         peers = list(dict.fromkeys([*self._choose_peers(seeds), *self._choose_new_peers(seeds)]))
-        syns = {is_local: self._write_syn(is_local) for is_local in set(map(_is_local, peers))}
+        self._dead_by_peer.forget_stopped_peers(now)
+        syns = [Datagram(peer, self._write_syn(peer)) for peer in peers]
         if not was_stalled:
             self.members.update_liveness(now)
         if self._warnings:
@@ -140,7 +144,7 @@ class GossipProtocol:
             self.members.is_dirty = True
         self._searcher_heartbeats.update(self.view(now))
         self.counters["sent"] += len(peers)
-        return [Datagram(peer, syns[_is_local(peer)]) for peer in peers]
+        return syns
 
     @property
     def sends_searcher_heartbeats(self) -> bool:
@@ -177,9 +181,9 @@ class GossipProtocol:
                 )
                 reply = write_header(MessageKind.BAD_CLUSTER, version)
             case MessageKind.SYN:
-                self._record_digest(message.digest, now, source)
+                dead_ids = self._record_digest(message.digest, now, source)
                 reply = write_header(MessageKind.SYN_ACK, version)
-                reply += self._write_digest(version, is_local)
+                reply += self._write_digest(version, is_local, dead_ids)
                 reply += self._write_delta(
                     message.digest, MAX_DATAGRAM_BYTES - len(reply), is_local
                 )
@@ -256,15 +260,20 @@ class GossipProtocol:
         members = [member for member in self.members if not member.is_zombie]
         return members if is_local else [member for member in members if not member.is_loopback]
 
-    def _write_syn(self, is_local: bool) -> bytes:
+    def _write_syn(self, peer: Endpoint) -> bytes:
         version = self.settings.protocol_version
-        syn = write_header(MessageKind.SYN, version) + self._write_digest(version, is_local)
+        syn = write_header(MessageKind.SYN, version)
+        syn += self._write_digest(version, _is_local(peer), self._dead_by_peer.get(peer))
         return syn + write_string(self.settings.cluster_id)
 
-    def _write_digest(self, version: int, is_local: bool) -> bytes:
-        """Encode the digest. If it is too large, keep the most recently active members."""
+    def _write_digest(self, version: int, is_local: bool, dead_ids: Sequence[bytes]) -> bytes:
+        """Encode the digest. If it is too large, keep the most recently active members.
+
+        Args:
+            dead_ids: The dead members that the peer lists. Those that we do not are declined.
+        """
         members = self._shared_members(is_local)
-        digest = self._encode_digest(members, version)
+        digest = write_digest(_build_digest(members, dead_ids), version, self._codec)
         if len(digest) <= MAX_DIGEST_BYTES:
             return digest
         self.counters["digests_truncated"] += 1
@@ -273,31 +282,32 @@ class GossipProtocol:
             key=lambda member: (member.is_own, member.is_live, member.heartbeat_times[-1]),
             reverse=True,
         )
+        entries = list(_build_digest(members, dead_ids).items())
         while len(digest) > MAX_DIGEST_BYTES:
             fraction = _TRUNCATED_DIGEST_BYTES / len(digest)
-            members = members[: int(fraction * len(members))]
-            digest = self._encode_digest(members, version)
+            entries = entries[: int(fraction * len(entries))]
+            digest = write_digest(dict(entries), version, self._codec)
         return digest
 
-    def _encode_digest(self, members: Iterable[Member], version: int) -> bytes:
-        digest = {
-            member.id.raw: (
-                member.heartbeat,
-                member.state.last_gc_version,
-                member.state.max_version,
-            )
-            for member in members
-        }
-        return write_digest(digest, version, self._codec)
-
     def _write_delta(self, digest: Digest, budget: int, is_local: bool) -> bytes:
-        states = [(member.id.raw, member.state) for member in self._shared_members(is_local)]
+        """Encode the writes that a peer is missing, except those of dead members that it omits.
+
+        The peer may have dropped such a member before we do, and would get its keys in every
+        exchange. If the member is new to the peer instead, the peer's next digest lists it.
+        """
+        states = [
+            (member.id.raw, member.state)
+            for member in self._shared_members(is_local)
+            if member.dead_since is None or member.id.raw in digest
+        ]
         return build_delta(states, digest, budget, rng=self._rng, codec=self._codec)
 
-    def _record_digest(self, digest: Digest, now: float, source: Endpoint) -> None:
+    def _record_digest(self, digest: Digest, now: float, source: Endpoint) -> Sequence[bytes]:
+        """Process a peer's digest, and return the IDs of the dead members that it has keys of."""
         self._searcher_heartbeats.record_digest(source, digest)
         for node_id in self.members.record_heartbeats(digest, now, is_local=_is_local(source)):
             self._record_warning(_PeerWarning.LOOPBACK_ADDRESS, node_id, now)
+        return self._dead_by_peer.record_digest(source, digest, now)
 
     def _apply(
         self, delta: Sequence[NodeDelta], digest: Digest, now: float, source: Endpoint
@@ -385,6 +395,17 @@ class GossipProtocol:
             self._logged.add(log_key)
             address = format_endpoint(peer) if peer else ""
             log.warning(message, extra={"peer": address, **extra})
+
+
+def _build_digest(members: Sequence[Member], dead_ids: Sequence[bytes]) -> Digest:
+    """List the members in order, and then decline the `dead_ids` that are not among them."""
+    digest = {
+        member.id.raw: (member.heartbeat, member.state.last_gc_version, member.state.max_version)
+        for member in members
+    }
+    for raw in dead_ids:
+        digest.setdefault(raw, DECLINED_MEMBER)
+    return digest
 
 
 def _is_local(endpoint: Endpoint) -> bool:

@@ -26,6 +26,7 @@ from proxy.gossip.messages import MessageKind, write_digest, write_header
 from proxy.gossip.settings import GossipSettings
 from proxy.gossip.view import ClusterView
 from proxy.gossip.wire import (
+    DECLINED_MEMBER,
     EMPTY_STREAM,
     MAX_DATAGRAM_BYTES,
     BlockCodec,
@@ -51,7 +52,6 @@ BACKLOG_SECONDS: Final = 20.0
 MAX_BURST_DATAGRAMS: Final = 25
 
 _SEARCHER_SERVICE: Final = "searcher"
-_NO_HEARTBEAT_AND_LATEST_VERSION: Final = (0, 0, 2**64 - 1)
 
 
 class HeartbeatRound(NamedTuple):
@@ -180,7 +180,7 @@ class SearcherHeartbeats:
     def _encode(self, endpoint: Endpoint, member_ids: Iterable[bytes], heartbeat: int) -> Datagram:
         me = self._me
         known_ids = self._searchers[endpoint].known_ids
-        digest = dict.fromkeys(chain(known_ids, member_ids), _NO_HEARTBEAT_AND_LATEST_VERSION)
+        digest = dict.fromkeys(chain(known_ids, member_ids), DECLINED_MEMBER)
         digest[me.id.raw] = (heartbeat, me.state.last_gc_version, me.state.max_version)
         header = write_header(MessageKind.SYN_ACK, self._protocol_version)
         data = header + write_digest(digest, self._protocol_version, self._codec) + EMPTY_STREAM

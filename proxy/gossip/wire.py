@@ -32,6 +32,8 @@ DigestEntry: TypeAlias = tuple[int, int, int]
 Digest: TypeAlias = dict[bytes, DigestEntry]
 
 UNKNOWN_MEMBER: Final[DigestEntry] = (0, 0, 0)
+# No heartbeat and the highest possible version, so the peer sends none of the member's keys.
+DECLINED_MEMBER: Final[DigestEntry] = (0, 0, 2**64 - 1)
 
 MAX_DATAGRAM_BYTES: Final = 65_507
 MAX_U16: Final = 0xFFFF
