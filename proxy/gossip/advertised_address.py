@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,7 +23,7 @@ from proxy.gossip.wire import IpAddress
 log = logging.getLogger(__name__)
 
 DNS_TIMEOUT_SECONDS: Final = 10.0
-# Seeds are re-resolved at the same interval as in Quickwit, and sooner after a failure.
+# Seeds are re-resolved at the same interval as in Quickwit, and sooner if they look wrong.
 REFRESH_INTERVAL_SECONDS: Final = 60.0
 RETRY_INTERVAL_SECONDS: Final = 5.0
 
@@ -131,8 +132,15 @@ class ResolvedSeed:
 SeedAddresses: TypeAlias = Mapping[Target, ResolvedSeed]
 
 
-async def watch_seeds(seeds: Sequence[Target], on_change: Callable[[SeedAddresses], None]) -> None:
-    """Resolve the seeds periodically until canceled, and report every change."""
+async def watch_seeds(
+    seeds: Sequence[Target],
+    on_change: Callable[[SeedAddresses], None],
+    may_be_outdated: Callable[[], bool] = lambda: False,
+) -> None:
+    """Resolve the seeds periodically until canceled, and report every change.
+
+    Lookups are more frequent while one of them fails, or while `may_be_outdated` returns True.
+    """
     previous: SeedAddresses = {}
     while True:
         results = await asyncio.gather(*map(_resolve_seed, seeds))
@@ -148,7 +156,11 @@ async def watch_seeds(seeds: Sequence[Target], on_change: Callable[[SeedAddresse
             previous = current
             on_change(current)
         is_failing = any(result.error is not None for result in results)
-        await asyncio.sleep(RETRY_INTERVAL_SECONDS if is_failing else REFRESH_INTERVAL_SECONDS)
+        refresh_at = time.monotonic() + REFRESH_INTERVAL_SECONDS
+        while (remaining := refresh_at - time.monotonic()) > 0:
+            await asyncio.sleep(min(remaining, RETRY_INTERVAL_SECONDS))
+            if is_failing or may_be_outdated():
+                break
 
 
 async def _resolve_seed(seed: Target) -> ResolvedSeed:

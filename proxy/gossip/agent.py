@@ -160,6 +160,8 @@ class GossipAgent:
         self._seed_addresses: SeedAddresses = {}
         self._reached_seeds: set[Target] = set()
         self._seed_endpoints: frozenset[Endpoint] = frozenset()
+        # The seeds' current addresses at which a member is or was live.
+        self._reached_addresses: set[str] = set()
         # The current send error for each unreachable peer.
         self._send_errors: dict[Endpoint, str] = {}
 
@@ -176,7 +178,9 @@ class GossipAgent:
     def open(self) -> None:
         """Start gossiping. Must be called only once."""
         self._thread.start()
-        self._seed_task = asyncio.create_task(watch_seeds(self._seeds, self._set_seeds))
+        self._seed_task = asyncio.create_task(
+            watch_seeds(self._seeds, self._set_seeds, self._may_have_outdated_seeds)
+        )
 
     async def close(self) -> None:
         """Stop gossiping. Peers find out through their failure detectors. Idempotent."""
@@ -259,8 +263,20 @@ class GossipAgent:
         self._record_reached_seeds()
         self._call_in_thread(self._tick_soon)
 
+    def _live_addresses(self) -> set[str]:
+        return {member.gossip_address for member in self.view.members if member.is_live}
+
+    def _may_have_outdated_seeds(self) -> bool:
+        """Return whether a seed's member has stopped, or another cluster is at its address.
+
+        A headless Service drops a stopped pod's address, which another cluster may then get.
+        """
+        return bool(self._reached_addresses - self._live_addresses() or self.rejecting_seeds)
+
     def _record_reached_seeds(self) -> None:
-        live = {member.gossip_address for member in self.view.members if member.is_live}
+        live = self._live_addresses()
+        self._reached_addresses |= live
+        self._reached_addresses &= set(map(format_endpoint, self._seed_endpoints))
         for seed, resolved in self._seed_addresses.items():
             if not live.isdisjoint(map(format_endpoint, resolved.endpoints)):
                 self._reached_seeds.add(seed)

@@ -78,7 +78,7 @@ class DeadMembersByPeer:
 
     def forget_stopped_peers(self, now: float) -> None:
         """Forget the peers that have stopped, because a new process may take their addresses."""
-        live = {format_endpoint(member.endpoint) for member in self._members if member.is_live}
+        live = {member.address for member in self._members if member.is_live}
         for address in self._listings.keys() - live:
             if now - self._listings[address].received_at > self._confirmation_seconds:
                 self._remove(address)

@@ -8,7 +8,7 @@ The lifecycle follows chitchat. In Quickwit, the grace period is 15 minutes.
 | dead      | heartbeat increases twice in 10 s    | live                                       |
 | live      | the `FailureDetector` times out      | dead                                       |
 | dead      | half of the grace period passes      | zombie: omitted from digests and deltas    |
-| zombie    | the grace period ends                | forgotten: only its last heartbeat is kept |
+| zombie    | the grace period ends                | forgotten: its keys are discarded          |
 | zombie    | a digest contains a higher heartbeat | dead                                       |
 | forgotten | a digest contains a higher heartbeat | dead                                       |
 
@@ -33,7 +33,7 @@ from proxy.gossip.state import MemberState
 from proxy.gossip.view import MemberView, is_unicast, member_status
 from proxy.gossip.wire import DECLINED_MEMBER, Digest, MemberId
 
-# The number of forgotten members whose last heartbeat is retained.
+# The number of forgotten members whose last heartbeat and address are retained.
 MAX_FORGOTTEN_MEMBERS: Final = 5_000
 # A generation is confirmed to be running once this many heartbeats have arrived after the settling
 # period of the node's latest restart. Fewer could be old heartbeats that are still circulating.
@@ -50,6 +50,13 @@ class MemberSnapshot(NamedTuple):
     records: tuple[KeyRecord, ...]
     max_version: int
     last_gc_version: int
+
+
+class _ForgottenMember(NamedTuple):
+    """The last heartbeat and the gossip address of a member whose state has been discarded."""
+
+    heartbeat: int
+    address: str
 
 
 class Member:
@@ -69,6 +76,7 @@ class Member:
         self.settled_at = now + _SETTLING_INTERVALS * interval
         self.is_own = False
         self.endpoint = member_id.endpoint
+        self.address = member_id.address
         self.is_loopback = member_id.ip.is_loopback
         self.state = MemberState()
         self.detector = FailureDetector(interval)
@@ -128,7 +136,7 @@ class MemberTable:
         self._settings = settings
         self._counters = counters
         self._members: dict[bytes, Member] = {}
-        self._forgotten: OrderedDict[bytes, int] = OrderedDict()
+        self._forgotten: OrderedDict[bytes, _ForgottenMember] = OrderedDict()
         # Members never seen alive, oldest first. They are evicted when the table is full.
         self._unconfirmed: OrderedDict[bytes, Member] = OrderedDict()
         self.own: list[Member] = []
@@ -141,6 +149,10 @@ class MemberTable:
     def get(self, raw: bytes) -> Member | None:
         """Look up a member by its encoded ID."""
         return self._members.get(raw)
+
+    def has_known(self, address: str) -> bool:
+        """Return whether any current or forgotten member has the gossip address `ip:port`."""
+        return any(member.address == address for member in (*self, *self._forgotten.values()))
 
     def add_own(self, member_id: MemberId, now: float) -> Member:
         """Add a member that this process advertises."""
@@ -204,7 +216,8 @@ class MemberTable:
     def _discover(self, member_id: MemberId, heartbeat: int, now: float) -> Member | None:
         """Add a new member, unless it was already forgotten or the table is full."""
         raw = member_id.raw
-        if heartbeat <= self._forgotten.get(raw, -1):
+        forgotten = self._forgotten.get(raw)
+        if forgotten is not None and heartbeat <= forgotten.heartbeat:
             self._forgotten.move_to_end(raw)
             return None
         if not self._make_room():
@@ -236,7 +249,7 @@ class MemberTable:
     def _forget(self, member: Member) -> None:
         del self._members[member.id.raw]
         self._unconfirmed.pop(member.id.raw, None)
-        self._forgotten[member.id.raw] = member.heartbeat
+        self._forgotten[member.id.raw] = _ForgottenMember(member.heartbeat, member.address)
         if len(self._forgotten) > MAX_FORGOTTEN_MEMBERS:
             self._forgotten.popitem(last=False)
 

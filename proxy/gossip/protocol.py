@@ -105,6 +105,7 @@ class GossipProtocol:
         self._warnings: dict[tuple[_PeerWarning, str], float] = {}
         self._logged: set[tuple[str, str]] = set()
         self._tried_peers: set[Endpoint] = set()
+        self._seed_addresses: set[str] = set()
         self.set_keys(keys)
 
     def add_member(self, node_id: str, keys: Mapping[str, str], now: float) -> None:
@@ -134,6 +135,7 @@ class GossipProtocol:
             self._increment_heartbeats()
         for member in self.members:
             member.state.collect_garbage(now, self.settings.key_grace)
+        self._set_seeds(seeds)
         peers = list(dict.fromkeys([*self._choose_peers(seeds), *self._choose_new_peers(seeds)]))
         self._dead_by_peer.forget_stopped_peers(now)
         syns = [Datagram(peer, self._write_syn(peer)) for peer in peers]
@@ -199,10 +201,26 @@ class GossipProtocol:
                 return []
             case MessageKind.BAD_CLUSTER:
                 self.counters["bad_cluster"] += 1
-                self._record_warning(_PeerWarning.REJECTED_US, format_endpoint(source), now)
+                self._record_rejection(format_endpoint(source), now)
                 return []
         self.counters["sent"] += 1
         return [Datagram(source, reply)]
+
+    def _set_seeds(self, seeds: Collection[Endpoint]) -> None:
+        """Record the seeds, and withdraw the warnings about addresses that are no longer seeds."""
+        addresses = set(map(format_endpoint, seeds))
+        for address in self._seed_addresses - addresses:
+            if self._warnings.pop((_PeerWarning.REJECTED_US, address), None) is not None:
+                self.members.is_dirty = True
+        self._seed_addresses = addresses
+
+    def _record_rejection(self, address: str, now: float) -> None:
+        """Warn that a peer is in another cluster, unless it has only inherited its address.
+
+        Dead members are still contacted, and a stopped pod's address can pass to any other pod.
+        """
+        if address in self._seed_addresses or not self.members.has_known(address):
+            self._record_warning(_PeerWarning.REJECTED_US, address, now)
 
     def _record_warning(self, kind: _PeerWarning, subject: str, now: float) -> None:
         if (kind, subject) in self._warnings or len(self._warnings) < _MAX_WARNINGS:

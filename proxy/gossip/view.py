@@ -188,7 +188,8 @@ class ClusterView:
         members: One member per node ID, including this node, sorted by node ID.
         expired: Members that have been down for too long to be listed. Only metrics count them.
         duplicates: Node IDs that are in use by more than one running process.
-        rejected_by: Addresses of peers that recently rejected this node's cluster ID.
+        rejected_by: Addresses of peers that recently rejected this node's cluster ID, except for
+            former members' addresses that are not seeds.
         loopback_nodes: IDs of nodes on other hosts that advertise a loopback address.
         fallback_members: The replica members that primary nodes and routers advertise to searchers.
     """

@@ -24,9 +24,9 @@ SHORT_GRACE: Final = 2 * MINUTE
 INTERVAL_SECONDS: Final = 5.0
 _TIMEOUT_SECONDS: Final = 3 * INTERVAL_SECONDS
 _FANOUT: Final = 3
-# About as many of an indexer's keys as fit in a datagram.
-_MAX_RECORDS: Final = 350
-INDEXER_KEYS: Final = KEYS | {f"shards:index-{number}": "open" for number in range(400)}
+# A tenth of the real numbers: about 350 of an indexer's keys fit in a datagram, and it has 400.
+_MAX_RECORDS: Final = 35
+INDEXER_KEYS: Final = KEYS | {f"shards:index-{number}": "open" for number in range(40)}
 
 
 @dataclass
