@@ -5,8 +5,8 @@ is alive while phi is at most 8. The mean includes a prior with the weight of fi
 
 Chitchat's prior is 5 s. With one heartbeat per second, it declares a member dead after 34.7 s (with
 1 sample), 18.7 s (10 samples) or 10.5 s (60 samples). We use the gossip interval as the prior if it
-is shorter, so at the default of 1 s the timeout is 8 s from the start. Early rounds, which follow a
-member's startup and each change of its keys, lower the mean and so shorten the timeout.
+is shorter, so at the default of 1 s the timeout starts at 8 s. It then settles at 3 to 5 s, because
+a member's counter also rises with every message that it receives, and so several times per round.
 """
 
 from __future__ import annotations

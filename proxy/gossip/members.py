@@ -1,6 +1,7 @@
 """Tracks the members of a cluster and their liveness.
 
-The lifecycle follows chitchat. In Quickwit, the grace period is 15 minutes.
+The lifecycle follows chitchat. Our grace period is 15 minutes, as on Quickwit's main branch. That
+of Quickwit 0.9.0 is two hours.
 
 | State     | Event                                | Next state                                 |
 |-----------|--------------------------------------|--------------------------------------------|

@@ -28,7 +28,9 @@ class GossipLimits:
 
 @dataclass(frozen=True, slots=True)
 class GossipSettings:
-    """Protocol settings. Durations are in seconds, and the defaults match Quickwit's.
+    """Protocol settings. Durations are in seconds.
+
+    The defaults match Quickwit's main branch. In Quickwit 0.9.0, both grace periods are two hours.
 
     Attributes:
         cluster_id: Exchanges started by members of other clusters are rejected.
