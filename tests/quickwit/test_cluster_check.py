@@ -19,7 +19,13 @@ from proxy.cli.demo.processes import HOST, ChildProcess
 from proxy.postgres.heartbeat import HEARTBEAT_KEY
 from proxy.roles import Role
 from tests.quickwit.conftest import QuickwitLauncher, Reporter
-from tests.quickwit.workload import INDEX_CONFIG, INDEX_ID, Workload, search_numbers
+from tests.quickwit.workload import (
+    INDEX_CONFIG,
+    INDEX_ID,
+    INDEXING_TIMEOUT_SECONDS,
+    Workload,
+    search_numbers,
+)
 from tests.support.cluster import DATABASE, Cluster, scaled
 from tests.support.endpoints import read_text, wait_for_text
 from tests.support.processes import NodeProcess, PostgresServer
@@ -58,18 +64,34 @@ async def metastore_behind_relay(
         yield relay
 
 
-async def start_heartbeat(cluster: Cluster) -> ChildProcess:
+async def start_heartbeat(cluster: Cluster, uri: str) -> ChildProcess:
     writer = ChildProcess("heartbeat", cluster.directory)
-    variables = {"QW_METASTORE_URI": cluster.pair.primary_uri(DATABASE)}
-    writer.launch([sys.executable, "-m", "proxy", "heartbeat"], variables)
+    writer.launch([sys.executable, "-m", "proxy", "heartbeat"], {"QW_METASTORE_URI": uri})
     query = "SELECT count(*) FROM kv WHERE key = $1"
     await until(lambda: cluster.pair.primary.value(query, HEARTBEAT_KEY, database=DATABASE))
     return writer
 
 
-async def ingest(indexer: QuickwitProcess, number: int, index_id: str = INDEX_ID) -> None:
+async def ingest(indexer: QuickwitProcess, number: int) -> None:
     document = {"number": number, "timestamp": 1_800_000_000}
-    await indexer.request("POST", f"/api/v1/{index_id}/ingest?commit=force", json=document)
+    await indexer.request("POST", f"/api/v1/{INDEX_ID}/ingest?commit=force", json=document)
+
+
+async def ingest_without_shards(indexer: QuickwitProcess, index_id: str) -> None:
+    """Publish a document through the legacy ingest API, as soon as the index has a queue.
+
+    The current API opens a shard, which the indexer reports every few seconds. Quickwit 0.9.0's
+    control plane panics if such a report arrives after the index has been deleted.
+    """
+    path = f"/api/v1/{index_id}/ingest?commit=force&use_legacy_ingest=true"
+
+    async def is_accepted() -> bool:
+        with suppress(QuickwitError):
+            await indexer.request("POST", path, json={"number": 1, "timestamp": 1_800_000_000})
+            return True
+        return False
+
+    await until(is_accepted, indexer.log_tail, timeout=INDEXING_TIMEOUT_SECONDS)
 
 
 @pytest.mark.parametrize("fault", ["move", "move with a heartbeat", "promotion", "silent stall"])
@@ -84,7 +106,7 @@ async def test_searches_follow_quickwit_when_the_database_does_not(
     async with AsyncExitStack() as stack:
         relay = await stack.enter_async_context(metastore_behind_relay(cluster, quickwit))
         if fault == "move with a heartbeat":
-            stack.push_async_callback((await start_heartbeat(cluster)).wait, 0)
+            stack.push_async_callback((await start_heartbeat(cluster, uri)).wait, 0)
         indexer = await quickwit.start_indexer(cluster)
         await node.wait_started()
         searcher = await quickwit.start_searcher(cluster)
@@ -130,7 +152,7 @@ async def create_and_delete_indexes(indexer: QuickwitProcess, deleted: list[str]
         with suppress(QuickwitError):
             config = INDEX_CONFIG | {"index_id": index_id}
             await indexer.request("POST", "/api/v1/indexes", json=config)
-            await ingest(indexer, number, index_id)
+            await ingest_without_shards(indexer, index_id)
             await asyncio.sleep(generator.uniform(0, 3))
             await indexer.request("DELETE", f"/api/v1/indexes/{index_id}")
             deleted.append(index_id)
@@ -185,6 +207,7 @@ async def test_routine_events_raise_no_alarm(
             churn.cancel()
             await workload.wait_for_new_documents()
         report(f"{len(deleted)} indexes deleted")
+        assert "index should exist" not in indexer.log_path.read_text()
         assert [node.count_in_log("node is not ready") for node in nodes] == unready_before
         for node in nodes:
             assert node.count_in_log("database_diverged") == 0, node.log_tail()
