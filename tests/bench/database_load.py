@@ -1,7 +1,8 @@
 """The load on the primary database and its standby, without replica nodes and with either kind.
 
-Our deployment is the README's, plus TLS and the chart's two heartbeat writers. The deployments take
-turns, so that every PostgreSQL process can be counted, and the machine's drift affects them alike.
+Our deployment is the Kubernetes guide's, plus TLS and the chart's two heartbeat writers. Its idle
+load is also measured without those writers, and with few publishes. The deployments take turns, so
+that every PostgreSQL process can be counted, and the machine's drift affects them alike.
 Quickwit's side is measured at its best:
 
 - Its database has neither our sync indexes nor a heartbeat.
@@ -15,15 +16,16 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import random
 import shutil
 import sys
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
-from statistics import linear_regression, mean
+from statistics import linear_regression, mean, median
 from typing import Any, Final, TypeAlias
 
 import asyncpg
@@ -32,6 +34,7 @@ import pytest
 from proxy.cli.demo.processes import HOST, ChildProcess, free_port, scratch_directory
 from proxy.roles import Role
 from tests.bench import corpus
+from tests.bench.cache_sync import MAX_PUBLISH_DELAY_SECONDS
 from tests.bench.caller import Caller, repeat
 from tests.bench.database_servers import (
     HEARTBEAT_USER,
@@ -63,10 +66,17 @@ from tests.support.waiting import until
 TEMPLATE_DATABASE: Final = "corpus"
 REPLICA_NODE_IDS: Final = ("replica-1", "replica-2")
 PUBLISHES_PER_SECOND: Final = 5
+QUIET_PUBLISHES_PER_SECOND: Final = 0.2
 ROUNDS: Final = sized(3, smoke=1)
-# Both are multiples of the cluster check's interval. The first also covers two host comparisons.
-IDLE_SECONDS: Final = sized(60, smoke=1)
-SECONDS_PER_RATE: Final = sized(20, smoke=1)
+# This is the period of routine reconciliations, and a multiple of our other intervals, so a window
+# includes the same background work wherever it starts.
+WINDOW_SECONDS: Final = sized(60, smoke=1)
+# Quickwit's nodes have no such cycles, so a shorter window is enough for their searches.
+SHORT_WINDOW_SECONDS: Final = sized(20, smoke=1)
+# The first routine reconciliation starts after 5 s, and readers notice a heartbeat as quickly.
+SETTLING_SECONDS: Final = sized(8, smoke=0)
+DELAY_SAMPLES: Final = sized(30, smoke=2)
+VISIBILITY_CHECK_INTERVAL_SECONDS: Final = 0.01
 # A rate is not sustained if a search finishes this long after it was due to start.
 MAX_DELAY_SECONDS: Final = sized(2, smoke=60)
 # PostgreSQL settles on a plan after five executions on each connection.
@@ -118,6 +128,64 @@ LAST_DAY: Final = Search(
 SEARCHES: Final = (LAST_HOUR, LAST_DAY)
 
 Curves: TypeAlias = Mapping[tuple[Replicas, Server, Search], LoadCurve]
+Loads: TypeAlias = dict[Server, Load]
+
+
+class Publisher:
+    """Stages and publishes splits through Quickwit's metastore, outside the searched ranges.
+
+    Attributes:
+        per_second: The rate at which `run` publishes.
+    """
+
+    def __init__(self, metastore: Caller) -> None:
+        self.per_second: float = PUBLISHES_PER_SECOND
+        self._metastore = metastore
+        self._numbers = itertools.count(STANDARD_SPLITS)
+
+    async def run(self) -> None:
+        """Publish until canceled."""
+        due = time.monotonic()
+        while True:
+            await self._publish(corpus.FIRST_TIMESTAMP - LAST_DAY.seconds)
+            # Catching up after an overload would add to the next measurement.
+            due = max(due + 1 / self.per_second, time.monotonic())
+            await asyncio.sleep(due - time.monotonic())
+
+    async def measure_delay(self, replica: Caller) -> float:
+        """Publish another split, and return the seconds until a replica node lists it."""
+        timestamp = corpus.FIRST_TIMESTAMP - 2 * LAST_DAY.seconds
+        request = corpus.list_splits(corpus.LARGE_INDEX, timestamp)
+        split_id = await self._publish(timestamp)
+        published_at = time.monotonic()
+        while split_id.encode() not in b"".join(await replica.fetch(request)):  # noqa: ASYNC110
+            await asyncio.sleep(VISIBILITY_CHECK_INTERVAL_SECONDS)
+        return time.monotonic() - published_at
+
+    async def _publish(self, timestamp: int) -> str:
+        split = corpus.split_document(corpus.LARGE_INDEX, next(self._numbers))
+        split["time_range"] = {"start": timestamp, "end": timestamp}
+        await self._metastore.publish(corpus.LARGE_INDEX, [split])
+        return split["split_id"]
+
+
+@dataclass(frozen=True)
+class RunningCluster:
+    """One round's deployment. Its heartbeat writers have not been started."""
+
+    nodes: Cluster
+    database: str
+    searcher: QuickwitProcess
+    publisher: Publisher
+
+
+@dataclass
+class ProxyResults:
+    """What is measured only for our deployment, in each round. Nobody searches meanwhile."""
+
+    without_heartbeat: list[Loads] = field(default_factory=list)
+    with_few_publishes: list[Loads] = field(default_factory=list)
+    publish_delays: list[float] = field(default_factory=list)
 
 
 async def run(environment: Environment, report: Report) -> None:
@@ -134,6 +202,7 @@ async def run(environment: Environment, report: Report) -> None:
         (replicas, server, search): LoadCurve(replicas, server, search.name)
         for search, server, replicas in itertools.product(SEARCHES, Server, Replicas)
     }
+    proxy_results = ProxyResults()
     async with running_servers(postgresql) as pair:
         async with Environment(environment.settings, pair).deploy_custom(TEMPLATE_DATABASE, _fill):
             version = await pair.primary.value("SHOW server_version_num")
@@ -142,12 +211,17 @@ async def run(environment: Environment, report: Report) -> None:
             console.print(f"Round {number + 1} of {ROUNDS}: {replicas}")
             async with (
                 scratch_database(pair, template=TEMPLATE_DATABASE) as database,
-                _cluster(binary, database, replicas, report) as searcher,
+                _cluster(binary, database, replicas, report) as cluster,
             ):
-                for (server, search), loads in (await _measure(pair, searcher)).items():
+                if replicas is Replicas.PROXY:
+                    measured = await _measure_proxy(cluster, proxy_results)
+                else:
+                    measured = await _measure(cluster, SHORT_WINDOW_SECONDS)
+                for (server, search), loads in measured.items():
                     curves[replicas, server, search].rounds.append(loads)
     report.database_loads += curves.values()
     _report_idle_load(report, curves)
+    _report_proxy_results(report, proxy_results)
     for search in SEARCHES:
         _report_search(report, curves, search)
 
@@ -164,16 +238,39 @@ async def _fill(connection: asyncpg.Connection) -> None:
 
 def _report_idle_load(report: Report, curves: Curves) -> None:
     for server, replicas in itertools.product(Server, Replicas):
-        curve = curves[replicas, server, LAST_HOUR]
-        _report_cpu(report, curve, rate=0)
-        logins = mean(load.logins_per_minute for load in curve.at(0))
-        report.add(f"Logins to the {server}: {replicas}", logins, "/min")
+        loads = curves[replicas, server, LAST_HOUR].at(0)
+        _report_idle_server(report, f"{server}: {replicas}", loads)
         if replicas is Replicas.PROXY:
-            # The documentation promises about four on the primary.
-            limit = 6 if server is Server.PRIMARY else None
-            logins = mean(load.replica_logins_per_minute for load in curve.at(0))
+            logins = mean(load.replica_logins_per_minute for load in loads)
             name = f"Logins to the {server}: {replicas}, replica nodes only"
-            report.add(name, logins, "/min", limit=limit)
+            # The documentation promises about four on each server.
+            report.add(name, logins, "/min", limit=6)
+
+
+def _report_proxy_results(report: Report, results: ProxyResults) -> None:
+    variants = {
+        "without the heartbeat": results.without_heartbeat,
+        "a publish every 5 s": results.with_few_publishes,
+    }
+    for server, (variant, rounds) in itertools.product(Server, variants.items()):
+        subject = f"{server}: {Replicas.PROXY}, {variant}"
+        _report_idle_server(report, subject, [loads[server] for loads in rounds])
+    delays = results.publish_delays
+    report.add(
+        "Delay until a publish is visible, mean",
+        mean(delays),
+        "s",
+        limit=MAX_PUBLISH_DELAY_SECONDS,
+        detail=f"{len(delays)} publishes, maximum {max(delays):.2f} s",
+    )
+
+
+def _report_idle_server(report: Report, subject: str, loads: Sequence[Load]) -> None:
+    _report_cpu(report, f"{subject}, no searches", loads)
+    logins = mean(load.logins_per_minute for load in loads)
+    report.add(f"Logins to the {subject}", logins, "/min")
+    rows = median(load.scanned_rows_per_minute for load in loads)
+    report.add(f"Rows scanned on the {subject}", rows, "/min")
 
 
 def _report_search(report: Report, curves: Curves, search: Search) -> None:
@@ -182,7 +279,8 @@ def _report_search(report: Report, curves: Curves, search: Search) -> None:
         for replicas in Replicas:
             curve = curves[replicas, server, search]
             for rate in sorted(curve.cpu_percent.keys() - {0}):
-                _report_cpu(report, curve, rate)
+                subject = f"{server}: {replicas}, {search.name} at {rate}/s"
+                _report_cpu(report, subject, curve.at(rate))
 
         ours = curves[Replicas.PROXY, server, search]
         theirs = curves[baseline, server, search]
@@ -198,39 +296,67 @@ def _report_search(report: Report, curves: Curves, search: Search) -> None:
         report.add_ratio(name, max(ours.cpu_percent.values()), ours.cpu_percent[0], "%", limit=2)
 
 
-def _report_cpu(report: Report, curve: LoadCurve, rate: int) -> None:
-    searches = f"{curve.search} at {rate}/s" if rate else "no searches"
-    rounds = ", ".join(f"{load.cpu_percent:.1f}" for load in curve.at(rate))
-    name = f"CPU of the {curve.server}: {curve.replicas}, {searches}"
-    report.add(name, curve.cpu_percent[rate], "%", detail=f"median of {rounds}")
+def _report_cpu(report: Report, subject: str, loads: Sequence[Load]) -> None:
+    percents = [load.cpu_percent for load in loads]
+    rounds = ", ".join(f"{percent:.1f}" for percent in percents)
+    report.add(f"CPU of the {subject}", median(percents), "%", detail=f"median of {rounds}")
+
+
+async def _measure_proxy(
+    cluster: RunningCluster, results: ProxyResults
+) -> dict[tuple[Server, Search], dict[int, Load]]:
+    """Measure a first installation, add the heartbeat, and return the result of `_measure`."""
+    await asyncio.sleep(SETTLING_SECONDS)
+    results.without_heartbeat.append(await _observe_idle(cluster))
+    async with _running_heartbeat_writers(cluster):
+        cluster.publisher.per_second = QUIET_PUBLISHES_PER_SECOND
+        await asyncio.sleep(SETTLING_SECONDS)
+        results.with_few_publishes.append(await _observe_idle(cluster))
+        cluster.publisher.per_second = PUBLISHES_PER_SECOND
+
+        pauses = random.Random(len(results.publish_delays))
+        replica, _ = cluster.nodes.nodes_with_role(Role.READ_REPLICA)
+        async with Caller(replica.address) as caller:
+            for _ in range(DELAY_SAMPLES):
+                # Otherwise, every publish would come just after the poll that showed the last one.
+                await asyncio.sleep(pauses.uniform(0, 0.66))
+                results.publish_delays.append(await cluster.publisher.measure_delay(caller))
+        return await _measure(cluster, WINDOW_SECONDS)
 
 
 async def _measure(
-    pair: PostgresPair, searcher: QuickwitProcess
+    cluster: RunningCluster, seconds_per_rate: int
 ) -> dict[tuple[Server, Search], dict[int, Load]]:
     """Return each server's load without searches, and at each rate that the machine sustains."""
-
-    def start_meters() -> dict[Server, LoadMeter]:
-        return {Server.PRIMARY: LoadMeter(pair.primary), Server.STANDBY: LoadMeter(pair.standby)}
-
-    await repeat(partial(LAST_HOUR.run, searcher), WARM_UP_SEARCHES, concurrency=2)
-    with console.status("Observing the databases without searches"):
-        meters = start_meters()
-        await asyncio.sleep(IDLE_SECONDS)
-        idle = {server: meter.read() for server, meter in meters.items()}
+    await repeat(partial(LAST_HOUR.run, cluster.searcher), WARM_UP_SEARCHES, concurrency=2)
+    idle = await _observe_idle(cluster)
     loads = {(server, search): {0: idle[server]} for server in Server for search in SEARCHES}
     for search in SEARCHES:
         for rate in search.rates:
             with console.status(f"Searching the {search.name} at {rate}/s"):
-                meters = start_meters()
-                if not await _sustains(searcher, search, rate):
+                meters = await _start_meters(cluster.nodes.pair)
+                if not await _sustains(cluster.searcher, search, rate, seconds_per_rate):
                     break
                 for server, meter in meters.items():
-                    loads[server, search][rate] = meter.read()
+                    loads[server, search][rate] = await meter.read()
     return loads
 
 
-async def _sustains(searcher: QuickwitProcess, search: Search, rate: int) -> bool:
+async def _observe_idle(cluster: RunningCluster) -> Loads:
+    with console.status("Observing the databases without searches"):
+        meters = await _start_meters(cluster.nodes.pair)
+        await asyncio.sleep(WINDOW_SECONDS)
+        return {server: await meter.read() for server, meter in meters.items()}
+
+
+async def _start_meters(pair: PostgresPair) -> dict[Server, LoadMeter]:
+    return {
+        Server.PRIMARY: await LoadMeter.start(pair.primary),
+        Server.STANDBY: await LoadMeter.start(pair.standby),
+    }
+
+
+async def _sustains(searcher: QuickwitProcess, search: Search, rate: int, seconds: int) -> bool:
     """Start searches at a fixed rate, as separate users do, and stop early if they fall behind."""
     is_behind = False
 
@@ -242,7 +368,7 @@ async def _sustains(searcher: QuickwitProcess, search: Search, rate: int) -> boo
 
     due = time.monotonic()
     async with asyncio.TaskGroup() as tasks:
-        for _ in range(rate * SECONDS_PER_RATE):
+        for _ in range(rate * seconds):
             if is_behind:
                 break
             tasks.create_task(search_once(due))
@@ -254,8 +380,8 @@ async def _sustains(searcher: QuickwitProcess, search: Search, rate: int) -> boo
 @asynccontextmanager
 async def _cluster(
     binary: Path, database: ScratchDatabase, replicas: Replicas, report: Report
-) -> AsyncIterator[QuickwitProcess]:
-    """Yield the searcher of a cluster that keeps publishing through Quickwit's metastore."""
+) -> AsyncIterator[RunningCluster]:
+    """Yield a cluster that keeps publishing through Quickwit's metastore."""
     pair = database.pair
     seed_port = free_port()
     shared = {"peer_seeds": [f"{HOST}:{seed_port}"], "gossip_interval_ms": GOSSIP_INTERVAL_MS}
@@ -281,25 +407,19 @@ async def _cluster(
         searcher = await start("searcher", searcher={"use_metastore_read_replica": has_replicas})
         await until(partial(can_search, searcher, LAST_HOUR.path), searcher.log_tail)
         async with Caller(metastore.address) as caller, asyncio.TaskGroup() as tasks:
-            publisher = tasks.create_task(_keep_publishing(caller))
-            yield searcher
-            publisher.cancel()
+            publisher = Publisher(caller)
+            publishing = tasks.create_task(publisher.run())
+            yield RunningCluster(cluster, database.name, searcher, publisher)
+            publishing.cancel()
     shutil.rmtree(cluster.directory)
 
 
 @asynccontextmanager
 async def _running_proxy(cluster: Cluster, database: str, report: Report) -> AsyncIterator[None]:
-    """Add the sync indexes, replica nodes, a router and heartbeat writers, as an operator would."""
+    """Add the sync indexes, replica nodes and a router, as an operator would."""
     pair = cluster.pair
     replica_uri = tls_uri(REPLICA_USER, [pair.standby, pair.primary], database)
-    heartbeat_uri = tls_uri(HEARTBEAT_USER, [pair.primary], database)
-
-    def launch(command: str, uri: str) -> ChildProcess:
-        process = ChildProcess(command, cluster.directory)
-        process.launch([sys.executable, "-m", "proxy", command], {"QW_METASTORE_URI": uri})
-        return process
-
-    await launch("migrate", replica_uri).wait_for_success("migrate", LOAD_TIMEOUT_SECONDS)
+    await _launch(cluster, "migrate", replica_uri).wait_for_success("migrate", LOAD_TIMEOUT_SECONDS)
     # This is the default, which `Cluster` shortens for tests.
     settings = {"probe_interval": "1s"}
     replicas = [
@@ -307,35 +427,36 @@ async def _running_proxy(cluster: Cluster, database: str, report: Report) -> Asy
         for name in REPLICA_NODE_IDS
     ]
     cluster.add_router(settings)
-    heartbeats = [launch("heartbeat", heartbeat_uri) for _ in range(2)]
+    await cluster.start()
+    for replica in replicas:
+        await wait_until_fresh(replica, corpus.list_indexes("*"))
+    earlier_misses = await _count_cache_misses(cluster)
+    yield
+    for node in cluster.nodes:
+        assert node.pid is not None, node.log_tail()
+    misses = await _count_cache_misses(cluster) - earlier_misses
+    report.add("Reads that bypassed the caches in this round", misses, "")
+
+
+@asynccontextmanager
+async def _running_heartbeat_writers(cluster: RunningCluster) -> AsyncIterator[None]:
+    uri = tls_uri(HEARTBEAT_USER, [cluster.nodes.pair.primary], cluster.database)
+    writers = [_launch(cluster.nodes, "heartbeat", uri) for _ in range(2)]
     try:
-        await cluster.start()
-        for replica in replicas:
-            await wait_until_fresh(replica, corpus.list_indexes("*"))
-        earlier_misses = await _count_cache_misses(cluster)
         yield
-        for process in (*heartbeats, *cluster.nodes):
-            assert process.pid is not None, process.log_tail()
-        misses = await _count_cache_misses(cluster) - earlier_misses
-        report.add("Reads that bypassed the caches in this round", misses, "")
+        for writer in writers:
+            assert writer.pid is not None, writer.log_tail()
     finally:
-        for heartbeat in heartbeats:
-            await heartbeat.wait(0)
+        for writer in writers:
+            await writer.wait(0)
+
+
+def _launch(cluster: Cluster, command: str, uri: str) -> ChildProcess:
+    process = ChildProcess(command, cluster.directory)
+    process.launch([sys.executable, "-m", "proxy", command], {"QW_METASTORE_URI": uri})
+    return process
 
 
 async def _count_cache_misses(cluster: Cluster) -> float:
     replicas = cluster.nodes_with_role(Role.READ_REPLICA)
     return sum([await read_metric(node, "metastore_proxy_cache_misses_total") for node in replicas])
-
-
-async def _keep_publishing(metastore: Caller) -> None:
-    """Stage and publish splits at a fixed rate, outside the searched ranges."""
-    timestamp = corpus.FIRST_TIMESTAMP - LAST_DAY.seconds
-    due = time.monotonic()
-    for number in itertools.count(STANDARD_SPLITS):
-        split = corpus.split_document(corpus.LARGE_INDEX, number)
-        split["time_range"] = {"start": timestamp, "end": timestamp}
-        await metastore.publish(corpus.LARGE_INDEX, [split])
-        # Catching up after an overload would add to the next measurement.
-        due = max(due + 1 / PUBLISHES_PER_SECOND, time.monotonic())
-        await asyncio.sleep(due - time.monotonic())

@@ -24,6 +24,7 @@ REPLICA_USER: Final = "replica"
 HEARTBEAT_USER: Final = "heartbeat"
 
 _LOGIN: Final = re.compile(r"connection authorized: user=(\w+)")
+_SCANNED_ROWS: Final = "SELECT sum(tup_returned)::bigint FROM pg_stat_database"
 
 
 @asynccontextmanager
@@ -65,21 +66,29 @@ def tls_uri(user: str, servers: Sequence[PostgresServer], database: str) -> str:
 
 
 class LoadMeter:
-    """Measures a server from now on, including background processes and sessions that exit."""
+    """Measures a server, including background processes and sessions that exit."""
 
-    def __init__(self, server: PostgresServer) -> None:
+    def __init__(self, server: PostgresServer, scanned_rows: int) -> None:
         self._server = server
+        self._scanned_rows = scanned_rows
         self._log_size = server.log_path.stat().st_size
         self._cpu_seconds = tree_cpu_seconds(present(server.pid))
         self._started_at = time.monotonic()
 
-    def read(self) -> Load:
-        """Return the average load since the meter was created."""
+    @classmethod
+    async def start(cls, server: PostgresServer) -> LoadMeter:
+        """Begin to measure, without counting the meter's own session."""
+        return cls(server, await server.value(_SCANNED_ROWS))
+
+    async def read(self) -> Load:
+        """Return the average load since the start."""
         cpu_seconds = tree_cpu_seconds(present(self._server.pid)) - self._cpu_seconds
         seconds = time.monotonic() - self._started_at
         users = _LOGIN.findall(self._server.log_path.read_bytes()[self._log_size :].decode())
+        scanned_rows = await self._server.value(_SCANNED_ROWS) - self._scanned_rows
         return Load(
             cpu_percent=round(100 * cpu_seconds / seconds, 2),
             logins_per_minute=round(60 * len(users) / seconds, 1),
             replica_logins_per_minute=round(60 * users.count(REPLICA_USER) / seconds, 1),
+            scanned_rows_per_minute=round(60 * scanned_rows / seconds),
         )

@@ -30,11 +30,13 @@ class Load:
     Attributes:
         cpu_percent: The CPU use of all its processes, in percent of one core.
         replica_logins_per_minute: The part of `logins_per_minute` that replica nodes cause.
+        scanned_rows_per_minute: Table rows and index entries that queries have read.
     """
 
     cpu_percent: float
     logins_per_minute: float
     replica_logins_per_minute: float
+    scanned_rows_per_minute: int
 
 
 @dataclass(frozen=True)
