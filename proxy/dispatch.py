@@ -13,6 +13,7 @@ routing rule" in `docs/internals/routing.md`.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import time
 from collections import Counter
@@ -85,14 +86,25 @@ class PeerCall(Protocol[PeerT_co]):
 
     Attributes:
         connect_deadline: Until when to wait for a node to connect and become healthy.
-        busy_timeout: How many seconds to wait while the nodes are overloaded.
     """
 
     connect_deadline: float
-    busy_timeout: float
+
+    @property
+    def busy_timeout(self) -> float:
+        """How many seconds to wait while the nodes are overloaded, starting now."""
 
     def peers(self) -> Peers:
         """Return the current state of the nodes. There are none while retries are throttled."""
+
+    def join_queue(self) -> None:
+        """Queue for a fallback slot. Once the call has one, no primary node is `FULL` for it."""
+
+    async def wait_in_queue(self, timeout: float) -> None:
+        """Queue for a fallback slot, and wait until the candidates should be ranked again."""
+
+    def leave_queue(self) -> None:
+        """Give up the call's place in the queue, or a slot that it is not using. Idempotent."""
 
     async def start(self, candidate: Candidate, requirements: Requirements) -> PeerT_co:
         """Send the call to a node, and wait for the start of its response.
@@ -111,7 +123,7 @@ class PeerCall(Protocol[PeerT_co]):
         """Return the error for a call whose wait for capacity has timed out."""
 
     def finish(self) -> None:
-        """Record the outcome, once the response has started or the call has failed."""
+        """Leave the queue and record the outcome, once the response starts or the call fails."""
 
 
 class Dispatch(Generic[LocalT_co, PeerT_co]):
@@ -150,6 +162,8 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         self._local_error = local_error
         self._peer_error: errors.MetastoreError | None = None
         self._busy_deadline: float | None = None
+        # When to try the nodes again that have rejected the call as overloaded.
+        self._retry_busy_at = math.inf
 
     async def run(self) -> LocalT_co | PeerT_co:
         """Return the first response that starts.
@@ -258,26 +272,12 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         return best_usable(candidates, self._limits, self._databases)
 
     async def _wait(self, candidates: Sequence[Candidate], best: Sequence[Candidate]) -> bool:
-        """Back off if a node may soon have capacity or connect, and return whether it did."""
+        """Wait if a node may soon have capacity or connect, and return whether it did."""
         if self._remote is None:
             return False
-        now = time.monotonic()
-        backoff = random.uniform(*_BACKOFF_RANGE_SECONDS)
-        busy = [
-            (kind, name)
-            for (kind, name), failure in self._failures.items()
-            if failure is Failure.BUSY and kind > CandidateKind.DATABASE
-        ]
-        if busy or any(candidate.condition is Condition.FULL for candidate in candidates):
-            if self._busy_deadline is None:
-                self._busy_deadline = now + self._remote.busy_timeout
-            if now + backoff > self._busy_deadline:
-                self._peer_error = self._remote.explain_overload()
-                return False
-            await asyncio.sleep(backoff)
-            for key in busy:
-                del self._failures[key]
-            return True
+        is_full = any(candidate.condition is Condition.FULL for candidate in candidates)
+        if is_full or self._retry_busy_at < math.inf:
+            return await self._wait_for_capacity(self._remote, is_full=is_full)
 
         # An application tries relays, and replicas that may be stale, only on the off chance.
         failed = [*self._failures]
@@ -285,9 +285,31 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             failed += self._rejected_lags
         has_failed = any(kind is not CandidateKind.RELAY for kind, _ in failed)
         may_improve = best[0].condition is Condition.NOT_SERVING if best else not has_failed
-        if not may_improve or now >= self._remote.connect_deadline:
+        time_left = self._remote.connect_deadline - time.monotonic()
+        if not may_improve or time_left <= 0:
             return False
-        await asyncio.sleep(min(backoff, self._remote.connect_deadline - now))
+        self._remote.leave_queue()
+        await asyncio.sleep(min(random.uniform(*_BACKOFF_RANGE_SECONDS), time_left))
+        return True
+
+    async def _wait_for_capacity(self, remote: PeerCall[PeerT_co], *, is_full: bool) -> bool:
+        """Wait for a fallback slot or for an overloaded node, and return false if time is up."""
+        now = time.monotonic()
+        if self._busy_deadline is None:
+            self._busy_deadline = now + remote.busy_timeout
+        if is_full and now < self._busy_deadline:
+            await remote.wait_in_queue(min(self._retry_busy_at, self._busy_deadline) - now)
+        elif max(now, self._retry_busy_at) <= self._busy_deadline:
+            remote.leave_queue()
+            await asyncio.sleep(self._retry_busy_at - now)
+        else:
+            self._peer_error = remote.explain_overload()
+            return False
+        if time.monotonic() >= self._retry_busy_at:
+            self._retry_busy_at = math.inf
+            for (kind, name), failure in list(self._failures.items()):
+                if failure is Failure.BUSY and kind > CandidateKind.DATABASE:
+                    del self._failures[kind, name]
         return True
 
     def _forget_lost_connections(self) -> bool:
@@ -316,6 +338,8 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
     # Trying it
 
     async def _start(self, candidate: Candidate) -> LocalT_co | PeerT_co:
+        if self._remote is not None and candidate.kind is not CandidateKind.PRIMARY_NODE:
+            self._remote.leave_queue()
         if self._remote is not None and not candidate.is_local:
             return await self._remote.start(candidate, self._requirements)
         local = cast("LocalRead[LocalT_co]", self._local)
@@ -357,17 +381,19 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         if part.is_cache:
             return None
         peers = self._peers()
-        candidates = self._candidates(peers)
-        others = [other for other in candidates if other.key != part.key]
-        has_alternative = self._best_usable(others) is not None
         if self._local is not None and part.is_local:
             # A database that is no longer listed is not even a last resort.
+            candidates = self._candidates(peers)
             current = next((other for other in candidates if other.key == part.key), None)
-            if current is None or (current.condition is Condition.FAILING and has_alternative):
+            is_stuck = current is not None and current.condition is Condition.FAILING
+            if current is None or (is_stuck and self._has_alternative(part, peers)):
                 return AttemptError(Failure.CONNECTION, self._local.explain())
-        elif has_alternative and self._is_peer_stalled(part, peers, elapsed):
-            message = f"{part.name} is unresponsive, or cannot use its database"
-            return AttemptError(Failure.CONNECTION, errors.Unavailable(message))
+        else:
+            is_stuck = self._is_peer_stalled(part, peers, elapsed)
+            if is_stuck and self._has_alternative(part, peers):
+                message = f"{part.name} is unresponsive, or cannot use its database"
+                return AttemptError(Failure.CONNECTION, errors.Unavailable(message))
+        self._queue_while_stuck(part, peers, is_stuck=is_stuck)
 
         is_slow = elapsed >= SLOW_READ_SECONDS
         cache = self._own_cache() if is_slow and not self._was_slow else None
@@ -376,6 +402,23 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             message = f"{subject} did not respond within {SLOW_READ_SECONDS:g} s"
             return AttemptError(Failure.SLOW, errors.Unavailable(message))
         return None
+
+    def _has_alternative(self, part: Candidate, peers: Peers) -> bool:
+        others = [other for other in self._candidates(peers) if other.key != part.key]
+        return self._best_usable(others) is not None
+
+    def _queue_while_stuck(self, part: Candidate, peers: Peers, *, is_stuck: bool) -> None:
+        """Queue for a slot if only the fallback limit keeps a read from leaving a stuck attempt.
+
+        No slot is ever free while other reads are waiting, so later reads would keep overtaking
+        this one. The attempt continues until the read has its slot, because it may yet succeed.
+        """
+        if self._remote is None or not peers.max_fallbacks:
+            return
+        if is_stuck and self._has_alternative(part, replace(peers, max_fallbacks=None)):
+            self._remote.join_queue()
+        else:
+            self._remote.leave_queue()
 
     def _is_peer_stalled(self, peer: Candidate, peers: Peers, elapsed: float) -> bool:
         if self._remote is not None and self._remote.is_receiving(peer.name):
@@ -389,9 +432,7 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         """Return whether to fail the attempt instead of waiting for an unreachable database."""
         if self._local is None or self._requirements.is_forwarded:
             return True
-        candidates = self._candidates(self._peers())
-        key = self._local.current_part.key
-        return self._best_usable([other for other in candidates if other.key != key]) is not None
+        return self._has_alternative(self._local.current_part, self._peers())
 
     def _part_of(self, candidate: Candidate) -> Candidate:
         """Return what an attempt is waiting for: a peer, or one cache or database of this node."""
@@ -410,6 +451,8 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             self._local_error = error
         else:
             self._peer_error = error
+            if failure is Failure.BUSY:
+                self._retry_busy_at = time.monotonic() + random.uniform(*_BACKOFF_RANGE_SECONDS)
 
         if failure is Failure.STALE and not part.has_rejected:
             self._rejected_lags[part.key] = error.lag

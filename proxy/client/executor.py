@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import AsyncGenerator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Final
 
 from proxy import errors
 from proxy.client.attempt import Attempt
 from proxy.client.client_call import ClientCall
+from proxy.client.fallback_queue import FallbackQueue
 from proxy.client.monitor import TopologyMonitor, log_backend
 from proxy.client.options import ClientOptions
 from proxy.client.topology import Topology
@@ -43,6 +45,8 @@ _MAX_SILENCE_SHARE: Final = 0.25
 # A write stops waiting for a backend after this share of its timeout, so that a router's caller
 # still learns that the write was never sent.
 _WRITE_CONNECT_SHARE: Final = 0.9
+# Likewise, a read stops waiting for capacity after this share of the time that it has left.
+_BUSY_SHARE: Final = 0.9
 
 
 class CallExecutor:
@@ -50,6 +54,7 @@ class CallExecutor:
 
     Attributes:
         throttle: Suppresses retries while all backends are failing.
+        fallback_queue: The reads that are waiting at the fallback limit.
     """
 
     def __init__(
@@ -58,6 +63,7 @@ class CallExecutor:
         self.options = options
         self.observer = observer
         self.throttle = RetryThrottle()
+        self.fallback_queue = FallbackQueue(self._unused_fallback_slots)
         self._monitor = monitor
         self._traffic: dict[str, BackendTraffic] = {}
         # Each attempt keeps its counters, because its backend may be removed while it runs.
@@ -128,15 +134,9 @@ class CallExecutor:
         traffic = self._traffic[address]
         self._in_flight[attempt] = traffic
         traffic.in_flight += 1
-        is_fallback = candidate.kind is CandidateKind.PRIMARY_NODE and requirements.allows_replica
-        if is_fallback:
-            traffic.fallbacks += 1
         try:
             await attempt.wait_for_response(self.options.stream_buffer_size)
         finally:
-            # Free the slot now, so that a stream whose caller stalls cannot hold it.
-            if is_fallback:
-                traffic.fallbacks -= 1
             if attempt.is_complete or not attempt.is_committed:
                 self._release(attempt)
         return attempt
@@ -192,8 +192,8 @@ class CallExecutor:
         """Whether a backend has yet to be discovered, or is making its first connection."""
         return not self._monitor.discovery.is_complete or self._monitor.topology.is_connecting()
 
-    def peers(self) -> Peers:
-        """Return the current topology and traffic."""
+    def peers(self, *, holds_fallback_slot: bool = False) -> Peers:
+        """Return the current topology and traffic. For the argument, see `Peers`."""
         topology = self._monitor.topology
         options = self.options
         return Peers(
@@ -201,6 +201,8 @@ class CallExecutor:
             self._traffic,
             zone=options.availability_zone,
             max_fallbacks=options.fallback_concurrency if topology.expects_replicas else None,
+            reserved_fallbacks=self.fallback_queue.reserved_slots,
+            holds_fallback_slot=holds_fallback_slot,
             is_application=options.is_application,
         )
 
@@ -223,6 +225,10 @@ class CallExecutor:
             parts.append(f"{role}{status.address}: {status.problem or state}")
         return "; ".join(parts)
 
+    def _unused_fallback_slots(self) -> float:
+        peers = self.peers()
+        return math.inf if peers.max_fallbacks is None else peers.max_fallbacks - peers.fallbacks
+
     def _release(self, attempt: Attempt) -> None:
         """Finish an attempt, canceling it if it is still running. Idempotent."""
         traffic = self._in_flight.pop(attempt, None)
@@ -238,6 +244,8 @@ class CallExecutor:
             old = previous.backends.get(address)
             if backend.state is BackendState.SERVING and old and old.state is not backend.state:
                 self._traffic[address].breaker = CircuitBreaker()
+        # Reads on a primary node that has been removed no longer count toward the limit.
+        self.fallback_queue.assign_slots()
 
 
 class BackendCall:
@@ -259,7 +267,6 @@ class BackendCall:
         """
         max_wait = call.timeout if call.rpc.is_read else _WRITE_CONNECT_SHARE * call.timeout
         self.connect_deadline = call.started_at + min(connect_timeout, max_wait)
-        self.busy_timeout = min(executor.options.busy_timeout, call.timeout)
         self._executor = executor
         self._call = call
         self._connect_timeout = connect_timeout
@@ -267,16 +274,38 @@ class BackendCall:
         self._may_retry = executor.throttle.try_acquire(call.started_at)
         self._failures: dict[str, AttemptError] = {}
         self._has_response = False
+        self._queue = executor.fallback_queue
+        self._ticket = self._queue.new_ticket(call.arrived_at)
+        self._is_using_slot = False
         self._max_silence = POLL_TIMEOUT_SECONDS
         if executor.options.is_application:
             self._max_silence = min(_MAX_SILENCE_SECONDS, _MAX_SILENCE_SHARE * call.timeout)
         self._progress = StreamProgress(self._max_silence)
 
+    @property
+    def busy_timeout(self) -> float:
+        """How many seconds the call may wait for capacity, starting now."""
+        time_left = self._call.deadline - time.monotonic()
+        return min(self._executor.options.busy_timeout, _BUSY_SHARE * time_left)
+
     def peers(self) -> Peers:
         """Return the backends, or none if one has failed the call while retries are throttled."""
         if not self._may_retry and self._addresses_with(Failure.BACKEND):
             return NO_PEERS
-        return self._executor.peers()
+        holds_slot = self._is_using_slot or self._queue.has_slot(self._ticket)
+        return self._executor.peers(holds_fallback_slot=holds_slot)
+
+    def join_queue(self) -> None:
+        """Queue for a fallback slot without waiting for it."""
+        self._queue.join(self._ticket)
+
+    async def wait_in_queue(self, timeout: float) -> None:
+        """Queue for a fallback slot, and wait until the candidates should be ranked again."""
+        await self._queue.wait(self._ticket, timeout)
+
+    def leave_queue(self) -> None:
+        """Give up the call's place in the queue, or a slot that it is not using."""
+        self._queue.leave(self._ticket)
 
     async def start(self, candidate: Candidate, requirements: Requirements) -> Attempt:
         """Send the call to a backend, and wait for the start of its response."""
@@ -289,13 +318,18 @@ class BackendCall:
         await self._executor.require_connection(candidate.name, call.deadline - now)
         if self._failures:
             self._executor.observer.retried(call.rpc)
-        breaker = self._executor.peers().traffic[candidate.name].breaker
+        traffic = self._executor.peers().traffic[candidate.name]
+        breaker = traffic.breaker
         breaker.record_start(now)
+        is_fallback = candidate.kind is CandidateKind.PRIMARY_NODE and requirements.allows_replica
+        slot = self._use_fallback_slot(traffic) if is_fallback else nullcontext()
         try:
-            with self._time_read(candidate.name, now):
+            with slot, self._time_read(candidate.name, now):
                 attempt = await self._executor.attempt(
                     call, candidate, requirements, self._progress
                 )
+            # Free the slot now, so that a stream whose caller stalls cannot hold it.
+            self.leave_queue()
             if call.is_spooled:
                 await self._executor.receive_all(attempt)
         except AttemptError as failed:
@@ -337,11 +371,25 @@ class BackendCall:
 
     def finish(self) -> None:
         """Record the number of attempts, and start throttling if several backends have failed."""
+        self.leave_queue()
         if not self._has_response:
             failures = [failed.failure for failed in self._failures.values()]
             self._executor.throttle.record_failure(failures, time.monotonic())
         if record := current_call.get():
             record.attempts += len(self._call.attempted)
+
+    @contextmanager
+    def _use_fallback_slot(self, traffic: BackendTraffic) -> Iterator[None]:
+        """Count the block as a fallback read in flight. The call keeps the slot afterward."""
+        traffic.fallbacks += 1
+        self._is_using_slot = True
+        self.leave_queue()
+        try:
+            yield
+        finally:
+            traffic.fallbacks -= 1
+            self._is_using_slot = False
+            self._queue.reserve(self._ticket)
 
     @contextmanager
     def _time_read(self, address: str, started_at: float) -> Iterator[None]:

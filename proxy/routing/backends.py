@@ -302,6 +302,9 @@ class Peers:
         traffic: The client's traffic to each of them.
         zone: The client's availability zone, if any.
         max_fallbacks: Maximum concurrent fallback reads across all primaries, or None for no limit.
+        reserved_fallbacks: Slots of that limit that are reserved for reads, but not in use yet.
+        holds_fallback_slot: Whether one of the used or reserved slots belongs to the call whose
+            candidates are being listed.
         is_application: Whether the client runs in an application rather than in a node.
     """
 
@@ -309,6 +312,8 @@ class Peers:
     traffic: Mapping[str, BackendTraffic] = field(default_factory=dict)
     zone: str | None = None
     max_fallbacks: int | None = None
+    reserved_fallbacks: int = 0
+    holds_fallback_slot: bool = False
     is_application: bool = False
 
     @property
@@ -336,7 +341,8 @@ class Peers:
 
     def idle(self) -> Peers:
         """Return these peers without any traffic, so that none is ejected or at its limit."""
-        return replace(self, traffic=dict.fromkeys(self.backends, BackendTraffic()))
+        traffic = dict.fromkeys(self.backends, BackendTraffic())
+        return replace(self, traffic=traffic, reserved_fallbacks=0)
 
     def as_reported(self, now: float) -> Peers:
         """Apply `Backend.as_reported` to every backend."""

@@ -102,7 +102,9 @@ class ForwardingHandler:
             _relay_origin(call, attempt.info)
 
     def _link(self, call: ServerCall, outgoing: ClientCall) -> None:
-        """Keep a list informed of the node that it is waiting for."""
+        """Pass on a call's time of arrival, and keep a list informed of the node that it awaits."""
+        # A rejected read that this node runs again for a searcher keeps its place in the queue.
+        outgoing.arrived_at = call.arrived_at
         if not call.method.is_streaming:
             return
 

@@ -196,7 +196,12 @@ def _unready_condition(backend: Backend, peers: Peers, requirements: Requirement
 
 
 def _is_fallback_full(peers: Peers) -> bool:
-    return peers.max_fallbacks is not None and peers.fallbacks >= peers.max_fallbacks
+    if peers.max_fallbacks is None:
+        return False
+    taken_by_others = peers.fallbacks + peers.reserved_fallbacks
+    if peers.holds_fallback_slot:
+        taken_by_others -= 1
+    return taken_by_others >= peers.max_fallbacks
 
 
 def _peer_lag(backend: Backend, requirements: Requirements, now: float) -> float | None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any, Self
 
 import grpc
@@ -14,10 +15,12 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from proxy import errors
 from proxy.client.quickwit_probe import PROBE_INDEX_ID
 from proxy.proto.metastore_proxy.v1 import proxy_pb2
+from proxy.proto.quickwit.metastore_pb2 import IndexMetadataRequest
 from proxy.routing import consistency
 from proxy.routing.freshness import LagSource
 from proxy.rpcs import RPCS, SERVICE
 from proxy.tls import TlsFiles
+from tests.support.waiting import until
 
 Context = Any
 UnaryHandler = Callable[[str, bytes, Context], Awaitable[bytes]]
@@ -71,6 +74,57 @@ class Gate:
         self.waiting += 1
         await self.is_open.wait()
         return b""
+
+
+def named_request(name: str) -> IndexMetadataRequest:
+    """Return a request that a `Turnstile` knows by `name`."""
+    return IndexMetadataRequest(index_id=name)
+
+
+class Turnstile:
+    """A handler that holds each `named_request` until the test lets that request through.
+
+    Attributes:
+        arrivals: The names of the requests, in the order in which they arrived.
+        failures: The error with which the next request of each name fails, once it is let through.
+        most_concurrent: The highest number of requests that were held at the same time.
+    """
+
+    def __init__(self, *nodes: FakeNode) -> None:
+        self.arrivals: list[str] = []
+        self.failures: dict[str, errors.MetastoreError] = {}
+        self.most_concurrent = 0
+        self._held = 0
+        self._is_open = False
+        self._admitted: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)
+        for node in nodes:
+            node.unary = self
+
+    async def __call__(self, _rpc: str, request: bytes, context: Context) -> bytes:
+        name = IndexMetadataRequest.FromString(request).index_id
+        self.arrivals.append(name)
+        self._held += 1
+        self.most_concurrent = max(self.most_concurrent, self._held)
+        try:
+            if not self._is_open:
+                await self._admitted[name].wait()
+        finally:
+            self._held -= 1
+        if name in self.failures:
+            await abort_with(context, self.failures.pop(name))
+        return b""
+
+    async def admit(self, names: Iterable[str]) -> None:
+        """Wait for each of these requests in turn, and let it through."""
+        for name in names:
+            await until(partial(self.arrivals.count, name), lambda: self.arrivals)
+            self._admitted[name].set()
+
+    def open(self) -> None:
+        """Let all requests through from now on."""
+        self._is_open = True
+        for event in self._admitted.values():
+            event.set()
 
 
 def failing(error: errors.MetastoreError, times: int = 1_000_000) -> UnaryHandler:

@@ -68,6 +68,15 @@ class ScriptedRead:
     def peers(self) -> Peers:
         return self.topology
 
+    def join_queue(self) -> None:
+        pass
+
+    async def wait_in_queue(self, timeout: float) -> None:
+        raise AssertionError(f"nothing would free a slot within {timeout} s")
+
+    def leave_queue(self) -> None:
+        pass
+
     async def start(self, candidate: Candidate, _: object) -> Candidate:
         error = errors.Unavailable("scripted failure")
         if candidate.name in self.failing:
