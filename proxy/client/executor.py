@@ -316,7 +316,8 @@ class BackendCall:
         self._executor.check_open()
         self._progress = StreamProgress(self._max_silence)
         await self._executor.require_connection(candidate.name, call.deadline - now)
-        if self._failures:
+        # An attempt that `Dispatch` has abandoned was canceled, so it is not in `_failures`.
+        if call.attempted:
             self._executor.observer.retried(call.rpc)
         traffic = self._executor.peers().traffic[candidate.name]
         breaker = traffic.breaker

@@ -221,6 +221,28 @@ async def test_reads_move_off_a_replica_whose_database_hangs(nodes: Nodes) -> No
         )
 
 
+@pytest.mark.parametrize("fault", ["none", "error", "unresponsive", "no database"])
+async def test_every_move_to_another_node_counts_as_one_retry(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    async def respond(_name: str, _request: bytes, context: Any) -> bytes:
+        if fault == "none":
+            return b""
+        if fault == "error":
+            await abort_with(context, errors.Db("injected failure"))
+        if fault == "unresponsive":
+            monkeypatch.setattr(watcher, "POLL_TIMEOUT_SECONDS", 0.5)
+        nodes.fresh.replication = hang if fault == "unresponsive" else reporting(has_database=False)
+        return await hang()
+
+    nodes.fresh.unary = respond
+    await nodes.lagging.stop()
+    async with nodes.client() as client:
+        served_by = (await client.rpc.index_metadata(REQUEST)).served_by
+    expected = ("fresh", 0) if fault == "none" else ("primary", 1)
+    assert (served_by, nodes.observer.retried.call_count) == expected
+
+
 async def test_primary_without_database_gets_no_calls_while_another_is_healthy(
     nodes: Nodes,
 ) -> None:
