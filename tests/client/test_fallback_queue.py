@@ -224,7 +224,7 @@ async def test_task_that_reads_in_a_loop_goes_to_the_back(nodes: Nodes) -> None:
 @pytest.mark.usefixtures("no_turns")
 @pytest.mark.parametrize("is_spooled", [False, True], ids=["streamed", "spooled"])
 async def test_stream_passes_on_its_slot_once_it_has_started(
-    nodes: Nodes, is_spooled: bool
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, is_spooled: bool
 ) -> None:
     async def respond(request: bytes, context: Any) -> AsyncIterator[bytes]:
         await turnstile("ListSplits", request, context)
@@ -241,6 +241,8 @@ async def test_stream_passes_on_its_slot_once_it_has_started(
             pass
         return attempt.info.served_by
 
+    # The periodic check of an attempt would also release a slot that is not in use.
+    monkeypatch.setattr(dispatch, "_CHECK_INTERVAL_SECONDS", PATIENCE_SECONDS)
     may_finish = asyncio.Event()
     async with falling_back(nodes, stream_buffer_size=1024) as (client, turnstile):
         nodes.primary.stream = respond
