@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import logging
+import time
+from typing import Final
+
 from proxy.cli.progress import ProgressDisplay
 from proxy.cli.terminal import print_lines
 from proxy.config import ConfigError, config_path, load_config
@@ -10,6 +14,25 @@ from proxy.postgres import Database, migrations
 from proxy.postgres.migrations import DeferredOutcome
 from proxy.postgres.schema import SYNC_INDEXES, IndexState, MigrationState, inspect_schema
 from proxy.telemetry.logs import configure_logs
+
+log = logging.getLogger(__name__)
+
+_PROGRESS_INTERVAL_SECONDS: Final = 5.0
+
+
+class _ProgressLog:
+    """Logs the progress of a long index build. `migrations` itself logs the start of each build."""
+
+    def __init__(self) -> None:
+        self._next_record_at = time.monotonic() + _PROGRESS_INTERVAL_SECONDS
+
+    def update(self, step: str, completed: int, total: int | None) -> None:
+        """Like `ProgressDisplay.update`, but log a record every few seconds."""
+        if time.monotonic() < self._next_record_at:
+            return
+        self._next_record_at = time.monotonic() + _PROGRESS_INTERVAL_SECONDS
+        counts = {} if total is None else {"completed": completed, "total": total}
+        log.info("still building", extra={"step": step, **counts})
 
 
 async def apply_migrations(config_file: str | None, *, from_0_8: bool) -> int:
@@ -20,14 +43,17 @@ async def apply_migrations(config_file: str | None, *, from_0_8: bool) -> int:
         # The display wraps standard error, so that log lines appear above the progress bar.
         configure_logs(config.proxy.log_format, config.proxy.log_level, config.secrets)
         await _reject_unrelated_hosts(database)
+        # Without a terminal, the display's plain lines would repeat the log in a second format.
+        on_migration = display.update if display.is_terminal else None
         applied = await migrations.apply(
             database,
             lock=not config.postgres.skip_migration_locking,
             from_0_8=from_0_8,
-            on_progress=display.update,
+            on_progress=on_migration,
         )
         display.print(f"required migrations: {len(applied)} applied")
-        outcome = await migrations.apply_deferred(database, on_progress=display.update)
+        on_build = display.update if display.is_terminal else _ProgressLog().update
+        outcome = await migrations.apply_deferred(database, on_progress=on_build)
         display.print(f"deferred migrations: {outcome.value}")
     return 1 if outcome is DeferredOutcome.FAILED else 0
 

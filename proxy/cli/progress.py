@@ -21,10 +21,13 @@ class ProgressDisplay:
 
     A terminal gets a progress bar. Redirected output gets a plain line for each step, repeated
     every few seconds during a long step, and when the step reaches its total.
+
+    Attributes:
+        is_terminal: Whether standard error is a terminal.
     """
 
     def __init__(self) -> None:
-        self._is_terminal = sys.stderr.isatty()
+        self.is_terminal = sys.stderr.isatty()
         self._bar = progress.Progress(
             progress.TextColumn("{task.description}", markup=False, table_column=Column()),
             progress.BarColumn(bar_width=25),
@@ -41,12 +44,12 @@ class ProgressDisplay:
         self._next_line_at = 0.0
 
     def __enter__(self) -> Self:
-        if self._is_terminal:
+        if self.is_terminal:
             self._bar.start()
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        if self._is_terminal:
+        if self.is_terminal:
             self._bar.stop()
 
     def update(self, step: str, completed: int, total: int | None) -> None:
@@ -58,7 +61,7 @@ class ProgressDisplay:
             self._next_line_at = 0.0
             self._bar.remove_task(self._task)
             self._task = self._bar.add_task(escape_controls(step), completed=completed, total=total)
-        if self._is_terminal:
+        if self.is_terminal:
             self._bar.update(self._task, completed=completed, total=total)
         elif has_just_finished or time.monotonic() >= self._next_line_at:
             self._next_line_at = time.monotonic() + _PLAIN_INTERVAL_SECONDS

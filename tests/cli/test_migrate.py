@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
+import logging
+import re
+
 import pytest
 
+from proxy.cli import migrate
 from proxy.errors import Internal
 from proxy.node.lifecycle import Node
 from proxy.postgres import migrations
@@ -14,6 +20,7 @@ from tests.postgres.support import database_at
 from tests.support.local import local_config
 from tests.support.postgres import ScratchDatabase
 from tests.support.processes import PostgresPair
+from tests.support.waiting import until
 
 
 async def test_migrate_creates_the_schema_and_is_idempotent(
@@ -28,7 +35,7 @@ async def test_migrate_creates_the_schema_and_is_idempotent(
     assert "   1  missing   required  " in out
     status, out, err = await run("migrate")
     assert f"creating a new, empty metastore in {location}" in err
-    assert " of 28)" in err
+    assert err.count("applying migration") >= 28
     assert "\x1b" not in err, "redirected progress output must be plain text"
     assert (status, out) == (0, "required migrations: 28 applied\ndeferred migrations: applied\n")
     _, out, _ = await run("migrate")
@@ -49,6 +56,57 @@ async def test_migrate_creates_the_schema_and_is_idempotent(
     assert status == 1
     assert "missing   index     CREATE INDEX CONCURRENTLY" in out
     assert f"is missing in {location}: run" in err
+
+
+@pytest.mark.parametrize(
+    ("log_format", "record"),
+    [("json", r'\{"timestamp": .*\}'), ("console", r"\S+ INFO  proxy\.\S+: .*")],
+)
+async def test_redirected_output_reports_each_step_once_as_a_log_record(
+    fresh_database: ScratchDatabase,
+    run: Run,
+    monkeypatch: pytest.MonkeyPatch,
+    log_format: str,
+    record: str,
+) -> None:
+    monkeypatch.setenv("QW_METASTORE_URI", fresh_database.primary_uri)
+    monkeypatch.setenv("QW_LOG_FORMAT", log_format)
+    monkeypatch.setattr(migrate, "_PROGRESS_INTERVAL_SECONDS", 600.0)
+    status, _, err = await run("migrate")
+    assert status == 0
+    assert [line for line in err.splitlines() if not re.fullmatch(record, line)] == []
+    assert err.count("metastore_proxy_splits_update_timestamp_idx") == 1
+
+
+async def test_redirected_output_shows_the_progress_of_a_long_build(
+    migrated_database: ScratchDatabase,
+    run: Run,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    database = migrated_database
+    index = "metastore_proxy_splits_update_timestamp_idx"
+    waiting = f"index {index}: waiting for writers before build"
+    steps: list[str] = []
+
+    def note_step(record: logging.LogRecord) -> bool:
+        steps.append(vars(record)["step"])
+        return True
+
+    monkeypatch.setenv("QW_METASTORE_URI", database.primary_uri)
+    monkeypatch.setenv("QW_LOG_FORMAT", "json")
+    monkeypatch.setattr(migrate, "_PROGRESS_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr(migrate.log, "filters", [note_step])
+    await database.execute(f"DROP INDEX {index}")
+    async with database.pair.primary.connection(database.name) as writer:
+        # A concurrent build waits for the transactions that may write to its table.
+        async with writer.transaction():
+            await writer.execute("LOCK splits IN ROW EXCLUSIVE MODE")
+            command = asyncio.ensure_future(run("migrate"))
+            await until(lambda: waiting in steps)
+        status, _, err = await command
+    assert status == 0
+    logged_steps = [json.loads(line).get("step") for line in err.splitlines()]
+    assert waiting in logged_steps
 
 
 async def test_second_metastore_in_a_database_requires_a_search_path(
