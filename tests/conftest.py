@@ -72,7 +72,12 @@ os.environ["SSL_CERT_FILE"] = os.devnull
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Give each worker its own ports, so that none takes the port of another's stopped server."""
+    """Select the main tests unless others are named, and give each worker its own ports."""
+    # In `addopts`, the expression would also deselect the slow tests of a file that is named.
+    has_paths = config.args_source is pytest.Config.ArgsSource.ARGS
+    if not (has_paths or config.option.markexpr or config.option.keyword):
+        config.option.markexpr = "not slow and not timing"
+    # Otherwise, a worker could take the port of another's stopped server.
     if worker := getattr(config, "workerinput", None):
         number = int(worker["workerid"].removeprefix("gw"))
         size = len(processes.PORTS) // worker["workercount"]
