@@ -46,6 +46,12 @@ def read_pins(lock_file: str) -> dict[str, str]:
     return pins
 
 
+def test_dev_group_includes_the_extras() -> None:
+    """`uv run pytest` installs that group, but no extra."""
+    dev = {Requirement(line).name for line in GROUPS["dev"]}
+    assert {Requirement(line).name for lines in EXTRAS.values() for line in lines} <= dev
+
+
 @pytest.mark.parametrize("lock_file", REQUIREMENTS_BY_LOCK_FILE)
 def test_lock_file_is_up_to_date(lock_file: str) -> None:
     pins = read_pins(lock_file)
