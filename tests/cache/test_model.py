@@ -20,12 +20,12 @@ from tests.support.documents import (
     Document,
     compact,
     source_config,
-    split_metadata,
     split_query,
     tag,
     uid_text,
     unknown_uid,
 )
+from tests.support.random_splits import TAGS, TIMES, random_split
 
 SEED = int(os.environ.get("METASTORE_PROXY_TEST_SEED", "1"))
 DURATION_SECONDS = scaled(60)
@@ -35,10 +35,6 @@ READ_RPCS = ["IndexMetadata", "IndexesMetadata", "ListIndexesMetadata", *["ListS
 INDEX_IDS = ["logs", "logs-1", "logs_1", "logsx1", "traces.a"]
 PATTERNS = ["*", "logs*", "logs_*", "logs_1", "l*1", "traces.a", "none", "*.a", "LOGS*"]
 SPLIT_IDS = [f"split-{number:02}" for number in range(40)]
-TAGS = ["a", "a:1", "1", "é\n", ",", '"', "$1 ?1", "_", "%"]
-I64_MAX = 2**63 - 1
-# Few distinct values, so that splits often lie exactly on the bound of a query.
-TIMES = [-I64_MAX - 1, -I64_MAX, -(2**62), -1, *range(20), 1000, 2**40, 2**62, I64_MAX - 1, I64_MAX]
 
 
 class RandomWriter:
@@ -139,16 +135,6 @@ class RandomWriter:
             state,
         )
         return self._rng.sample([row["split_id"] for row in rows], len(rows))
-
-
-def random_split(rng: random.Random, split_id: str) -> Document:
-    """Return split metadata with a random time range and tags."""
-    start = rng.choice(TIMES)
-    end = rng.choice(TIMES)
-    if rng.random() < 0.7:
-        end = min(start + rng.randrange(9), I64_MAX)
-    time_range = None if rng.random() < 0.2 else {"start": start, "end": end}
-    return split_metadata(split_id, time_range=time_range, tags=rng.sample(TAGS, rng.randrange(4)))
 
 
 async def commit_late(

@@ -10,8 +10,8 @@ import os
 import resource
 import shutil
 import sqlite3
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, closing
+from collections.abc import Callable, Sequence
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -44,52 +44,20 @@ from tests.cache.support import (
     listed,
     numbered,
     read,
-    root_page_offset,
     until_listed,
 )
+from tests.support.caches import BLOCK_BYTES, outage, until_problem, zero_block, zero_root_page
 from tests.support.local import address, local_config, running
 from tests.support.optional import present
 from tests.support.plain import PlainClient
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
-BLOCK_BYTES = 4096
-
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cache_logs")]
-
-
-def zero_block(path: Path, offset: int) -> None:
-    with path.open("r+b") as file:
-        file.seek(offset // BLOCK_BYTES * BLOCK_BYTES)
-        file.write(bytes(BLOCK_BYTES))
-
-
-def zero_root_page(name: str, path: Path) -> None:
-    zero_block(path, root_page_offset(path, name))
 
 
 def wal(path: Path) -> Path:
     return Path(f"{path}-wal")
-
-
-async def until_problem(cache: Cache, code: ProblemCode) -> None:
-    await until(
-        lambda: cache.status.problem and cache.status.problem.code is code, lambda: cache.status
-    )
-
-
-@asynccontextmanager
-async def outage(harness: CacheHarness) -> AsyncIterator[None]:
-    """Leave caches without a database to sync from."""
-    name = harness.standby.database.uri.database
-    await harness.pair.primary.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
-    await harness.pair.wait_caught_up()
-    await harness.pair.standby.execute(
-        f"SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE datname = '{name}'"
-        " AND application_name = 'metastore-proxy-cache'"
-    )
-    yield
-    await harness.pair.primary.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
 
 
 async def until_connection_attempts_fail(harness: CacheHarness) -> None:
@@ -101,19 +69,6 @@ async def until_connection_attempts_fail(harness: CacheHarness) -> None:
 
     target = count_rejections() + 3
     await until(lambda: count_rejections() >= target)
-
-
-def hold(monkeypatch: pytest.MonkeyPatch, owner: type, name: str) -> asyncio.Event:
-    """Make an asynchronous method wait until the returned event is set."""
-    may_run = asyncio.Event()
-    method = getattr(owner, name)
-
-    async def wait_and_run(*arguments: object) -> object:
-        await may_run.wait()
-        return await method(*arguments)
-
-    monkeypatch.setattr(owner, name, wait_and_run)
-    return may_run
 
 
 async def test_interrupted_load_resumes(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Final
 from unittest.mock import patch
 
 import msgspec
@@ -18,18 +17,9 @@ from proxy.status.text import render_text
 from tests.cli.conftest import Run
 from tests.status.support import ScriptedNode
 from tests.support.documents import index_config
+from tests.support.escaping import HOSTILE, assert_escaped
 from tests.support.local import local_config, running
 from tests.support.postgres import ScratchDatabase
-
-# C0, DEL, C1, a line separator, bidirectional controls and an invisible tag, in a forged line.
-HOSTILE: Final = "é\x1b]0;x\x07\r\x7f\x9b\x85\u2028\u202e\u2066\U000e0041\nforged"
-ESCAPED: Final = r"é\u001b]0;x\u0007\r\u007f\u009b\u0085\u2028\u202e\u2066\udb40\udc41\nforged"
-
-
-def assert_escaped(output: str) -> None:
-    assert output.replace("\n", "").isprintable()
-    assert "\nforged" not in output
-    assert ESCAPED in output
 
 
 @pytest.fixture

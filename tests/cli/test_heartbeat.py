@@ -16,7 +16,7 @@ from proxy.postgres.heartbeat import HEARTBEAT_KEY
 from proxy.replication.publisher import HeartbeatPublisher
 from tests.postgres.support import database_at
 from tests.replication.support import WRITER
-from tests.status.test_http import get
+from tests.support.http import get
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import eventually
 

@@ -21,7 +21,7 @@ from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.tls import TlsFiles
 from tests.cli.conftest import Run
-from tests.restore.test_formats import SAMPLES
+from tests.support.backups import SAMPLES
 from tests.support.certificates import CertificateAuthority, tls_settings
 from tests.support.local import address, create_sample_index, local_config, running
 from tests.support.optional import present

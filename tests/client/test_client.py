@@ -21,8 +21,8 @@ from tests.client import fake_node
 from tests.client.conftest import Nodes
 from tests.client.fake_node import FakeNode, Gate
 from tests.docs.pages import ROOT
-from tests.e2e.test_routing_rule import SIX_READS
 from tests.support.metastore import METHODS
+from tests.support.requests import SIX_READS
 from tests.support.waiting import until
 
 REQUEST = pb.IndexMetadataRequest(index_id="hdfs-logs")

@@ -15,7 +15,7 @@ from ruamel.yaml import YAML
 from tests.deploy.helm import Manifest, Values, find_manifest, main_container, pod_spec, render
 from tests.deploy.test_chart import validate
 from tests.docs.pages import PAGES, ROOT, blocks
-from tests.restore.test_command import BACKUP
+from tests.support.backups import BACKUP
 from tests.support.postgres import ScratchDatabase
 from tests.support.programs import find_program
 

@@ -23,17 +23,9 @@ from tests.support.local import address, local_config, running, with_uri
 from tests.support.metastore import METHODS
 from tests.support.plain import PlainClient, stream_method
 from tests.support.postgres import ScratchDatabase
-from tests.support.requests import populate_metastore
+from tests.support.requests import SIX_READS, populate_metastore
 from tests.support.waiting import until
 
-SIX_READS = (
-    "IndexMetadata",
-    "IndexesMetadata",
-    "ListIndexesMetadata",
-    "ListSplits",
-    "ListMetricsSplits",
-    "ListSketchSplits",
-)
 ALL_ON_PRIMARY = dict.fromkeys(METHODS, "primary")
 SIX_ON_REPLICA = ALL_ON_PRIMARY | dict.fromkeys(SIX_READS, "replica")
 

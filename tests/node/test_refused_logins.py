@@ -23,14 +23,13 @@ from proxy.roles import Role
 from tests.node.test_rollout import wait_for_problem
 from tests.postgres.pgbouncer import pgbouncer
 from tests.postgres.support import Network, unresponsive_server
-from tests.postgres.test_certificate_advice import ADVICE, server_with_bad_certificate
-from tests.postgres.test_pgbouncer import STARTUP_SETTINGS
 from tests.replication.support import monitoring
 from tests.server.support import create_splits, wait_until_cached
+from tests.support.bad_certificates import ADVICE, server_with_bad_certificate
 from tests.support.certificates import CertificateAuthority
 from tests.support.local import address, local_config, running, with_uri
 from tests.support.optional import present
-from tests.support.postgres import Credentials, ScratchDatabase
+from tests.support.postgres import STARTUP_SETTINGS, Credentials, ScratchDatabase
 from tests.support.waiting import until
 
 PASSWORD_ADVICE = "check the user and password"

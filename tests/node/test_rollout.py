@@ -20,13 +20,13 @@ from proxy.problems import ProblemCode
 from proxy.roles import Role
 from tests.cache.replacement import dump, restore
 from tests.cache.support import MIB, CacheHarness, run_sql
-from tests.cache.sync.test_future_rows import publish_in_future
-from tests.cache.test_recovery import hold, outage
 from tests.restore.conftest import Scenario, clean_process, harness, run, scenario
 from tests.server.support import create_splits, search, wait_until_cached
+from tests.support.caches import outage, publish_in_future
 from tests.support.documents import uid_text
 from tests.support.local import address, local_config, running, with_uri
 from tests.support.optional import present
+from tests.support.patching import hold
 from tests.support.plain import wait_for_cache_sync
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.waiting import until

@@ -15,7 +15,6 @@ from proxy.postgres import Database, QueryRunner, migrations
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.errors import DRIVER_ERRORS, to_metastore_error
 from proxy.postgres.lag import LagMeter, LagReading
-from proxy.postgres.parameters import session_settings
 from proxy.postgres.pool import PING_AFTER_IDLE_SECONDS, PING_TIMEOUT_SECONDS, never
 from proxy.postgres.query_runner import LagCheck
 from proxy.postgres.schema import Migration
@@ -24,13 +23,11 @@ from tests.postgres.pgbouncer import pgbouncer
 from tests.postgres.support import Network, database_at, opened
 from tests.replication.support import monitoring, wait_for_lag
 from tests.support.local import create_sample_index, local_config, running
-from tests.support.postgres import ScratchDatabase
+from tests.support.postgres import STARTUP_SETTINGS, ScratchDatabase
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
-URI = parse_postgres_uri("postgresql://localhost")
-STARTUP_SETTINGS = ",".join([*session_settings(URI, read_only=True), "options", "work_mem"])
 LARGE_POOL = PoolSettings(max_connections=20)
 SHOW_IDLE_TIMEOUT = "SHOW idle_in_transaction_session_timeout"
 # Session state that could leak from one client to the next.

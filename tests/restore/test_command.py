@@ -9,11 +9,10 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import Run
+from tests.support.backups import BACKUP
 from tests.support.optional import present
 from tests.support.postgres import ScratchDatabase, select_only_user
 
-DATA = Path(__file__).with_name("data")
-BACKUP = str(DATA / "0.5.0.sqlite.gz")
 CONTENTS = re.compile(r"^logs +2 +30$", re.MULTILINE)
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tests.cli.test_escaping import HOSTILE, assert_escaped
 from tests.restore.conftest import Scenario
 from tests.support.documents import compact, index_config
+from tests.support.escaping import HOSTILE, assert_escaped
 
 
 async def test_plan_escapes_controls(scenario: Scenario) -> None:

@@ -22,19 +22,14 @@ from proxy.problems import ProblemCode
 from proxy.restore import backup_file
 from proxy.state.cache_status import DataLoss
 from tests.cache.support import CacheHarness, run_sql
-from tests.cache.sync.test_replaced_database import until_saved
 from tests.cli.conftest import Run
 from tests.restore.conftest import Scenario
+from tests.support.backups import DATA, SAMPLES
+from tests.support.caches import until_saved
 from tests.support.optional import present
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
-DATA = Path(__file__).with_name("data")
-# By format. Version 0.5 wrote format 3.
-SAMPLES = {
-    3: DATA / "0.5.0.sqlite.gz",
-    **{number: DATA / f"format-{number}.sqlite.gz" for number in range(4, FORMAT_VERSION + 1)},
-}
 SCHEMA = """
     SELECT object.type, object.name, field.name, field.type, field."notnull", field.pk
     FROM sqlite_master AS object LEFT JOIN pragma_table_info(object.name) AS field

@@ -25,16 +25,9 @@ from proxy.restore import target
 from proxy.roles import Role
 from proxy.rpcs import RPCS
 from tests.cache.support import MetastoreWriter, response
-from tests.cache.sync.test_backup_poller import until_equal
 from tests.contract.checker import Request
-from tests.contract.test_random_calls import (
-    INDEX_IDS,
-    SEQUENCES_VARIABLE,
-    SPLIT_IDS,
-    RequestGenerator,
-    reset_metastore,
-)
 from tests.restore.conftest import Dump, Scenario, select
+from tests.support.caches import until_equal
 from tests.support.documents import (
     CREATED,
     Document,
@@ -48,6 +41,13 @@ from tests.support.local import address, local_config, running
 from tests.support.metastore import MetastoreDriver, empty_tables
 from tests.support.optional import present
 from tests.support.postgres import ScratchDatabase
+from tests.support.random_calls import (
+    INDEX_IDS,
+    SEQUENCES_VARIABLE,
+    SPLIT_IDS,
+    RequestGenerator,
+    reset_metastore,
+)
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow

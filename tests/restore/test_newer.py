@@ -12,10 +12,10 @@ import pytest
 from proxy.ids import new_ulid
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from tests.cache.support import MetastoreWriter
-from tests.cache.sync.test_backup_poller import INSERT_SHARDS
 from tests.docs.pages import ROOT
 from tests.restore.conftest import Scenario, select
 from tests.restore.test_restore import SHARDS, advance, create_index, metadata
+from tests.support.caches import INSERT_SHARDS
 from tests.support.documents import compact, index_config, offset, uid_text
 
 

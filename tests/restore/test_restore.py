@@ -22,8 +22,8 @@ from proxy.postgres.heartbeat import HEARTBEAT_KEY
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from proxy.redaction import REDACTED
 from tests.cache.support import MetastoreWriter, response, root_page_offset, until_listed
-from tests.cache.sync.test_backup_poller import INSERT_SHARDS
 from tests.restore.conftest import Scenario, select
+from tests.support.caches import INSERT_SHARDS
 from tests.support.documents import compact, delta, offset, source_config, uid_text
 from tests.support.optional import present
 from tests.support.postgres import ScratchDatabase, select_only_user

@@ -29,7 +29,7 @@ from tests.status.support import (
     backend,
     member,
 )
-from tests.telemetry.test_metrics import scrape
+from tests.support.metrics import scrape
 
 LIST_SPLITS = RPCS["ListSplits"]
 PRIMARY = backend("primary")

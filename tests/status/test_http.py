@@ -5,9 +5,7 @@ from __future__ import annotations
 import json
 import socket
 import ssl
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import aiohttp
 import pytest
@@ -19,17 +17,7 @@ from proxy.roles import Role
 from proxy.tls import TlsFiles
 from tests.status.support import UNREACHABLE, ScriptedNode, backend
 from tests.support.certificates import CertificateAuthority, tls_settings
-
-
-class HttpResult(NamedTuple):
-    status: int
-    body: str
-    headers: Mapping[str, str]
-
-
-async def get(url: str, **options: Any) -> HttpResult:
-    async with aiohttp.ClientSession() as session, session.get(url, **options) as response:
-        return HttpResult(response.status, await response.text(), response.headers)
+from tests.support.http import get
 
 
 @pytest.mark.parametrize("probe", ["livez", "readyz"])

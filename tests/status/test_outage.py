@@ -23,14 +23,14 @@ from proxy.roles import Role
 from proxy.state.cache_status import CacheState
 from proxy.status import diagnostics
 from tests.status.support import find_node
-from tests.status.test_http import get
 from tests.support.browser import render_page
 from tests.support.cluster import DATABASE, dedicated_cluster
+from tests.support.http import get
 from tests.support.local import address, create_sample_index, local_config, running
+from tests.support.metrics import scrape
 from tests.support.plain import PlainClient
 from tests.support.processes import PostgresPair
 from tests.support.waiting import eventually, until
-from tests.telemetry.test_metrics import scrape
 
 INDEX = pb.IndexMetadataRequest(index_id="web-logs")
 ROLES = {

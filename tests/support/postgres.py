@@ -14,6 +14,8 @@ from typing import Any
 
 import asyncpg
 
+from proxy.config import parse_postgres_uri
+from proxy.postgres.parameters import session_settings
 from proxy.postgres.schema import SYNC_INDEXES
 from tests.support.processes import PostgresPair, quote_identifier
 
@@ -21,6 +23,9 @@ from tests.support.processes import PostgresPair, quote_identifier
 POSTGRES_CONFIG_DIRECTORY = Path(__file__).resolve().parents[2] / "config" / "postgres"
 MIGRATIONS = Path(__file__).resolve().parents[2] / "proxy" / "postgres" / "sql" / "migrations"
 _name_suffixes = itertools.count(1)
+_SESSION_SETTINGS = session_settings(parse_postgres_uri("postgresql://localhost"), read_only=True)
+# The startup parameters that PgBouncer must be told to ignore.
+STARTUP_SETTINGS = ",".join([*_SESSION_SETTINGS, "options", "work_mem"])
 
 
 @dataclass(frozen=True)

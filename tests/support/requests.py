@@ -25,6 +25,16 @@ from tests.support.documents import (
 )
 from tests.support.model import FAMILIES
 
+# The reads that a replica node serves by default.
+SIX_READS = (
+    "IndexMetadata",
+    "IndexesMetadata",
+    "ListIndexesMetadata",
+    "ListSplits",
+    "ListMetricsSplits",
+    "ListSketchSplits",
+)
+
 
 def template(template_id: str) -> str:
     """Return the JSON of an index template that matches `logs-*`."""

@@ -22,9 +22,9 @@ from proxy.redaction import REDACTED
 from proxy.telemetry.calls import CallRecord, current_call
 from proxy.telemetry.logs import configure_logs
 from tests.postgres.support import Network, count_sessions, opened
-from tests.server.test_invalid_headers import PLACEHOLDER, sidecar
 from tests.support.plain import stream_method, unary_method
 from tests.support.postgres import ScratchDatabase
+from tests.support.sidecar import PLACEHOLDER, sidecar
 from tests.support.waiting import until
 
 log = logging.getLogger("proxy.test")

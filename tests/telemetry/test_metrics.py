@@ -13,21 +13,10 @@ from proxy.errors import Code
 from proxy.roles import Role
 from proxy.rpcs import RPCS
 from proxy.telemetry.metrics import SERIES, Metrics
+from tests.support.metrics import scrape
 from tests.support.waiting import until
 
 LIST_SPLITS = RPCS["ListSplits"]
-
-
-async def scrape(metrics: Metrics, name: str, **labels: str) -> float | None:
-    """Return the sum of the matching samples, or None if there are none."""
-    body, _ = await metrics.render()
-    values = [
-        sample.value
-        for family in parse_text(body.decode())
-        for sample in family.samples
-        if sample.name == name and labels.items() <= sample.labels.items()
-    ]
-    return sum(values) if values else None
 
 
 async def test_request_metrics_match_quickwit() -> None:

@@ -24,8 +24,8 @@ from proxy.telemetry import traces
 from proxy.telemetry.calls import CallRecord
 from proxy.tls import TlsFiles
 from tests.status.support import ScriptedNode
-from tests.status.test_http import get
 from tests.support.certificates import CertificateAuthority, tls_settings
+from tests.support.http import get
 
 
 @pytest.fixture(autouse=True)

@@ -27,8 +27,8 @@ from proxy.cache.sync.store import Store
 from proxy.postgres import read_query
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.cache.support import MIB, CacheHarness, list_request, numbered, response
-from tests.cache.test_model import TAGS, TIMES, random_split
 from tests.support.documents import Document, compact, split_query, tag, uid_text, unknown_uid
+from tests.support.random_splits import TAGS, TIMES, random_split
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow

@@ -13,32 +13,15 @@ import pytest
 
 from proxy.cache.records import RESTORE_KEY, BackupTable
 from proxy.cache.sync import backup_poller
-from proxy.postgres import QueryRunner
 from proxy.postgres.heartbeat import HEARTBEAT_KEY
 from proxy.problems import ProblemCode
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from tests.cache.support import CacheHarness, listed, until_listed
+from tests.support.caches import INSERT_SHARDS, cached_rows, until_equal
 from tests.support.documents import compact, delta, offset, source_config, uid_text
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.requests import template
 from tests.support.waiting import until
-
-INSERT_SHARDS = """
-    INSERT INTO shards (index_uid, source_id, shard_id, leader_id, doc_mapping_uid, publish_token)
-    SELECT $1, 'ingest', number, 'ingester', '', 'token' FROM generate_series(1, $2::int) AS number
-"""
-
-
-def cached_rows(path: Path, table: BackupTable) -> list[str]:
-    with closing(sqlite3.connect(path)) as connection:
-        sql = "SELECT json FROM backup_rows WHERE table_name = ?"
-        return sorted(text for (text,) in connection.execute(sql, (table.value,)))
-
-
-async def until_equal(harness: CacheHarness, table: BackupTable) -> None:
-    sql = f"SELECT to_json({table}.*) FROM {table}"
-    expected = sorted(text for (text,) in await QueryRunner(harness.primary.database).fetch(sql))
-    await until(lambda: cached_rows(harness.file, table) == expected, lambda: table)
 
 
 async def test_tables_follow_inserts_updates_and_deletes(harness: CacheHarness) -> None:

@@ -10,8 +10,8 @@ from proxy.cache.sync import poller
 from proxy.cache.sync.reconciler import Reconciler
 from tests.cache.support import CacheHarness, listed, numbered
 from tests.cache.sync.test_replaced_database import saved_split_ids
-from tests.cache.test_recovery import hold
 from tests.support.documents import uid_text
+from tests.support.patching import hold
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow

@@ -17,13 +17,13 @@ from tests.cache.sync.test_replaced_database import (
     assert_follows,
     behind_address,
     saved_split_ids,
-    until_saved,
     until_waiting,
     writing_to,
 )
-from tests.cache.test_recovery import hold, outage
+from tests.support.caches import outage, until_saved
 from tests.support.optional import present
 from tests.support.pairs import TemplatePair
+from tests.support.patching import hold
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 

@@ -7,11 +7,10 @@ from datetime import timedelta
 import pytest
 
 from proxy.cache.sync.inventory import MAX_NEWEST_SPLITS
-from proxy.proto.quickwit.common_pb2 import IndexUid
 from tests.cache.replacement import dump, restore
 from tests.cache.support import CacheHarness, numbered, run_sql
 from tests.cache.sync.test_replaced_database import until_waiting
-from tests.cache.test_recovery import outage
+from tests.support.caches import outage, publish_in_future
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
@@ -19,18 +18,6 @@ pytestmark = pytest.mark.slow
 
 # Polls see the first of these, but not the second.
 OFFSETS = [timedelta(minutes=10), timedelta(days=365)]
-
-
-async def publish_in_future(
-    harness: CacheHarness, uid: IndexUid, offset: timedelta, *split_ids: str
-) -> None:
-    await harness.publish(uid, *split_ids)
-    await harness.execute(
-        "UPDATE splits SET update_timestamp = now() + $1, publish_timestamp = now() + $1"
-        " WHERE split_id = ANY($2)",
-        offset,
-        split_ids,
-    )
 
 
 @pytest.mark.parametrize("offset", OFFSETS, ids=str)

@@ -39,8 +39,8 @@ from tests.cache.support import (
     run_sql,
     until_listed,
 )
-from tests.cache.test_recovery import outage, until_problem, zero_root_page
 from tests.postgres.support import Network
+from tests.support.caches import outage, until_problem, until_saved, zero_root_page
 from tests.support.local import address, local_config, running
 from tests.support.optional import present
 from tests.support.pairs import TemplatePair
@@ -62,12 +62,6 @@ async def until_waiting(cache: Cache, reason: str) -> None:
 
     await until(is_waiting, lambda: cache.status)
     assert not cache.status.is_syncing
-
-
-async def until_saved(cache: Cache, *losses: DataLoss) -> None:
-    await until(
-        lambda: tuple(saved.loss for saved in cache.status.saved) == losses, lambda: cache.status
-    )
 
 
 async def assert_follows(

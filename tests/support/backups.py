@@ -1,0 +1,15 @@
+"""The sample backups that earlier releases have written."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from proxy.cache.file import FORMAT_VERSION
+
+DATA = Path(__file__).parents[1] / "restore" / "data"
+# By format. Version 0.5 wrote format 3.
+SAMPLES = {
+    3: DATA / "0.5.0.sqlite.gz",
+    **{number: DATA / f"format-{number}.sqlite.gz" for number in range(4, FORMAT_VERSION + 1)},
+}
+BACKUP = str(DATA / "0.5.0.sqlite.gz")
