@@ -130,7 +130,7 @@ class BackendWatcher:
             except* _DisconnectedError:
                 self.mark_down("the node no longer accepts connections")
             except* Exception:
-                # A bug must not freeze the backend in its last state.
+                # A bug must not leave the backend in its last state.
                 address = self.backend.address
                 log.exception("backend monitoring failed: %s", address, extra={"backend": address})
                 self.mark_down("monitoring failed; see the client's log")

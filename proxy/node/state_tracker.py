@@ -30,7 +30,7 @@ from proxy.upstream.primary_nodes import DISCOVERY_TIMEOUT_SECONDS
 log = logging.getLogger(__name__)
 
 # A new node can be held back for hours, and one missed poll must not let it through for good.
-FROZEN_PEER_TIMEOUT_SECONDS: Final = 30.0
+UNSYNCED_PEER_TIMEOUT_SECONDS: Final = 30.0
 # Lag grows and timeouts expire without any component reporting a change.
 REFRESH_INTERVAL_SECONDS: Final = 0.5
 
@@ -50,7 +50,7 @@ class StateTracker:
         self._components = components
         self._discovery_deadline = math.inf
         self._is_new = config.role is not Role.ROUTER
-        self._frozen_peers: dict[str, tuple[Backend, float]] = {}
+        self._unsynced_peers: dict[str, tuple[Backend, float]] = {}
         self._is_draining = False
         self._logged_ready = False
         self._changed = asyncio.Event()
@@ -121,7 +121,7 @@ class StateTracker:
         return NodeReport(
             upstreams=upstreams,
             peers=peers,
-            frozen_peers=self._track_frozen_peers(peers or NO_PEERS, now),
+            unsynced_peers=self._track_unsynced_peers(peers or NO_PEERS, now),
             warnings=warnings,
             is_new=self._is_new,
             is_starting=now < self._discovery_deadline and self._is_connecting(upstreams),
@@ -133,17 +133,17 @@ class StateTracker:
             serve_stale=settings.serve_stale,
         )
 
-    def _track_frozen_peers(self, peers: Peers, now: float) -> list[Backend]:
-        """Update and return `NodeReport.frozen_peers`."""
+    def _track_unsynced_peers(self, peers: Peers, now: float) -> list[Backend]:
+        """Update and return `NodeReport.unsynced_peers`."""
         current = {peer.address: (peer, now) for peer in peers.serving_replicas}
-        self._frozen_peers = {
+        self._unsynced_peers = {
             address: (peer, seen_at)
-            for address, (peer, seen_at) in (self._frozen_peers | current).items()
-            if now - seen_at < FROZEN_PEER_TIMEOUT_SECONDS
+            for address, (peer, seen_at) in (self._unsynced_peers | current).items()
+            if now - seen_at < UNSYNCED_PEER_TIMEOUT_SECONDS
             and any(item.has_cache and not item.is_cache_syncing for item in peer.databases)
             and not self._has_announced_shutdown(peer)
         }
-        return [peer for peer, _ in self._frozen_peers.values()]
+        return [peer for peer, _ in self._unsynced_peers.values()]
 
     def _has_announced_shutdown(self, peer: Backend) -> bool:
         view = self._components.membership.view

@@ -86,7 +86,7 @@ class Candidate:
         name: Another node's gRPC address, or the key of one of this node's `proxy.databases`.
         is_slow: Whether it is this node's database and background measurements find it slow, or
             another node that keeps timing out on the call's RPC.
-        is_frozen: Whether it is a cache that is not syncing.
+        is_unsynced: Whether it is a cache that is not syncing.
         has_rejected: Whether it has already rejected the call as stale, and reported `lag`.
         parts: If it combines several of this node's databases, the candidate chosen for each.
     """
@@ -96,7 +96,7 @@ class Candidate:
     condition: Condition = Condition.USABLE
     name: str = ""
     is_slow: bool = False
-    is_frozen: bool = False
+    is_unsynced: bool = False
     has_rejected: bool = False
     parts: Sequence[Candidate] = ()
 
@@ -237,19 +237,19 @@ def _combine_databases(
         lag=max((part.lag for part in parts), key=_age, default=0.0),
         condition=max((part.condition for part in parts), default=Condition.USABLE),
         is_slow=any(part.is_slow for part in parts),
-        is_frozen=any(part.is_frozen for part in parts),
+        is_unsynced=any(part.is_unsynced for part in parts),
         parts=parts,
     )
     return [combined, *peers]
 
 
 def _is_overtaken(candidate: Candidate, others: Iterable[Candidate]) -> bool:
-    """Return whether a frozen cache may lack changes that another candidate has.
+    """Return whether an unsynced cache may lack changes that another candidate has.
 
-    While the heartbeat is stopped, both have the same lag, however long the cache has been frozen.
+    While the heartbeat is stopped, both have the same lag, however long ago the cache last synced.
     """
-    return candidate.is_frozen and any(
-        not other.is_frozen and _age(other.lag) <= _age(candidate.lag) + EQUAL_LAG_SECONDS
+    return candidate.is_unsynced and any(
+        not other.is_unsynced and _age(other.lag) <= _age(candidate.lag) + EQUAL_LAG_SECONDS
         for other in others
     )
 

@@ -77,8 +77,8 @@ def _local_candidates(
     name = upstream.name
     cache = upstream.cache
     if cache is not None and cache.is_available and requirements.allows_cache:
-        is_frozen = not cache.is_syncing
-        yield Candidate(CandidateKind.CACHE, cache.lag(now), name=name, is_frozen=is_frozen)
+        is_unsynced = not cache.is_syncing
+        yield Candidate(CandidateKind.CACHE, cache.lag(now), name=name, is_unsynced=is_unsynced)
         if cache.is_waiting:
             return
 
@@ -150,10 +150,10 @@ def _peer_candidate(
         return Candidate(CandidateKind.ROUTER, 0.0, condition, address)
     if backend.role is BackendRole.PRIMARY:
         return Candidate(CandidateKind.PRIMARY_NODE, lag, condition, address)
-    is_frozen = requirements.allows_cache and any(
+    is_unsynced = requirements.allows_cache and any(
         database.prefers_cache and not database.is_cache_syncing for database in backend.databases
     )
-    return Candidate(CandidateKind.REPLICA_NODE, lag, condition, address, is_frozen=is_frozen)
+    return Candidate(CandidateKind.REPLICA_NODE, lag, condition, address, is_unsynced=is_unsynced)
 
 
 def _peer_condition(

@@ -18,8 +18,8 @@ class NodeReport:
     Attributes:
         upstreams: The node's databases with their caches. A router has none.
         peers: The nodes that requests can be forwarded to, or None if forwarding is disabled.
-        frozen_peers: The last reports of recently ready replica nodes whose cache was not syncing,
-            even if they no longer respond, unless they have announced their shutdown.
+        unsynced_peers: The last reports of recently ready replica nodes whose cache was not
+            syncing, even if they no longer respond, unless they have announced their shutdown.
         warnings: Problems from other components, which never affect readiness.
         is_new: Whether it is a replica node that has never been ready, or a primary node that has
             never had write access.
@@ -34,7 +34,7 @@ class NodeReport:
 
     upstreams: Sequence[UpstreamReport] = ()
     peers: Peers | None = None
-    frozen_peers: Sequence[Backend] = ()
+    unsynced_peers: Sequence[Backend] = ()
     warnings: Sequence[Problem] = ()
     is_new: bool = False
     is_starting: bool = False

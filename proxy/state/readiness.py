@@ -90,7 +90,7 @@ def _shared_databases(node: NodeReport) -> list[tuple[UpstreamReport, BackendDat
     return [
         (own, database)
         for own in node.upstreams
-        for replica in (*(node.peers or NO_PEERS).serving_replicas, *node.frozen_peers)
+        for replica in (*(node.peers or NO_PEERS).serving_replicas, *node.unsynced_peers)
         for database in replica.databases
         if database.name == own.name
     ]

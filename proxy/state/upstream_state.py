@@ -53,8 +53,8 @@ class UpstreamState:
         database = self.report.database
         cache = self.report.cache
         warnings = list(database.warnings)
-        is_frozen = cache is not None and cache.is_available and not cache.is_syncing
-        if is_frozen or not self.has_database:
+        is_unsynced = cache is not None and cache.is_available and not cache.is_syncing
+        if is_unsynced or not self.has_database:
             # The data is falling behind for real, which this warning would explain away.
             warnings = [item for item in warnings if item.code is not ProblemCode.HEARTBEAT_STOPPED]
         problems = [database.problem, self.staleness, *warnings, self.report.check_warning]

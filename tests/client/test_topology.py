@@ -73,9 +73,9 @@ def test_replicas_are_still_expected_after_the_last_one_is_removed() -> None:
 # Caches during a recovery
 
 CACHE = BackendDatabase("", has_database=True, has_cache=True, freshness=None)
-FROZEN = replace(REPLICA, node_id="node-1", has_database=True, has_cache=True, databases=[CACHE])
-SYNCING = replace(FROZEN, databases=[replace(CACHE, is_cache_syncing=True)])
-WAITING = replace(FROZEN, databases=[replace(CACHE, is_cache_waiting=True)])
+UNSYNCED = replace(REPLICA, node_id="node-1", has_database=True, has_cache=True, databases=[CACHE])
+SYNCING = replace(UNSYNCED, databases=[replace(CACHE, is_cache_syncing=True)])
+WAITING = replace(UNSYNCED, databases=[replace(CACHE, is_cache_waiting=True)])
 HEALTHY = [PRIMARY, SYNCING]
 
 
@@ -87,15 +87,15 @@ def moved(backend: Backend) -> Backend:
 USABLE_HISTORIES = {
     "the replica node moves first": [HEALTHY, [moved(WAITING)]],
     "the primary node moves first": [HEALTHY, [moved(PRIMARY), WAITING]],
-    "the new server has no tables": [HEALTHY, [replace(moved(FROZEN), has_database=False)]],
-    "the cache notices the move late": [HEALTHY, [moved(FROZEN)], [moved(WAITING)]],
+    "the new server has no tables": [HEALTHY, [replace(moved(UNSYNCED), has_database=False)]],
+    "the cache notices the move late": [HEALTHY, [moved(UNSYNCED)], [moved(WAITING)]],
     "the node restarts": [HEALTHY, [], [moved(WAITING)]],
 }
 FOREIGN_HISTORIES = {
     "never seen before": [[PRIMARY, moved(WAITING)]],
     "seen before any primary node": [[moved(SYNCING)], [PRIMARY, moved(WAITING)]],
     "seen without any identity": [[replace(SYNCING, identity="")], [PRIMARY, moved(WAITING)]],
-    "searches would use the other database": [HEALTHY, [moved(FROZEN)]],
+    "searches would use the other database": [HEALTHY, [moved(UNSYNCED)]],
     "it has cached the other database since": [HEALTHY, [moved(SYNCING)], [moved(WAITING)]],
     "the same ID at another address": [HEALTHY, [replace(moved(WAITING), address="other")]],
     "another node reuses the address": [

@@ -146,7 +146,7 @@ async def test_node_with_the_uri_of_an_empty_database_never_serves_it_once_ready
 async def test_waiting_peer_that_is_gone_still_counts_unless_it_has_shut_down(
     migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch, is_announced: bool
 ) -> None:
-    monkeypatch.setattr(state_tracker, "FROZEN_PEER_TIMEOUT_SECONDS", math.inf)
+    monkeypatch.setattr(state_tracker, "UNSYNCED_PEER_TIMEOUT_SECONDS", math.inf)
     database = migrated_database
     async with (
         running(local_config("primary", Role.METASTORE, database)) as primary,
@@ -170,7 +170,7 @@ async def test_waiting_peer_that_is_gone_still_counts_unless_it_has_shut_down(
             await until(lambda: not present(new.state.report.peers).serving_replicas)
             if not is_announced:
                 assert not new.state.is_ready
-                monkeypatch.setattr(state_tracker, "FROZEN_PEER_TIMEOUT_SECONDS", 0.0)
+                monkeypatch.setattr(state_tracker, "UNSYNCED_PEER_TIMEOUT_SECONDS", 0.0)
             await until(lambda: new.state.is_ready)
 
 
@@ -187,7 +187,7 @@ async def assert_passes_gate(old: Node, uri: str) -> None:
     """Check that a new node becomes ready next to one whose cache is not syncing."""
     await wait_for_problem(old, ProblemCode.CACHE_SYNC_FAILED)
     async with running(replica_config("new", uri, old)) as new:
-        assert new.state.report.frozen_peers
+        assert new.state.report.unsynced_peers
 
 
 @pytest.mark.parametrize("expires_in_outage", [False, True])

@@ -511,14 +511,14 @@
   lag: {r1: 30}
   cached: [r1]
   expect: [p1 fallback]
-- name: frozen cache yields to an equally stale one that is syncing
+- name: unsynced cache yields to an equally stale one that is syncing
   backends: p1- r1+ r2+
   max_lag: 10
   lag: {r1: 30, r2: 30}
   cached: [r1, r2]
   no_database: [r1]
   expect: [r2 stale]
-- name: frozen cache yields to a syncing one that has measured the same heartbeat later
+- name: unsynced cache yields to a syncing one that has measured the same heartbeat later
   backends: p1- r1+ r2+
   max_lag: 10
   lag: {r1: 30, r2: 30.3}

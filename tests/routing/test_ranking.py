@@ -128,10 +128,10 @@ def test_two_stale_nodes_never_forward_to_each_other(
 
 @seeded
 @given(SECONDS, SECONDS, st.sampled_from(list(CandidateKind)[1:]))
-def test_frozen_cache_yields_only_to_a_working_candidate_that_is_no_older(
+def test_unsynced_cache_yields_only_to_a_working_candidate_that_is_no_older(
     cache_lag: float, other_lag: float, kind: CandidateKind
 ) -> None:
-    cache = Candidate(CandidateKind.CACHE, 100 + cache_lag, is_frozen=True)
+    cache = Candidate(CandidateKind.CACHE, 100 + cache_lag, is_unsynced=True)
     other = Candidate(kind, 100 + other_lag)
     expected = other if other_lag <= cache_lag + EQUAL_LAG_SECONDS else cache
     assert best_candidates([cache, other], LagLimits(10.0)) == [expected]
@@ -146,7 +146,7 @@ def test_frozen_cache_yields_only_to_a_working_candidate_that_is_no_older(
         {"kind": CandidateKind.DATABASE},
         {"condition": Condition.FAILING},
         {"is_slow": True},
-        {"is_frozen": True},
+        {"is_unsynced": True},
     ],
     ids=str,
 )

@@ -163,7 +163,7 @@ async def test_cached_reads_continue_while_dns_hangs(
     assert {len(listing.split_ids) for listing in listings} == {split_count}
 
 
-async def test_frozen_cache_yields_to_an_equally_old_database(
+async def test_unsynced_cache_yields_to_an_equally_old_database(
     migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While the heartbeat is stopped, the lag does not show that sync has failed."""

@@ -156,10 +156,10 @@ def test_cache_sync_can_find_the_database_slow(code: ProblemCode) -> None:
 
 
 @pytest.mark.parametrize("is_syncing", [True, False])
-def test_cache_is_frozen_unless_it_syncs(*, is_syncing: bool) -> None:
+def test_cache_is_unsynced_unless_it_syncs(*, is_syncing: bool) -> None:
     own = UpstreamReport(HEALTHY, available_cache(aged(1), is_syncing=is_syncing), "a")
     cache, database = list_candidates(SEARCH, [own], NO_PEERS, NOW)
-    assert cache == Candidate(CandidateKind.CACHE, 1.0, name="a", is_frozen=not is_syncing)
+    assert cache == Candidate(CandidateKind.CACHE, 1.0, name="a", is_unsynced=not is_syncing)
     assert database == Candidate(CandidateKind.DATABASE, 0.0, name="a")
 
 

@@ -373,7 +373,7 @@ CASES = {
         "",
     ),
     "peer's cache is newer, but the peer has stopped responding": (
-        changed(LOADED, frozen_peers=[warm(101, "down")[0].backend]),
+        changed(LOADED, unsynced_peers=[warm(101, "down")[0].backend]),
         "database",
         "peer_cache_waiting",
     ),
@@ -387,7 +387,7 @@ CASES = {
         "ready database",
         "heartbeat_stopped",
     ),
-    "stopped heartbeat does not explain a frozen cache": (
+    "stopped heartbeat does not explain an unsynced cache": (
         report_of(database=NO_HEARTBEAT, cache=available_cache(aged(1))),
         "ready database",
         "",

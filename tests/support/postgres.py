@@ -24,7 +24,7 @@ POSTGRES_CONFIG_DIRECTORY = Path(__file__).resolve().parents[2] / "config" / "po
 MIGRATIONS = Path(__file__).resolve().parents[2] / "proxy" / "postgres" / "sql" / "migrations"
 _name_suffixes = itertools.count(1)
 _SESSION_SETTINGS = session_settings(parse_postgres_uri("postgresql://localhost"), read_only=True)
-# The startup parameters that PgBouncer must be told to ignore.
+# Our startup parameters, as a value for PgBouncer's `ignore_startup_parameters`.
 STARTUP_SETTINGS = ",".join([*_SESSION_SETTINGS, "options", "work_mem"])
 
 

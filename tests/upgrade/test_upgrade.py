@@ -208,7 +208,7 @@ async def test_each_release_serves_the_cache_of_the_other_in_an_outage(cluster: 
 
 @pytest.mark.parametrize("is_rollback", [False, True], ids=["upgrade", "rollback"])
 @pytest.mark.parametrize("has_lost_split", [False, True], ids=["complete", "incomplete"])
-async def test_frozen_cache_of_the_other_release_stalls_a_rollout_only_after_a_loss(
+async def test_unsynced_cache_of_the_other_release_stalls_a_rollout_only_after_a_loss(
     cluster: Cluster, is_rollback: bool, has_lost_split: bool
 ) -> None:
     """The latest change is a staged split, which must not count, because no cache contains it."""

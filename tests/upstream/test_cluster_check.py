@@ -209,7 +209,7 @@ async def test_reads_leave_a_database_while_it_lacks_a_publish(
 
 
 @pytest.mark.parametrize("is_standby", [False, True])
-async def test_frozen_heartbeat_is_no_excuse_without_a_lag_limit(
+async def test_stopped_heartbeat_is_no_excuse_without_a_lag_limit(
     setup: Setup, is_standby: bool
 ) -> None:
     await setup.add_old_heartbeat()
