@@ -258,6 +258,8 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             if candidate.key in self._rejected_lags:
                 candidate.has_rejected = True
                 candidate.lag = self._rejected_lags[candidate.key]
+        # The limit is for other nodes. Errors from three of this node's own databases must not
+        # exclude a fourth, which the same read may need.
         error_counts = Counter(
             kind for (kind, _), failure in self._failures.items() if failure is Failure.BACKEND
         )
@@ -279,11 +281,15 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         if is_full or self._retry_busy_at < math.inf:
             return await self._wait_for_capacity(self._remote, is_full=is_full)
 
-        # An application tries relays, and replicas that may be stale, only on the off chance.
+        # After a node has failed the call, the caller gets that error instead of waiting for other
+        # nodes to connect. Two attempts of an application do not count, because it makes them while
+        # the right node is still connecting: one on a seed that was asked to relay the read, and
+        # one on a replica node whose lag had grown beyond the read's limit since its last poll.
         failed = [*self._failures]
         if not self._peers().is_application:
             failed += self._rejected_lags
         has_failed = any(kind is not CandidateKind.RELAY for kind, _ in failed)
+        # A primary node that is restarting is worth waiting for, rather than trying it right away.
         may_improve = best[0].condition is Condition.NOT_SERVING if best else not has_failed
         time_left = self._remote.connect_deadline - time.monotonic()
         if not may_improve or time_left <= 0:
@@ -307,6 +313,7 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             return False
         if time.monotonic() >= self._retry_busy_at:
             self._retry_busy_at = math.inf
+            # This node's own database stays excluded, so that retries do not add to its overload.
             for (kind, name), failure in list(self._failures.items()):
                 if failure is Failure.BUSY and kind > CandidateKind.DATABASE:
                     del self._failures[kind, name]
@@ -382,7 +389,9 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             return None
         peers = self._peers()
         if self._local is not None and part.is_local:
-            # A database that is no longer listed is not even a last resort.
+            # A failing database is no longer listed if the read was forwarded, or if it is one of
+            # several. The read then fails even without an alternative: its sender can try another
+            # node, and searches of the other databases do not queue behind it in the searcher.
             candidates = self._candidates(peers)
             current = next((other for other in candidates if other.key == part.key), None)
             is_stuck = current is not None and current.condition is Condition.FAILING
@@ -397,6 +406,8 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
 
         is_slow = elapsed >= SLOW_READ_SECONDS
         cache = self._own_cache() if is_slow and not self._was_slow else None
+        # Of several databases, the slow one may have no cache. Restarting the read on the others'
+        # caches would then only repeat the slow query.
         if cache is not None and all(other.key != part.key for other in cache.parts):
             subject = "the database" if part.is_local else part.name
             message = f"{subject} did not respond within {SLOW_READ_SECONDS:g} s"
@@ -430,6 +441,7 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
 
     def _should_fail_fast(self) -> bool:
         """Return whether to fail the attempt instead of waiting for an unreachable database."""
+        # The sender of a forwarded read has other candidates, which this node cannot see.
         if self._local is None or self._requirements.is_forwarded:
             return True
         return self._has_alternative(self._local.current_part, self._peers())
@@ -454,6 +466,8 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             if failure is Failure.BUSY:
                 self._retry_busy_at = time.monotonic() + random.uniform(*_BACKOFF_RANGE_SECONDS)
 
+        # A node that rejects the read as stale may still have the newest data, so it is ranked
+        # again by the lag that it reported. A second rejection is final, or this would never end.
         if failure is Failure.STALE and not part.has_rejected:
             self._rejected_lags[part.key] = error.lag
         elif failure is not Failure.SLOW:

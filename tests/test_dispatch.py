@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 
@@ -17,7 +18,7 @@ import pytest
 from proxy import dispatch, errors
 from proxy.dispatch import MAX_ERRORS_PER_KIND, Dispatch
 from proxy.routing.backends import Backend, BackendRole, BackendState, BackendTraffic, Peers
-from proxy.routing.ranking import Candidate, LagLimits
+from proxy.routing.ranking import Candidate, CandidateKind, LagLimits
 from proxy.routing.requirements import PRIMARY_ONLY, Requirements
 from proxy.routing.retries import AttemptError, Failure
 from proxy.rpcs import RPCS
@@ -159,6 +160,23 @@ async def test_request_that_causes_errors_does_not_visit_every_replica(
     assert len(set(script.attempts)) == count + 1
 
 
+async def test_errors_of_several_databases_do_not_exclude_the_others() -> None:
+    upstreams = [UpstreamReport(HEALTHY, STALE_CACHE, name) for name in "abc"]
+    upstreams.append(UpstreamReport(HEALTHY, name="uncached"))
+    script = Script(upstreams, peers(), failures=[Failure.BACKEND] * 3)
+    parts = iter(Candidate(CandidateKind.DATABASE, 0.0, name=own.name) for own in upstreams)
+    script.on_start = lambda: setattr(script, "current_part", next(parts))
+    await script.call(replace(TEN_SECONDS, databases=("a", "b", "c", "uncached")))
+    assert len(script.attempts) == 4
+
+
+async def test_node_that_keeps_rejecting_a_read_as_stale_gets_only_one_more_attempt() -> None:
+    script = Script([], peers("r1"), failures=[Failure.STALE] * 3)
+    with pytest.raises(errors.Unavailable, match="r1 failed"):
+        await script.call()
+    assert script.attempts == ["r1", "r1"]
+
+
 async def test_local_error_takes_precedence() -> None:
     script = Script([UpstreamReport(HEALTHY)], peers("p1"), failures=[Failure.BACKEND] * 2)
     with pytest.raises(errors.Unavailable, match="database failed"):
@@ -177,6 +195,45 @@ async def test_busy_node_is_tried_again_until_the_timeout() -> None:
     with pytest.raises(errors.Unavailable):
         await script.call()
     assert script.attempts == ["p1"]
+
+
+async def test_own_database_is_not_tried_again_with_a_busy_node() -> None:
+    script = Script([UpstreamReport(HEALTHY)], peers("p1"), failures=[Failure.BUSY] * 2)
+    script.busy_timeout = 1.0
+    await script.call()
+    assert script.attempts == ["database", "p1", "p1"]
+
+
+UNREADY = {"state": BackendState.NOT_SERVING}
+# The only node, whether the caller is an application, how its attempts fail, and whether it waits.
+CONNECT_CASES: dict[str, tuple[str, dict, bool, list[Failure], bool]] = {
+    "error": ("r1", {}, True, [Failure.BACKEND], False),
+    "error of a relay": ("r1", {**UNREADY, "is_seed": True}, True, [Failure.BACKEND], True),
+    "rejection of an application's read": ("r1", {}, True, [Failure.STALE], True),
+    "rejection of a router's read": ("r1", {}, False, [Failure.STALE], False),
+    "unready primary": ("p1", {**UNREADY, "has_database": False}, False, [], True),
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "is_application", "failures", "waits"),
+    CONNECT_CASES.values(),
+    ids=CONNECT_CASES,
+)
+async def test_read_waits_for_a_node_to_connect_unless_a_usable_one_has_failed(
+    name: str, changes: dict, is_application: bool, failures: list[Failure], waits: bool
+) -> None:
+    topology = peers(name, is_application=is_application)
+    set_backend(topology, replace(topology.backends[name], **changes))
+    script = Script([], topology, failures=list(failures))
+    script.connect_deadline = math.inf
+    call = asyncio.create_task(script.call(Requirements(limits=LagLimits(10.0, 10.0))))
+    for _ in range(5 * ATTEMPT_ITERATIONS):
+        await asyncio.sleep(0)
+    script.topology = peers("p2", is_application=is_application)
+    with nullcontext() if waits else pytest.raises(errors.Unavailable, match="r1 failed"):
+        await call
+    assert script.attempts == [name] * len(failures) + (["p2"] if waits else [])
 
 
 @pytest.mark.parametrize(("is_application", "count"), [(False, 1), (True, 2)])
@@ -208,6 +265,13 @@ async def test_read_leaves_a_failing_database_only_for_an_alternative(
     script.on_start = lambda: setattr(script, "upstreams", [UpstreamReport(UNREACHABLE)])
     await script.call()
     assert script.attempts == expected
+
+
+async def test_forwarded_read_leaves_a_failing_database_without_an_alternative() -> None:
+    script = Script([UpstreamReport(HEALTHY)], peers())
+    script.on_start = lambda: setattr(script, "upstreams", [UpstreamReport(UNREACHABLE)])
+    with pytest.raises(errors.Unavailable):
+        await script.call(Requirements(is_forwarded=True))
 
 
 @pytest.mark.parametrize(
@@ -253,3 +317,19 @@ async def test_slow_read_moves_to_a_stale_cache_within_the_hard_limit(
     script = Script([UpstreamReport(DatabaseReport(freshness=aged(0)), STALE_CACHE)], peers("p1"))
     await script.call(Requirements(limits=LagLimits(10.0, hard_limit)))
     assert script.attempts == expected
+
+
+@pytest.mark.parametrize(("slow_part", "count"), [("cached", 2), ("uncached", 1)])
+async def test_slow_read_of_several_databases_restarts_only_if_the_slow_one_has_a_cache(
+    monkeypatch: pytest.MonkeyPatch, slow_part: str, count: int
+) -> None:
+    monkeypatch.setattr(dispatch, "SLOW_READ_SECONDS", 0)
+    upstreams = [
+        UpstreamReport(HEALTHY, STALE_CACHE, "cached"),
+        UpstreamReport(HEALTHY, name="uncached"),
+    ]
+    script = Script(upstreams, peers())
+    part = Candidate(CandidateKind.DATABASE, 0.0, name=slow_part)
+    script.on_start = lambda: setattr(script, "current_part", part)
+    await script.call(replace(TEN_SECONDS, databases=("cached", "uncached")))
+    assert len(script.attempts) == count

@@ -43,10 +43,13 @@ def list_relays(requirements: Requirements, peers: Peers) -> list[Candidate]:
 
     Through a tunnel or a load balancer, a seed may be the only node that the application can reach.
     """
+    # A seed that cannot serve a search forwards it to a primary node, which would evade the limit.
     if requirements.allows_replica and _is_fallback_full(peers):
         return []
     backends = [node for node in peers.backends.values() if not node.is_foreign]
     has_primary = any(node.role is BackendRole.PRIMARY for node in backends)
+    # The application learns of the primary nodes from its seeds, even if it cannot reach them. If
+    # it knows none, as in a search-only cluster, a seed has nowhere to forward such a read either.
     if not requirements.allows_replica and not has_primary:
         return []
     backends = [node for node in backends if node.is_connected]
@@ -80,6 +83,7 @@ def _local_candidates(
         is_unsynced = not cache.is_syncing
         yield Candidate(CandidateKind.CACHE, cache.lag(now), name=name, is_unsynced=is_unsynced)
         if cache.is_waiting:
+            # The database has lost data. With a current heartbeat, it would outrank the cache.
             return
 
     database = upstream.database
@@ -108,7 +112,10 @@ def _current_backends(peers: Peers, requirements: Requirements) -> list[Backend]
     if not requirements.allows_replica:
         primaries = [primary for primary in primaries if not primary.in_recovery]
     elif peers.max_fallbacks == 0:
+        # Otherwise they would be `FULL`, and every read would wait for a slot that cannot exist.
         primaries = []
+    # After a failover, a node may still reach the former primary database, which accepts writes and
+    # reports no lag. A node that reports no timeline, such as Quickwit's, cannot be ruled out.
     timeline = max((primary.timeline for primary in primaries), default=0)
     return [
         *(node for node in backends if node.role is BackendRole.ROUTER),

@@ -61,16 +61,22 @@ def _check_gate(node: NodeReport) -> Readiness | None:
         return Readiness.UNVERIFIED_DATABASE
     peers = node.peers or NO_PEERS
     lacks_a_database = any(_lacks_database(node, own) for own in node.upstreams)
+    # A rollout with a wrong URI or password starts nodes that cannot write, or that have no data.
+    # A primary node is new only until it has write access, so any peer that can write is better.
     if node.has_writable_peer or (peers.serving_replicas and lacks_a_database):
         return Readiness.PEER_HAS_ACCESS
     for own, peer in _shared_databases(node):
+        # A cache on a persistent volume gives a node data even if its new password is wrong, but
+        # that data would never be updated.
         if peer.has_database and not own.has_access:
             return Readiness.PEER_HAS_ACCESS
+        # Replacing the peer before this cache has loaded would move the searches to the database.
         if peer.has_cache and own.is_cache_loading:
             return Readiness.PEER_HAS_LOADED_CACHE
         # A peer that has not reconnected yet may be about to find that data has been lost.
         may_start_waiting = own.is_cache_in_use and not peer.is_cache_syncing
         is_newer = peer.latest_change > own.latest_change
+        # A waiting cache may be the only complete copy, so even a node without a cache must wait.
         if is_newer and (peer.is_cache_waiting or may_start_waiting):
             return Readiness.PEER_HAS_NEWER_CACHE
     return None
@@ -100,6 +106,8 @@ def _can_serve_or_forward_to_database(node: NodeReport, own: UpstreamReport, now
     """Return whether a search of one database can use local data, or a peer that has access."""
     peers = (node.peers or NO_PEERS).idle()
     search = Requirements(limits=node.limits, databases=(own.name,))
+    # A peer that has only a cache does not count. In an outage, the searchers should call that peer
+    # directly, and a node without any data should not appear to be a replacement for it.
     candidates = [
         candidate
         for candidate in list_candidates(search, [own.debounced()], peers, now)

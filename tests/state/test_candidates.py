@@ -76,6 +76,7 @@ PEER_CASES = {
         "responding",
     ),
     "unhealthy primary": (SEARCH, node(backend("primary", "not_serving")), "not_serving"),
+    "primary with the fallback turned off": (SEARCH, node(PRIMARY, fallback_limit=0), ""),
     "node waits for a silent primary": (SEARCH, node(SILENT_PRIMARY), "not_serving"),
     "application searches on any silent primary": (
         SEARCH,

@@ -377,6 +377,16 @@ CASES = {
         "database",
         "peer_cache_waiting",
     ),
+    "node without a cache next to a waiting one": (
+        changed(LOADING, cache=None, backends=warm(101, is_cache_waiting=True)),
+        "database",
+        "peer_cache_waiting",
+    ),
+    "node without a cache next to one that is only not syncing": (
+        changed(LOADING, cache=None, backends=warm(101)),
+        "ready database",
+        "",
+    ),
     "stopped heartbeat": (
         report_of(database=NO_HEARTBEAT, cache=available_cache(aged(1), is_syncing=True)),
         "ready database",
