@@ -1,18 +1,96 @@
-# Values for Quickwit's chart that send searchers' reads to the replica nodes.
-# They need version 0.7.23 or newer of that chart.
+# Values for Quickwit's chart that send searchers' reads to the replica nodes. Applying, changing or
+# removing them restarts only the searchers.
 #
-# All of Quickwit's pods share one config, so applying this file for the first time restarts every one of
-# them, including the indexers. After that, changing the variable below restarts only the searchers.
+# All of Quickwit's pods share one config, and restart when it changes. An init container therefore makes
+# a copy of that config with `searcher.use_metastore_read_replica`, and the searcher starts with the copy.
+#
+# Helm replaces lists instead of merging them. If your own values set `searcher.args`,
+# `searcher.initContainers`, `configLocation` or `securityContext`, first adapt this file, as described
+# under "Install" in docs/kubernetes.md.
 #
 # If the chart has a read-only metastore of its own, leave it off. Searchers would use those nodes too,
 # and they have no cache or lag check.
-config:
-  searcher:
-    # Quickwit must expand this placeholder itself. Flux's `postBuild` silently turns it into `false`, so
-    # there, and in Terraform's `templatefile`, escape it as $${USE_METASTORE_READ_REPLICA:-false}.
-    use_metastore_read_replica: ${USE_METASTORE_READ_REPLICA:-false}
 searcher:
-  # Helm replaces lists instead of merging them. If your own values set `searcher.extraEnv`, add those
-  # entries after this one.
-  extraEnv:
-    - {name: USE_METASTORE_READ_REPLICA, value: "true"}
+  # The copy can contain passwords, so it is kept in /dev/shm, the memory that a pod's containers share.
+  # Kubernetes expands $(QW_CONFIG) to the path of the searcher's usual config. If the init container has
+  # copied another file, the searcher finds no config, and fails instead of starting with the wrong one.
+  args: [run, --service, searcher, --config, /dev/shm/read-replica$(QW_CONFIG)]
+  initContainers:
+    - name: read-replica-config
+      # Use the searchers' own image, which the cluster already pulls. The script needs only sh and awk.
+      image: quickwit/quickwit:v0.9.0
+      imagePullPolicy: IfNotPresent
+      env:
+        # "false" turns the setting off, whatever the shared config says.
+        - {name: USE_METASTORE_READ_REPLICA, value: "true"}
+        # The chart's `configLocation`.
+        - {name: QW_CONFIG, value: /quickwit/node.yaml}
+      volumeMounts:
+        - {name: config, mountPath: /quickwit/node.yaml, subPath: node.yaml, readOnly: true}
+      securityContext:
+        # The searcher's user, because no other user can read the copy.
+        runAsUser: 1005
+        runAsNonRoot: true
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+        seccompProfile: {type: RuntimeDefault}
+      # Requests equal limits, so that a searcher in the Guaranteed QoS class stays in that class.
+      resources:
+        requests: {cpu: 100m, memory: 64Mi}
+        limits: {cpu: 100m, memory: 64Mi}
+      # Keep braces out of the script's shell variables, because Flux and Terraform would substitute them.
+      command:
+        - sh
+        - -euc
+        - |
+          umask 077
+          copy=/dev/shm/read-replica$QW_CONFIG
+          mkdir -p "$(dirname "$copy")"
+          awk -v value="$USE_METASTORE_READ_REPLICA" '
+            # The line itself is not printed, because it may contain a password.
+            function reject() {
+              print FILENAME ", line " FNR ": expected YAML in block style, with unquoted keys" > "/dev/stderr"
+              exit 1
+            }
+            function add_setting() {
+              print (indent ? indent : "  ") "use_metastore_read_replica: " value
+              has_setting = 1
+            }
+
+            # Blank lines, comments, and the marker at the start of the document.
+            /^[ \t\r]*(#|$)/ || (/^---[ \r]*$/ && !section) { print; next }
+
+            # A top-level key ends the previous section. The items of a list need not be indented.
+            !/^( |- )/ {
+              if (!/^[a-z0-9_]+:/) reject()
+              if (section == "searcher") add_setting()
+              section = substr($0, 1, index($0, ":") - 1)
+            }
+            !section { reject() }
+
+            /^searcher:/ {
+              if (!/^searcher:( +([{][}]|null|~))?( +#.*)?[ \r]*$/) reject()
+              print "searcher:"
+              next
+            }
+
+            # Drop the existing setting, including any lines on which its value continues.
+            section == "searcher" {
+              match($0, /^ */)
+              if (!indent) indent = substr($0, 1, RLENGTH)
+              if (RLENGTH <= length(indent)) {
+                if (!/^ +[a-z0-9_]+:/) reject()
+                is_old_setting = ($0 ~ /^ +use_metastore_read_replica:/)
+              }
+              if (is_old_setting) next
+            }
+
+            { print }
+
+            END {
+              if (!has_setting && section != "searcher") print "searcher:"
+              if (!has_setting) add_setting()
+            }
+          ' "$QW_CONFIG" > "$copy.partial"
+          mv "$copy.partial" "$copy"
