@@ -27,7 +27,7 @@ from tests.deploy.helm import (
     render,
 )
 from tests.deploy.values_schema import CHART
-from tests.docs.pages import KUBERNETES_PAGES, PAGES, ROOT, blocks
+from tests.docs.pages import KUBERNETES_PAGES, PAGES, ROOT, blocks, installation_commands
 
 pytestmark = pytest.mark.slow
 
@@ -901,11 +901,10 @@ def test_password_can_come_from_separate_secret() -> None:
     assert {"name": "PGPASSWORD", "valueFrom": {"secretKeyRef": secret}} in environment
 
 
-@pytest.mark.parametrize("page", ["README.md", "config/helm/metastore-proxy/README.md"])
-def test_first_documented_installation_is_the_same_everywhere(page: str) -> None:
-    script = "".join(block.text for block in blocks(ROOT / page))
+def test_documented_installation_matches_the_charts_defaults() -> None:
+    script = "\n".join(installation_commands())
     (secret,) = re.findall(r"create secret generic (\S+)", script)
-    (key,) = re.findall(r"--from-literal=([\w-]+)=.*@replica:5432,primary:5432/", script)
+    (key,) = re.findall(r"\n([\w-]+)=.*@replica:5432,primary:5432/", script)
     ((release, source),) = re.findall(r"helm install (\S+) (\S+) .*--wait", script)
     (image,) = re.findall(r"docker build --push .* -t (\S+)", script)
     (repository,) = re.findall(r"--set image.repository=(\S+)", script)

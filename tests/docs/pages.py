@@ -12,6 +12,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
+KUBERNETES_GUIDE = ROOT / "docs" / "kubernetes.md"
 KUBERNETES_PAGES = tuple(sorted((ROOT / "docs").glob("kubernetes*.md")))
 _BLOCK = re.compile(
     r"(?:^<!-- not run: ([^\n]+) -->\n\n?)?^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL
@@ -46,6 +47,14 @@ def blocks(page: Path) -> list[Block]:
         )
         for match in _BLOCK.finditer(text)
     ]
+
+
+def installation_commands() -> list[str]:
+    """Return the commands of the Kubernetes guide's installation, with their here-documents."""
+    _, section = KUBERNETES_GUIDE.read_text("utf-8").split("\n## Install\n")
+    steps, _, _ = section.partition("\n### ")
+    script = "".join(match[3] for match in _BLOCK.finditer(steps)).replace("\\\n", "")
+    return re.findall(r".+<<'EOF'\n(?s:.+?)\nEOF|.+", script)
 
 
 def prose(page: Path) -> str:

@@ -20,6 +20,7 @@ from tests.docs.pages import PAGES, ROOT, anchors, links
 
 INDEX = ROOT / "docs" / "README.md"
 CHANGELOG = ROOT / "CHANGELOG.md"
+CHART = ROOT / "config" / "helm" / "metastore-proxy"
 RUNBOOK = ROOT / "config" / "prometheus" / "RUNBOOK.md"
 CONFIG_KEYS = list(leaf_keys())
 CONFIG_PATHS = {key.path for key in CONFIG_KEYS}
@@ -46,7 +47,9 @@ VALID_NAMES: dict[str, Collection[str]] = {
 
 
 @pytest.mark.parametrize(
-    "page", [*PAGES, CHANGELOG, RUNBOOK], ids=lambda page: page.relative_to(ROOT).as_posix()
+    "page",
+    [*PAGES, CHANGELOG, RUNBOOK, CHART / "README.md"],
+    ids=lambda page: page.relative_to(ROOT).as_posix(),
 )
 def test_relative_links_resolve(page: Path) -> None:
     for link in links(page):
@@ -62,6 +65,13 @@ def test_index_links_to_every_page() -> None:
     assert "docs/README.md" in links(readme)
     targets = {INDEX.parent / link.partition("#")[0] for link in links(INDEX)}
     assert set(other_pages) - {INDEX} <= targets, "add the page to docs/README.md"
+
+
+def test_kubernetes_procedure_exists_only_in_its_guide() -> None:
+    for path in (ROOT / "README.md", CHART / "README.md", CHART / "templates" / "NOTES.txt"):
+        text = path.read_text("utf-8")
+        assert "docs/kubernetes.md" in text, path
+        assert not re.search(r"helm (install|upgrade)|docker build|create secret", text), path
 
 
 def test_deployment_guide_creates_the_same_indexes_as_migrate() -> None:

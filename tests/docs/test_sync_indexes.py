@@ -1,4 +1,4 @@
-"""Runs the README's command for the sync indexes, with a local shell in place of the pod's."""
+"""Runs the guide's command for the sync indexes, with a local shell in place of the pod's."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final
 
 from proxy.cli.demo.processes import child_environment
 from proxy.roles import Role
-from tests.docs.pages import ROOT, blocks
+from tests.docs.pages import installation_commands
 from tests.support.cluster import Cluster, cluster_with_postgres
 from tests.support.endpoints import wait_for_text
 from tests.support.postgres import ScratchDatabase
@@ -35,8 +35,8 @@ kubectl() {
 """
 
 
-def find_command(page: str) -> str:
-    (command,) = (block.text for block in blocks(ROOT / page) if "proxy migrate" in block.text)
+def find_command() -> str:
+    (command,) = (command for command in installation_commands() if "proxy migrate" in command)
     return command
 
 
@@ -53,14 +53,10 @@ async def run_in_pod(node: NodeProcess) -> subprocess.CompletedProcess[str]:
     environment = child_environment(node.variables)
     environment["POD_URI"] = environment.pop("QW_METASTORE_READ_REPLICA_URI")
     environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    command = ["sh", "-c", KUBECTL + find_command("README.md")]
+    command = ["sh", "-c", KUBECTL + find_command()]
     return await asyncio.to_thread(
         subprocess.run, command, env=environment, capture_output=True, text=True, timeout=60
     )
-
-
-def test_chart_has_the_same_command() -> None:
-    assert find_command("config/helm/metastore-proxy/README.md") == find_command("README.md")
 
 
 async def test_command_creates_the_indexes_through_the_pods_uri(

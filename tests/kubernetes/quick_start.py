@@ -1,4 +1,4 @@
-"""Runs the README's installation commands, as they are written."""
+"""Runs the commands of docs/kubernetes.md, as they are written."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from proxy import __version__
-from tests.docs.pages import ROOT, blocks
+from tests.docs.pages import KUBERNETES_GUIDE, ROOT, blocks, installation_commands
 from tests.kubernetes.cluster import (
     CONTEXT_VARIABLE,
     PROXY_IMAGE,
@@ -25,14 +25,8 @@ from tests.support.programs import find_program
 MAX_COMMANDS: Final = 6
 
 
-def read_commands(page: str) -> list[str]:
-    """Return the commands on a page that need a Kubernetes cluster, with their here-documents."""
-    scripts = [block.text for block in blocks(ROOT / page) if "Kubernetes" in (block.needs or "")]
-    return re.findall(r".+<<'EOF'\n(?s:.+?)\nEOF|.+", "".join(scripts).replace("\\\n", ""))
-
-
 def _find_in_guide(text: str) -> str:
-    (block,) = (block for block in blocks(ROOT / "docs" / "kubernetes.md") if text in block.text)
+    (block,) = (block for block in blocks(KUBERNETES_GUIDE) if text in block.text)
     return block.text.rstrip()
 
 
@@ -61,7 +55,7 @@ class QuickStart:
         Args:
             servers_in: The namespace of the PostgreSQL servers, if it is not Quickwit's.
         """
-        commands = read_commands("README.md")
+        commands = installation_commands()
         assert len(commands) <= MAX_COMMANDS
         build, create_secret, install, *_ = commands
         assert re.match("docker build --push .*-f config/docker/Dockerfile ", build)
@@ -77,15 +71,28 @@ class QuickStart:
 
     def create_sync_indexes(self) -> str:
         """Follow step 3, and return the output."""
-        return self._run(read_commands("README.md")[3])
+        return self._run(installation_commands()[3])
 
     def turn_setting_on(self) -> None:
         """Follow step 4."""
-        self._upgrade_quickwit(read_commands("README.md")[4])
+        self._upgrade_quickwit(installation_commands()[4])
 
     def turn_setting_off(self) -> None:
         """Follow the Kubernetes guide."""
         self._upgrade_quickwit(_find_in_guide("value=false"))
+
+    def is_setting_on(self) -> bool:
+        """Ask a searcher for its setting, as the Kubernetes guide does."""
+        command = _find_in_guide("/api/v1/config")
+        output = self._run(
+            command.replace("namespaces/quickwit", f"namespaces/{self.namespace.name}")
+        )
+        _, value = output.split(":")
+        return {"true": True, "false": False}[value.strip()]
+
+    def store_new_uris(self) -> None:
+        """Follow step 2 of the production checklist."""
+        self._run(_find_in_guide("patch secret"))
 
     def create_users(self, database: str) -> str:
         """Follow the production checklist, and return the output."""
@@ -93,7 +100,7 @@ class QuickStart:
 
     def create_sync_indexes_as_owner(self, database: str) -> str:
         """Follow the Kubernetes guide, and return the output."""
-        return self._run(_fill_in_uri(_find_in_guide("metastore-proxy migrate"), database))
+        return self._run(_fill_in_uri(_find_in_guide("QW_METASTORE_URI='"), database))
 
     def preview_upgrade(self) -> str:
         """Return the manifests that the guide's upgrade would apply without a values file."""
@@ -101,7 +108,7 @@ class QuickStart:
 
     def check_status(self) -> str:
         """Follow step 5, and return the output."""
-        return self._run(read_commands("README.md")[5])
+        return self._run(installation_commands()[5])
 
     def _upgrade_quickwit(self, command: str) -> None:
         command = command.replace("quickwit --repo https://helm.quickwit.io", QUICKWIT_CHART)
