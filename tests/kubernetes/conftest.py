@@ -19,9 +19,15 @@ from tests.kubernetes.cluster import (
     run,
     wait_until,
 )
-from tests.kubernetes.installation import STORAGE_MOUNTS, Installation, Phase, SharedStorage
+from tests.kubernetes.installation import (
+    STORAGE_MOUNTS,
+    IngestPhase,
+    Installation,
+    Phase,
+    SharedStorage,
+)
 
-PHASES: Final[list[Phase]] = []
+PHASES: Final[list[Phase | IngestPhase]] = []
 NAMESPACES: Final[list[Namespace]] = []
 
 
@@ -86,8 +92,8 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Report how many searches failed in each phase."""
+    """Report how many searches and ingest requests failed in each phase."""
     if PHASES:
-        terminalreporter.section("searches")
+        terminalreporter.section("searches and ingest requests")
         for phase in PHASES:
             terminalreporter.line(str(phase))

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import secrets
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,7 +16,7 @@ import msgspec
 
 from tests.deploy.helm import Values
 from tests.deploy.values_schema import CHART
-from tests.kubernetes import search_load
+from tests.kubernetes import ingest_load, search_load
 from tests.kubernetes.cluster import (
     PROXY_IMAGE,
     QUICKWIT_CHART,
@@ -29,6 +31,9 @@ from tests.kubernetes.cluster import (
 from tests.kubernetes.postgres import CA_VALUES, VERIFY_FULL, Server, create_certificates
 
 INDEX_ID: Final = "docs"
+# Receives the ingest load, so that the search load's expected result does not change.
+INGEST_INDEX_ID: Final = "ingested"
+INDEXING_COMPONENTS: Final = ("control-plane", "indexer", "janitor", "metastore")
 # On a busy machine, the default of one second restarts healthy pods.
 QUICKWIT_POD: Final = {
     **RESOURCES,
@@ -86,6 +91,30 @@ class Phase:
         return f"{text}; the slowest took {slowest:.2f} s"
 
 
+class IngestRequest(msgspec.Struct):
+    """A line of `ingest_load`'s output."""
+
+    seconds: float
+    error: str | None
+
+
+@dataclass(frozen=True)
+class IngestPhase:
+    """The ingest requests that were sent during some steps of a scenario."""
+
+    name: str
+    requests: list[IngestRequest]
+
+    @property
+    def errors(self) -> list[str]:
+        return [request.error for request in self.requests if request.error is not None]
+
+    def __str__(self) -> str:
+        slowest = max(request.seconds for request in self.requests)
+        text = f"{self.name}: {len(self.errors)} of {len(self.requests)} ingest requests failed"
+        return f"{text}; the slowest took {slowest:.2f} s"
+
+
 @dataclass(frozen=True)
 class SharedStorage:
     """A directory on one Kubernetes node, used in place of object storage."""
@@ -134,7 +163,9 @@ class Installation:
         documents: The number of hits that a correct search returns.
     """
 
-    def __init__(self, namespace: Namespace, storage: SharedStorage, phases: list[Phase]) -> None:
+    def __init__(
+        self, namespace: Namespace, storage: SharedStorage, phases: list[Phase | IngestPhase]
+    ) -> None:
         self.namespace = namespace
         self.phases = phases
         self.documents = 0
@@ -207,12 +238,12 @@ class Installation:
 
     def ingest(self, count: int, index_id: str = INDEX_ID, *, commit: str = "force") -> None:
         """Ingest documents, and wait until they are published, or only accepted with `auto`."""
-        url = f"http://quickwit-indexer:7280/api/v1/{index_id}/ingest?commit={commit}"
+        url = _ingest_url(index_id, commit)
         lines = "".join(json.dumps({"number": number}) + "\n" for number in range(count))
         wait_until(lambda: self.fetch(url, lines), "the documents are ingested")
 
-    def count(self, index_id: str = INDEX_ID) -> int:
-        hits: int = self.fetch(_search_url(index_id))["num_hits"]
+    def count(self, index_id: str = INDEX_ID, query: str = "*") -> int:
+        hits: int = self.fetch(_search_url(index_id, query))["num_hits"]
         return hits
 
     def status(self, pod: str) -> str:
@@ -271,6 +302,51 @@ class Installation:
         latencies = [search.seconds for search in sorted(phase.searches)[::10]]
         assert may_fail or not phase.failures, f"{phase}: {phase.failures[:5]}\n{latencies}"
 
+    @contextmanager
+    def uninterrupted_indexing(self, name: str) -> Iterator[None]:
+        """Ingest throughout the block, and assert that indexing is not disturbed.
+
+        No request may fail, every document must become searchable, and of Quickwit's pods, only
+        the searchers may restart.
+        """
+        # Unlike the load, this retries until the index has an open shard.
+        self.ingest(1, INGEST_INDEX_ID)
+        pods = self._indexing_pods()
+        label = f"load{secrets.token_hex(4)}"
+        stop_file = f"/tmp/{label}"
+        script = Path(ingest_load.__file__).read_text()
+        arguments = (_ingest_url(INGEST_INDEX_ID, "auto"), json.dumps({"label": label}), stop_file)
+
+        def count_documents() -> int:
+            return self.count(INGEST_INDEX_ID, f"label:{label}")
+
+        with ThreadPoolExecutor() as threads:
+            output = threads.submit(
+                self.namespace.execute, "client", "python", "-c", script, *arguments
+            )
+            try:
+                wait_until(lambda: output.done() or count_documents(), "the ingest load runs")
+                assert not output.done(), output.result()
+                yield
+            finally:
+                self.namespace.execute("client", "touch", stop_file)
+
+        phase = IngestPhase(name, msgspec.json.Decoder(IngestRequest).decode_lines(output.result()))
+        self.phases.append(phase)
+        assert self._indexing_pods() == pods
+        assert not phase.errors, f"{phase}: {phase.errors[:5]}"
+        wait_until(lambda: count_documents() == len(phase.requests), "all documents are searchable")
+
+    def _indexing_pods(self) -> dict[str, tuple[str, int]]:
+        """Return the UID and restart count of Quickwit's pods other than searchers, by name."""
+        pods = {}
+        for component in INDEXING_COMPONENTS:
+            (name,) = self.quickwit.pods(component)
+            pod = self.namespace.get("pod", name)
+            (container,) = pod["status"]["containerStatuses"]
+            pods[name] = (pod["metadata"]["uid"], container["restartCount"])
+        return pods
+
     def _latest_number(self) -> int:
         return max((search.number for search in self._searches(tail=200)), default=-1)
 
@@ -279,5 +355,9 @@ class Installation:
         return msgspec.json.Decoder(Search).decode_lines(log)
 
 
-def _search_url(index_id: str) -> str:
-    return f"http://quickwit-searcher:7280/api/v1/{index_id}/search?query=*&max_hits=1"
+def _ingest_url(index_id: str, commit: str) -> str:
+    return f"http://quickwit-indexer:7280/api/v1/{index_id}/ingest?commit={commit}"
+
+
+def _search_url(index_id: str, query: str = "*") -> str:
+    return f"http://quickwit-searcher:7280/api/v1/{index_id}/search?query={query}&max_hits=1"

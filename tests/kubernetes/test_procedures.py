@@ -18,10 +18,23 @@ import msgspec
 import pytest
 
 from proxy import __version__
-from tests.deploy.helm import Values
-from tests.docs.pages import KUBERNETES_PAGES, ROOT
-from tests.kubernetes.cluster import QUICKWIT_CHART, TIMEOUT_SECONDS, CommandError, run, wait_until
-from tests.kubernetes.installation import INDEX_ID, Installation, index_config, recipe
+from tests.deploy.helm import Values, pod_spec
+from tests.docs.pages import KUBERNETES_PAGES
+from tests.kubernetes.cluster import (
+    QUICKWIT_CHART,
+    QUICKWIT_IMAGE,
+    TIMEOUT_SECONDS,
+    CommandError,
+    run,
+    wait_until,
+)
+from tests.kubernetes.installation import (
+    INDEX_ID,
+    INGEST_INDEX_ID,
+    Installation,
+    index_config,
+    recipe,
+)
 from tests.kubernetes.quick_start import QuickStart
 from tests.kubernetes.runbook import Runbook
 from tests.support import client_load
@@ -42,6 +55,11 @@ KILL_MAIN_PROCESS = "import resource; resource.prlimit(1, resource.RLIMIT_CPU, (
 # Prints the file's inode and creation time.
 DESCRIBE_CACHE_FILE = "stat -c '%i %W' /quickwit/qwdata/metastore-proxy-cache/*.sqlite"
 MISSING_INDEX_WARNING = "a database index is missing"
+# The contents of read-replica.yaml up to that release.
+VALUES_OF_1_3: Values = {
+    "config": {"searcher": {"use_metastore_read_replica": "${USE_METASTORE_READ_REPLICA:-false}"}},
+    "searcher": {"extraEnv": [{"name": "USE_METASTORE_READ_REPLICA", "value": "true"}]},
+}
 REVISIONS = itertools.count(1)
 
 
@@ -89,7 +107,7 @@ def starting_main(create_installation: Callable[[str], Installation]) -> Install
 def main(starting_main: Installation) -> Installation:
     """A running Quickwit cluster with its own metastore, without metastore-proxy."""
     main = starting_main
-    main.quickwit.upgrade(seed_indexes(INDEX_ID, GROWING_INDEX_ID))
+    main.quickwit.upgrade(seed_indexes(INDEX_ID, GROWING_INDEX_ID, INGEST_INDEX_ID))
     main.ingest(MAIN_DOCUMENTS)
     main.start_load(MAIN_DOCUMENTS)
     return main
@@ -142,7 +160,7 @@ def test_first_install_after_quickwit_without_metastore(second: Installation) ->
 
 
 def test_documented_upgrade_finds_the_installed_version(starting_main: Installation) -> None:
-    text = "".join(page.read_text("utf-8") for page in (ROOT / "README.md", *KUBERNETES_PAGES))
+    text = "".join(page.read_text("utf-8") for page in KUBERNETES_PAGES)
     (script,) = set(re.findall(r"helm get metadata quickwit -n quickwit \| (.+)\)", text))
     metadata = starting_main.namespace.helm("get", "metadata", "quickwit")
     version = subprocess.check_output(["/bin/sh", "-c", script], input=metadata, text=True)
@@ -186,56 +204,83 @@ def test_first_install_on_the_database_of_another_cluster_fails(
         main.namespace.kubectl("delete", "secret", "metastore-proxy")
 
 
-def test_quick_start(main: Installation) -> None:
-    quick_start = QuickStart(main.namespace)
-    with main.phase("installation"):
-        quick_start.install("quickwit")
-        output = quick_start.create_sync_indexes()
-        assert MISSING_INDEX_WARNING in output
-        assert output.endswith("deferred migrations: applied\n")
-        status = quick_start.check_status()
-        assert "quickwit-metastore" in status
-        assert "no searcher has used a replica node yet" in status
-
-    with main.phase("use_metastore_read_replica (Quickwit restarts)", may_fail=True):
-        quick_start.turn_setting_on()
-        main.quickwit.flags = [recipe("read-replica")]
-    status = quick_start.check_status()
-    assert "Searches are served by 2 replica nodes" in status
-    assert MISSING_INDEX_WARNING not in status
-    hits, misses = count_cache_requests(main)
+def check_setting(main: Installation, *, is_on: bool) -> None:
+    """Check what a searcher reports as its setting, and whether searches reach the caches."""
+    assert QuickStart(main.namespace).is_setting_on() == is_on
+    hits, _ = count_cache_requests(main)
     main.keep_searching(2)
-    later_hits, later_misses = count_cache_requests(main)
-    assert later_hits > hits
-    assert later_misses == misses
+    later_hits, _ = count_cache_requests(main)
+    assert (later_hits > hits) == is_on
+
+
+def test_installing_and_turning_the_setting_off_restart_only_the_searchers(
+    main: Installation,
+) -> None:
+    quick_start = QuickStart(main.namespace)
+    with main.uninterrupted_indexing("from the installation through turning the setting off"):
+        with main.phase("installation"):
+            quick_start.install("quickwit")
+            output = quick_start.create_sync_indexes()
+            assert MISSING_INDEX_WARNING in output
+            assert output.endswith("deferred migrations: applied\n")
+            status = quick_start.check_status()
+            assert "quickwit-metastore" in status
+            assert "no searcher has used a replica node yet" in status
+
+        with main.phase("turning the setting on (the searchers restart)", may_fail=True):
+            quick_start.turn_setting_on()
+        status = quick_start.check_status()
+        assert "Searches are served by 2 replica nodes" in status
+        assert MISSING_INDEX_WARNING not in status
+        _, misses = count_cache_requests(main)
+        check_setting(main, is_on=True)
+        _, later_misses = count_cache_requests(main)
+        assert later_misses == misses
+        wait_until_healthy(main)
+
+        with main.phase("turning the setting off (the searchers restart)", may_fail=True):
+            quick_start.turn_setting_off()
+        check_setting(main, is_on=False)
+
+
+def test_values_of_1_3_are_turned_off_and_uninstalled(main: Installation) -> None:
+    quick_start = QuickStart(main.namespace)
+    with main.phase("the values of 1.3 alone (Quickwit restarts)", may_fail=True):
+        main.quickwit.upgrade(VALUES_OF_1_3)
+    assert "initContainers" not in pod_spec(main.namespace.get("statefulset/quickwit-searcher"))
+    check_setting(main, is_on=True)
     wait_until_healthy(main)
 
+    with main.uninterrupted_indexing("from the values of 1.3 through uninstalling"):
+        with main.phase("turning those values off (the searchers restart)", may_fail=True):
+            quick_start.turn_setting_off()
+        variable = ("printenv", "USE_METASTORE_READ_REPLICA")
+        assert main.namespace.execute("quickwit-searcher-0", *variable) == "true\n"
+        check_setting(main, is_on=False)
 
-def test_turning_the_setting_off_and_on_restarts_only_the_searchers(main: Installation) -> None:
-    def other_pods() -> list[tuple[str, int]]:
-        selector = "app.kubernetes.io/instance=quickwit,app.kubernetes.io/component!=searcher"
-        return sorted(
-            (pod["metadata"]["uid"], pod["status"]["containerStatuses"][0]["restartCount"])
-            for pod in main.namespace.get("pods", f"--selector={selector}")["items"]
-            if pod["status"]["phase"] == "Running"
-        )
+        with main.phase(
+            "removing the file and the variable (the searchers restart)", may_fail=True
+        ):
+            main.quickwit.upgrade({"searcher": {"extraEnv": []}})
+        check_setting(main, is_on=False)
+        with main.phase("uninstalling"):
+            main.proxy.uninstall()
+            main.namespace.kubectl("delete", "secret", "metastore-proxy")
+            main.namespace.wait_for_rollouts()
 
-    def are_replica_nodes_used() -> bool:
-        hits, _ = count_cache_requests(main)
-        main.keep_searching(2)
-        later_hits, _ = count_cache_requests(main)
-        return later_hits != hits
 
+def test_installing_next_to_the_placeholder_of_1_3(main: Installation) -> None:
     quick_start = QuickStart(main.namespace)
-    pods = other_pods()
-    assert main.quickwit.pods("indexer")
-    with main.phase("turning the setting off (the searchers restart)", may_fail=True):
-        quick_start.turn_setting_off()
-    assert not are_replica_nodes_used()
-    with main.phase("turning the setting on (the searchers restart)", may_fail=True):
-        quick_start.turn_setting_on()
-    assert are_replica_nodes_used()
-    assert other_pods() == pods
+    with main.uninterrupted_indexing("installing again"):
+        with main.phase("second installation"):
+            quick_start.install("quickwit")
+        with main.phase("turning the setting on again (the searchers restart)", may_fail=True):
+            quick_start.turn_setting_on()
+        check_setting(main, is_on=True)
+    # The guide adds the file, with the searchers' image, to the values of later upgrades.
+    image = f"--set-string=searcher.initContainers[0].image={QUICKWIT_IMAGE}"
+    main.quickwit.flags = [recipe("read-replica"), image]
+    wait_until_healthy(main)
 
 
 def test_production_checklist(main: Installation) -> None:
@@ -243,6 +288,9 @@ def test_production_checklist(main: Installation) -> None:
     with main.phase("read-only user and heartbeat"):
         quick_start = QuickStart(main.namespace)
         assert "The users have access" in quick_start.create_users("quickwit")
+        quick_start.store_new_uris()
+        keys = main.namespace.get("secret/metastore-proxy")["data"]
+        assert set(keys) == {"replica-uri", "read-only-uri", "heartbeat-uri"}
         main.create_secret()
         main.proxy.upgrade({"heartbeat": {"enabled": True}})
         wait_until_healthy(main)
