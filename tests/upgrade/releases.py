@@ -23,6 +23,7 @@ REVISIONS: Final = {
     "1.0.0": "17ce6d8d",
     "1.1.0": "1017aac0",
     "1.2.0": "9c18ab5b",
+    "1.3.0": "100433e4",
 }
 PREVIOUS_VERSION: Final = list(REVISIONS)[-1]
 
