@@ -104,6 +104,7 @@ class Connector:
         self._backoff_seconds = 0.0
         self._connections: dict[TrackedConnection, DatabaseServer] = {}
         self._unsupported_queries: UnsupportedQueries = set()
+        self._has_seen_standby = False
         # When a reader last began to leave a primary database for a standby.
         self._left_primary_at = -math.inf
 
@@ -136,10 +137,9 @@ class Connector:
             return False
         if is_stale(freshness, CURRENT_HEARTBEAT_SECONDS, time.monotonic()):
             return False
-        for server in self.open_connections.values():
-            # The address of a standby that has been promoted is about to lead to another one.
-            if server.info.in_recovery and self._is_primary(server):
-                return False
+        # An address that has led to a standby is expected to do so again, as after a switchover.
+        if self._has_seen_standby and any(map(self._is_primary, self.open_connections.values())):
+            return False
         return self._is_settled() if self._is_multi_host else not self._has_problem()
 
     async def connect(
@@ -168,6 +168,7 @@ class Connector:
             # Do this before the next await, during which another server may be selected.
             self._close_superseded(server)
             if self._read_only and server.info.in_recovery:
+                self._has_seen_standby = True
                 self._leave_primary(server)
             self._connections = self.open_connections | {connection: server}
             if server.info.backend_pid != connection.get_server_pid():
@@ -175,6 +176,8 @@ class Connector:
         except DRIVER_ERRORS as error:
             # A host that was not selected may still have shown a newer timeline.
             self._close_superseded(None)
+            # If the standby has failed again, `_log_in` must not discard the logins that succeed.
+            self._left_primary_at = -math.inf
             self._backoff_seconds = _backoff_after(error, previous_backoff_seconds)
             self._last_error = error
             self._last_error_at = time.monotonic()
@@ -198,16 +201,19 @@ class Connector:
             on_result: Called after each attempt, with its error if it failed.
         """
         comparison_due_at = time.monotonic() + SETTLED_COMPARISON_INTERVAL_SECONDS
+        has_failed = False
         while True:
-            await self._wait_for_next_login(comparison_due_at)
+            await self._wait_for_next_login(comparison_due_at, has_failed=has_failed)
             # With one host, every login is a comparison.
             is_postponable = self._is_multi_host and self._is_settled()
             reselect = not is_postponable or time.monotonic() >= comparison_due_at
             try:
                 await self.check_login(reselect=reselect)
             except errors.Connection as error:
+                has_failed = True
                 on_result(error)
             else:
+                has_failed = False
                 on_result(None)
             if reselect:
                 comparison_due_at = time.monotonic() + SETTLED_COMPARISON_INTERVAL_SECONDS
@@ -236,13 +242,19 @@ class Connector:
         except (*DRIVER_ERRORS, ValueError) as error:
             raise errors.Connection(self.describe_failure(error)) from error
 
-    async def _wait_for_next_login(self, comparison_due_at: float) -> None:
-        """Wait until a login is due. The conditions are reevaluated several times meanwhile."""
+    async def _wait_for_next_login(self, comparison_due_at: float, *, has_failed: bool) -> None:
+        """Wait until a login is due. The conditions are reevaluated several times meanwhile.
+
+        Args:
+            has_failed: Whether the previous periodic login has failed. Only the next one ends the
+                warning about that, even if other logins have succeeded since.
+        """
         login_due_at = min(
             time.monotonic() + _with_jitter(FOLLOW_INTERVAL_SECONDS), comparison_due_at
         )
         while True:
-            due_at = comparison_due_at if self.is_confirmed_by_heartbeat else login_due_at
+            can_skip = self.is_confirmed_by_heartbeat and not has_failed
+            due_at = comparison_due_at if can_skip else login_due_at
             remaining = due_at - time.monotonic()
             if remaining <= 0:
                 return
@@ -333,8 +345,8 @@ class Connector:
             is_replaced = selected is not None and _replaces(selected, server)
             is_obsolete = is_replaced or self.selector.timelines.is_superseded(server.info)
             is_reading = self._read_only and connection.acquired_at is not None
-            if is_obsolete and is_reading and self._is_primary(server):
-                # A return to a standby is routine, so it must not fail a read.
+            if is_obsolete and is_reading and self._is_return_to_standby(server, selected):
+                # That is routine, so it must not fail a read.
                 connection.retire()
             elif is_obsolete:
                 # Running statements fail, which is better than acknowledging writes that get lost.
@@ -343,6 +355,16 @@ class Connector:
             elif is_writable and server.info.is_read_only and connection.acquired_at is None:
                 # A session keeps the `ALTER DATABASE` settings that it started with.
                 connection.terminate()
+
+    def _is_return_to_standby(self, old: DatabaseServer, new: DatabaseServer | None) -> bool:
+        """Return whether a move is from the current primary database to a standby.
+
+        After a failover, by contrast, the old server may be frozen, so its reads must not wait.
+        """
+        if new is None or not new.info.in_recovery or not self._is_primary(old):
+            return False
+        # A promoted server only looks superseded, until its new timeline has been recorded.
+        return old.info.in_recovery or not self.selector.timelines.is_superseded(old.info)
 
     def _leave_primary(self, standby: DatabaseServer) -> None:
         """Retire a reader's connections to a primary database, unless this standby is behind it."""

@@ -22,7 +22,7 @@ class Timelines:
         return {system_id for system_id in self._newest_by_system if system_id is not None}
 
     def record(self, server: ServerInfo, heartbeat: Heartbeat | None = None) -> None:
-        """Record what a new connection has found.
+        """Record what a connection has found.
 
         Args:
             heartbeat: The heartbeat that it sees. An unprivileged role has no other timely source

@@ -259,6 +259,10 @@ class DatabaseMonitor:
         self._sample = sample
         if sample.server.in_recovery:
             self._was_standby = True
+        else:
+            # Sessions survive a promotion. If the next login reached a standby of the former
+            # primary, the node would otherwise move there without ever seeing the new timeline.
+            self._database.connector.selector.timelines.record(sample.server)
         lists_standby = self._config.role is Role.READ_REPLICA and len(self._database.uri.hosts) > 1
         is_promoted = (self._was_standby or lists_standby) and not sample.server.in_recovery
         self._set_warning(ProblemCode.STANDBY_PROMOTED, _PROMOTED if is_promoted else None)

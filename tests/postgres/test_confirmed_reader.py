@@ -185,6 +185,35 @@ async def test_reader_on_a_promoted_standby_looks_for_another_despite_the_heartb
             await reader.wait_for_logins()
 
 
+@pytest.mark.usefixtures("heartbeat")
+async def test_reader_that_has_reconnected_to_the_primary_looks_for_its_standby(
+    migrated_database: ScratchDatabase,
+) -> None:
+    async with quiet_reader(migrated_database, lists_primary=False) as reader:
+        reader.host.targets = [Network.target(migrated_database.primary_uri)]
+        for connection in reader.database.connector.open_connections:
+            connection.terminate()
+        await wait_for_warning(reader.monitor, ProblemCode.STANDBY_PROMOTED)
+        reader.host.targets = [Network.target(migrated_database.standby_uri)]
+        await wait_until_cleared(reader.monitor, ProblemCode.STANDBY_PROMOTED)
+        await reader.wait_until_quiet()
+
+
+@pytest.mark.usefixtures("heartbeat")
+async def test_warning_about_logins_ends_although_another_login_succeeds_first(
+    migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with quiet_reader(migrated_database, lists_primary=False) as reader:
+        monkeypatch.setattr(connector, "FOLLOW_INTERVAL_SECONDS", 1.0)
+        reader.host.rewrite_request = lambda _data: b""
+        with pytest.raises(errors.Connection):
+            await reader.database.connector.check_login()
+        await wait_for_warning(reader.monitor, ProblemCode.NEW_CONNECTIONS_REJECTED)
+        reader.host.rewrite_request = bytes
+        await reader.database.connector.check_login()
+        await wait_until_cleared(reader.monitor, ProblemCode.NEW_CONNECTIONS_REJECTED)
+
+
 async def test_writer_keeps_logging_in(migrated_database: ScratchDatabase) -> None:
     async with (
         Network(migrated_database.primary_uri).run() as host,

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 
+import asyncpg
 import pytest
 from msgspec.structs import replace
 
+from proxy import errors
+from proxy.cli.demo.processes import HOST, free_port
 from proxy.node.lifecycle import Node
 from proxy.postgres import Database, QueryRunner, connector
 from proxy.problems import ProblemCode
 from proxy.roles import Role
-from tests.postgres.support import Network, paused_replay
+from tests.postgres.support import Network, opened, paused_replay
 from tests.replication.support import (
     WRITER,
     monitoring,
@@ -182,3 +186,65 @@ async def test_node_stays_on_the_primary_while_the_standby_is_behind(
         await migrated_database.pair.wait_caught_up()
         await database.connector.check_login()
         await wait_until_on_standbys(database)
+
+
+@pytest.mark.usefixtures("no_periodic_logins")
+async def test_node_does_not_leave_a_promoted_standby_for_the_old_timeline(
+    dedicated_pair: PostgresPair,
+) -> None:
+    """The former primary is not fenced, and still gets a heartbeat, so its standby looks fresh."""
+    pair = dedicated_pair
+    await create_schema(pair.primary_uri())
+    left_behind = await pair.add_standby()
+    async with (
+        monitoring(Role.METASTORE, pair.primary_uri()),
+        Network(pair.standby_uri()).run() as address,
+        monitoring(Role.READ_REPLICA, address.uri) as (database, monitor),
+    ):
+        await until(lambda: monitor.report.heartbeat_at)
+        await left_behind.wait_until("SELECT count(*) > 0 FROM kv")
+        await pair.promote()
+        await until(lambda: monitor.report.timeline == 2)
+        address.targets = [Network.target(left_behind.uri())]
+        with pytest.raises(errors.Connection, match="superseded by timeline 2"):
+            await database.connector.check_login()
+        assert await QueryRunner(database).fetchval("SHOW port") == str(pair.standby.port)
+
+
+@pytest.mark.usefixtures("no_periodic_logins")
+async def test_failover_ends_the_reads_on_the_former_primary(dedicated_pair: PostgresPair) -> None:
+    """That server may be frozen, so they could wait forever instead of being retried."""
+    pair = dedicated_pair
+    async with (
+        Network(pair.primary_uri()).run() as address,
+        opened(address.uri, read_only=True) as database,
+    ):
+        read = asyncio.create_task(QueryRunner(database).execute("SELECT pg_sleep(60)"))
+        await pair.primary.wait_until(
+            "SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
+        )
+        await pair.promote()
+        address.targets = [Network.target(pair.standby_uri())]
+        await database.connector.check_login()
+        with pytest.raises((asyncpg.PostgresConnectionError, asyncpg.InterfaceError)):
+            await asyncio.wait_for(read, 10)
+
+
+@pytest.mark.usefixtures("no_periodic_logins")
+async def test_primary_is_accepted_again_if_the_standby_fails_right_after_the_return(
+    migrated_database: ScratchDatabase,
+) -> None:
+    async with (
+        Network(migrated_database.primary_uri).run() as address,
+        monitoring(Role.READ_REPLICA, f"{address.uri}?sslmode=disable") as (database, _),
+    ):
+        address.targets = [Network.target(migrated_database.standby_uri)]
+        await database.connector.check_login()
+        await wait_until_on_standbys(database)
+        address.targets = [Network.target(migrated_database.primary_uri), (HOST, free_port())]
+        successes = 0
+        for _ in range(10):
+            with suppress(errors.Connection):
+                await database.connector.check_login()
+                successes += 1
+        assert successes >= 4
