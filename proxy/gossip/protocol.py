@@ -201,6 +201,7 @@ class GossipProtocol:
                 return []
             case MessageKind.BAD_CLUSTER:
                 self.counters["bad_cluster"] += 1
+                self._searcher_heartbeats.record_rejection(source)
                 self._record_rejection(format_endpoint(source), now)
                 return []
         self.counters["sent"] += 1

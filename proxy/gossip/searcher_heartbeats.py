@@ -137,6 +137,10 @@ class SearcherHeartbeats:
             searcher = self._searchers.setdefault(source, _Searcher(generation, self._full_backlog))
             searcher.known_ids = tuple(digest)
 
+    def record_rejection(self, source: Endpoint) -> None:
+        """Stop the heartbeats to another cluster's node. They have no cluster ID to reject."""
+        self._searchers.pop(source, None)
+
     def next_round(self, members: Iterable[Member]) -> HeartbeatRound:
         """Advance this node's heartbeat, and address it to every searcher, after any bursts.
 

@@ -10,7 +10,7 @@ from statistics import median
 import pytest
 
 from proxy.gossip import searcher_heartbeats
-from proxy.gossip.messages import decode
+from proxy.gossip.messages import GossipMessage, MessageKind, decode
 from proxy.gossip.protocol import GossipProtocol
 from proxy.gossip.view import FORGET_AFTER_SECONDS, SEARCHER_FALLBACK
 from proxy.gossip.wire import MAX_DATAGRAM_BYTES, Endpoint, MemberId
@@ -246,3 +246,13 @@ async def test_agent_sends_heartbeats() -> None:
         await until(lambda: a.counters["searcher_heartbeats"] >= 8)
         assert a.counters["send_errors"] == a.counters["loop_errors"] == 0
         assert searcher.counters["malformed"] == 0
+
+
+def test_heartbeats_stop_once_another_cluster_has_the_searchers_address() -> None:
+    """They have no cluster ID, so that cluster would keep hearing from this node."""
+    node = protocol(keys=REPLICA)
+    join(node, {PEER: SEARCHER, OTHER: REPLICA})
+    assert PEER.endpoint in {datagram.to for datagram in node.searcher_heartbeats().datagrams}
+    node.receive(4.0, encode(GossipMessage(MessageKind.BAD_CLUSTER, 0)), PEER.endpoint)
+    node.tick(4.0)
+    assert not node.searcher_heartbeats().datagrams
