@@ -45,8 +45,9 @@ _MAX_SILENCE_SHARE: Final = 0.25
 # A write stops waiting for a backend after this share of its timeout, so that a router's caller
 # still learns that the write was never sent.
 _WRITE_CONNECT_SHARE: Final = 0.9
-# Likewise, a read stops waiting for capacity after this share of the time that it has left.
-_BUSY_SHARE: Final = 0.9
+# In an overload, every read gets its slot at the end of its wait, and must still have time to use
+# it. A read therefore keeps this much of its timeout, or half of what is left if that is less.
+_RESERVE_SECONDS: Final = 1.0
 
 
 class CallExecutor:
@@ -206,6 +207,10 @@ class CallExecutor:
             is_application=options.is_application,
         )
 
+    def is_counted(self, traffic: BackendTraffic) -> bool:
+        """Return whether traffic counts toward the limit, which a removed backend's does not."""
+        return any(traffic is current for current in self._traffic.values())
+
     def statuses(self) -> tuple[BackendStatus, ...]:
         """Return a snapshot of all backends, primaries first."""
         return self.peers().statuses(self.options.max_lag, time.monotonic())
@@ -276,7 +281,8 @@ class BackendCall:
         self._has_response = False
         self._queue = executor.fallback_queue
         self._ticket = self._queue.new_ticket(call.arrived_at)
-        self._is_using_slot = False
+        # The counters of the primary node on which the call is using a fallback slot.
+        self._slot_traffic: BackendTraffic | None = None
         self._max_silence = POLL_TIMEOUT_SECONDS
         if executor.options.is_application:
             self._max_silence = min(_MAX_SILENCE_SECONDS, _MAX_SILENCE_SHARE * call.timeout)
@@ -286,13 +292,16 @@ class BackendCall:
     def busy_timeout(self) -> float:
         """How many seconds the call may wait for capacity, starting now."""
         time_left = self._call.deadline - time.monotonic()
-        return min(self._executor.options.busy_timeout, _BUSY_SHARE * time_left)
+        reserve = min(_RESERVE_SECONDS, time_left / 2)
+        return min(self._executor.options.busy_timeout, time_left - reserve)
 
     def peers(self) -> Peers:
         """Return the backends, or none if one has failed the call while retries are throttled."""
         if not self._may_retry and self._addresses_with(Failure.BACKEND):
             return NO_PEERS
-        holds_slot = self._is_using_slot or self._queue.has_slot(self._ticket)
+        traffic = self._slot_traffic
+        is_using_slot = traffic is not None and self._executor.is_counted(traffic)
+        holds_slot = is_using_slot or self._queue.has_slot(self._ticket)
         return self._executor.peers(holds_fallback_slot=holds_slot)
 
     def join_queue(self) -> None:
@@ -383,13 +392,13 @@ class BackendCall:
     def _use_fallback_slot(self, traffic: BackendTraffic) -> Iterator[None]:
         """Count the block as a fallback read in flight. The call keeps the slot afterward."""
         traffic.fallbacks += 1
-        self._is_using_slot = True
+        self._slot_traffic = traffic
         self.leave_queue()
         try:
             yield
         finally:
             traffic.fallbacks -= 1
-            self._is_using_slot = False
+            self._slot_traffic = None
             self._queue.reserve(self._ticket)
 
     @contextmanager

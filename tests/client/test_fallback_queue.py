@@ -295,6 +295,26 @@ async def test_removing_a_primary_frees_its_slots(nodes: Nodes) -> None:
     assert new.most_concurrent == 1
 
 
+async def test_read_on_a_removed_primary_continues_until_it_has_a_slot(nodes: Nodes) -> None:
+    old = Turnstile(nodes.primary)
+    async with FakeNode("second", replication=reporting_primary()) as second:
+        new = Turnstile(second)
+        source = Source(nodes.primary)
+        async with discovering(source) as client:
+            reads = await start(client, "ab")
+            await until(lambda: old.arrivals)
+            source.announce(nodes.primary, second)
+            await until_serving(client, 2)
+            source.announce(second)
+            await until(lambda: new.arrivals)
+            # The first read would like to move, but its slot has gone to the second.
+            await until_waiting(client, 1)
+            old.open()
+            assert await outcomes(reads[:1]) == ["primary"]
+            new.open()
+            assert await outcomes(reads[1:]) == ["second"]
+
+
 # Other candidates
 
 
@@ -493,15 +513,18 @@ async def test_read_waits_no_longer_than_its_own_timeout(nodes: Nodes) -> None:
     assert nodes.observer.fallback_rejected.call_count == 1
 
 
-def test_wait_ends_in_time_to_tell_a_routers_caller() -> None:
+@pytest.mark.parametrize(("timeout", "wait"), [(1.0, 0.5), (2.5, 1.5), (10.0, 2.0)])
+def test_wait_leaves_time_for_the_read(timeout: float, wait: float) -> None:
+    """In an overload, every read gets its slot at the end of its wait, and would time out."""
     client = MetastoreClient("127.0.0.1:1")
-    call = client.rpc.new_call(RPCS["IndexMetadata"], b"", timeout=1.0)
-    assert BackendCall(client.executor, call, connect_timeout=0.0).busy_timeout <= 0.9
+    call = client.rpc.new_call(RPCS["IndexMetadata"], b"", timeout=timeout)
+    busy_timeout = BackendCall(client.executor, call, connect_timeout=0.0).busy_timeout
+    assert wait - 0.4 < busy_timeout <= wait
 
 
 @pytest.mark.usefixtures("no_turns")
 async def test_read_looks_once_more_before_it_is_rejected(nodes: Nodes) -> None:
-    async with falling_back(nodes, busy_timeout=2.0) as (client, turnstile):
+    async with falling_back(nodes, busy_timeout=4.0) as (client, turnstile):
         first, second = await start(client, "ab")
         await nodes.fresh.set_serving(True)
         assert await second == "fresh"
@@ -523,12 +546,14 @@ async def test_random_cancellations_lose_no_slot(nodes: Nodes, seed: int) -> Non
     async with falling_back(nodes, limit=3) as (client, turnstile):
         turnstile.open()
         reads = await start(client, map(str, range(200)))
-        while pending := [task for task in reads if not task.done()]:
+        # The last reads are never canceled, so they would be stranded by a lost wake-up.
+        while pending := [task for task in reads[:-10] if not task.done()]:
             if rng.random() < 0.2:
                 rng.choice(pending[:6]).cancel()
             await asyncio.sleep(0)
             assert client.executor.peers().fallbacks <= 3
-        assert set(await outcomes(reads)) <= {"primary", "CancelledError"}
+        assert set(await outcomes(reads[:-10])) <= {"primary", "CancelledError"}
+        assert await outcomes(reads[-10:]) == ["primary"] * 10
 
 
 async def test_reads_that_leave_do_not_accumulate_while_others_wait(nodes: Nodes) -> None:
