@@ -28,6 +28,7 @@ from tests.monitoring.prometheus import PrometheusServer
 from tests.quickwit.conftest import QuickwitLauncher, Reporter
 from tests.quickwit.guide import TIMEOUT_SECONDS, restart
 from tests.quickwit.test_cluster_check import start_heartbeat
+from tests.quickwit.test_installation import run_command
 from tests.quickwit.workload import INDEX_CONFIG, Workload
 from tests.support.cluster import DATABASE, Cluster
 from tests.support.endpoints import read_text, wait_for_text
@@ -127,6 +128,8 @@ class Site:
         for name in ("replica-1", "replica-2"):
             self.cluster.add(name, Role.READ_REPLICA, self.uri("standby"), proxy=TIMERS, **GOSSIP)
         await self.replace("metastore")
+        status, output = await run_command("migrate", QW_METASTORE_URI=self.uri("primary"))
+        assert status == 0, output
         await self.cluster.start()
         await self.replace("control_plane")
         indexer = {"enable_otlp_endpoint": False, "enable_cooperative_indexing": True}
@@ -139,10 +142,15 @@ class Site:
         """Create the indexes, and publish a document in each."""
         indexer = self.members["indexer"]
         index_ids = [f"logs-{number}" for number in range(INDEX_COUNT)]
-        for index_id in index_ids:
+
+        async def create(index_id: str) -> None:
             # The default commit timeout of a minute keeps the idle pipelines cheap.
             config = INDEX_CONFIG | {"index_id": index_id, "indexing_settings": {}}
             await indexer.request("POST", "/api/v1/indexes", json=config)
+
+        # A request waits up to 2 s for the next indexing plan, which concurrent ones share.
+        for first in range(0, INDEX_COUNT, 50):
+            await asyncio.gather(*map(create, index_ids[first : first + 50]))
 
         async def has_ingested_all() -> bool:
             document = {"number": 1, "timestamp": int(time.time())}
