@@ -17,7 +17,8 @@ from tests.bench.sizes import sized
 # No other suite uses a corpus of this size, so this one can modify it.
 SPLITS: Final = sized(150_000, smoke=1500)
 FUTURE_SPLITS: Final = sized(30_000, smoke=300)
-DURATION_SECONDS: Final = sized(90, smoke=2)
+# Two whole periods of routine reconciliations.
+DURATION_SECONDS: Final = sized(120, smoke=2)
 DELETE_INTERVAL_SECONDS: Final = 2
 
 # Retention has marked most of the large index, and an import has dated the rest in the future.

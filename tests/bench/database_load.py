@@ -181,7 +181,7 @@ class RunningCluster:
 
 @dataclass
 class ProxyResults:
-    """What is measured only for our deployment, in each round. Nobody searches meanwhile."""
+    """What is measured only for our deployment, in each round and without searches."""
 
     without_heartbeat: list[Loads] = field(default_factory=list)
     with_few_publishes: list[Loads] = field(default_factory=list)

@@ -41,7 +41,7 @@ from tests.client.fake_node import (
 from tests.support.waiting import until
 
 # Longer than any test, so that a lost wake-up cannot hide behind a read's last look.
-PATIENCE_SECONDS = 300.0
+LONG_TIMEOUT_SECONDS = 300.0
 MANY = 10_000
 
 
@@ -102,7 +102,7 @@ def work(monkeypatch: pytest.MonkeyPatch) -> Work:
 @pytest.fixture
 def no_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave it to the slots to wake the reads, so that a periodic look cannot hide a fault."""
-    monkeypatch.setattr(fallback_queue, "_TURN_INTERVAL_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr(fallback_queue, "_TURN_INTERVAL_SECONDS", LONG_TIMEOUT_SECONDS)
 
 
 @asynccontextmanager
@@ -113,7 +113,7 @@ async def falling_back(
     turnstile = Turnstile(nodes.primary)
     for replica in nodes.replicas:
         await replica.set_serving(False)
-    options = {"busy_timeout": PATIENCE_SECONDS, **options}
+    options = {"busy_timeout": LONG_TIMEOUT_SECONDS, **options}
     async with nodes.client(fallback_concurrency=limit, **options) as client:
         yield client, turnstile
         assert_nothing_is_left(client)
@@ -124,7 +124,7 @@ async def discovering(source: Source) -> AsyncIterator[MetastoreClient]:
     """Yield a client with one slot, whose only replica node is down."""
     options = ClientOptions(
         fallback_concurrency=1,
-        busy_timeout=PATIENCE_SECONDS,
+        busy_timeout=LONG_TIMEOUT_SECONDS,
         freshness_interval=0.05,
         settle_timeout=10.0,
     )
@@ -141,7 +141,7 @@ def assert_nothing_is_left(client: MetastoreClient) -> None:
 
 async def read(client: MetastoreClient, name: str, **options: Any) -> str:
     """Return the node that served a read, or the variant of its error."""
-    options = {"timeout": PATIENCE_SECONDS, **options}
+    options = {"timeout": LONG_TIMEOUT_SECONDS, **options}
     try:
         return (await client.rpc.index_metadata(named_request(name), **options)).served_by
     except errors.MetastoreError as error:
@@ -242,7 +242,7 @@ async def test_stream_passes_on_its_slot_once_it_has_started(
         return attempt.info.served_by
 
     # The periodic check of an attempt would also release a slot that is not in use.
-    monkeypatch.setattr(dispatch, "_CHECK_INTERVAL_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr(dispatch, "_CHECK_INTERVAL_SECONDS", LONG_TIMEOUT_SECONDS)
     may_finish = asyncio.Event()
     async with falling_back(nodes, stream_buffer_size=1024) as (client, turnstile):
         nodes.primary.stream = respond
@@ -349,7 +349,7 @@ async def test_read_that_prefers_a_replica_passes_on_its_slot(nodes: Nodes) -> N
         await until_serving(client, 2)
         # Without turns, only the slot wakes the second read, and its attempt is never checked.
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(dispatch, "_CHECK_INTERVAL_SECONDS", PATIENCE_SECONDS)
+            patch.setattr(dispatch, "_CHECK_INTERVAL_SECONDS", LONG_TIMEOUT_SECONDS)
             await turnstile.admit("ac")
         replica.open()
         assert await outcomes(reads) == ["primary", "lagging", "primary"]
@@ -358,7 +358,7 @@ async def test_read_that_prefers_a_replica_passes_on_its_slot(nodes: Nodes) -> N
 @pytest.mark.usefixtures("no_turns")
 async def test_read_that_cannot_use_the_primary_passes_on_its_slot(nodes: Nodes) -> None:
     nodes.primary.replication = reporting(60.0)
-    async with falling_back(nodes, connect_timeout=PATIENCE_SECONDS) as (client, turnstile):
+    async with falling_back(nodes, connect_timeout=LONG_TIMEOUT_SECONDS) as (client, turnstile):
         reads = await start(client, "a")
         (strict,) = await start(client, "b", max_lag=30)
         reads += await start(client, "cd")
@@ -600,8 +600,8 @@ async def test_long_queue_takes_no_quadratic_time(
         return await client.executor.execute(client.rpc.new_call(rpc, b"", timeout=math.inf))
 
     # Starting this many tasks blocks the event loop, which must not make the nodes appear to hang.
-    monkeypatch.setattr(watcher, "POLL_TIMEOUT_SECONDS", PATIENCE_SECONDS)
-    busy_timeout = 0.5 if ending == "timed out" else PATIENCE_SECONDS
+    monkeypatch.setattr(watcher, "POLL_TIMEOUT_SECONDS", LONG_TIMEOUT_SECONDS)
+    busy_timeout = 0.5 if ending == "timed out" else LONG_TIMEOUT_SECONDS
     started_at = time.monotonic()
     async with falling_back(nodes, 32, busy_timeout=busy_timeout) as (client, _):
         monkeypatch.setattr(client.executor, "attempt", attempt)

@@ -24,7 +24,7 @@ from tests.support.optional import present
 from tests.support.plain import PlainClient, stream_method
 from tests.support.waiting import until
 
-PATIENCE_SECONDS = 300.0
+LONG_TIMEOUT_SECONDS = 300.0
 
 each_role = pytest.mark.parametrize("role", [Role.ROUTER, Role.READ_REPLICA])
 
@@ -91,7 +91,7 @@ async def forwarding(role: Role, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         async with running(config, is_ready=False) as node, PlainClient(address(node)) as client:
             await until(lambda: node.state.has_primary)
             forwarder = Forwarder(client, present(node.components.client).executor, turnstile)
-            forwarder.set_busy_timeout(PATIENCE_SECONDS)
+            forwarder.set_busy_timeout(LONG_TIMEOUT_SECONDS)
             monkeypatch.setattr(Dispatch, "run", count_and_run)
             yield forwarder
 
@@ -131,7 +131,7 @@ async def test_list_that_the_node_runs_again_keeps_its_place(
         reads = [await node.start("a")]
         node.set_busy_timeout(0.5)
         reads.append(await node.start("B", is_list=True))
-        node.set_busy_timeout(PATIENCE_SECONDS)
+        node.set_busy_timeout(LONG_TIMEOUT_SECONDS)
         reads.append(await node.start("c"))
         await until(lambda: node.dispatched >= 4 and len(node.executor.fallback_queue) == 2)
         node.turnstile.open()
