@@ -22,7 +22,7 @@ SELECT sum(total_exec_time) / 10 / extract(epoch FROM now() - min(stats_reset))
 FROM public.pg_stat_statements, public.pg_stat_statements_info
 WHERE query LIKE 'SELECT * FROM %' AND query !~ '<>' AND (calls = $1 OR query ~ 'FROM indexes')
 """
-TWO_NODES_PERCENT: Final = 8
+TWO_NODES_PERCENT: Final = 6
 
 
 async def test_savings_query_subtracts_sync_from_the_cost_of_searches(
