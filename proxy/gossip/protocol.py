@@ -50,6 +50,8 @@ MAX_DIGEST_BYTES: Final = 60_000
 _TRUNCATED_DIGEST_BYTES: Final = 0.98 * MAX_DIGEST_BYTES
 # How long a peer warning remains in the view after it last occurred.
 WARNING_TTL_SECONDS: Final = 60.0
+# A reply can wait in the socket buffer of a stalled process, on either side.
+_MAX_REPLY_DELAY_SECONDS: Final = 60.0
 _MAX_WARNINGS: Final = 10
 _MAX_LOGGED_CHARACTERS: Final = 255
 _MAX_PEERS_LOGGED: Final = 1_000
@@ -106,6 +108,8 @@ class GossipProtocol:
         self._logged: set[tuple[str, str]] = set()
         self._tried_peers: set[Endpoint] = set()
         self._seed_addresses: set[str] = set()
+        # When each address stopped being a seed, for as long as its replies may still arrive.
+        self._former_seeds: dict[str, float] = {}
         self.set_keys(keys)
 
     def add_member(self, node_id: str, keys: Mapping[str, str], now: float) -> None:
@@ -135,7 +139,7 @@ class GossipProtocol:
             self._increment_heartbeats()
         for member in self.members:
             member.state.collect_garbage(now, self.settings.key_grace)
-        self._set_seeds(seeds)
+        self._set_seeds(seeds, now)
         peers = list(dict.fromkeys([*self._choose_peers(seeds), *self._choose_new_peers(seeds)]))
         self._dead_by_peer.forget_stopped_peers(now)
         syns = [Datagram(peer, self._write_syn(peer)) for peer in peers]
@@ -207,10 +211,16 @@ class GossipProtocol:
         self.counters["sent"] += 1
         return [Datagram(source, reply)]
 
-    def _set_seeds(self, seeds: Collection[Endpoint]) -> None:
+    def _set_seeds(self, seeds: Collection[Endpoint], now: float) -> None:
         """Record the seeds, and withdraw the warnings about addresses that are no longer seeds."""
         addresses = set(map(format_endpoint, seeds))
+        self._former_seeds = {
+            address: left_at
+            for address, left_at in self._former_seeds.items()
+            if now - left_at < _MAX_REPLY_DELAY_SECONDS
+        }
         for address in self._seed_addresses - addresses:
+            self._former_seeds[address] = now
             if self._warnings.pop((_PeerWarning.REJECTED_US, address), None) is not None:
                 self.members.is_dirty = True
         self._seed_addresses = addresses
@@ -219,8 +229,10 @@ class GossipProtocol:
         """Warn that a peer is in another cluster, unless it has only inherited its address.
 
         Dead members are still contacted, and a stopped pod's address can pass to any other pod.
+        An address that we have never contacted belongs to a peer that replies from a second one.
         """
-        if address in self._seed_addresses or not self.members.has_known(address):
+        may_be_inherited = address in self._former_seeds or self.members.has_known(address)
+        if address in self._seed_addresses or not may_be_inherited:
             self._record_warning(_PeerWarning.REJECTED_US, address, now)
 
     def _record_warning(self, kind: _PeerWarning, subject: str, now: float) -> None:

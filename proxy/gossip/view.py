@@ -189,7 +189,7 @@ class ClusterView:
         expired: Members that have been down for too long to be listed. Only metrics count them.
         duplicates: Node IDs that are in use by more than one running process.
         rejected_by: Addresses of peers that recently rejected this node's cluster ID, except for
-            former members' addresses that are not seeds.
+            the addresses of former members and former seeds, unless they are seeds now.
         loopback_nodes: IDs of nodes on other hosts that advertise a loopback address.
         fallback_members: The replica members that primary nodes and routers advertise to searchers.
     """

@@ -53,6 +53,23 @@ def test_rejection_that_arrives_after_the_member_is_forgotten_is_no_problem() ->
     assert node.view(HOUR).rejected_by == ()
 
 
+@pytest.mark.parametrize("rounds", [1, 30])
+def test_rejection_that_arrives_after_the_address_has_left_the_seeds_is_no_problem(
+    rounds: int,
+) -> None:
+    """The node has never known a member there, as when it starts with an outdated DNS record."""
+    node = protocol()
+    assert [datagram.to for datagram in node.tick(0.0, [PEER.endpoint])] == [PEER.endpoint]
+    for now in range(1, rounds + 1):
+        node.tick(now)
+    node.receive(rounds, REJECTION, PEER.endpoint)
+    assert node.view(rounds).rejected_by == ()
+
+    node.tick(rounds + 1, [PEER.endpoint])
+    node.receive(rounds + 1, REJECTION, PEER.endpoint)
+    assert node.view(rounds + 1).rejected_by == ("10.0.0.2:7280",)
+
+
 def test_reused_address_is_a_problem_for_exactly_as_long_as_it_is_a_seed() -> None:
     cluster = MixedCluster()
     cluster.seeds.append(PEER.endpoint)
