@@ -192,6 +192,8 @@ class Installation:
                 "resources": {"requests": {"cpu": "150m"}},
             },
             "config": {
+                # With a removed default, Helm's `--reuse-values` would change the shared config.
+                "data_dir": None,
                 "default_index_root_uri": f"file:///shared/{namespace.name}",
                 "indexer": {"enable_otlp_endpoint": False},
                 "metastore_uri": self.primary.uri("quickwit_owner"),
