@@ -41,6 +41,10 @@ def _fill_in_uri(command: str, database: str) -> str:
     return command.replace("DATABASE", database).replace("@replica:", "@standby:")
 
 
+def _with_local_chart(command: str) -> str:
+    return command.replace("quickwit --repo https://helm.quickwit.io", QUICKWIT_CHART)
+
+
 @dataclass(frozen=True)
 class QuickStart:
     """A shell in a clone of the repository, for a Quickwit release in `namespace`."""
@@ -81,6 +85,15 @@ class QuickStart:
         """Follow the Kubernetes guide."""
         self._upgrade_quickwit(_find_in_guide("value=false"))
 
+    def turn_setting_off_without_waiting(self) -> None:
+        """Follow the Kubernetes guide's first step for unready searchers."""
+        self._run(_with_local_chart(_find_in_guide("value=false")).replace(" --wait", ""))
+
+    def delete_searchers(self) -> None:
+        """Follow the Kubernetes guide's second step for unready searchers."""
+        self._run(_find_in_guide("component=searcher"))
+        self.namespace.wait_for_rollouts()
+
     def is_setting_on(self) -> bool:
         """Ask a searcher for its setting, as the Kubernetes guide does."""
         command = _find_in_guide("/api/v1/config")
@@ -111,8 +124,7 @@ class QuickStart:
         return self._run(installation_commands()[5])
 
     def _upgrade_quickwit(self, command: str) -> None:
-        command = command.replace("quickwit --repo https://helm.quickwit.io", QUICKWIT_CHART)
-        self._run(f"{command} --timeout={TIMEOUT_SECONDS}s")
+        self._run(f"{_with_local_chart(command)} --timeout={TIMEOUT_SECONDS}s")
         self.namespace.wait_for_rollouts()
 
     def _run(self, command: str) -> str:

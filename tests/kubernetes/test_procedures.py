@@ -243,6 +243,25 @@ def test_installing_and_turning_the_setting_off_restart_only_the_searchers(
         check_setting(main, is_on=False)
 
 
+def test_setting_is_turned_off_for_unready_searchers(main: Installation) -> None:
+    quick_start = QuickStart(main.namespace)
+    with main.uninterrupted_indexing("turning the setting off while metastore-proxy is gone"):
+        with main.phase("all of our pods gone, and the setting turned off", may_fail=True):
+            quick_start.turn_setting_on()
+            main.proxy.uninstall()
+            wait_until(
+                lambda: not any(main.quickwit.pods("searcher").values()),
+                "the searchers are unready",
+            )
+            quick_start.turn_setting_off_without_waiting()
+            main.keep_searching(STALLED_ROLLOUT_SECONDS)
+            assert list(main.quickwit.pods("searcher").values()) == [False, False]
+            quick_start.delete_searchers()
+        assert not quick_start.is_setting_on()
+    main.namespace.kubectl("delete", "secret", "metastore-proxy")
+    quick_start.install("quickwit")
+
+
 def test_values_of_1_3_are_turned_off_and_uninstalled(main: Installation) -> None:
     quick_start = QuickStart(main.namespace)
     with main.phase("the values of 1.3 alone (Quickwit restarts)", may_fail=True):
