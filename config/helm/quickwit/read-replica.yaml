@@ -4,9 +4,9 @@
 # All of Quickwit's pods share one config, and restart when it changes. An init container therefore makes
 # a copy of that config with `searcher.use_metastore_read_replica`, and the searcher starts with the copy.
 #
-# Helm replaces lists instead of merging them. If your own values set `searcher.args`,
-# `searcher.initContainers`, `configLocation` or `securityContext`, first adapt this file, as described
-# under "Install" in docs/kubernetes.md.
+# Helm replaces lists instead of merging them, so pass this file after your own values. If those set
+# `searcher.args`, `searcher.initContainers`, `configLocation` or `securityContext`, first adapt this
+# file, as described under "Install" in docs/kubernetes.md.
 #
 # If the chart has a read-only metastore of its own, leave it off. Searchers would use those nodes too,
 # and they have no cache or lag check.
