@@ -4,7 +4,7 @@ The `_sqlx_migrations` table and its versions, descriptions and checksums are Qu
 its nodes and ours can share a database. Each checksum is the SHA-384 of Quickwit's migration file.
 Our files are written independently and produce the same catalog and data.
 
-We add two optional indexes for cache sync. Quickwit's nodes and migrations are unaffected by them.
+We add two optional indexes for cache sync. Quickwit's nodes and migrations accept them.
 """
 
 from __future__ import annotations
@@ -35,6 +35,13 @@ CHECK_FAILED_MESSAGE: Final = "failed to validate PostgreSQL migrations"
 # 0.8, do not start on a database that has a migration they do not know.
 QUICKWIT_0_9_MIGRATION: Final = 28
 
+# The predicate of the index of staged splits, and the condition of the queries that need it.
+#
+# The redundant second test keeps the planner from expecting no rows. Quickwit's publish compares
+# split IDs with an array that is usually empty, and such a condition implies any predicate. Each
+# publish would read an index that looks empty, including a dead entry for every split published
+# since the last vacuum. The first test lets nodes of 1.3 use the index.
+IS_STAGED: Final = "(split_state = 'Staged' OR split_state || '' = 'Staged')"
 UPDATE_TIMESTAMP_INDEX: Final = "metastore_proxy_splits_update_timestamp_idx"
 # The statement that creates each index, by name.
 SYNC_INDEXES: Final = {
@@ -43,7 +50,7 @@ SYNC_INDEXES: Final = {
     ),
     "metastore_proxy_splits_staged_idx": (
         "CREATE INDEX CONCURRENTLY metastore_proxy_splits_staged_idx "
-        "ON splits (update_timestamp) WHERE split_state = 'Staged'"
+        f"ON splits (update_timestamp) WHERE {IS_STAGED}"
     ),
 }
 

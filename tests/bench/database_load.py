@@ -245,6 +245,11 @@ def _report_idle_load(report: Report, curves: Curves) -> None:
             name = f"Logins to the {server}: {replicas}, replica nodes only"
             # The documentation promises about four on each server.
             report.add(name, logins, "/min", limit=6)
+    # This search comes last in a round, so it shows a cost that grows with the published splits.
+    proxy = curves[Replicas.PROXY, Server.PRIMARY, LAST_DAY]
+    rows = median(load.scanned_rows_per_minute for load in proxy.at(max(proxy.cpu_percent)))
+    name = f"Rows scanned on the {Server.PRIMARY}: {Replicas.PROXY}, at the end of a round"
+    report.add(name, rows, "/min", limit=50_000)
 
 
 def _report_proxy_results(report: Report, results: ProxyResults) -> None:

@@ -40,7 +40,12 @@ VALID_NAMES: dict[str, Collection[str]] = {
         "proxy.client",  # a Python package
     },
     r"\bx-metastore-[a-z-]+": set(map(str, vars(consistency).values())),
-    r"\bmetastore_proxy_\w+": {*SERIES, *SYNC_INDEXES},
+    r"\bmetastore_proxy_\w+": {
+        *SERIES,
+        *SYNC_INDEXES,
+        # These exist only while an index from 1.3 is being replaced.
+        *("metastore_proxy_splits_staged_new_idx", "metastore_proxy_splits_staged_old_idx"),
+    },
     r"`metastore-proxy ([a-z][a-z-]*)": cli.commands,
     r"(?:^|`)make ([a-z-]+)": MAKE_TARGETS,
 }

@@ -1,4 +1,4 @@
-"""Runs the guide's command for the sync indexes, with a local shell in place of the pod's."""
+"""Runs the guides' commands for the sync indexes, with a local shell in place of the pod's."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final
 
 from proxy.cli.demo.processes import child_environment
 from proxy.roles import Role
-from tests.docs.pages import installation_commands
+from tests.docs.pages import index_replacement_statements, installation_commands
 from tests.support.cluster import Cluster, cluster_with_postgres
 from tests.support.endpoints import wait_for_text
 from tests.support.postgres import ScratchDatabase
@@ -24,6 +24,14 @@ INDEXES: Final = [
 LIST_RELATIONS: Final = (
     "SELECT ARRAY(SELECT relname::text FROM pg_class"
     " WHERE relnamespace = 'public'::regnamespace ORDER BY 1)"
+)
+INDEX_OF_1_3: Final = (
+    "CREATE INDEX metastore_proxy_splits_staged_idx"
+    " ON splits (update_timestamp) WHERE split_state = 'Staged'"
+)
+LIST_VALID_INDEXES: Final = (
+    "SELECT ARRAY(SELECT pg_get_indexdef(indexrelid) FROM pg_index"
+    " WHERE indrelid = 'splits'::regclass AND indisvalid ORDER BY 1)"
 )
 # Only the pod's shell has the URI, so the user's own shell must not expand the variable.
 KUBECTL: Final = """
@@ -89,3 +97,22 @@ async def test_command_changes_nothing_in_another_applications_database(
     assert result.returncode == 1, result
     assert "tables were never created" in result.stdout
     assert await fresh_database.value(LIST_RELATIONS) == ["invoices"]
+
+
+async def test_replacement_script_can_be_run_again_after_any_statement(
+    migrated_database: ScratchDatabase,
+) -> None:
+    database = migrated_database
+    statements = index_replacement_statements()
+    expected = await database.value(LIST_VALID_INDEXES)
+    for count in range(len(statements)):
+        await database.execute(f"DROP INDEX metastore_proxy_splits_staged_idx; {INDEX_OF_1_3}")
+        async with database.pair.primary.connection(database.name) as connection:
+            for statement in statements[:count]:
+                await connection.execute(statement)
+            # Without this index, replica nodes would warn and slow down their sync.
+            assert f" {INDEXES[0]} " in str(await database.value(LIST_VALID_INDEXES))
+        async with database.pair.primary.connection(database.name) as connection:
+            for statement in statements:
+                await connection.execute(statement)
+        assert await database.value(LIST_VALID_INDEXES) == expected

@@ -41,7 +41,7 @@ from proxy.postgres import read_query
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.heartbeat import Heartbeat
 from proxy.postgres.lag import LagMeter, LagReading
-from proxy.postgres.schema import SYNC_INDEXES
+from proxy.postgres.schema import IS_STAGED, SYNC_INDEXES
 from proxy.postgres.server_info import ServerInfo
 from proxy.routing.freshness import is_stale
 
@@ -518,7 +518,8 @@ class SyncSource:
 
 
 def _sql(name: str, **fragments: str) -> str:
-    return read_query(__package__, f"source/{name}").format(**_HASHES, **fragments)
+    template = read_query(__package__, f"source/{name}")
+    return template.format(is_staged=IS_STAGED, **_HASHES, **fragments)
 
 
 def _timed(sql: str, table: str = "splits") -> str:

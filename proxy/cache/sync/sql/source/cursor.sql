@@ -12,7 +12,7 @@ LEFT JOIN (
     SELECT update_timestamp, count(*) AS row_count
     FROM splits
     WHERE
-        split_state = 'Staged'
+        {is_staged}
         AND update_timestamp BETWEEN (TABLE latest) - interval '1 hour' AND (TABLE latest)
     GROUP BY update_timestamp
 ) AS staged ON TRUE

@@ -1,4 +1,4 @@
 -- The staged splits that could have been published shortly before $1. See cursor.sql for the hour.
 SELECT index_uid, split_id
 FROM splits
-WHERE split_state = 'Staged' AND update_timestamp > $1::timestamp - interval '1 hour'
+WHERE {is_staged} AND update_timestamp > $1::timestamp - interval '1 hour'
