@@ -345,8 +345,7 @@ class Connector:
             is_replaced = selected is not None and _replaces(selected, server)
             is_obsolete = is_replaced or self.selector.timelines.is_superseded(server.info)
             is_reading = self._read_only and connection.acquired_at is not None
-            if is_obsolete and is_reading and self._is_return_to_standby(server, selected):
-                # That is routine, so it must not fail a read.
+            if is_obsolete and is_reading and self._is_routine_move(server, selected):
                 connection.retire()
             elif is_obsolete:
                 # Running statements fail, which is better than acknowledging writes that get lost.
@@ -356,12 +355,19 @@ class Connector:
                 # A session keeps the `ALTER DATABASE` settings that it started with.
                 connection.terminate()
 
-    def _is_return_to_standby(self, old: DatabaseServer, new: DatabaseServer | None) -> bool:
-        """Return whether a move is from the current primary database to a standby.
+    def _is_routine_move(self, old: DatabaseServer, new: DatabaseServer | None) -> bool:
+        """Return whether a move is a step from the current primary database back to a standby.
 
-        After a failover, by contrast, the old server may be frozen, so its reads must not wait.
+        Such a move must not fail a read. After a failover, by contrast, the old server may be
+        frozen, so its reads must not wait.
         """
-        if new is None or not new.info.in_recovery or not self._is_primary(old):
+        if new is None or not self._is_primary(old):
+            return False
+        if new.info.incarnation == old.info.incarnation:
+            # A promoted standby is reached through the primary's address until another standby is
+            # usable. A reader that has never had a standby moves only if its address has failed.
+            return self._has_seen_standby
+        if not new.info.in_recovery:
             return False
         # A promoted server only looks superseded, until its new timeline has been recorded.
         return old.info.in_recovery or not self.selector.timelines.is_superseded(old.info)

@@ -59,6 +59,12 @@ async def opened(
         await database.pool.close()
 
 
+def join_hosts(*uris: str) -> str:
+    """Return the first URI with the hosts of all of them."""
+    hosts = [urlsplit(uri).netloc.rpartition("@")[2] for uri in uris]
+    return uris[0].replace(hosts[0], ",".join(hosts))
+
+
 async def count_sessions(scratch: ScratchDatabase, condition: str = "true") -> int:
     """Count the database's sessions on the primary that match a SQL condition."""
     count = await scratch.pair.primary.value(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 
 import asyncpg
 import pytest
@@ -13,11 +13,12 @@ from msgspec.structs import replace
 
 from proxy import errors
 from proxy.cli.demo.processes import HOST, free_port
+from proxy.config import PoolSettings
 from proxy.node.lifecycle import Node
 from proxy.postgres import Database, QueryRunner, connector
 from proxy.problems import ProblemCode
 from proxy.roles import Role
-from tests.postgres.support import Network, opened, paused_replay
+from tests.postgres.support import Network, count_sessions, join_hosts, opened, paused_replay
 from tests.replication.support import (
     WRITER,
     monitoring,
@@ -97,10 +98,7 @@ async def test_node_follows_the_standbys_address_after_its_standby_is_promoted(
             Role.METASTORE, leader.uri, heartbeat_interval=0.2 if has_heartbeat else None
         ) as (_, writer),
     ):
-        uri = standbys.uri
-        if lists_primary:
-            host, port = Network.target(leader.uri)
-            uri = uri.replace("/postgres", f",{host}:{port}/postgres")
+        uri = join_hosts(standbys.uri, leader.uri) if lists_primary else standbys.uri
         config = local_config("replica", Role.READ_REPLICA, gossip=False)
         config = replace(with_uri(config, uri), cluster_id=WRITER.cluster_id)
         async with running(config) as node:
@@ -124,6 +122,56 @@ async def test_node_follows_the_standbys_address_after_its_standby_is_promoted(
 
 
 @pytest.mark.usefixtures("no_periodic_logins")
+async def test_move_to_the_primarys_address_of_a_promoted_standby_fails_no_read(
+    dedicated_pair: PostgresPair,
+) -> None:
+    """Until the former primary has rejoined, the standbys' address leads nowhere."""
+    pair = dedicated_pair
+    await create_schema(pair.primary_uri())
+    async with (
+        Network(pair.standby_uri()).run() as standbys,
+        Network(pair.primary_uri()).run() as leader,
+        opened(join_hosts(standbys.uri, leader.uri), PoolSettings(), read_only=True) as database,
+        AsyncExitStack() as reads,
+    ):
+
+        async def has_chosen_standby() -> bool:
+            await database.connector.check_login(reselect=True)
+            return database.connector.selector.is_on_standby
+
+        # A standby that has just started may not know its lag yet.
+        await until(has_chosen_standby)
+        await reads.enter_async_context(reads_in_progress(database))
+        await pair.primary.stop()
+        await pair.promote()
+        # This read logs in after the promotion, but before the addresses have changed.
+        await reads.enter_async_context(reads_in_progress(database))
+        leader.targets = standbys.targets
+        standbys.targets = [(HOST, free_port())]
+        await database.connector.check_login()
+        assert await QueryRunner(database).fetchval("SHOW port") == str(pair.standby.port)
+
+
+@pytest.mark.usefixtures("no_periodic_logins")
+async def test_move_between_two_addresses_of_a_primary_ends_the_reads(
+    migrated_database: ScratchDatabase,
+) -> None:
+    """Without a promotion, the move means that the first address has failed. It may be frozen."""
+    primary_uri = migrated_database.primary_uri
+    async with (
+        Network(primary_uri).run() as first,
+        opened(join_hosts(first.uri, primary_uri), read_only=True) as database,
+    ):
+        read = asyncio.create_task(QueryRunner(database).execute("SELECT pg_sleep(60)"))
+        await until(lambda: count_sessions(migrated_database, "wait_event = 'PgSleep'"))
+        first.drop_connections()
+        first.targets = [(HOST, free_port())]
+        await database.connector.check_login()
+        with pytest.raises((asyncpg.PostgresConnectionError, asyncpg.InterfaceError)):
+            await asyncio.wait_for(read, 10)
+
+
+@pytest.mark.usefixtures("no_periodic_logins")
 @pytest.mark.parametrize("lists_primary", [False, True], ids=["same address", "another host"])
 async def test_return_to_a_standby_that_was_down_fails_no_read(
     migrated_database: ScratchDatabase, *, lists_primary: bool
@@ -132,8 +180,7 @@ async def test_return_to_a_standby_that_was_down_fails_no_read(
     async with Network(migrated_database.primary_uri).run() as address:
         uri = address.uri
         if lists_primary:
-            host, port = Network.target(address.uri)
-            uri = migrated_database.primary_uri.replace("@", f"@{host}:{port},")
+            uri = join_hosts(uri, migrated_database.primary_uri)
             address.rewrite_request = lambda _data: b""
         async with monitoring(Role.READ_REPLICA, uri) as (database, monitor):
             async with reads_in_progress(database):

@@ -7,7 +7,6 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from itertools import permutations
-from urllib.parse import urlsplit
 
 import pytest
 
@@ -17,7 +16,7 @@ from proxy.config import PoolSettings
 from proxy.postgres import QueryRunner
 from proxy.postgres.dedicated import DedicatedConnection
 from proxy.roles import Role
-from tests.postgres.support import Network, database_at, opened, unresponsive_server
+from tests.postgres.support import Network, database_at, join_hosts, opened, unresponsive_server
 from tests.support.cluster import DATABASE, create_index_request, dedicated_cluster
 from tests.support.plain import PlainClient
 from tests.support.processes import PostgresPair
@@ -29,12 +28,6 @@ SLOW_LOGIN_SECONDS = 6.0
 DEFAULTS = PoolSettings()
 PATIENT = PoolSettings(acquire_timeout=60.0)
 IN_RECOVERY = "SELECT pg_is_in_recovery()"
-
-
-def join_hosts(*uris: str) -> str:
-    """Return the first URI with the hosts of all of them."""
-    hosts = [urlsplit(uri).netloc.rpartition("@")[2] for uri in uris]
-    return uris[0].replace(hosts[0], ",".join(hosts))
 
 
 @asynccontextmanager
