@@ -60,6 +60,12 @@ async def wait_until_not_ready(node: NodeProcess, text: str) -> str:
 
 
 async def count_lock_waiters(cluster: Cluster) -> int:
-    """Return the number of sessions that are waiting for a lock on the primary database."""
-    query = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
+    """Return the number of requests that are waiting for a lock on the primary database.
+
+    The nodes' probes do not count. They keep retrying, so one of them is usually waiting.
+    """
+    query = """
+        SELECT count(*) FROM pg_stat_activity
+        WHERE wait_event_type = 'Lock' AND application_name = 'quickwit-metastore'
+    """
     return int(await cluster.pair.primary.value(query))
