@@ -26,6 +26,7 @@ from tests.support.certificates import CertificateAuthority, tls_settings
 from tests.support.local import address, create_sample_index, local_config, running
 from tests.support.optional import present
 from tests.support.postgres import ScratchDatabase
+from tests.support.tcp_server import tcp_server
 from tests.support.waiting import until
 
 SSL_REQUEST = struct.pack("!II", 8, 80877103)
@@ -126,8 +127,7 @@ async def behind_tls(database: ScratchDatabase, tls: TlsSection) -> AsyncIterato
         def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             relays.create_task(relay(reader, writer))
 
-        with closing(await asyncio.start_server(accept, HOST, 0)) as server:
-            port = server.sockets[0].getsockname()[1]
+        async with tcp_server(accept) as port:
             uri = database.primary_uri.replace(f":{database_port}/", f":{port}/")
             yield (
                 f"{uri}?sslmode=verify-full&sslrootcert={tls.ca_path}"

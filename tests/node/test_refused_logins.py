@@ -30,6 +30,7 @@ from tests.support.certificates import CertificateAuthority
 from tests.support.local import address, local_config, running, with_uri
 from tests.support.optional import present
 from tests.support.postgres import STARTUP_SETTINGS, Credentials, ScratchDatabase
+from tests.support.tcp_server import tcp_server
 from tests.support.waiting import until
 
 PASSWORD_ADVICE = "check the user and password"
@@ -95,8 +96,8 @@ async def failing_proxy(
                 await reader.read(4096)
             writer.write(backend_message(b"E", fields))
 
-    with closing(await asyncio.start_server(fail, "127.0.0.1", 0)) as server:
-        yield f"postgresql://user@127.0.0.1:{server.sockets[0].getsockname()[1]}/db?sslmode=disable"
+    async with tcp_server(fail) as port:
+        yield f"postgresql://user@127.0.0.1:{port}/db?sslmode=disable"
 
 
 @pytest.mark.slow

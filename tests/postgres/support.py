@@ -13,6 +13,7 @@ from proxy.postgres import Database
 from proxy.postgres.server_info import ServerInfo
 from tests.support.postgres import ScratchDatabase
 from tests.support.processes import PostgresPair, PostgresServer
+from tests.support.tcp_server import tcp_server
 from tests.support.waiting import until
 
 SMALL_POOL = PoolSettings(max_connections=2, acquire_timeout=5.0)
@@ -141,8 +142,8 @@ async def unresponsive_server() -> AsyncIterator[tuple[str, int]]:
         await reader.read()
         writer.close()
 
-    async with await asyncio.start_server(discard_input, "127.0.0.1", 0) as server:
-        yield server.sockets[0].getsockname()
+    async with tcp_server(discard_input) as port:
+        yield "127.0.0.1", port
 
 
 class Network:
@@ -229,10 +230,6 @@ class Network:
     @asynccontextmanager
     async def run(self) -> AsyncIterator[Network]:
         """Run the proxy for the duration of the context."""
-        server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
-        port = server.sockets[0].getsockname()[1]
-        self.uri = self._template.replace(f":{urlsplit(self._template).port}/", f":{port}/")
-        try:
+        async with tcp_server(self._serve) as port:
+            self.uri = self._template.replace(f":{urlsplit(self._template).port}/", f":{port}/")
             yield self
-        finally:
-            server.close()

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from proxy.tls import create_context
 from tests.support.certificates import CertificateAuthority
+from tests.support.tcp_server import tcp_server
 
 ADVICE = {
     "name": "use a host name from the server's certificate",
@@ -40,7 +41,7 @@ async def server_with_bad_certificate(
             writer.write(b"S")
             await writer.start_tls(context)
 
-    with closing(await asyncio.start_server(start_tls, "127.0.0.1", 0)) as server:
-        addresses = ",".join(f"{host}:{server.sockets[0].getsockname()[1]}" for host in hosts)
+    async with tcp_server(start_tls) as port:
+        addresses = ",".join(f"{host}:{port}" for host in hosts)
         options = f"sslmode=verify-full&sslrootcert={authority.ca}"
         yield f"postgresql://user@{addresses}/db?{options}"

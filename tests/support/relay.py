@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from typing import Self
 
 from proxy.addresses import parse_target
+from tests.support.tcp_server import tcp_server
 
 
 class Relay:
@@ -27,14 +28,15 @@ class Relay:
         self._bytes_per_second = bytes_per_second
         self._delay = delay
         self._connections: list[asyncio.Task[None]] = []
+        self._server = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
-        self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
-        self.address = f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
+        port = await self._server.enter_async_context(tcp_server(self._accept))
+        self.address = f"127.0.0.1:{port}"
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._server.close()
+        await self._server.aclose()
         await self.disconnect()
 
     async def disconnect(self) -> None:

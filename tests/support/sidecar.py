@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
 
 from proxy.cli.demo.processes import HOST
+from tests.support.tcp_server import tcp_server
 
 PLACEHOLDER = "placeholder"
 
@@ -29,6 +30,6 @@ async def sidecar(port: int, value: bytes) -> AsyncIterator[str]:
         node_reader, node_writer = await asyncio.open_connection(HOST, port)
         await asyncio.gather(copy(reader, node_writer), copy(node_reader, writer))
 
-    with closing(await asyncio.start_server(relay, HOST, 0)) as server:
-        yield f"{HOST}:{server.sockets[0].getsockname()[1]}"
+    async with tcp_server(relay) as sidecar_port:
+        yield f"{HOST}:{sidecar_port}"
     assert has_replaced
