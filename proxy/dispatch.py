@@ -97,9 +97,6 @@ class PeerCall(Protocol[PeerT_co]):
     def peers(self) -> Peers:
         """Return the current state of the nodes. There are none while retries are throttled."""
 
-    def join_queue(self) -> None:
-        """Queue for a fallback slot. Once the call has one, no primary node is `FULL` for it."""
-
     async def wait_in_queue(self, timeout: float) -> None:
         """Queue for a fallback slot, and wait until the candidates should be ranked again."""
 
@@ -397,12 +394,9 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             is_stuck = current is not None and current.condition is Condition.FAILING
             if current is None or (is_stuck and self._has_alternative(part, peers)):
                 return AttemptError(Failure.CONNECTION, self._local.explain())
-        else:
-            is_stuck = self._is_peer_stalled(part, peers, elapsed)
-            if is_stuck and self._has_alternative(part, peers):
-                message = f"{part.name} is unresponsive, or cannot use its database"
-                return AttemptError(Failure.CONNECTION, errors.Unavailable(message))
-        self._queue_while_stuck(part, peers, is_stuck=is_stuck)
+        elif self._is_peer_stalled(part, peers, elapsed) and self._has_alternative(part, peers):
+            message = f"{part.name} is unresponsive, or cannot use its database"
+            return AttemptError(Failure.CONNECTION, errors.Unavailable(message))
 
         is_slow = elapsed >= SLOW_READ_SECONDS
         cache = self._own_cache() if is_slow and not self._was_slow else None
@@ -415,21 +409,14 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         return None
 
     def _has_alternative(self, part: Candidate, peers: Peers) -> bool:
-        others = [other for other in self._candidates(peers) if other.key != part.key]
-        return self._best_usable(others) is not None
+        """Return whether another candidate could serve the read, now or after a wait in the queue.
 
-    def _queue_while_stuck(self, part: Candidate, peers: Peers, *, is_stuck: bool) -> None:
-        """Queue for a slot if only the fallback limit keeps a read from leaving a stuck attempt.
-
-        No slot is ever free while other reads are waiting, so later reads would keep overtaking
-        this one. The attempt continues until the read has its slot, because it may yet succeed.
+        No slot is ever free while other reads are waiting, so a read that left its attempt only for
+        a free slot would never leave in an overload.
         """
-        if self._remote is None or not peers.max_fallbacks:
-            return
-        if is_stuck and self._has_alternative(part, replace(peers, max_fallbacks=None)):
-            self._remote.join_queue()
-        else:
-            self._remote.leave_queue()
+        candidates = self._candidates(peers.with_free_slot())
+        others = [other for other in candidates if other.key != part.key]
+        return self._best_usable(others) is not None
 
     def _is_peer_stalled(self, peer: Candidate, peers: Peers, elapsed: float) -> bool:
         if self._remote is not None and self._remote.is_receiving(peer.name):

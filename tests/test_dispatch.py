@@ -289,6 +289,35 @@ async def test_read_leaves_an_unresponsive_node_only_for_an_alternative(
     assert script.attempts == expected
 
 
+@pytest.mark.parametrize("stuck", ["database", "r1"])
+@pytest.mark.parametrize(
+    ("limit", "has_database", "gives_up"),
+    [(1, True, True), (1, False, False), (0, True, False)],
+    ids=["full primary", "full and failing primary", "no fallback"],
+)
+async def test_stuck_read_gives_up_its_attempt_if_it_can_queue_for_a_working_primary(
+    stuck: str, limit: int, *, has_database: bool, gives_up: bool
+) -> None:
+    names = ["p1"] if stuck == "database" else ["r1", "p1"]
+    topology = replace(peers(*names), max_fallbacks=limit)
+    topology.traffic["p1"].fallbacks = limit
+    set_backend(topology, replace(topology.backends["p1"], has_database=has_database))
+    script = Script([UpstreamReport(HEALTHY)] if stuck == "database" else [], topology)
+
+    def get_stuck() -> None:
+        if stuck == "database":
+            script.upstreams = [UpstreamReport(UNREACHABLE)]
+        else:
+            set_backend(topology, replace(topology.backends["r1"], problem="timed out"))
+
+    script.on_start = get_stuck
+    # The script allows no time in the queue, so a read that gives up its attempt is rejected.
+    with pytest.raises(errors.Unavailable) if gives_up else nullcontext():
+        await script.call()
+    assert script.attempts == [stuck]
+    assert script.fails_fast == ([gives_up] if stuck == "database" else [])
+
+
 async def test_running_write_is_never_abandoned() -> None:
     topology = peers("p1")
     unresponsive = replace(topology.backends["p1"], problem="timed out")

@@ -20,7 +20,6 @@ class ClientCall:
 
     Attributes:
         requirements: The conditions that a backend must meet.
-        arrived_at: Determines the call's place in the queue for a fallback slot.
         attempted: The backend address of each attempt so far.
         on_attempt: Called with the channel of each attempt.
         is_spooled: Whether an attempt succeeds only once its whole stream is in `Attempt.spool`.
@@ -44,7 +43,6 @@ class ClientCall:
             rpc.default_timeout if timeout is None else min(timeout, _MAX_TIMEOUT_SECONDS)
         )
         self.started_at = time.monotonic()
-        self.arrived_at = self.started_at
         self.deadline = self.started_at + self.timeout
         self.attempted: list[str] = []
         self.on_attempt: Callable[[BackendChannel], None] | None = None

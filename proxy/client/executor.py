@@ -207,10 +207,6 @@ class CallExecutor:
             is_application=options.is_application,
         )
 
-    def is_counted(self, traffic: BackendTraffic) -> bool:
-        """Return whether traffic counts toward the limit, which a removed backend's does not."""
-        return any(traffic is current for current in self._traffic.values())
-
     def statuses(self) -> tuple[BackendStatus, ...]:
         """Return a snapshot of all backends, primaries first."""
         return self.peers().statuses(self.options.max_lag, time.monotonic())
@@ -280,9 +276,7 @@ class BackendCall:
         self._failures: dict[str, AttemptError] = {}
         self._has_response = False
         self._queue = executor.fallback_queue
-        self._ticket = self._queue.new_ticket(call.arrived_at)
-        # The counters of the primary node on which the call is using a fallback slot.
-        self._slot_traffic: BackendTraffic | None = None
+        self._ticket = self._queue.new_ticket()
         self._max_silence = POLL_TIMEOUT_SECONDS
         if executor.options.is_application:
             self._max_silence = min(_MAX_SILENCE_SECONDS, _MAX_SILENCE_SHARE * call.timeout)
@@ -299,14 +293,7 @@ class BackendCall:
         """Return the backends, or none if one has failed the call while retries are throttled."""
         if not self._may_retry and self._addresses_with(Failure.BACKEND):
             return NO_PEERS
-        traffic = self._slot_traffic
-        is_using_slot = traffic is not None and self._executor.is_counted(traffic)
-        holds_slot = is_using_slot or self._queue.has_slot(self._ticket)
-        return self._executor.peers(holds_fallback_slot=holds_slot)
-
-    def join_queue(self) -> None:
-        """Queue for a fallback slot without waiting for it."""
-        self._queue.join(self._ticket)
+        return self._executor.peers(holds_fallback_slot=self._queue.has_slot(self._ticket))
 
     async def wait_in_queue(self, timeout: float) -> None:
         """Queue for a fallback slot, and wait until the candidates should be ranked again."""
@@ -392,13 +379,11 @@ class BackendCall:
     def _use_fallback_slot(self, traffic: BackendTraffic) -> Iterator[None]:
         """Count the block as a fallback read in flight. The call keeps the slot afterward."""
         traffic.fallbacks += 1
-        self._slot_traffic = traffic
         self.leave_queue()
         try:
             yield
         finally:
             traffic.fallbacks -= 1
-            self._slot_traffic = None
             self._queue.reserve(self._ticket)
 
     @contextmanager

@@ -17,7 +17,7 @@ import itertools
 from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final, TypeAlias
 
 _TURN_INTERVAL_SECONDS: Final = 0.1
 _TURNS_PER_INTERVAL: Final = 100
@@ -25,17 +25,8 @@ _TURNS_PER_INTERVAL: Final = 100
 # queue of any length moves to a replica node without waiting for further intervals.
 _TURNS_PER_DEPARTURE: Final = 2
 
-
-class Ticket(NamedTuple):
-    """A read's place in the queue, which the read keeps even if it leaves and joins again.
-
-    Attributes:
-        arrived_at: When the read arrived, in monotonic seconds.
-        number: Orders the reads that arrived at the same time.
-    """
-
-    arrived_at: float
-    number: int
+# A read's place in the queue, which the read keeps even if it leaves and joins again.
+Ticket: TypeAlias = int
 
 
 class FallbackQueue:
@@ -66,32 +57,23 @@ class FallbackQueue:
         """The number of slots that are reserved for a read."""
         return len(self._reserved)
 
-    def new_ticket(self, arrived_at: float) -> Ticket:
-        """Return the ticket of a read that arrived at this monotonic time."""
-        return Ticket(arrived_at, next(self._numbers))
+    def new_ticket(self) -> Ticket:
+        """Return a place behind all earlier reads."""
+        return next(self._numbers)
 
     def has_slot(self, ticket: Ticket) -> bool:
         """Return whether a slot is reserved for a read."""
         return ticket in self._reserved
 
-    def join(self, ticket: Ticket) -> None:
-        """Have a slot reserved for a read, once the older reads have theirs. Idempotent."""
-        if ticket in self._waiting:
-            return
-        self._reserved.discard(ticket)
-        self._waiting.add(ticket)
-        heapq.heappush(self._order, ticket)
-        self.assign_slots()
-
     async def wait(self, ticket: Ticket, timeout: float) -> None:
-        """Join, and wait for a slot, for a turn to rank the candidates, or for `timeout` seconds.
+        """Wait for a slot, for a turn to rank the candidates, or for `timeout` seconds.
 
         The read keeps its place or its slot until `leave` is called, even if this is canceled.
         """
         woken = asyncio.Event()
         self._sleepers[ticket] = woken
         try:
-            self.join(ticket)
+            self._join(ticket)
             self._update_timer()
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout):
@@ -122,6 +104,15 @@ class FallbackQueue:
                 self.reserve(ticket)
                 if woken := self._sleepers.pop(ticket, None):
                     woken.set()
+
+    def _join(self, ticket: Ticket) -> None:
+        """Have a slot reserved for a read, once the older reads have theirs. Idempotent."""
+        if ticket in self._waiting:
+            return
+        self._reserved.discard(ticket)
+        self._waiting.add(ticket)
+        heapq.heappush(self._order, ticket)
+        self.assign_slots()
 
     def _stop_waiting(self, ticket: Ticket) -> None:
         self._waiting.discard(ticket)

@@ -303,8 +303,8 @@ class Peers:
         zone: The client's availability zone, if any.
         max_fallbacks: Maximum concurrent fallback reads across all primaries, or None for no limit.
         reserved_fallbacks: Slots of that limit that are reserved for reads, but not in use yet.
-        holds_fallback_slot: Whether one of the used or reserved slots belongs to the call whose
-            candidates are being listed.
+        holds_fallback_slot: Whether one of the reserved slots belongs to the call whose candidates
+            are being listed.
         is_application: Whether the client runs in an application rather than in a node.
     """
 
@@ -343,6 +343,10 @@ class Peers:
         """Return these peers without any traffic, so that none is ejected or at its limit."""
         traffic = dict.fromkeys(self.backends, BackendTraffic())
         return replace(self, traffic=traffic, reserved_fallbacks=0)
+
+    def with_free_slot(self) -> Peers:
+        """Return these peers without the fallback limit, unless that allows no fallback at all."""
+        return self if self.max_fallbacks == 0 else replace(self, max_fallbacks=None)
 
     def as_reported(self, now: float) -> Peers:
         """Apply `Backend.as_reported` to every backend."""

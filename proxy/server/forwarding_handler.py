@@ -66,7 +66,7 @@ class ForwardingHandler:
             timeout=_timeout(call),
             metadata=self._outgoing_metadata(call),
         )
-        self._link(call, outgoing)
+        _link(call, outgoing)
         attempt = await self._client.executor.execute(outgoing)
         async with aclosing(self.relay(call, attempt)) as messages:
             async for message in messages:
@@ -81,7 +81,7 @@ class ForwardingHandler:
             timeout=_timeout(call),
             metadata=self._outgoing_metadata(call),
         )
-        self._link(call, outgoing)
+        _link(call, outgoing)
         return BackendCall(
             self._client.executor, outgoing, connect_timeout=0.0, min_timeout=MIN_TIMEOUT_SECONDS
         )
@@ -100,18 +100,6 @@ class ForwardingHandler:
                 yield message
         if not was_complete:
             _relay_origin(call, attempt.info)
-
-    def _link(self, call: ServerCall, outgoing: ClientCall) -> None:
-        """Pass on a call's time of arrival, and keep a list informed of the node that it awaits."""
-        # A rejected read that this node runs again for a searcher keeps its place in the queue.
-        outgoing.arrived_at = call.arrived_at
-        if not call.method.is_streaming:
-            return
-
-        def on_attempt(channel: BackendChannel) -> None:
-            call.is_source_responsive = partial(channel.is_responsive, POLL_TIMEOUT_SECONDS)
-
-        outgoing.on_attempt = on_attempt
 
     def _outgoing_metadata(self, call: ServerCall) -> Metadata:
         """Return the metadata for the next node, or raise `Unavailable` on a forwarding loop."""
@@ -153,6 +141,17 @@ class ForwardingHandler:
         if view is None or view.has_writers:
             return False
         return not self._can_find_primary or any(member.is_search_only for member in view.members)
+
+
+def _link(call: ServerCall, outgoing: ClientCall) -> None:
+    """Keep a list informed of the node that it awaits."""
+    if not call.method.is_streaming:
+        return
+
+    def on_attempt(channel: BackendChannel) -> None:
+        call.is_source_responsive = partial(channel.is_responsive, POLL_TIMEOUT_SECONDS)
+
+    outgoing.on_attempt = on_attempt
 
 
 def _timeout(call: ServerCall) -> float:

@@ -60,7 +60,6 @@ class ServerCall(CallRecord):
     Attributes:
         payload: The serialized request.
         peer: The caller's address, as reported by gRPC.
-        arrived_at: When the call arrived, in monotonic seconds.
         deadline: The caller's deadline in monotonic seconds, or infinity.
         request: The request message, once `decode_request` has been called.
         contention_checks: For each limited resource that the call holds, a function that returns
@@ -78,7 +77,6 @@ class ServerCall(CallRecord):
     method: Rpc
     payload: bytes
     peer: str
-    arrived_at: float = field(default_factory=time.monotonic)
     deadline: float = math.inf
     request: Message | None = None
     contention_checks: list[Callable[[], bool]] = field(default_factory=list)

@@ -87,6 +87,7 @@ class Turnstile:
     Attributes:
         arrivals: The names of the requests, in the order in which they arrived.
         failures: The error with which the next request of each name fails, once it is let through.
+        held: The number of requests that are being held.
         most_concurrent: The highest number of requests that were held at the same time.
     """
 
@@ -94,7 +95,7 @@ class Turnstile:
         self.arrivals: list[str] = []
         self.failures: dict[str, errors.MetastoreError] = {}
         self.most_concurrent = 0
-        self._held = 0
+        self.held = 0
         self._is_open = False
         self._admitted: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)
         for node in nodes:
@@ -103,13 +104,13 @@ class Turnstile:
     async def __call__(self, _rpc: str, request: bytes, context: Context) -> bytes:
         name = IndexMetadataRequest.FromString(request).index_id
         self.arrivals.append(name)
-        self._held += 1
-        self.most_concurrent = max(self.most_concurrent, self._held)
+        self.held += 1
+        self.most_concurrent = max(self.most_concurrent, self.held)
         try:
             if not self._is_open:
                 await self._admitted[name].wait()
         finally:
-            self._held -= 1
+            self.held -= 1
         if name in self.failures:
             await abort_with(context, self.failures.pop(name))
         return b""

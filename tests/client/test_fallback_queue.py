@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 import math
 import random
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -20,13 +21,16 @@ from typing import Any
 import pytest
 
 from proxy import dispatch, errors
-from proxy.client import ClientOptions, MetastoreClient, fallback_queue, watcher
+from proxy.client import ClientOptions, Consistency, MetastoreClient, fallback_queue, watcher
 from proxy.client.client_call import ClientCall
 from proxy.client.executor import BackendCall
-from proxy.client.fallback_queue import Ticket
+from proxy.client.fallback_queue import FallbackQueue
+from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.routing.backends import BackendRole, BackendsListener, DiscoveredBackend
-from proxy.routing.ranking import Candidate, best_candidates
+from proxy.routing.ranking import Candidate, Condition, best_candidates
+from proxy.routing.requirements import Requirements
 from proxy.rpcs import RPCS
+from proxy.state.candidates import list_candidates
 from tests.client.conftest import Nodes
 from tests.client.fake_node import (
     FakeNode,
@@ -43,6 +47,7 @@ from tests.support.waiting import until
 # Longer than any test, so that a lost wake-up cannot hide behind a read's last look.
 LONG_TIMEOUT_SECONDS = 300.0
 MANY = 10_000
+LOOKUP = named_request("lookup")
 
 
 class Source:
@@ -86,6 +91,13 @@ def work(monkeypatch: pytest.MonkeyPatch) -> Work:
         work.rankings += 1
         return best_candidates(*arguments)
 
+    monkeypatch.setattr(dispatch, "best_candidates", rank)
+    return work
+
+
+def track_tickets(client: MetastoreClient, work: Work) -> type:
+    """Make a client's tickets count their operations, and return their type."""
+
     def counted(method: Callable) -> Callable:
         def count_and_call(*arguments: object) -> object:
             work.ticket_operations += 1
@@ -93,10 +105,10 @@ def work(monkeypatch: pytest.MonkeyPatch) -> Work:
 
         return count_and_call
 
-    methods = {name: counted(getattr(tuple, name)) for name in ("__eq__", "__lt__", "__hash__")}
-    monkeypatch.setattr(fallback_queue, "Ticket", type("CountedTicket", (Ticket,), methods))
-    monkeypatch.setattr(dispatch, "best_candidates", rank)
-    return work
+    methods = {name: counted(getattr(int, name)) for name in ("__eq__", "__lt__", "__hash__")}
+    ticket_type = type("CountedTicket", (int,), methods)
+    vars(client.executor.fallback_queue)["_numbers"] = map(ticket_type, itertools.count())
+    return ticket_type
 
 
 @pytest.fixture
@@ -157,8 +169,8 @@ async def start(
     return reads
 
 
-async def outcomes(reads: Iterable[asyncio.Task[str]]) -> list[str]:
-    async with asyncio.timeout(120):
+async def outcomes(reads: Iterable[asyncio.Task[str]], timeout: float = 20.0) -> list[str]:
+    async with asyncio.timeout(timeout):
         results = await asyncio.gather(*reads, return_exceptions=True)
     return [result if isinstance(result, str) else type(result).__name__ for result in results]
 
@@ -183,6 +195,93 @@ def on_next_slot(client: MetastoreClient, action: Callable[[], object]) -> None:
             action()
 
     queue.assign_slots = assign_and_act  # type: ignore[method-assign]
+
+
+# Reservations. These tests come first, because a fault here makes the others hang.
+
+
+async def test_each_free_slot_is_reserved_for_one_read() -> None:
+    unused_slots = 0
+    queue = FallbackQueue(lambda: unused_slots)
+    tickets = [queue.new_ticket() for _ in range(4)]
+    for ticket in reversed(tickets):
+        await queue.wait(ticket, timeout=0)
+
+    def holders() -> list[int]:
+        positions = [index for index, ticket in enumerate(tickets) if queue.has_slot(ticket)]
+        assert queue.reserved_slots == len(positions)
+        return positions
+
+    assert holders() == []
+    unused_slots = 2
+    queue.assign_slots()
+    assert holders() == [0, 1]
+    queue.assign_slots()
+    assert holders() == [0, 1]
+    queue.leave(tickets[0])
+    assert holders() == [1, 2]
+
+
+async def test_reserved_slot_is_taken_for_all_reads_but_its_own(nodes: Nodes) -> None:
+    async with falling_back(nodes) as (client, _):
+        owner, other = (
+            BackendCall(
+                client.executor, client.rpc.new_call(RPCS["IndexMetadata"], b""), connect_timeout=0
+            )
+            for _ in range(2)
+        )
+
+        def condition_of_primary(call: BackendCall) -> Condition:
+            (primary,) = list_candidates(Requirements(), (), call.peers(), time.monotonic())
+            return primary.condition
+
+        await owner.wait_in_queue(timeout=0)
+        assert condition_of_primary(owner) is Condition.USABLE
+        assert condition_of_primary(other) is Condition.FULL
+        owner.leave_queue()
+        assert condition_of_primary(other) is Condition.USABLE
+
+
+# Calls that take no slot
+
+each_call_for_the_primary = pytest.mark.parametrize(
+    "send",
+    [
+        lambda rpc: rpc.publish_splits(pb.PublishSplitsRequest()),
+        lambda rpc: rpc.list_index_templates(pb.ListIndexTemplatesRequest()),
+        lambda rpc: rpc.index_metadata(LOOKUP, consistency=Consistency.PRIMARY),
+    ],
+    ids=["write", "read that is not stale-tolerant", "read that asks for the primary"],
+)
+
+
+@each_call_for_the_primary
+async def test_call_for_the_primary_neither_takes_a_slot_nor_needs_one(
+    nodes: Nodes, send: Callable[[Any], Coroutine[None, None, object]]
+) -> None:
+    gate = Gate()
+    async with falling_back(nodes) as (client, _):
+        nodes.primary.unary = gate
+        calls = [asyncio.create_task(send(client.rpc))]
+        await until(lambda: gate.waiting == 1)
+        assert client.executor.peers().fallbacks == 0
+        searches = await start(client, "a")
+        await until(lambda: gate.waiting == 2)
+        calls.append(asyncio.create_task(send(client.rpc)))
+        await until(lambda: gate.waiting == 3)
+        assert client.executor.peers().fallbacks == 1
+        gate.is_open.set()
+        await asyncio.gather(*calls, *searches)
+
+
+async def test_read_on_a_replica_takes_no_slot(nodes: Nodes) -> None:
+    replica = Turnstile(nodes.fresh)
+    async with nodes.client(fallback_concurrency=1) as client:
+        reads = await start(client, "a")
+        await until(lambda: replica.arrivals)
+        assert client.executor.peers().fallbacks == 0
+        replica.open()
+        assert await outcomes(reads) == ["fresh"]
 
 
 # Order
@@ -295,7 +394,7 @@ async def test_removing_a_primary_frees_its_slots(nodes: Nodes) -> None:
     assert new.most_concurrent == 1
 
 
-async def test_read_on_a_removed_primary_continues_until_it_has_a_slot(nodes: Nodes) -> None:
+async def test_read_on_a_removed_primary_gives_up_its_attempt_and_queues(nodes: Nodes) -> None:
     old = Turnstile(nodes.primary)
     async with FakeNode("second", replication=reporting_primary()) as second:
         new = Turnstile(second)
@@ -307,12 +406,13 @@ async def test_read_on_a_removed_primary_continues_until_it_has_a_slot(nodes: No
             await until_serving(client, 2)
             source.announce(second)
             await until(lambda: new.arrivals)
-            # The first read would like to move, but its slot has gone to the second.
+            # The first read's slot has gone to the second.
             await until_waiting(client, 1)
-            old.open()
-            assert await outcomes(reads[:1]) == ["primary"]
+            await until(lambda: old.held == 0)
             new.open()
-            assert await outcomes(reads[1:]) == ["second"]
+            assert await outcomes(reads) == ["second"] * 2
+    assert "".join(new.arrivals) == "ba"
+    assert new.most_concurrent == 1
 
 
 # Other candidates
@@ -324,7 +424,7 @@ async def test_waiting_reads_move_to_a_replica_that_returns(nodes: Nodes) -> Non
         await nodes.fresh.set_serving(True)
         assert await outcomes(waiting) == ["fresh"] * 4
         turnstile.open()
-        assert await first == "primary"
+        assert await outcomes([first]) == ["primary"]
 
 
 async def test_reads_that_cannot_use_a_replica_do_not_keep_others_from_it(nodes: Nodes) -> None:
@@ -365,7 +465,7 @@ async def test_read_that_cannot_use_the_primary_passes_on_its_slot(nodes: Nodes)
         turnstile.open()
         assert await outcomes(reads) == ["primary"] * 3
         nodes.primary.replication = reporting_primary()
-        assert await strict == "primary"
+        assert await outcomes([strict]) == ["primary"]
         assert "".join(turnstile.arrivals) == "acdb"
 
 
@@ -391,7 +491,7 @@ async def test_waiting_read_retries_an_overloaded_replica(nodes: Nodes) -> None:
         await until_serving(client, 2)
         assert await outcomes(await start(client, "b")) == ["fresh"]
         turnstile.open()
-        await first
+        await outcomes([first])
 
 
 async def test_turns_do_not_shorten_the_backoff_from_an_overloaded_replica(
@@ -425,26 +525,35 @@ async def test_read_that_a_replica_fails_goes_ahead_of_later_reads(nodes: Nodes)
         assert "".join(turnstile.arrivals) == "bacd"
 
 
-@pytest.mark.parametrize("recovers", [False, True], ids=["stays stuck", "recovers"])
-async def test_read_on_a_stalled_replica_queues_without_giving_up(
-    nodes: Nodes, recovers: bool
-) -> None:
+async def test_read_on_a_stalled_replica_gives_up_its_attempt_and_queues(nodes: Nodes) -> None:
     replica = Turnstile(nodes.lagging)
     async with falling_back(nodes) as (client, turnstile):
         await nodes.lagging.set_serving(True)
         await until_serving(client, 2)
-        (stuck,) = await start(client, "a")
-        reads = await start(client, "bcd", max_lag=30)
+        reads = await start(client, "a")
+        reads += await start(client, "bcd", max_lag=30)
+        await until(lambda: replica.held == 1)
         nodes.lagging.replication = reporting(60.0, has_database=False)
         await until_waiting(client, 3)
-        if recovers:
-            nodes.lagging.replication = reporting(60.0)
-            await until_waiting(client, 2)
+        await until(lambda: replica.held == 0)
         turnstile.open()
-        assert await outcomes(reads) == ["primary"] * 3
-        replica.open()
-        assert await stuck == ("lagging" if recovers else "primary")
-        assert "".join(turnstile.arrivals) == ("bcd" if recovers else "bacd")
+        assert await outcomes(reads) == ["primary"] * 4
+    assert "".join(turnstile.arrivals) == "bacd"
+    assert turnstile.most_concurrent == 1
+
+
+async def test_read_from_a_stalled_replica_is_rejected_like_any_other(nodes: Nodes) -> None:
+    nodes.lagging.unary = hang
+    async with falling_back(nodes, busy_timeout=0.2) as (client, turnstile):
+        await nodes.lagging.set_serving(True)
+        await until_serving(client, 2)
+        stuck = await start(client, "a")
+        running = await start(client, "b", max_lag=30)
+        nodes.lagging.replication = reporting(60.0, has_database=False)
+        assert await outcomes(stuck) == ["TooManyRequests"]
+        turnstile.open()
+        assert await outcomes(running) == ["primary"]
+    assert turnstile.arrivals == ["b"]
 
 
 async def test_read_takes_its_slot_from_a_stalled_primary_to_another(nodes: Nodes) -> None:
@@ -527,9 +636,9 @@ async def test_read_looks_once_more_before_it_is_rejected(nodes: Nodes) -> None:
     async with falling_back(nodes, busy_timeout=4.0) as (client, turnstile):
         first, second = await start(client, "ab")
         await nodes.fresh.set_serving(True)
-        assert await second == "fresh"
+        assert await outcomes([second]) == ["fresh"]
         turnstile.open()
-        await first
+        await outcomes([first])
 
 
 async def test_closing_the_client_fails_waiting_reads(nodes: Nodes) -> None:
@@ -558,6 +667,7 @@ async def test_random_cancellations_lose_no_slot(nodes: Nodes, seed: int) -> Non
 
 async def test_reads_that_leave_do_not_accumulate_while_others_wait(nodes: Nodes) -> None:
     async with falling_back(nodes) as (client, turnstile):
+        ticket_type = track_tickets(client, Work())
         reads = await start(client, "ab")
         canceled = await start(client, map(str, range(500)))
         for task in canceled:
@@ -565,7 +675,7 @@ async def test_reads_that_leave_do_not_accumulate_while_others_wait(nodes: Nodes
         await asyncio.wait(canceled)
         del canceled, task
         gc.collect()
-        assert sum(isinstance(item, Ticket) for item in gc.get_objects()) < 50
+        assert 2 <= sum(isinstance(item, ticket_type) for item in gc.get_objects()) < 50
         turnstile.open()
         await outcomes(reads)
 
@@ -604,6 +714,7 @@ async def test_long_queue_takes_no_quadratic_time(
     busy_timeout = 0.5 if ending == "timed out" else LONG_TIMEOUT_SECONDS
     started_at = time.monotonic()
     async with falling_back(nodes, 32, busy_timeout=busy_timeout) as (client, _):
+        track_tickets(client, work)
         monkeypatch.setattr(client.executor, "attempt", attempt)
         running = [asyncio.create_task(execute()) for _ in range(32)]
         waiting = [asyncio.create_task(execute()) for _ in range(MANY)]
@@ -620,7 +731,7 @@ async def test_long_queue_takes_no_quadratic_time(
                 task.cancel()
         elif ending == "replica returns":
             await nodes.fresh.set_serving(True)
-        assert Counter(await outcomes(waiting)) == {expected: MANY}
+        assert Counter(await outcomes(waiting, timeout=120)) == {expected: MANY}
         gate.is_open.set()
         await outcomes(running)
 
@@ -642,4 +753,4 @@ async def test_one_turn_moves_the_whole_queue_to_a_replica(
         waiting.pop().cancel()
         assert set(await outcomes(waiting)) == {"fresh"}
         turnstile.open()
-        await first
+        await outcomes([first])

@@ -124,9 +124,10 @@ async def test_caller_that_gives_up_leaves_the_queue(
     assert "".join(node.turnstile.arrivals) == "ad"
 
 
-async def test_list_that_the_node_runs_again_keeps_its_place(
+async def test_list_that_the_node_runs_again_goes_to_the_back(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """Otherwise, each slot would go to the read that its searcher is about to cancel."""
     async with forwarding(Role.ROUTER, monkeypatch) as node:
         reads = [await node.start("a")]
         node.set_busy_timeout(0.5)
@@ -136,4 +137,4 @@ async def test_list_that_the_node_runs_again_keeps_its_place(
         await until(lambda: node.dispatched >= 4 and len(node.executor.fallback_queue) == 2)
         node.turnstile.open()
         await asyncio.gather(*reads)
-    assert "".join(node.turnstile.arrivals) == "aBc"
+    assert "".join(node.turnstile.arrivals) == "acB"

@@ -68,9 +68,6 @@ class ScriptedRead:
     def peers(self) -> Peers:
         return self.topology
 
-    def join_queue(self) -> None:
-        pass
-
     async def wait_in_queue(self, timeout: float) -> None:
         raise AssertionError(f"nothing would free a slot within {timeout} s")
 
