@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from proxy.routing.backends import (
@@ -109,6 +111,18 @@ def test_fallbacks_are_counted_across_primaries() -> None:
     peers.traffic["primary-1:1"].fallbacks = 1
     peers.traffic["primary-2:1"].fallbacks = 2
     assert peers.fallbacks == 3
+
+
+def test_idle_peers_have_no_traffic_but_keep_their_limit() -> None:
+    """Readiness must not depend on a node's load, or an overload would take it out of service."""
+    peers = peers_of(backend("primary", in_flight=2), backend("replica", "ejected"))
+    peers = replace(peers, max_fallbacks=2, reserved_fallbacks=2)
+    peers.traffic["primary:1"].fallbacks = 2
+    idle = peers.idle()
+    assert (idle.fallbacks, idle.reserved_fallbacks, idle.max_fallbacks) == (0, 0, 2)
+    statuses = idle.statuses(10.0, NOW)
+    assert [(status.eligibility, status.in_flight) for status in statuses] == [("eligible", 0)] * 2
+    assert peers.fallbacks == 2
 
 
 @pytest.mark.parametrize(

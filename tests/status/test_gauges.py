@@ -172,6 +172,28 @@ async def test_attempts_are_counted_by_route_and_backend() -> None:
     assert await scrape(metrics, "metastore_proxy_stale_responses_total", rpc="list_splits") == 1
 
 
+@pytest.mark.parametrize(
+    ("route", "code", "expected"),
+    [
+        ("stale", Code.OK, 1),
+        ("stale", Code.UNAVAILABLE, 0),
+        ("fallback", Code.OK, 0),
+        ("replica", Code.OK, 0),
+        ("primary", Code.OK, 0),
+    ],
+)
+async def test_router_counts_only_stale_responses_as_stale(
+    route: str, code: Code, expected: int
+) -> None:
+    metrics = create_node(Role.ROUTER).metrics
+    node = REPLICA.backend
+    metrics.routing.attempt_finished(LIST_SPLITS, node.address, node.role, route=route, code=code)
+    count = await scrape(metrics, "metastore_proxy_stale_responses_total", rpc="list_splits")
+    assert (count or 0) == metrics.stale_responses == expected
+    routed = "metastore_proxy_routed_requests_total"
+    assert await scrape(metrics, routed, route=route, code=code.name.lower()) == 1
+
+
 async def test_backend_series_start_at_zero_and_are_removed_with_the_backend() -> None:
     node = create_node(Role.ROUTER)
     assert await scrape(node.metrics, BACKEND_REQUESTS, backend=REPLICA.backend.address) == 0
