@@ -351,7 +351,8 @@ class Cache:
         await asyncio.sleep(max(interval, source.cpu_seconds / INDEX_POLL_CPU_SHARE))
         connection = source.connection
         is_idle = not connection.is_closed() and not connection.is_in_transaction()
-        if is_idle and time.monotonic() - connection.opened_at < CHECKS_PER_CONNECTION * interval:
+        is_recent = time.monotonic() - connection.opened_at < CHECKS_PER_CONNECTION * interval
+        if is_idle and is_recent and not connection.is_retired:
             self._next_connection = connection
 
     async def _restart_sync(self, contents: CacheContents, reason: Exception) -> None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import socket
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Final, TypeAlias
 
 import asyncpg
@@ -37,6 +38,11 @@ _TCP_OPTIONS: Final = {
 }
 # OpenSSL's output buffer grows to fit the largest statement, and never shrinks.
 MAX_TLS_BUFFER_BYTES: Final = 1024 * 1024
+# How long a server that the node has left may keep a read waiting. It may be frozen, and a
+# connection that is in use cannot be pinged.
+RETIRED_TIMEOUT_SECONDS: Final = 5.0
+
+log = logging.getLogger(__name__)
 
 
 class TrackedConnection(asyncpg.Connection):
@@ -55,7 +61,7 @@ class TrackedConnection(asyncpg.Connection):
         freshness: The result of the connection's latest lag measurement, or None if unknown.
         measured_at: When that measurement was taken.
         is_bloated: Whether its TLS buffer has outgrown `MAX_TLS_BUFFER_BYTES`.
-        is_retired: Whether it is to be replaced as soon as its current work is done.
+        is_retired: Whether the node has left its server, so that it must take no new work.
     """
 
     def __init__(
@@ -72,6 +78,8 @@ class TrackedConnection(asyncpg.Connection):
         self.measured_at = -math.inf
         self.is_bloated = False
         self.is_retired = False
+        # Since when its user has waited for the server. None while a stream waits for its caller.
+        self._waiting_since: float | None = None
         self._lifetime = math.inf
         self._lifetime_started_at = self.opened_at
         self._denied_queries: set[str] = set()
@@ -197,17 +205,34 @@ class TrackedConnection(asyncpg.Connection):
     def restart_lifetime(self) -> None:
         """Postpone the connection's replacement by a full lifetime."""
         self._lifetime_started_at = time.monotonic()
-        self.is_retired = False
 
     def retire(self) -> None:
-        """Close the connection if it is idle in the pool, or else have its owner replace it."""
+        """Close the connection if it is idle in the pool, and otherwise let its work finish.
+
+        A request fails once the server has kept it waiting for `RETIRED_TIMEOUT_SECONDS`. Outside
+        the pool, the owner has that long to replace it, from its last lag measurement.
+        """
         self.is_retired = True
         if self.idle_since is not None:
             self.terminate()
+            return
+        if self.acquired_at is None:
+            self._waiting_since = self.measured_at
+        self._close_if_stalled()
+
+    @contextmanager
+    def waiting_for_caller(self) -> Iterator[None]:
+        """Exempt the block from the timeout of a retired connection, which then starts over."""
+        self._waiting_since = None
+        try:
+            yield
+        finally:
+            self._waiting_since = time.monotonic()
 
     def mark_acquired(self) -> None:
         """Record that the pool has handed out the connection."""
         self.acquired_at = time.monotonic()
+        self._waiting_since = self.acquired_at
         self.idle_since = None
 
     def mark_idle(self) -> None:
@@ -227,6 +252,20 @@ class TrackedConnection(asyncpg.Connection):
     def _transaction_settings(self) -> str:
         check_client = _CHECK_CLIENT if self._can_check_client else ""
         return f"{check_client} SET LOCAL row_security = off; {LIMIT_IDLE_TIME}"
+
+    def _close_if_stalled(self) -> None:
+        """Close a retired connection whose timeout has expired, or check again when it may have."""
+        if self.is_closed():
+            return
+        remaining = RETIRED_TIMEOUT_SECONDS
+        if self._waiting_since is not None:
+            remaining -= time.monotonic() - self._waiting_since
+        if remaining > 0:
+            asyncio.get_running_loop().call_later(remaining, self._close_if_stalled)
+            return
+        if self.acquired_at is not None:
+            log.warning("ending a read that is waiting for a database server that was replaced")
+        self.terminate()
 
     def _abort(self) -> None:
         """Close the connection, but keep the protocol object, which asyncpg would set to None.

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import random
 import time
 from collections.abc import Callable, Iterator
@@ -40,7 +39,7 @@ from proxy.postgres.server_selection import (
     SupersededServerError,
 )
 from proxy.redaction import redact, redact_words
-from proxy.routing.freshness import Freshness, is_stale
+from proxy.routing.freshness import Freshness, LagSource, is_stale
 
 # Minimum interval between login attempts while the server rejects them, or is superseded.
 LOGIN_BACKOFF_SECONDS: Final = 1.0
@@ -59,8 +58,6 @@ COMPARISON_INTERVAL_SECONDS: Final = 1.8
 SETTLED_COMPARISON_INTERVAL_SECONDS: Final = 30.0
 # An older heartbeat does not show that the server is still the one being written to.
 CURRENT_HEARTBEAT_SECONDS: Final = 3.0
-# How long it can take until the owners of retired connections have all replaced them.
-RETIREMENT_SECONDS: Final = 15.0
 
 log = logging.getLogger(__name__)
 
@@ -88,8 +85,8 @@ class Connector:
             meter,
             needs_primary=needs_primary,
             timeout=settings.acquire_timeout,
-            has_connections=lambda: bool(self.open_connections),
-            close_superseded=partial(self._close_superseded, None),
+            has_connections=lambda: bool(self._current_connections),
+            leave_superseded=partial(self._leave_obsolete, None),
         )
         self.unavailable_at = 0.0
         self.uri = uri
@@ -105,8 +102,8 @@ class Connector:
         self._connections: dict[TrackedConnection, DatabaseServer] = {}
         self._unsupported_queries: UnsupportedQueries = set()
         self._has_seen_standby = False
-        # When a reader last began to leave a primary database for a standby.
-        self._left_primary_at = -math.inf
+        # The index of the host at which a reader's last login reached a standby that keeps up.
+        self._standby_host: int | None = None
 
     @property
     def open_connections(self) -> dict[TrackedConnection, DatabaseServer]:
@@ -138,7 +135,8 @@ class Connector:
         if is_stale(freshness, CURRENT_HEARTBEAT_SECONDS, time.monotonic()):
             return False
         # An address that has led to a standby is expected to do so again, as after a switchover.
-        if self._has_seen_standby and any(map(self._is_primary, self.open_connections.values())):
+        servers = self._current_connections.values()
+        if self._has_seen_standby and any(map(self._is_primary, servers)):
             return False
         return self._is_settled() if self._is_multi_host else not self._has_problem()
 
@@ -149,7 +147,7 @@ class Connector:
         command_timeout: float | None = None,
         reselect: bool = False,
     ) -> TrackedConnection:
-        """Open a connection, and close those that it supersedes. Driver errors propagate.
+        """Open a connection, and leave the servers that it replaces. Driver errors propagate.
 
         Args:
             application_name: The session's name in `pg_stat_activity`.
@@ -166,18 +164,16 @@ class Connector:
         try:
             server, connection = await self._log_in(dial, reselect=reselect)
             # Do this before the next await, during which another server may be selected.
-            self._close_superseded(server)
-            if self._read_only and server.info.in_recovery:
-                self._has_seen_standby = True
-                self._leave_primary(server)
+            self._record_role(server)
+            self._leave_obsolete(server)
             self._connections = self.open_connections | {connection: server}
             if server.info.backend_pid != connection.get_server_pid():
                 await self._verify_settings(connection)
         except DRIVER_ERRORS as error:
             # A host that was not selected may still have shown a newer timeline.
-            self._close_superseded(None)
-            # If the standby has failed again, `_log_in` must not discard the logins that succeed.
-            self._left_primary_at = -math.inf
+            self._leave_obsolete(None)
+            # If the standby has failed, `_log_in` must not discard the logins that succeed.
+            self._standby_host = None
             self._backoff_seconds = _backoff_after(error, previous_backoff_seconds)
             self._last_error = error
             self._last_error_at = time.monotonic()
@@ -242,6 +238,15 @@ class Connector:
         except (*DRIVER_ERRORS, ValueError) as error:
             raise errors.Connection(self.describe_failure(error)) from error
 
+    @property
+    def _current_connections(self) -> dict[TrackedConnection, DatabaseServer]:
+        """The open connections and their servers, except for those that the node has left."""
+        return {
+            connection: server
+            for connection, server in self.open_connections.items()
+            if not connection.is_retired
+        }
+
     async def _wait_for_next_login(self, comparison_due_at: float, *, has_failed: bool) -> None:
         """Wait until a login is due. The conditions are reevaluated several times meanwhile.
 
@@ -274,22 +279,21 @@ class Connector:
 
     def _latest_freshness(self) -> Freshness | None:
         latest = max(
-            self.open_connections, key=lambda connection: connection.measured_at, default=None
+            self._current_connections, key=lambda connection: connection.measured_at, default=None
         )
         return None if latest is None else latest.freshness
 
     async def _log_in(
         self, dial: Dial, *, reselect: bool
     ) -> tuple[DatabaseServer, TrackedConnection]:
-        """Connect, and try again if that leads straight back to the primary that is being left.
+        """Connect, and try again if a host that has just led to a standby leads to a primary.
 
         An address can alternate between a primary and its standbys. Each periodic login could then
         reach a standby and retire a connection, whose replacement would always reach the primary.
         """
         server, connection = await self.selector.connect(dial, reselect=reselect)
         for _ in range(ATTEMPTS_PER_ADDRESS - 1):
-            is_leaving = time.monotonic() - self._left_primary_at < RETIREMENT_SECONDS
-            if server.info.in_recovery or not is_leaving:
+            if server.info.in_recovery or server.host_index != self._standby_host:
                 break
             connection.terminate()
             server, connection = await self.selector.connect(dial)
@@ -338,54 +342,51 @@ class Connector:
             connection.terminate()
             raise LoginRefusedError(f"a proxy dropped the settings {dropped}: {POOLER_HINT}")
 
-    def _close_superseded(self, selected: DatabaseServer | None) -> None:
-        """Close the connections that an attempt, which selected this server, has made obsolete."""
+    def _record_role(self, server: DatabaseServer) -> None:
+        """Remember whether a reader's login has reached a standby, and whether that keeps up."""
+        is_standby = self._read_only and server.info.in_recovery
+        self._has_seen_standby |= is_standby
+        self._standby_host = server.host_index if is_standby and self._keeps_up(server) else None
+
+    def _keeps_up(self, standby: DatabaseServer) -> bool:
+        """Return whether connections to a standby would not just move to the fresher primary.
+
+        If the heartbeat has stopped, a primary lags too. It has no lag unless a connection says so.
+        """
+        measured = [
+            connection.freshness
+            for connection, server in self.open_connections.items()
+            if self._is_primary(server)
+        ]
+        primaries = measured or [Freshness(time.monotonic(), LagSource.HEARTBEAT)]
+        return not any(self._meter.is_fresher(primary, standby.freshness) for primary in primaries)
+
+    def _leave_obsolete(self, selected: DatabaseServer | None) -> None:
+        """Leave the servers that an attempt, which selected this server, has made obsolete."""
         is_writable = self._needs_primary and selected and not selected.info.is_read_only
-        for connection, server in self.open_connections.items():
-            is_replaced = selected is not None and _replaces(selected, server)
-            is_obsolete = is_replaced or self.selector.timelines.is_superseded(server.info)
-            is_reading = self._read_only and connection.acquired_at is not None
-            if is_obsolete and is_reading and self._is_routine_move(server, selected):
-                connection.retire()
-            elif is_obsolete:
-                # Running statements fail, which is better than acknowledging writes that get lost.
-                log.warning("closing a connection to a database server that has been replaced")
-                connection.terminate()
+        for connection, server in self._current_connections.items():
+            if self._is_obsolete(server, selected):
+                self._leave(connection)
             elif is_writable and server.info.is_read_only and connection.acquired_at is None:
                 # A session keeps the `ALTER DATABASE` settings that it started with.
                 connection.terminate()
 
-    def _is_routine_move(self, old: DatabaseServer, new: DatabaseServer | None) -> bool:
-        """Return whether a move is a step from the current primary database back to a standby.
-
-        Such a move must not fail a read. After a failover, by contrast, the old server may be
-        frozen, so its reads must not wait.
-        """
-        if new is None or not self._is_primary(old):
+    def _is_obsolete(self, server: DatabaseServer, selected: DatabaseServer | None) -> bool:
+        if self.selector.timelines.is_superseded(server.info):
+            return True
+        if selected is None:
             return False
-        if new.info.incarnation == old.info.incarnation:
-            # A promoted standby is reached through the primary's address until another standby is
-            # usable. A reader that has never had a standby moves only if its address has failed.
-            return self._has_seen_standby
-        if not new.info.in_recovery:
-            return False
-        # A promoted server only looks superseded, until its new timeline has been recorded.
-        return old.info.in_recovery or not self.selector.timelines.is_superseded(old.info)
+        prefers_standby = self._standby_host is not None
+        return _replaces(selected, server) or (prefers_standby and self._is_primary(server))
 
-    def _leave_primary(self, standby: DatabaseServer) -> None:
-        """Retire a reader's connections to a primary database, unless this standby is behind it."""
-        connections = [
-            connection
-            for connection, server in self.open_connections.items()
-            if self._is_primary(server)
-        ]
-        for connection in connections:
-            # Lagging connections move to a fresher server, so they would only come back.
-            if self._meter.is_fresher(connection.freshness, standby.freshness):
-                return
-        for connection in connections:
+    def _leave(self, connection: TrackedConnection) -> None:
+        if self._read_only:
+            log.info("retiring a connection to a database server that has been replaced")
             connection.retire()
-            self._left_primary_at = time.monotonic()
+        else:
+            # Running statements fail, which is better than acknowledging writes that get lost.
+            log.warning("closing a connection to a database server that has been replaced")
+            connection.terminate()
 
     def _is_primary(self, server: DatabaseServer) -> bool:
         """Return whether a server was a primary database at login, or has been promoted since."""

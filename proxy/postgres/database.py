@@ -67,8 +67,8 @@ class Database:
     ) -> TrackedConnection:
         """Open a connection outside the pool, which need not be open. The caller must close it.
 
-        It is closed early if its server is superseded. A caller that keeps it for long should renew
-        it with a `ConnectionReplacer`.
+        It is closed early if the node leaves its server. A caller that keeps it for long should
+        renew it with a `ConnectionReplacer`.
 
         Args:
             application_name: The session's name in `pg_stat_activity`.

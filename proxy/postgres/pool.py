@@ -344,7 +344,9 @@ class ConnectionPool:
         needs_ping = writes and not self._connector.uri.is_pooled
         if needs_ping or (was_idle and not self._connector.is_login_rejected):
             await self._ping(connection, was_idle=was_idle)
-        return not await self._replace_if_lagging(connection) and not connection.is_closed()
+        is_replaced = await self._replace_if_lagging(connection)
+        # The node may have left the server in the meantime.
+        return not (is_replaced or connection.is_retired or connection.is_closed())
 
     async def _replace_if_lagging(self, connection: TrackedConnection) -> bool:
         """Bring a connection's lag up to date, and return whether a fresher one was opened."""

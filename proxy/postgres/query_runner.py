@@ -159,7 +159,8 @@ class QueryRunner:
                     _record_rows(len(batch))
                     is_complete = len(batch) < batch_rows
                     if not is_complete:
-                        yield batch
+                        with connection.waiting_for_caller():
+                            yield batch
         except DRIVER_ERRORS:
             # Closing a cursor takes a snapshot, for which a standby may terminate the session.
             if not is_complete:

@@ -40,12 +40,14 @@ class ConnectionReplacer:
         """Return a new connection if `current` has expired. The caller then closes `current`.
 
         If no connection can be opened within `timeout` seconds, or the new one lags more, `current`
-        gets another lifetime.
+        gets another lifetime. A retired connection does not, and is closed in any case.
         """
         if not current.has_expired:
             return None
         current.restart_lifetime()
         candidate = await self._open_measured(timeout)
+        if current.is_retired:
+            current.terminate()
         if candidate is None or candidate.incarnation == current.incarnation:
             return candidate
         lags_more = self._meter.is_fresher(current.freshness, candidate.freshness)

@@ -46,6 +46,15 @@ _MISTAKES_IN_URI: Final = (
     asyncpg.InvalidAuthorizationSpecificationError,
     asyncpg.InvalidCatalogNameError,
 )
+_RESTORED_FIX: Final = "restart this process if it was restored on purpose"
+_STANDBY_BEHIND_FIX: Final = (
+    "it is a standby, which needs a few seconds to follow a switchover; if this lasts, check that "
+    f"it replicates from the current primary; {_RESTORED_FIX}"
+)
+_FORMER_PRIMARY_FIX: Final = (
+    "if it was left behind by a failover, have its manager, such as Patroni, stop or rewind it, "
+    f"and do so by hand only if it has none; {_RESTORED_FIX}"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,9 +106,7 @@ def reject_superseded(
         raise SupersededServerError(
             f"the server is on timeline {timelines.of_server(info)}, which was superseded by "
             f"timeline {timelines.newest(info)}",
-            "if it was left behind by a failover, have its manager, such as Patroni, stop or "
-            "rewind it, and do so by hand only if it has none; restart this process if it was "
-            "restored on purpose",
+            _STANDBY_BEHIND_FIX if info.in_recovery else _FORMER_PRIMARY_FIX,
         )
     return remaining
 
@@ -195,10 +202,10 @@ class ServerSelector:
         needs_primary: bool,
         timeout: float,
         has_connections: Callable[[], bool],
-        close_superseded: Callable[[], None],
+        leave_superseded: Callable[[], None],
     ) -> None:
         self._has_connections = has_connections
-        self._close_superseded = close_superseded
+        self._leave_superseded = leave_superseded
         self.response_timeout = max(timeout, OVERDUE_LOGIN_SECONDS)
         self.timelines = Timelines()
         self._meter = meter
@@ -276,7 +283,7 @@ class ServerSelector:
                 except DRIVER_ERRORS:
                     if not waits_if_overdue or all(attempt.done() for attempt in first_attempts):
                         raise
-                self._close_superseded()
+                self._leave_superseded()
                 for index, attempt in attempts.items():
                     if attempt.done():
                         _discard_connection(attempt)

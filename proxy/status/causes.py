@@ -95,9 +95,11 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ProblemCode.TIMELINE_SUPERSEDED: Cause(
         title="PostgreSQL has been on an older timeline than before{scope} since {since}.",
         advice=(
-            f"Nodes reject the server, because it may be a former primary. {_MANAGED_ADVICE} "
-            "Stop or rewind a former primary. If you restored the server on purpose, restart these "
-            "nodes and any heartbeat writers to accept it."
+            "After a switchover, this ends by itself within seconds, once the standbys have "
+            "followed the new primary. If it lasts, check that each standby replicates from the "
+            "current primary, and that no former primary is still accepting writes. "
+            f"{_MANAGED_ADVICE} If you restored the server on purpose, restart these nodes and any "
+            "heartbeat writers to accept it."
         ),
         severity=Severity.ERROR,
         is_disruptive=True,

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from urllib.parse import urlsplit
 
 from proxy.config import PoolSettings, parse_postgres_uri
-from proxy.postgres import Database
+from proxy.postgres import Database, QueryRunner
+from proxy.postgres.lag import LagMeter
 from proxy.postgres.server_info import ServerInfo
 from tests.support.postgres import ScratchDatabase
 from tests.support.processes import PostgresPair, PostgresServer
@@ -36,10 +37,15 @@ def database_at(
     *,
     read_only: bool = False,
     needs_primary: bool = False,
+    meter: LagMeter | None = None,
 ) -> Database:
-    """Return a database that is not open yet."""
+    """Return a database that is not open yet. Its pool measures lag only if there is a meter."""
     return Database(
-        parse_postgres_uri(uri), settings, read_only=read_only, needs_primary=needs_primary
+        parse_postgres_uri(uri),
+        settings,
+        read_only=read_only,
+        needs_primary=needs_primary,
+        meter=meter,
     )
 
 
@@ -50,14 +56,28 @@ async def opened(
     *,
     read_only: bool = False,
     needs_primary: bool = False,
+    meter: LagMeter | None = None,
 ) -> AsyncIterator[Database]:
     """Open a database for the duration of the context."""
-    database = database_at(uri, settings, read_only=read_only, needs_primary=needs_primary)
+    database = database_at(
+        uri, settings, read_only=read_only, needs_primary=needs_primary, meter=meter
+    )
     await database.pool.open()
     try:
         yield database
     finally:
         await database.pool.close()
+
+
+@asynccontextmanager
+async def reads_in_progress(database: Database) -> AsyncIterator[None]:
+    """Start a stream before the block, and check afterward that it still completes."""
+    stream = QueryRunner(database).stream("SELECT generate_series(1, 30)", batch_rows=10)
+    async with aclosing(stream):
+        rows = await anext(stream)
+        yield
+        rows += [row async for batch in stream for row in batch]
+    assert [number for (number,) in rows] == list(range(1, 31))
 
 
 def join_hosts(*uris: str) -> str:

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, suppress
 
-import asyncpg
 import pytest
 from msgspec.structs import replace
 
@@ -16,12 +13,14 @@ from proxy.cli.demo.processes import HOST, free_port
 from proxy.config import PoolSettings
 from proxy.node.lifecycle import Node
 from proxy.postgres import Database, QueryRunner, connector
+from proxy.postgres.lag import LagMeter
 from proxy.problems import ProblemCode
 from proxy.roles import Role
-from tests.postgres.support import Network, count_sessions, join_hosts, opened, paused_replay
+from tests.postgres.support import Network, join_hosts, opened, paused_replay, reads_in_progress
 from tests.replication.support import (
     WRITER,
     monitoring,
+    wait_for_lag,
 )
 from tests.support.local import local_config, running, with_uri
 from tests.support.optional import present
@@ -29,20 +28,16 @@ from tests.support.postgres import ScratchDatabase, create_schema
 from tests.support.processes import PostgresPair, PostgresServer
 from tests.support.waiting import until
 
-NEVER_SECONDS = 3600.0
 SESSIONS = """
     SELECT coalesce(array_agg(application_name ORDER BY application_name), '{}')
     FROM pg_stat_activity
     WHERE datname = $1 AND application_name LIKE 'metastore-proxy%' AND usename = $2
 """
 READER = "reader"
-
-
-@pytest.fixture
-def no_periodic_logins(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the test decide when a login happens."""
-    for name in ("FOLLOW", "COMPARISON", "SETTLED_COMPARISON"):
-        monkeypatch.setattr(connector, f"{name}_INTERVAL_SECONDS", NEVER_SECONDS)
+BACKDATE_HEARTBEAT = """
+    UPDATE kv SET value = jsonb_set(value::jsonb, '{at}', to_jsonb(extract(epoch FROM now()) - 60))
+    WHERE key = 'metastore-proxy/heartbeat'
+"""
 
 
 async def wait_until_on_standbys(database: Database) -> None:
@@ -53,17 +48,6 @@ async def wait_until_on_standbys(database: Database) -> None:
         return len(servers) >= 2 and all(server.info.in_recovery for server in servers)
 
     await until(has_moved, lambda: database.connector.open_connections)
-
-
-@asynccontextmanager
-async def reads_in_progress(database: Database) -> AsyncIterator[None]:
-    """Start a stream before the block, and check afterward that it still completes."""
-    stream = QueryRunner(database).stream("SELECT generate_series(1, 30)", batch_rows=10)
-    async with aclosing(stream):
-        rows = await anext(stream)
-        yield
-        rows += [row async for batch in stream for row in batch]
-    assert [number for (number,) in rows] == list(range(1, 31))
 
 
 async def sessions(server: PostgresServer) -> list[str]:
@@ -153,25 +137,6 @@ async def test_move_to_the_primarys_address_of_a_promoted_standby_fails_no_read(
 
 
 @pytest.mark.usefixtures("no_periodic_logins")
-async def test_move_between_two_addresses_of_a_primary_ends_the_reads(
-    migrated_database: ScratchDatabase,
-) -> None:
-    """Without a promotion, the move means that the first address has failed. It may be frozen."""
-    primary_uri = migrated_database.primary_uri
-    async with (
-        Network(primary_uri).run() as first,
-        opened(join_hosts(first.uri, primary_uri), read_only=True) as database,
-    ):
-        read = asyncio.create_task(QueryRunner(database).execute("SELECT pg_sleep(60)"))
-        await until(lambda: count_sessions(migrated_database, "wait_event = 'PgSleep'"))
-        first.drop_connections()
-        first.targets = [(HOST, free_port())]
-        await database.connector.check_login()
-        with pytest.raises((asyncpg.PostgresConnectionError, asyncpg.InterfaceError)):
-            await asyncio.wait_for(read, 10)
-
-
-@pytest.mark.usefixtures("no_periodic_logins")
 @pytest.mark.parametrize("lists_primary", [False, True], ids=["same address", "another host"])
 async def test_return_to_a_standby_that_was_down_fails_no_read(
     migrated_database: ScratchDatabase, *, lists_primary: bool
@@ -214,6 +179,62 @@ async def test_address_that_alternates_with_the_primary_stops_causing_logins(
 
 
 @pytest.mark.usefixtures("no_periodic_logins")
+@pytest.mark.parametrize("alternates", [False, True], ids=["standby", "alternating"])
+async def test_node_returns_to_a_standby_although_the_heartbeat_has_stopped(
+    migrated_database: ScratchDatabase, *, alternates: bool
+) -> None:
+    """The standby then lags by a minute, but so does the primary."""
+    async with monitoring(Role.METASTORE, migrated_database.primary_uri) as (_, writer):
+        await until(lambda: writer.report.heartbeat_at)
+    await migrated_database.execute(BACKDATE_HEARTBEAT)
+    await migrated_database.pair.wait_caught_up()
+    async with (
+        Network(migrated_database.primary_uri).run() as address,
+        monitoring(Role.READ_REPLICA, f"{address.uri}?sslmode=disable", meter=LagMeter(10.0)) as (
+            database,
+            monitor,
+        ),
+    ):
+        await wait_for_lag(monitor, lambda lag: lag > 50)
+        await QueryRunner(database).fetchval("SELECT 1")
+        standby = Network.target(migrated_database.standby_uri)
+        address.targets = [*address.targets, standby] if alternates else [standby]
+
+        async def has_returned() -> bool:
+            await database.connector.check_login()
+            is_read_on_standby = await QueryRunner(database).fetchval("SELECT pg_is_in_recovery()")
+            return bool(is_read_on_standby) and monitor.report.is_standby
+
+        await until(has_returned)
+        await wait_until_on_standbys(database)
+
+
+@pytest.mark.usefixtures("no_periodic_logins")
+async def test_address_that_alternates_with_a_lagging_standby_still_leads_to_the_primary(
+    migrated_database: ScratchDatabase,
+) -> None:
+    uris = (migrated_database.standby_uri, migrated_database.primary_uri)
+    async with monitoring(Role.METASTORE, migrated_database.primary_uri) as (_, writer):
+        await until(lambda: writer.report.heartbeat_at)
+    await migrated_database.execute(BACKDATE_HEARTBEAT)
+    async with (
+        paused_replay(migrated_database.pair),
+        monitoring(Role.METASTORE, migrated_database.primary_uri),
+        Network(*uris).run() as address,
+        monitoring(Role.READ_REPLICA, f"{address.uri}?sslmode=disable", meter=LagMeter(10.0)) as (
+            database,
+            monitor,
+        ),
+    ):
+        await wait_for_lag(monitor, lambda lag: lag < 5)
+
+        async def reads_from_primary() -> bool:
+            return not await QueryRunner(database).fetchval("SELECT pg_is_in_recovery()")
+
+        await until(reads_from_primary)
+
+
+@pytest.mark.usefixtures("no_periodic_logins")
 async def test_node_stays_on_the_primary_while_the_standby_is_behind(
     migrated_database: ScratchDatabase,
 ) -> None:
@@ -253,28 +274,12 @@ async def test_node_does_not_leave_a_promoted_standby_for_the_old_timeline(
         await pair.promote()
         await until(lambda: monitor.report.timeline == 2)
         address.targets = [Network.target(left_behind.uri())]
-        with pytest.raises(errors.Connection, match="superseded by timeline 2"):
+        with pytest.raises(errors.Connection, match="superseded by timeline 2") as caught:
             await database.connector.check_login()
+        # For a few seconds after a routine switchover, a healthy standby looks the same.
+        assert "needs a few seconds to follow a switchover" in caught.value.message
+        assert "rewind" not in caught.value.message
         assert await QueryRunner(database).fetchval("SHOW port") == str(pair.standby.port)
-
-
-@pytest.mark.usefixtures("no_periodic_logins")
-async def test_failover_ends_the_reads_on_the_former_primary(dedicated_pair: PostgresPair) -> None:
-    """That server may be frozen, so they could wait forever instead of being retried."""
-    pair = dedicated_pair
-    async with (
-        Network(pair.primary_uri()).run() as address,
-        opened(address.uri, read_only=True) as database,
-    ):
-        read = asyncio.create_task(QueryRunner(database).execute("SELECT pg_sleep(60)"))
-        await pair.primary.wait_until(
-            "SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
-        )
-        await pair.promote()
-        address.targets = [Network.target(pair.standby_uri())]
-        await database.connector.check_login()
-        with pytest.raises((asyncpg.PostgresConnectionError, asyncpg.InterfaceError)):
-            await asyncio.wait_for(read, 10)
 
 
 @pytest.mark.usefixtures("no_periodic_logins")

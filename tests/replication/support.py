@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from proxy.config import NodeConfig, PoolSettings, PostgresFlags, ProxySettings
 from proxy.postgres import Database
 from proxy.postgres.heartbeat import HeartbeatWriter
+from proxy.postgres.lag import LagMeter
 from proxy.problems import ProblemCode
 from proxy.replication.monitor import DatabaseMonitor
 from proxy.roles import Role
@@ -31,6 +32,7 @@ async def monitoring(
     heartbeat_interval: float | None = HEARTBEAT_INTERVAL_SECONDS,
     skip_migrations: bool = False,
     pool: PoolSettings | None = None,
+    meter: LagMeter | None = None,
 ) -> AsyncIterator[tuple[Database, DatabaseMonitor]]:
     """Run a monitor. With `wait`, enter the context only once the database is usable."""
     config = NodeConfig(
@@ -41,7 +43,9 @@ async def monitoring(
         proxy=ProxySettings(heartbeat_interval=heartbeat_interval, probe_interval=0.1),
     )
     is_primary = role is Role.METASTORE
-    database = database_at(uri, config.pool, read_only=not is_primary, needs_primary=is_primary)
+    database = database_at(
+        uri, config.pool, read_only=not is_primary, needs_primary=is_primary, meter=meter
+    )
     monitor = DatabaseMonitor(
         database, config, Metrics(role), on_change=lambda: None, on_heartbeat=lambda *_: None
     )
