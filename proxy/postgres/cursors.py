@@ -22,28 +22,25 @@ FetchBatch: TypeAlias = Callable[[], Awaitable[list[asyncpg.Record]]]
 
 @asynccontextmanager
 async def open_cursor(
-    connection: Connection, sql: str, args: Sequence[object], *, batch_rows: int, is_pooled: bool
+    connection: Connection, sql: str, args: Sequence[object], *, batch_rows: int
 ) -> AsyncIterator[FetchBatch]:
     """Start a query in the connection's transaction, and yield a function that fetches a batch.
 
     A read can move to another node only before its first message. If a standby is likely to cancel
     the query, the server therefore stores the whole result first and releases its snapshot.
     """
-    fetch_declared = partial(
-        connection.fetch, f"FETCH {batch_rows} FROM rows", timeout=BATCH_TIMEOUT_SECONDS
-    )
     if await connection.fetchval(read_query(__package__, "server/cancels_queries")):
         await connection.execute(f"DECLARE rows NO SCROLL CURSOR WITH HOLD FOR {sql}", *args)
         try:
             # Chaining keeps a pooler from handing the session to another client.
             await connection.execute("COMMIT AND CHAIN", timeout=BATCH_TIMEOUT_SECONDS)
-            yield fetch_declared
+            # A named statement would keep the columns of the first cursor that it was used for.
+            statement = await connection.prepare(
+                f"FETCH {batch_rows} FROM rows", name="", timeout=BATCH_TIMEOUT_SECONDS
+            )
+            yield partial(statement.fetch, timeout=BATCH_TIMEOUT_SECONDS)
         finally:
             await _close_held_cursors(connection)
-    elif is_pooled:
-        # asyncpg's cursor would leave a named statement behind in the server session.
-        await connection.execute(f"DECLARE rows NO SCROLL CURSOR FOR {sql}", *args)
-        yield fetch_declared
     else:
         statement = await connection.prepare(sql, name="")
         cursor = await statement.cursor(*args)

@@ -110,7 +110,7 @@ class QueryRunner:
                 generic plan. This costs an extra round trip and about 0.1 ms.
         """
         async with self.acquire() as connection:
-            if custom_plan and not self.database.uri.is_pooled:
+            if custom_plan:
                 # The server does not cache plans for the unnamed statement.
                 statement = await connection.prepare(sql, name="")
                 rows = await statement.fetch(*args)
@@ -144,15 +144,12 @@ class QueryRunner:
         Raises:
             TimeoutError: The database stopped responding.
         """
-        is_pooled = self.database.uri.is_pooled
         is_complete = False
         try:
             async with (
                 self.database.pool.reserve(self.database.stream_quota),
                 self.transaction() as connection,
-                open_cursor(
-                    connection, sql, args, batch_rows=batch_rows, is_pooled=is_pooled
-                ) as fetch_batch,
+                open_cursor(connection, sql, args, batch_rows=batch_rows) as fetch_batch,
             ):
                 while not is_complete:
                     batch = await fetch_batch()
