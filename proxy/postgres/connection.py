@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import secrets
 import socket
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -276,6 +277,14 @@ class TrackedConnection(asyncpg.Connection):
         protocol: object = self._protocol
         super()._abort()  # type: ignore[misc]
         self._protocol: object = protocol
+
+    def _get_unique_id(self, prefix: str) -> str:
+        """Name a statement, portal or savepoint so that no other process uses the same name.
+
+        asyncpg counts from 1 in each process. A pooler that does not track prepared statements
+        could then run another client's statement in place of ours, without any error.
+        """
+        return f"{prefix}_{secrets.token_hex(16)}"
 
     def _watch_writes(self, transport: Any) -> None:
         """Keep `is_bloated` current. Neither asyncpg nor asyncio reports the sizes involved."""
