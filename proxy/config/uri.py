@@ -138,11 +138,9 @@ class PostgresUri:
 
     @property
     def statement_cache_size(self) -> int:
-        """The number of prepared statements to keep per connection."""
-        if self.is_pooled:
-            return 0
-        parameters = dict(self.parameters)
-        return int(parameters.get("statement-cache-capacity", DEFAULT_STATEMENT_CACHE_SIZE))
+        """The number of prepared statements to keep per connection. Not every pooler keeps any."""
+        default = 0 if self.is_pooled else DEFAULT_STATEMENT_CACHE_SIZE
+        return int(dict(self.parameters).get("statement-cache-capacity", default))
 
     @property
     def server_settings(self) -> dict[str, str]:

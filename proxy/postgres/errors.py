@@ -80,6 +80,15 @@ _BROKEN_BY_POOLING: Final = (
     asyncpg.InvalidSQLStatementNameError,
     asyncpg.DuplicatePreparedStatementError,
 )
+_PREPARED_STATEMENT_HINT: Final = (
+    f"{POOLER_HINT}; also remove `statement-cache-capacity`, unless the pooler keeps prepared "
+    "statements, as PgBouncer 1.21 and later do if `max_prepared_statements` is above 0"
+)
+# PgBouncer reuses a server session's statement even if the client prepares it again.
+_OUTDATED_STATEMENT_HINT: Final = (
+    "if this persists behind PgBouncer, run `RECONNECT` in its admin console, or remove "
+    "`statement-cache-capacity` from the URI"
+)
 # `lc_messages` translates PostgreSQL's messages. Errors that share a SQLSTATE are therefore told
 # apart by the server function that raised them.
 _INDEX_ENTRY_FUNCTIONS: Final = (
@@ -209,7 +218,9 @@ def describe(error: BaseException) -> str:
     if isinstance(error, TimeoutError) and not message:
         return "the database did not respond in time"
     if isinstance(error, _BROKEN_BY_POOLING):
-        return f"{message}: {POOLER_HINT}"
+        return f"{message}: {_PREPARED_STATEMENT_HINT}"
+    if isinstance(error, asyncpg.InvalidCachedStatementError):
+        return f"{message}: {_OUTDATED_STATEMENT_HINT}"
     return " ".join(message.split()) or type(error).__name__
 
 

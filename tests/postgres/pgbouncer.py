@@ -52,6 +52,18 @@ async def pgbouncer(
         shutil.rmtree(directory, ignore_errors=True)
 
 
+async def supports_prepared_statements() -> bool:
+    """Return whether PgBouncer has the setting `max_prepared_statements`, which is new in 1.21."""
+    command = [await asyncio.to_thread(_find_program), "--version"]
+    output = await asyncio.to_thread(subprocess.check_output, command, env=_environment())
+    major, minor = output.split()[1].split(b".")[:2]
+    return (int(major), int(minor)) >= (1, 21)
+
+
+def _environment() -> dict[str, str]:
+    return {**os.environ, "LD_LIBRARY_PATH": f"{CACHE}/usr/lib/x86_64-linux-gnu"}
+
+
 def _start(
     program: str,
     directory: Path,
@@ -85,7 +97,7 @@ def _start(
     with (directory / "log").open("wb") as output:
         return subprocess.Popen(
             [program, str(config)],
-            env={**os.environ, "LD_LIBRARY_PATH": f"{CACHE}/usr/lib/x86_64-linux-gnu"},
+            env=_environment(),
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,

@@ -53,6 +53,7 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     },
     "postgresql://?statement-cache-capacity=7": {"statement_cache_size": 7},
     "postgresql://?pgbouncer=True": {"statement_cache_size": 0},
+    "postgresql://?pgbouncer=true&statement-cache-capacity=7": {"statement_cache_size": 7},
     "postgresql://?pgbouncer=false&application_name=x": {},
     "postgresql://?target_session_attrs=standby": {"target_session_attrs": "standby"},
 }
