@@ -222,8 +222,22 @@ async def analyze_small_indexes(runner: QueryRunner) -> None:
     await runner.execute("ANALYZE splits")
 
 
-@pytest.mark.parametrize("prepare", [clear_statistics, analyze_small_indexes])
-@pytest.mark.parametrize("plan", ["force_custom_plan", "force_generic_plan"])
+def count_discarded_rows(node: Document) -> float:
+    """Return how many rows the filters of a plan node and its descendants have rejected."""
+    per_loop = node.get("Rows Removed by Filter", 0) + node.get("Rows Removed by Join Filter", 0)
+    in_children = sum(map(count_discarded_rows, node.get("Plans", ())))
+    return float(per_loop * node["Actual Loops"] + in_children)
+
+
+@pytest.mark.parametrize(
+    ("prepare", "plan"),
+    [
+        (analyze_small_indexes, "force_custom_plan"),
+        pytest.param(analyze_small_indexes, "force_generic_plan", marks=pytest.mark.slow),
+        pytest.param(clear_statistics, "force_custom_plan", marks=pytest.mark.slow),
+        pytest.param(clear_statistics, "force_generic_plan", marks=pytest.mark.slow),
+    ],
+)
 @pytest.mark.parametrize(
     ("query", "values"),
     [
@@ -234,7 +248,6 @@ async def analyze_small_indexes(runner: QueryRunner) -> None:
         ("publish", "$1, '{}', $2"),
     ],
 )
-@pytest.mark.slow
 async def test_plan_does_not_rescan_the_index_per_split(
     runner: QueryRunner,
     plan: str,
@@ -268,6 +281,8 @@ async def test_plan_does_not_rescan_the_index_per_split(
     )
     # This allows one scan of the table, plus a few blocks for each of the 100 splits.
     assert blocks < 10_000, text
+    # A rescan of a compact PostgreSQL index, or of rows in memory, reads few blocks.
+    assert count_discarded_rows(root) < 20_000, text
 
 
 async def test_merge_does_not_rewrite_the_index_row(runner: QueryRunner) -> None:
