@@ -7,10 +7,11 @@ from typing import Final
 
 import pytest
 
-from proxy.gossip.messages import decode
+from proxy.gossip.dropped_members import DeadMembersByPeer
+from proxy.gossip.messages import GossipMessage, MessageKind, decode
 from proxy.gossip.protocol import GossipProtocol
 from proxy.gossip.settings import GossipLimits
-from proxy.gossip.wire import Digest, MemberId
+from proxy.gossip.wire import Digest, Endpoint, MemberId
 from tests.gossip.mixed_cluster import (
     HOUR,
     INDEXER_KEYS,
@@ -22,6 +23,7 @@ from tests.gossip.mixed_cluster import (
     MixedCluster,
 )
 from tests.gossip.support import (
+    CLUSTER,
     CODEC,
     KEYS,
     ME,
@@ -30,6 +32,7 @@ from tests.gossip.support import (
     ack,
     encode,
     get,
+    live,
     make_live,
     member_id,
     node_delta,
@@ -38,9 +41,11 @@ from tests.gossip.support import (
     send_heartbeats,
     syn,
 )
+from tests.support.optional import present
 
 INDEXER_HOST: Final = 9
 DECLINED: Final = (0, 0, 2**64 - 1)
+STRANGERS: Final[list[Endpoint]] = [("192.0.2.7", port) for port in range(1, 13)]
 
 
 def stop_an_indexer(cluster: MixedCluster, grace: float = QUICKWIT_0_9_GRACE) -> bytes:
@@ -148,6 +153,58 @@ def test_zombie_is_requested_again_after_one_new_heartbeat() -> None:
         assert reply.digest[OTHER.raw] == expected
 
 
+def node_with_a_dead_member() -> GossipProtocol:
+    """Return a node that has the keys of `OTHER`, and has declared it dead at time `MINUTE`."""
+    node = protocol()
+    make_live(node, OTHER)
+    send(node, ack(node_delta(OTHER, KEYS)))
+    node.tick(MINUTE)
+    return node
+
+
+def members_sent_to_a_new_peer(node: GossipProtocol, now: float) -> list[bytes]:
+    return [delta.raw for delta in present(send(node, syn({}), now)).delta]
+
+
+def listing_after_a_tick(node: GossipProtocol, now: float) -> tuple[int, int, int] | None:
+    """Return the entry of `OTHER` in the node's digest, or None if it has been dropped."""
+    node.tick(now)
+    return send_heartbeats(node, now=now).get(OTHER.raw)
+
+
+def test_revived_members_keys_are_sent_to_new_peers_again() -> None:
+    node = node_with_a_dead_member()
+    assert members_sent_to_a_new_peer(node, MINUTE) == []
+    make_live(node, OTHER, now=2 * MINUTE, first=4)
+    assert members_sent_to_a_new_peer(node, 2 * MINUTE + 2) == [OTHER.raw]
+
+
+@pytest.mark.parametrize("minutes", [5, 10], ids=["dead", "zombie"])
+def test_revived_member_can_die_again_and_gets_a_whole_grace_period(minutes: int) -> None:
+    node = node_with_a_dead_member()
+    node.tick(minutes * MINUTE)
+    make_live(node, OTHER, now=minutes * MINUTE, first=4)
+    assert live(node.view(minutes * MINUTE + 2)) == {"me", "other"}
+
+    died_at = (minutes + 1) * MINUTE
+    node.tick(died_at)
+    assert live(node.view(died_at)) == {"me"}
+    assert listing_after_a_tick(node, died_at + 7 * MINUTE) == (6, 0, 3)
+    assert listing_after_a_tick(node, died_at + 8 * MINUTE) is None
+    node.tick(died_at + 14 * MINUTE)
+    assert node.counters["members_forgotten"] == 0
+    node.tick(died_at + 15 * MINUTE)
+    assert node.counters["members_forgotten"] == 1
+
+
+def test_one_new_heartbeat_restarts_a_zombies_grace_period() -> None:
+    node = node_with_a_dead_member()
+    assert listing_after_a_tick(node, 10 * MINUTE) is None
+    send_heartbeats(node, (OTHER, 4), now=10 * MINUTE)
+    assert listing_after_a_tick(node, 17 * MINUTE) == (4, 0, 3)
+    assert listing_after_a_tick(node, 18 * MINUTE) is None
+
+
 def test_peer_that_restarts_at_the_same_address_is_not_told_about_dropped_members() -> None:
     cluster = MixedCluster()
     cluster.start_ours(1)
@@ -181,6 +238,20 @@ def node_that_has_forgotten(members: list[MemberId]) -> GossipProtocol:
 def next_syn_digest(node: GossipProtocol) -> Digest:
     (data,) = (data for to, data in node.tick(HOUR) if to == PEER.endpoint)
     return decode(data, CODEC).digest
+
+
+@pytest.mark.parametrize("kind", [MessageKind.SYN, MessageKind.SYN_ACK], ids=["SYN", "SYN_ACK"])
+def test_syn_declines_the_dropped_members_of_the_peers_latest_digest(kind: MessageKind) -> None:
+    unlisted = member_id("unlisted", host=4)
+    node = node_that_has_forgotten([OTHER, unlisted])
+    for member in (unlisted, OTHER):
+        message = GossipMessage(kind, 0, {member.raw: (1, 0, 5)}, cluster_id=CLUSTER)
+        node.receive(HOUR, encode(message), PEER.endpoint)
+    # An ACK has no digest, so it says nothing about the peer's members.
+    node.receive(HOUR, encode(ack()), PEER.endpoint)
+    digest = next_syn_digest(node)
+    assert digest.keys() == {ME.raw, PEER.raw, OTHER.raw}
+    assert digest[OTHER.raw] == DECLINED
 
 
 def test_peer_is_recognized_on_a_dual_stack_socket() -> None:
@@ -219,3 +290,55 @@ def test_forged_digests_take_limited_memory_and_only_briefly() -> None:
     # Storing every digest would take 60 MB.
     assert during < 20_000_000
     assert after < 1_000_000
+
+
+class TestDeadMembersByPeer:
+    @pytest.fixture
+    def listings(self) -> DeadMembersByPeer:
+        """Listings for a node that gossips every second, and for which only `PEER` is live."""
+        node = protocol()
+        make_live(node, PEER)
+        return DeadMembersByPeer(node.members, gossip_interval=1.0)
+
+    @staticmethod
+    def count_stored(listings: DeadMembersByPeer, peers: list[Endpoint], now: float = 0.0) -> int:
+        """Record a digest of 3 MiB from each peer, of which five fit. Count the stored ones."""
+        digest = {bytes(3 * 1024 * 1024): (1, 0, 1)}
+        for peer in peers:
+            assert len(listings.record_digest(peer, digest, now)) == 1
+        return sum(len(listings.get(peer)) for peer in peers)
+
+    def test_replaced_and_rejected_listings_take_no_room(self, listings: DeadMembersByPeer) -> None:
+        for _ in range(3):
+            assert self.count_stored(listings, STRANGERS) == 5
+
+    def test_emptied_listings_take_no_room(self, listings: DeadMembersByPeer) -> None:
+        self.count_stored(listings, STRANGERS[:5])
+        for peer in STRANGERS[:5]:
+            listings.record_digest(peer, {}, 0.0)
+            assert not listings.get(peer)
+        assert self.count_stored(listings, STRANGERS[5:]) == 5
+
+    def test_forgotten_listings_take_no_room(self, listings: DeadMembersByPeer) -> None:
+        self.count_stored(listings, STRANGERS[:5])
+        listings.forget_stopped_peers(MINUTE)
+        assert self.count_stored(listings, STRANGERS[5:], MINUTE) == 5
+
+    def test_peer_that_is_not_live_is_kept_for_three_intervals(
+        self, listings: DeadMembersByPeer
+    ) -> None:
+        peers = [PEER.endpoint, STRANGERS[0]]
+        self.count_stored(listings, peers, now=10.0)
+        for now, expected in ((12.5, [1, 1]), (13.5, [1, 0])):
+            listings.forget_stopped_peers(now)
+            assert [len(listings.get(peer)) for peer in peers] == expected
+
+    def test_only_dead_members_with_keys_are_stored(self, listings: DeadMembersByPeer) -> None:
+        digest = {
+            PEER.raw: (3, 0, 5),
+            OTHER.raw: (1, 0, 5),
+            member_id("keyless").raw: (1, 0, 0),
+            member_id("declined").raw: DECLINED,
+        }
+        listings.record_digest(PEER.endpoint, digest, 0.0)
+        assert list(listings.get(PEER.endpoint)) == [OTHER.raw]
