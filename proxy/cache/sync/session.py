@@ -31,8 +31,9 @@ from proxy.cache.sync.source import DatabaseSnapshot, SyncSource
 from proxy.cache.sync.verifier import Verifier
 from proxy.postgres.lag import LagReading
 
-# Fractions of one database core. With the sync indexes, the cost of a poll is proportional to the
-# write rate, and the limit is only a safeguard. Without them, every poll reads the whole table.
+# Fractions of one database core. With the index on `update_timestamp`, the cost of a poll is
+# proportional to the write rate, and the limit is only a safeguard. Without it, every poll reads
+# the whole table. The index of staged splits does not count, so it can be rebuilt at any time.
 RECONCILE_CPU_SHARE: Final = 0.01
 INDEXED_POLL_CPU_SHARE: Final = 0.25
 UNINDEXED_POLL_CPU_SHARE: Final = 0.01
@@ -294,7 +295,7 @@ class SyncSession:
     async def _poll_within_budget(self, snapshot: DatabaseSnapshot) -> bool:
         """Poll the splits, and the indexes if they are due. Return False if over budget."""
         self._poll_budget.share = (
-            INDEXED_POLL_CPU_SHARE if snapshot.has_sync_indexes else UNINDEXED_POLL_CPU_SHARE
+            INDEXED_POLL_CPU_SHARE if snapshot.has_timestamp_index else UNINDEXED_POLL_CPU_SHARE
         )
         if self._poll_budget.is_exhausted():
             return False

@@ -41,7 +41,7 @@ from proxy.postgres import read_query
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.heartbeat import Heartbeat
 from proxy.postgres.lag import LagMeter, LagReading
-from proxy.postgres.schema import IS_STAGED, SYNC_INDEXES
+from proxy.postgres.schema import IS_STAGED, UPDATE_TIMESTAMP_INDEX
 from proxy.postgres.server_info import ServerInfo
 from proxy.routing.freshness import is_stale
 
@@ -116,7 +116,7 @@ class DatabaseSnapshot:
         xmin: All transactions with a lower ID have finished.
         xmax: No transaction with this or a higher ID has finished.
         started_at: When the transaction started, in UTC by the server's clock.
-        has_sync_indexes: Whether the indexes that make polling cheap exist and are valid.
+        has_timestamp_index: Whether the index that spares polls a table scan is usable.
     """
 
     incarnation: str
@@ -125,7 +125,7 @@ class DatabaseSnapshot:
     xmin: int
     xmax: int
     started_at: datetime
-    has_sync_indexes: bool
+    has_timestamp_index: bool
 
     def continues(self, earlier: DatabaseSnapshot | None) -> bool:
         """Return whether this is a later snapshot of the same history."""
@@ -243,7 +243,7 @@ class SyncSource:
         await self.connection.execute(undo)
 
     async def _describe_snapshot(self) -> DatabaseSnapshot:
-        (row,) = await self.connection.fetch(_sql("describe_snapshot"), list(SYNC_INDEXES))
+        (row,) = await self.connection.fetch(_sql("describe_snapshot"), UPDATE_TIMESTAMP_INDEX)
         snapshot = DatabaseSnapshot(**row)
         previous = self._latest_snapshot
         if snapshot.incarnation != self.incarnation or not snapshot.continues(previous):

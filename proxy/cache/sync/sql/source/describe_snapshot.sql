@@ -1,4 +1,4 @@
--- Describe the current snapshot. $1: the names of the indexes that make polling cheap.
+-- Describe the current snapshot. $1: the name of the index on `update_timestamp`.
 SELECT
     pg_postmaster_start_time()::text AS incarnation,
     concat_ws(
@@ -11,8 +11,4 @@ SELECT
     pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS xmin,
     pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS xmax,
     now() AT TIME ZONE 'UTC' AS started_at,
-    (
-        SELECT count(*) = cardinality($1::text[])
-        FROM pg_index
-        WHERE indisvalid AND indexrelid = ANY(ARRAY(SELECT to_regclass(unnest($1::text[]))::oid))
-    ) AS has_sync_indexes
+    EXISTS (SELECT FROM pg_index WHERE indisvalid AND indexrelid = to_regclass($1::text)) AS has_timestamp_index
