@@ -184,7 +184,7 @@ async def _run_deferred(
             return DeferredOutcome.ELSEWHERE
         async with _report_build_progress(database, name, on_progress):
             if state is IndexState.INVALID:
-                log.warning("dropping an invalid index", extra={"index": name})
+                log.warning("dropping an invalid or outdated index", extra={"index": name})
                 await connection.execute(f"DROP INDEX CONCURRENTLY IF EXISTS {name}")
             log.info("building index", extra={"index": name})
             await connection.execute(create_statement)

@@ -43,15 +43,23 @@ QUICKWIT_0_9_MIGRATION: Final = 28
 # since the last vacuum. The first test lets nodes of 1.3 use the index.
 IS_STAGED: Final = "(split_state = 'Staged' OR split_state || '' = 'Staged')"
 UPDATE_TIMESTAMP_INDEX: Final = "metastore_proxy_splits_update_timestamp_idx"
-# The statement that creates each index, by name.
+STAGED_INDEX: Final = "metastore_proxy_splits_staged_idx"
+# The statement that creates each index, by name. Primary nodes replace an index that differs, so
+# a new definition needs a new name, or two releases would keep undoing each other's work.
 SYNC_INDEXES: Final = {
     UPDATE_TIMESTAMP_INDEX: (
         f"CREATE INDEX CONCURRENTLY {UPDATE_TIMESTAMP_INDEX} ON splits (update_timestamp)"
     ),
-    "metastore_proxy_splits_staged_idx": (
-        "CREATE INDEX CONCURRENTLY metastore_proxy_splits_staged_idx "
-        f"ON splits (update_timestamp) WHERE {IS_STAGED}"
+    STAGED_INDEX: (
+        f"CREATE INDEX CONCURRENTLY {STAGED_INDEX} ON splits (update_timestamp) WHERE {IS_STAGED}"
     ),
+}
+# A LIKE pattern for each predicate, as the parse tree in `pg_index.indpred`. It leaves out what
+# varies between servers, such as column numbers and the fields that a major version adds.
+_STAGED_BYTES: Final = " ".join(map(str, b"Staged"))
+_PREDICATE_PATTERNS: Final = {
+    UPDATE_TIMESTAMP_INDEX: "",
+    STAGED_INDEX: f"{{BOOLEXPR :boolop or % {_STAGED_BYTES} ]%OPEXPR%OPEXPR% {_STAGED_BYTES} ]%",
 }
 
 
@@ -153,7 +161,11 @@ class MigrationStatus:
 
 
 class IndexState(StrEnum):
-    """The state of a PostgreSQL index. On a standby, a build in progress appears as `INVALID`."""
+    """The state of a PostgreSQL index.
+
+    A sync index with another definition than ours is `INVALID`. On a standby, so is an index that
+    is being built.
+    """
 
     VALID = "valid"
     MISSING = "missing"
@@ -287,8 +299,9 @@ async def read_location(connection: TrackedConnection) -> SchemaLocation:
 
 
 async def read_index_state(connection: TrackedConnection, name: str) -> IndexState:
-    """Return the state of an index, without locking its table."""
-    state = await connection.fetchval(schema_query("index_state"), name)
+    """Return the state of an index on `splits`, without locking that table."""
+    predicate_pattern = _PREDICATE_PATTERNS.get(name)
+    state = await connection.fetchval(schema_query("index_state"), name, predicate_pattern)
     return IndexState.MISSING if state is None else IndexState(state)
 
 

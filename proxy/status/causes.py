@@ -209,8 +209,8 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ProblemCode.SYNC_INDEX_MISSING: Cause(
         title="Cache sync is slow because a database index is missing or invalid.",
         advice=(
-            "Create the sync indexes in the database and schema that the affected node's status "
-            "page names. See docs/postgresql.md#sync-indexes."
+            "Create or replace the sync indexes in the database and schema that the affected "
+            "node's status page names. See docs/postgresql.md#sync-indexes."
         ),
     ),
     ProblemCode.DATABASE_CERTIFICATE_UNVERIFIED: Cause(

@@ -17,7 +17,6 @@ from proxy.proto.quickwit import common_pb2
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.consistency import CACHE, ROLE, SERVED_BY
-from tests.docs.pages import index_replacement_statements
 from tests.e2e.conftest import wait_until_not_ready
 from tests.e2e.searcher import Searcher, service_pool
 from tests.support.cluster import DATABASE, GOSSIP_INTERVAL_MS, Cluster, cluster_with_postgres
@@ -162,9 +161,6 @@ async def test_no_call_fails_during_upgrade_and_rollback(cluster: Cluster) -> No
         LoadGenerator(write, callers=1).running() as writes,
     ):
         await migrate(cluster, CURRENT)
-        async with cluster.pair.primary.connection(DATABASE) as connection:
-            for statement in index_replacement_statements():
-                await connection.execute(statement)
         for release, nodes in ((CURRENT, order), (previous, reversed(order))):
             for node in nodes:
                 log.info("replacing %s with %s", node.node_id, release.source)
