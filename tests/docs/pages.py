@@ -57,14 +57,6 @@ def installation_commands() -> list[str]:
     return re.findall(r".+<<'EOF'\n(?s:.+?)\nEOF|.+", script)
 
 
-def index_replacement_statements() -> list[str]:
-    """Return the statements that replace a sync index of releases before 1.4."""
-    page = ROOT / "docs" / "postgresql.md"
-    (command,) = (block.text for block in blocks(page) if "RENAME TO" in block.text)
-    _, script = command.split("<<'SQL'\n")
-    return re.findall(r"[^;]+;", script)
-
-
 def prose(page: Path) -> str:
     """Return a page's text without its code blocks."""
     return _BLOCK.sub("", page.read_text("utf-8"))

@@ -43,8 +43,6 @@ VALID_NAMES: dict[str, Collection[str]] = {
     r"\bmetastore_proxy_\w+": {
         *SERIES,
         *SYNC_INDEXES,
-        # These exist only while an index from 1.3 is being replaced.
-        *("metastore_proxy_splits_staged_new_idx", "metastore_proxy_splits_staged_old_idx"),
     },
     r"`metastore-proxy ([a-z][a-z-]*)": cli.commands,
     r"(?:^|`)make ([a-z-]+)": MAKE_TARGETS,
@@ -79,14 +77,9 @@ def test_kubernetes_procedure_exists_only_in_its_guide() -> None:
         assert not re.search(r"helm (install|upgrade)|docker build|create secret", text), path
 
 
-def test_deployment_guide_creates_the_same_indexes_as_migrate() -> None:
-    text = " ".join((ROOT / "docs" / "deploy.md").read_text("utf-8").split())
-    # The indexes already exist if `migrate` or a primary node has run.
-    expected = [
-        statement.replace("CONCURRENTLY", "CONCURRENTLY IF NOT EXISTS")
-        for statement in SYNC_INDEXES.values()
-    ]
-    assert re.findall(r"CREATE INDEX [^;]+", text) == expected
+def test_one_page_defines_the_same_indexes_as_migrate() -> None:
+    text = " ".join(word for page in PAGES for word in page.read_text("utf-8").split())
+    assert re.findall(r"CREATE INDEX [^;]+", text) == list(SYNC_INDEXES.values())
 
 
 @pytest.mark.parametrize("pattern", VALID_NAMES)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -11,7 +13,7 @@ from typing import Final
 
 from proxy.cli.demo.processes import child_environment
 from proxy.roles import Role
-from tests.docs.pages import index_replacement_statements, installation_commands
+from tests.docs.pages import ROOT, blocks, installation_commands
 from tests.support.cluster import Cluster, cluster_with_postgres
 from tests.support.endpoints import wait_for_text
 from tests.support.postgres import ScratchDatabase
@@ -24,14 +26,6 @@ INDEXES: Final = [
 LIST_RELATIONS: Final = (
     "SELECT ARRAY(SELECT relname::text FROM pg_class"
     " WHERE relnamespace = 'public'::regnamespace ORDER BY 1)"
-)
-INDEX_OF_1_3: Final = (
-    "CREATE INDEX metastore_proxy_splits_staged_idx"
-    " ON splits (update_timestamp) WHERE split_state = 'Staged'"
-)
-LIST_VALID_INDEXES: Final = (
-    "SELECT ARRAY(SELECT pg_get_indexdef(indexrelid) FROM pg_index"
-    " WHERE indrelid = 'splits'::regclass AND indisvalid ORDER BY 1)"
 )
 # Only the pod's shell has the URI, so the user's own shell must not expand the variable.
 KUBECTL: Final = """
@@ -60,8 +54,19 @@ def start_replica(cluster: Cluster, database: str) -> NodeProcess:
 async def run_in_pod(node: NodeProcess) -> subprocess.CompletedProcess[str]:
     environment = child_environment(node.variables)
     environment["POD_URI"] = environment.pop("QW_METASTORE_READ_REPLICA_URI")
+    return await run_script(KUBECTL + find_command(), environment)
+
+
+async def run_on_host(database: ScratchDatabase) -> subprocess.CompletedProcess[str]:
+    guide = blocks(ROOT / "docs" / "deploy.md")
+    (script,) = (block.text for block in guide if "&& metastore-proxy migrate" in block.text)
+    script = re.sub(r"postgresql://\S+", shlex.quote(database.primary_uri), script)
+    return await run_script(script, child_environment({}))
+
+
+async def run_script(script: str, environment: dict[str, str]) -> subprocess.CompletedProcess[str]:
     environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    command = ["sh", "-c", KUBECTL + find_command()]
+    command = ["sh", "-c", script]
     return await asyncio.to_thread(
         subprocess.run, command, env=environment, capture_output=True, text=True, timeout=60
     )
@@ -99,20 +104,20 @@ async def test_command_changes_nothing_in_another_applications_database(
     assert await fresh_database.value(LIST_RELATIONS) == ["invoices"]
 
 
-async def test_replacement_script_can_be_run_again_after_any_statement(
-    migrated_database: ScratchDatabase,
+async def test_command_for_hosts_creates_the_indexes(migrated_database: ScratchDatabase) -> None:
+    await migrated_database.execute(f"DROP INDEX {', '.join(INDEXES)}")
+    before = await migrated_database.value(LIST_RELATIONS)
+    result = await run_on_host(migrated_database)
+    assert result.returncode == 0, result
+    assert result.stdout.endswith("deferred migrations: applied\n")
+    assert await migrated_database.value(LIST_RELATIONS) == sorted(before + INDEXES)
+
+
+async def test_command_for_hosts_changes_nothing_in_another_applications_database(
+    fresh_database: ScratchDatabase,
 ) -> None:
-    database = migrated_database
-    statements = index_replacement_statements()
-    expected = await database.value(LIST_VALID_INDEXES)
-    for count in range(len(statements)):
-        await database.execute(f"DROP INDEX metastore_proxy_splits_staged_idx; {INDEX_OF_1_3}")
-        async with database.pair.primary.connection(database.name) as connection:
-            for statement in statements[:count]:
-                await connection.execute(statement)
-            # Without this index, replica nodes would warn and slow down their sync.
-            assert f" {INDEXES[0]} " in str(await database.value(LIST_VALID_INDEXES))
-        async with database.pair.primary.connection(database.name) as connection:
-            for statement in statements:
-                await connection.execute(statement)
-        assert await database.value(LIST_VALID_INDEXES) == expected
+    await fresh_database.execute("CREATE TABLE invoices (id int)")
+    result = await run_on_host(fresh_database)
+    assert result.returncode == 1, result
+    assert "tables were never created" in result.stderr
+    assert await fresh_database.value(LIST_RELATIONS) == ["invoices"]
