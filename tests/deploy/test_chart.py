@@ -27,7 +27,7 @@ from tests.deploy.helm import (
     render,
 )
 from tests.deploy.values_schema import CHART
-from tests.docs.pages import KUBERNETES_PAGES, PAGES, ROOT, blocks, installation_commands
+from tests.docs.pages import KUBERNETES_PAGES, ROOT, blocks, installation_commands
 
 pytestmark = pytest.mark.slow
 
@@ -501,13 +501,6 @@ def test_user_and_volume_group_under_an_umbrella_chart(
     stateful_set = find_manifest(list(YAML(typ="safe").load_all(result.stdout)), "StatefulSet")
     actual = pod_spec(stateful_set)["securityContext"]
     assert {key: actual[key] for key in ("runAsUser", "fsGroup") if key in actual} == expected
-
-
-def test_documented_commands_keep_the_version_of_quickwit() -> None:
-    text = "".join(block.text for page in PAGES for block in blocks(page)).replace("\\\n", "")
-    commands = re.findall(r"helm upgrade quickwit .*", text)
-    assert commands
-    assert [command for command in commands if "--version" not in command] == []
 
 
 def test_long_first_load_does_not_fail_the_rollout() -> None:

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
+import shlex
 import subprocess
+import tempfile
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 from proxy import __version__
-from tests.docs.pages import KUBERNETES_GUIDE, ROOT, blocks, installation_commands
+from tests.deploy.values_schema import CHART
+from tests.docs.pages import KUBERNETES_GUIDE, ROOT, blocks, installation_commands, prose
 from tests.kubernetes.cluster import (
     CONTEXT_VARIABLE,
     PROXY_IMAGE,
     QUICKWIT_CHART,
+    QUICKWIT_IMAGE,
     TIMEOUT_SECONDS,
     CommandError,
     Namespace,
@@ -41,8 +47,40 @@ def _fill_in_uri(command: str, database: str) -> str:
     return command.replace("DATABASE", database).replace("@replica:", "@standby:")
 
 
-def _with_local_chart(command: str) -> str:
-    return command.replace("quickwit --repo https://helm.quickwit.io", QUICKWIT_CHART)
+def searcher_values(*, is_on: bool) -> str:
+    """Return a copy of read-replica.yaml, edited as the guide says."""
+    text = (CHART.parent / "quickwit" / "read-replica.yaml").read_text("utf-8")
+    text, count = re.subn(r"(?m)^( +image:) .*", rf"\1 {QUICKWIT_IMAGE}", text)
+    assert count == 1
+    return text if is_on else text.replace('value: "true"', 'value: "false"')
+
+
+def save_values_command(file: Path) -> str:
+    """Return the guide's command for someone who has no values file."""
+    (command,) = re.findall(r"`([^`\n]*helm get values [^`\n]*)`", prose(KUBERNETES_GUIDE))
+    return command.replace("~/quickwit-values.yaml", shlex.quote(str(file)))
+
+
+def upgrade_command(chart: str | Path, version: str, values: Path, copy: Path) -> str:
+    """Return the command of step 4, with its placeholders filled in."""
+    command = installation_commands()[4]
+    arguments = {"CHART": chart, "VERSION": version, "VALUES": values, "COPY": copy}
+    for name, value in arguments.items():
+        assert f"YOUR_{name}" in command
+        command = command.replace(f"YOUR_{name}", shlex.quote(str(value)))
+    return command
+
+
+def preview_script(command: str) -> str:
+    """Return the guide's preview of an upgrade, as a Bash script that fails only if Helm does."""
+    script = _find_in_guide("YOUR_COMMAND").replace("YOUR_COMMAND", command)
+    return f'{script} || [ -n "$new" ]'
+
+
+def changed_lines(preview: str, sign: str) -> list[str]:
+    """Return the lines that a preview adds (`+`) or removes (`-`), except for blank ones."""
+    lines = (line[1:].strip() for line in preview.splitlines()[2:] if line.startswith(sign))
+    return list(filter(None, lines))
 
 
 @dataclass(frozen=True)
@@ -77,17 +115,17 @@ class QuickStart:
         """Follow step 3, and return the output."""
         return self._run(installation_commands()[3])
 
-    def turn_setting_on(self) -> None:
-        """Follow step 4."""
-        self._upgrade_quickwit(installation_commands()[4])
+    def turn_setting_on(self) -> str:
+        """Follow step 4, and return its preview."""
+        return self._deploy_quickwit(is_on=True)
 
-    def turn_setting_off(self) -> None:
-        """Follow the Kubernetes guide."""
-        self._upgrade_quickwit(_find_in_guide("value=false"))
+    def turn_setting_off(self) -> str:
+        """Follow the Kubernetes guide, and return the preview."""
+        return self._deploy_quickwit(is_on=False)
 
     def turn_setting_off_without_waiting(self) -> None:
         """Follow the Kubernetes guide's first step for unready searchers."""
-        self._run(_with_local_chart(_find_in_guide("value=false")).replace(" --wait", ""))
+        self._deploy_quickwit(is_on=False, wait=False)
 
     def delete_searchers(self) -> None:
         """Follow the Kubernetes guide's second step for unready searchers."""
@@ -100,7 +138,7 @@ class QuickStart:
         output = self._run(
             command.replace("namespaces/quickwit", f"namespaces/{self.namespace.name}")
         )
-        _, value = output.split(":")
+        _, value = output.splitlines()[-1].split(":")
         return {"true": True, "false": False}[value.strip()]
 
     def store_new_uris(self) -> None:
@@ -123,11 +161,24 @@ class QuickStart:
         """Follow step 5, and return the output."""
         return self._run(installation_commands()[5])
 
-    def _upgrade_quickwit(self, command: str) -> None:
-        self._run(f"{_with_local_chart(command)} --timeout={TIMEOUT_SECONDS}s")
-        self.namespace.wait_for_rollouts()
+    def _deploy_quickwit(self, *, is_on: bool, wait: bool = True) -> str:
+        """Deploy the installed chart with the release's values and a copy of read-replica.yaml."""
+        metadata = json.loads(self.namespace.helm("get", "metadata", "quickwit", "--output=json"))
+        with tempfile.TemporaryDirectory() as directory:
+            values = Path(directory, "values.yaml")
+            self._run(save_values_command(values))
+            copy = Path(directory, "read-replica.yaml")
+            copy.write_text(searcher_values(is_on=is_on), "utf-8")
+            command = upgrade_command(QUICKWIT_CHART, metadata["version"], values, copy)
+            if not wait:
+                command = command.replace(" --wait", "")
+            preview = self._run(preview_script(command), shell="bash")
+            self._run(f"{command} --timeout={TIMEOUT_SECONDS}s")
+        if wait:
+            self.namespace.wait_for_rollouts()
+        return preview
 
-    def _run(self, command: str) -> str:
+    def _run(self, command: str, shell: str = "/bin/sh") -> str:
         context = os.environ[CONTEXT_VARIABLE]
         command = command.replace("-n quickwit", f"-n {self.namespace.name}")
         functions = (
@@ -136,7 +187,7 @@ class QuickStart:
         )
         script = "\n".join([*functions, command])
         result = subprocess.run(
-            ["/bin/sh", "-ec", script], cwd=ROOT, capture_output=True, text=True, check=False
+            [shell, "-ec", script], cwd=ROOT, capture_output=True, text=True, check=False
         )
         if result.returncode != 0:
             raise CommandError(f"{command}: {result.stdout}{result.stderr}")

@@ -8,7 +8,6 @@ from __future__ import annotations
 import itertools
 import json
 import re
-import subprocess
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -19,9 +18,7 @@ import pytest
 
 from proxy import __version__
 from tests.deploy.helm import Values, pod_spec
-from tests.docs.pages import KUBERNETES_PAGES
 from tests.kubernetes.cluster import (
-    QUICKWIT_CHART,
     QUICKWIT_IMAGE,
     TIMEOUT_SECONDS,
     CommandError,
@@ -35,7 +32,7 @@ from tests.kubernetes.installation import (
     index_config,
     recipe,
 )
-from tests.kubernetes.quick_start import QuickStart
+from tests.kubernetes.quick_start import QuickStart, changed_lines
 from tests.kubernetes.runbook import Runbook
 from tests.support import client_load
 
@@ -159,14 +156,6 @@ def test_first_install_after_quickwit_without_metastore(second: Installation) ->
     second.proxy.upgrade({"metastore": {"enabled": False}, "heartbeat": {"enabled": True}})
 
 
-def test_documented_upgrade_finds_the_installed_version(starting_main: Installation) -> None:
-    text = "".join(page.read_text("utf-8") for page in KUBERNETES_PAGES)
-    (script,) = set(re.findall(r"helm get metadata quickwit -n quickwit \| (.+)\)", text))
-    metadata = starting_main.namespace.helm("get", "metadata", "quickwit")
-    version = subprocess.check_output(["/bin/sh", "-c", script], input=metadata, text=True)
-    assert f"version: {version.strip()}" in run("helm", "show", "chart", QUICKWIT_CHART).split("\n")
-
-
 def test_first_install_on_the_wrong_database_fails(main: Installation) -> None:
     with main.phase("installation on the wrong database"):
         with pytest.raises(CommandError, match="helm install"):
@@ -228,7 +217,8 @@ def test_installing_and_turning_the_setting_off_restart_only_the_searchers(
             assert "no searcher has used a replica node yet" in status
 
         with main.phase("turning the setting on (the searchers restart)", may_fail=True):
-            quick_start.turn_setting_on()
+            preview = quick_start.turn_setting_on()
+        assert changed_lines(preview, "-") == ['args: ["run", "--service", "searcher"]']
         status = quick_start.check_status()
         assert "Searches are served by 2 replica nodes" in status
         assert MISSING_INDEX_WARNING not in status
@@ -239,7 +229,9 @@ def test_installing_and_turning_the_setting_off_restart_only_the_searchers(
         wait_until_healthy(main)
 
         with main.phase("turning the setting off (the searchers restart)", may_fail=True):
-            quick_start.turn_setting_off()
+            preview = quick_start.turn_setting_off()
+        assert changed_lines(preview, "-") == ['value: "true"']
+        assert changed_lines(preview, "+") == ['value: "false"']
         check_setting(main, is_on=False)
 
 
@@ -296,7 +288,7 @@ def test_installing_next_to_the_placeholder_of_1_3(main: Installation) -> None:
         with main.phase("turning the setting on again (the searchers restart)", may_fail=True):
             quick_start.turn_setting_on()
         check_setting(main, is_on=True)
-    # The guide adds the file, with the searchers' image, to the values of later upgrades.
+    # As in the guide, later upgrades keep the file, with the searchers' image.
     image = f"--set-string=searcher.initContainers[0].image={QUICKWIT_IMAGE}"
     main.quickwit.flags = [recipe("read-replica"), image]
     wait_until_healthy(main)

@@ -4,9 +4,9 @@
 # All of Quickwit's pods share one config, and restart when it changes. An init container therefore makes
 # a copy of that config with `searcher.use_metastore_read_replica`, and the searcher starts with the copy.
 #
-# Helm replaces lists instead of merging them, so pass this file after your own values. If those set
-# `searcher.args`, `searcher.initContainers`, `configLocation` or `securityContext`, first adapt this
-# file, as described under "Install" in docs/kubernetes.md.
+# Add a copy of this file to the way that you already deploy Quickwit, after your own values. Helm replaces
+# lists instead of merging them, so first adapt the copy, as described under "Install" in docs/kubernetes.md.
+# If Quickwit's chart is a dependency of yours, nest the contents under the dependency's name or alias.
 #
 # If the chart has a read-only metastore of its own, leave it off. Searchers would use those nodes too,
 # and they have no cache or lag check.
@@ -17,7 +17,7 @@ searcher:
   args: [run, --service, searcher, --config, /dev/shm/read-replica$(QW_CONFIG)]
   initContainers:
     - name: read-replica-config
-      # Use the searchers' own image, which the cluster already pulls. The script needs only sh and awk.
+      # Use the searchers' own image, and update the two together. The script needs only sh and awk.
       image: quickwit/quickwit:v0.9.0
       imagePullPolicy: IfNotPresent
       env:
