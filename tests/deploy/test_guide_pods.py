@@ -86,7 +86,7 @@ def replica_workload(values: Values) -> Manifest:
 
 def recovery_pod(workload: Manifest, directory: Path) -> Manifest:
     (directory / "workload.json").write_text(json.dumps(workload))
-    return create_from_guide("pod/restore", directory)
+    return create_from_guide("pod/metastore-proxy-restore", directory)
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)

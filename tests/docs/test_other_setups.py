@@ -3,15 +3,52 @@
 from __future__ import annotations
 
 import re
+import stat
+import subprocess
+from pathlib import Path
 from typing import Final
 
-from tests.docs.pages import PAGES, ROOT
+import pytest
+
+from tests.docs.pages import PAGES, ROOT, blocks
 
 TEXTS: Final = {
     path: path.read_text("utf-8").replace("\\\n", "")
     for path in (*PAGES, *(ROOT / "config").rglob("*"))
     if path.suffix in (".md", ".txt", ".yaml")
 }
+PROGRAMS: Final = ("apt", "initdb", "kubectl", "metastore-proxy", "pg_dump", "pg_isready", "psql")
+TLS_PARAMETERS: Final = "?sslmode=verify-full&sslrootcert=/ca.crt"
+
+
+def find_block(text: str) -> str:
+    (script,) = (block.text for page in PAGES for block in blocks(page) if text in block.text)
+    return script
+
+
+def record_calls(script: str, directory: Path, **stubs: str) -> list[str]:
+    """Run a script like a pasted block, which continues after an error, and return its calls.
+
+    Args:
+        stubs: What a program does. By default, it succeeds without output.
+    """
+    calls = directory / "calls"
+    calls.write_text("")
+    for name in {*PROGRAMS, *stubs}:
+        program = directory / name
+        program.write_text(f'#!/bin/sh\necho "{name} $*" >> "{calls}"\n{stubs.get(name, "")}\n')
+        program.chmod(0o755)
+    environment = {"HOME": str(directory), "PATH": f"{directory}:/usr/bin:/bin"}
+    subprocess.run(
+        ["bash", "-c", script],
+        cwd=directory,
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        umask=0o022,
+        check=False,
+        timeout=60,
+    )
+    return calls.read_text().splitlines()
 
 
 def test_only_the_reader_chooses_the_chart_of_quickwits_release() -> None:
@@ -21,3 +58,44 @@ def test_only_the_reader_chooses_the_chart_of_quickwits_release() -> None:
     assert command.startswith("helm upgrade quickwit YOUR_CHART --version YOUR_VERSION ")
     assert re.findall(r"-f (\S+)", command) == ["YOUR_VALUES", "YOUR_COPY"]
     assert "--install" not in command
+
+
+def test_selectors_name_one_release(tmp_path: Path) -> None:
+    """A namespace can hold a second Quickwit, and other charts use the same components' names."""
+    scripts = [
+        block.text
+        for page in PAGES
+        for block in blocks(page)
+        if re.search("kubectl .* -l ", block.text)
+    ]
+    calls = [call for script in scripts for call in record_calls(script, tmp_path)]
+    selectors = re.findall(r" -l (\S+)", "\n".join(calls))
+    assert len(selectors) >= len(scripts) > 0
+    for selector in selectors:
+        labels = set(selector.replace("app.kubernetes.io/", "").split(","))
+        is_ours = "instance=metastore-proxy" in labels
+        assert is_ours or {"name=quickwit", "instance=quickwit"} <= labels, selector
+
+
+@pytest.mark.parametrize("failing", ["scale", "delete", "nothing"])
+def test_indexers_are_killed_only_once_the_control_plane_has_stopped(
+    tmp_path: Path, failing: str
+) -> None:
+    kubectl = f'[ "$3" != {failing} ] && echo pod/indexer'
+    calls = record_calls(find_block("kill -INT"), tmp_path, kubectl=kubectl)
+    assert any("kill" in call for call in calls) == (failing == "nothing")
+
+
+def test_recovery_empties_the_database_of_a_uri_with_parameters(tmp_path: Path) -> None:
+    """Unquoted, the `&` would leave an earlier value of the variable in place."""
+    script = find_block('--file="damaged').replace(":5432/quickwit", f"/quickwit{TLS_PARAMETERS}")
+    calls = record_calls(f"export QW_METASTORE_URI=earlier\n{script}", tmp_path)
+    assert [TLS_PARAMETERS in call for call in calls] == [True, True]
+
+
+@pytest.mark.parametrize("text", ["DELETE FROM indexes", "comm -23"])
+def test_psql_does_not_fall_back_to_the_default_database(tmp_path: Path, text: str) -> None:
+    script = find_block(text)
+    for prefix, expected in (("", []), ("QW_METASTORE_URI=uri\n", ["psql"])):
+        calls = record_calls(prefix + script, tmp_path, aws="")
+        assert [call.split()[0] for call in calls if not call.startswith("aws")] == expected

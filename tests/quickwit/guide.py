@@ -29,8 +29,8 @@ TIMEOUT_SECONDS: Final = 240
 # As in the guide.
 FLUSH_AFTER_SECONDS: Final = 10
 RESTART_AFTER_SECONDS: Final = 60
-DOCUMENTED_URI: Final = "postgresql://quickwit:secret@primary:5432/quickwit"
-DOCUMENTED_REPLICA_URI: Final = "postgresql://quickwit:secret@replica:5432,primary:5432/quickwit"
+DOCUMENTED_URI: Final = "'postgresql://quickwit:secret@primary:5432/quickwit'"
+DOCUMENTED_REPLICA_URI: Final = "'postgresql://quickwit:secret@replica:5432,primary:5432/quickwit'"
 # Imitates `aws s3 ls` for `file://` URIs.
 LOCAL_AWS: Final = 'ls -l "${3#file://}" 2> /dev/null || exit 1'
 CLEANUP_SCRIPT: Final = "config/recovery/remove-missing-splits.sh"
