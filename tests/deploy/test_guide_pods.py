@@ -147,7 +147,7 @@ def test_upgrade_from_0_8_uses_the_charts_job(tmp_path: Path) -> None:
     (tmp_path / "values.yaml").write_text(json.dumps(ENVIRONMENT))
     job = create_from_guide("templates/migration.yaml", tmp_path)
 
-    migration = {"enabled": True, "database": {"uriSecret": {"name": "migration"}}}
+    migration = {"enabled": True, "database": {"uriSecret": {"name": "metastore-proxy-migration"}}}
     values = ENVIRONMENT | {"metastore": {"enabled": True, "migration": migration}}
     expected = find_manifest(render(values), "Job")
     container = main_container(expected) | {"args": ["migrate", "--upgrade-from-0.8"]}

@@ -62,8 +62,9 @@ async def test_readme_shows_all_three_parts_of_the_routing_rule() -> None:
     served_by = re.compile(r"served by (\S+), route (\w+)")
     assert served_by.findall((ROOT / "README.md").read_text("utf-8")) == routes
     wait = "until curl -s localhost:7380 | grep '^No problems detected'; do sleep 0.2; done"
-    # Job numbers are valid only within one shell.
-    session = replace(start, text="\n".join(["export USES_JOBS=1", start.text, wait, calls.text]))
+    # The blocks share one shell, which already has a job of its own.
+    steps = ["export USES_JOBS=1", "sleep 60 & other=$!", start.text, wait, calls.text]
+    session = replace(start, text="\n".join([*steps, "kill $other"]))
     async with documentation_sandbox() as machine:
         await machine.create_database("trial")
         assert served_by.findall(await machine.run(session)) == routes

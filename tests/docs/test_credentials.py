@@ -47,6 +47,14 @@ def test_secrets_reach_pods_only_through_standard_input_or_a_secret() -> None:
         assert not list(exposed_secrets(path.read_text("utf-8"))), path
 
 
+def test_kubectl_receives_a_secrets_contents_on_standard_input() -> None:
+    """Other users of the machine can read its arguments."""
+    text = "".join(page.read_text("utf-8") for page in GUIDES).replace("\\\n", "")
+    commands = re.findall(r"kubectl .*(?:create|patch) secret .*", text)
+    assert commands
+    assert [command for command in commands if not command.endswith("=/dev/stdin <<'EOF'")] == []
+
+
 def test_guides_start_pods_only_from_the_charts_templates() -> None:
     """`kubectl run` would lack the security context, volumes and pull secrets."""
     for page in GUIDES:

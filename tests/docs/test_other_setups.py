@@ -99,3 +99,32 @@ def test_psql_does_not_fall_back_to_the_default_database(tmp_path: Path, text: s
     for prefix, expected in (("", []), ("QW_METASTORE_URI=uri\n", ["psql"])):
         calls = record_calls(prefix + script, tmp_path, aws="")
         assert [call.split()[0] for call in calls if not call.startswith("aws")] == expected
+
+
+@pytest.mark.parametrize("status", [0, 1])
+def test_upgrade_from_0_8_needs_a_private_backup(tmp_path: Path, status: int) -> None:
+    """pg_dump refuses a newer server, and the migration cannot be undone."""
+    script = find_block("migrate --upgrade-from-0.8")
+    calls = record_calls(script, tmp_path, pg_dump=f'touch "$3"; exit {status}')
+    assert any("migrate" in call for call in calls) == (status == 0)
+    (dump,) = tmp_path.glob("*.dump")
+    assert stat.S_IMODE(dump.stat().st_mode) == 0o600
+
+
+@pytest.mark.parametrize("has_server", [False, True])
+def test_new_primary_leaves_an_existing_server_alone(tmp_path: Path, has_server: bool) -> None:
+    if has_server:
+        (tmp_path / "postgresql").mkdir()
+        (tmp_path / "running").touch()
+    script = find_block("apt install").replace("/etc/", "./").partition("export PATH")[0]
+    script += find_block("initdb")
+    stubs = dict.fromkeys(("install", "service", "su"), "")
+    calls = record_calls(script, tmp_path, pg_isready="ls running", postgres="> running", **stubs)
+    for program in ("service", "psql"):
+        assert any(call.startswith(program) for call in calls) != has_server
+
+
+def test_search_only_trial_changes_no_existing_release() -> None:
+    text = TEXTS[ROOT / "docs" / "kubernetes-search-only.md"]
+    assert set(re.findall(r"^helm (\w+)", text, re.MULTILINE)) == {"install", "test"}
+    assert "-f values.yaml" not in text, "that file has the production release's values"
