@@ -128,3 +128,8 @@ def test_search_only_trial_changes_no_existing_release() -> None:
     text = TEXTS[ROOT / "docs" / "kubernetes-search-only.md"]
     assert set(re.findall(r"^helm (\w+)", text, re.MULTILINE)) == {"install", "test"}
     assert "-f values.yaml" not in text, "that file has the production release's values"
+
+
+def test_example_delete_task_matches_no_document() -> None:
+    """Quickwit uses a task's time range only to skip splits, and then deletes every match."""
+    assert re.findall("query_ast='(.*)'", find_block("DeleteQuery(")) == ['{"type": "match_none"}']
