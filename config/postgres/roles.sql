@@ -14,7 +14,8 @@
 --     psql -h primary -d postgres -f roles.sql
 --
 -- The script never revokes privileges; see revoke_public.sql for that. Rerunning it only updates the
--- passwords whose variables are set. All databases of a server share these roles and their passwords.
+-- passwords whose variables are set. All databases of a server share these roles and their passwords,
+-- so leave those variables unset for a second metastore.
 -- The roles get access to all of the owner's tables in the schema, including those of other applications.
 --
 -- If Quickwit already runs, set these to the database and the user of its `metastore_uri`:
@@ -185,6 +186,7 @@ SELECT FROM set_config('metastore_proxy.passwords', json_build_object(
     :'owner', CASE WHEN :'manages_owner' THEN :'owner_password' END
 )::text, false)
 \gset
+SET LOCAL metastore_proxy.database = :'database';
 DO $$
 DECLARE
     login record;
@@ -192,6 +194,14 @@ BEGIN
     FOR login IN
         SELECT * FROM json_each_text(current_setting('metastore_proxy.passwords')::json) WHERE value <> ''
     LOOP
+        -- A new password would lock out the nodes of the metastore that already uses this role.
+        IF (
+            SELECT bool_and(datname <> current_setting('metastore_proxy.database'))
+            FROM pg_shdepend JOIN pg_database ON classid = 'pg_database'::regclass AND objid = pg_database.oid
+            WHERE refobjid = quote_ident(login.key)::regrole
+        ) THEN
+            RAISE EXCEPTION 'another database uses "%": unset its password variable to share the role', login.key;
+        END IF;
         EXECUTE format('ALTER ROLE %I PASSWORD %L', login.key, login.value);
     END LOOP;
 EXCEPTION WHEN OTHERS OR query_canceled THEN

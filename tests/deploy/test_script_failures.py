@@ -8,7 +8,7 @@ from typing import Final
 import asyncpg
 import pytest
 
-from tests.deploy.roles import PASSWORDS, READ_ONLY, ScriptError, run_script
+from tests.deploy.roles import PASSWORDS, READ_ONLY, READ_WRITE, ScriptError, run_script
 from tests.support.postgres import Credentials, ScratchDatabase, create_schema
 from tests.support.processes import PostgresPair
 
@@ -101,6 +101,28 @@ async def test_missing_privilege_leaves_nothing_behind(
     with pytest.raises(ScriptError):
         await run_script(database.pair, "roles.sql", target, OWNER, **variables)
     assert await database.value(CATALOGS) == before
+
+
+@pytest.mark.parametrize("variable", ["READ_ONLY_PASSWORD", "READ_WRITE_PASSWORD"])
+async def test_second_metastore_does_not_change_the_passwords_of_the_first(
+    database: ScratchDatabase, variable: str
+) -> None:
+    pair = database.pair
+    await run_script(pair, "roles.sql", database.name, **VARIABLES)
+    shared = VARIABLES | dict.fromkeys(PASSWORDS, "")
+    changed = shared | {variable: "changed"}
+    before = await database.value(CATALOGS)
+    with pytest.raises(ScriptError, match="another database uses"):
+        await run_script(pair, "roles.sql", "new", **changed)
+    assert await database.value(CATALOGS) == before
+
+    await run_script(pair, "roles.sql", "new", **shared)
+    for login in (READ_ONLY, READ_WRITE):
+        for name in (database.name, "new"):
+            uri = pair.primary_uri(name, user=login.user, password=login.password)
+            await (await asyncpg.connect(uri)).close()
+    # Once the roles are shared on purpose, their passwords can be rotated.
+    await run_script(pair, "roles.sql", "new", **changed)
 
 
 async def test_revoke_fails_unless_it_keeps_other_users_out(database: ScratchDatabase) -> None:
