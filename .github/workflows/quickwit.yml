@@ -1,5 +1,5 @@
 # Tests compatibility with an unmodified Quickwit binary from the official image. The weekly run
-# adds `edge`, to detect protocol and schema changes before they are released.
+# adds `latest`, which users upgrade to, and `edge`, to detect protocol and schema changes early.
 name: Quickwit
 on:
   push:
@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tag: ${{ fromJSON(github.event_name == 'schedule' && '["0.9.0", "edge"]' || '["0.9.0"]') }}
+        tag: ${{ fromJSON(github.event_name == 'schedule' && '["0.9.0", "latest", "edge"]' || '["0.9.0"]') }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
