@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 import stat
 import subprocess
@@ -191,6 +192,15 @@ def test_turning_off_the_metastore_changes_only_its_deployment(
     text = (CHART.parent / "quickwit" / "without-metastore.yaml").read_text("utf-8")
     objects = user.apply(user.command(text))
     assert differences(installed, objects) == {"Deployment/quickwit-metastore"}
+
+
+@pytest.mark.parametrize("layout", ["edited without values"])
+def test_removing_the_only_values_needs_a_reset(user: User, installed: dict[str, Manifest]) -> None:
+    command = user.command(searcher_values(is_on=True))
+    turned_on = user.apply(command)
+    without_copy = command.replace(f" -f {shlex.quote(str(user.home / 'copy.yaml'))}", "")
+    assert user.apply(without_copy) == turned_on
+    assert user.apply(f"{without_copy} --reset-values") == installed
 
 
 @pytest.mark.parametrize("layout", ["wrapping"])
