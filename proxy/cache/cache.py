@@ -460,6 +460,11 @@ class Cache:
                         log.info("moving cache sync to another server")
                         return
                     await asyncio.sleep(next_poll_at - self._clock.monotonic())
+        except DRIVER_ERRORS as error:
+            if source.connection.is_retired:
+                # A load can take longer than a retired connection may stay open.
+                raise ReconciliationNeededError("the node has left the server") from error
+            raise
         finally:
             self._session = None
             # This may no longer be the connection that the session started with.

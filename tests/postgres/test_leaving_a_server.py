@@ -360,10 +360,18 @@ async def test_background_task_that_never_renews_its_connection_loses_it(
         await until(is_closed_despite_use)
 
 
-async def test_moves_do_not_interrupt_sync(
-    migrated_database: ScratchDatabase, set_timeout: SetTimeout, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(
+    ("timeout", "event"),
+    [(NEVER_SECONDS, "moving cache sync to another server"), (0.0, "reconciling the cache")],
+    ids=["sync renews its connection", "sync is too late"],
+)
+async def test_move_is_no_failure_of_sync(
+    migrated_database: ScratchDatabase,
+    set_timeout: SetTimeout,
+    caplog: pytest.LogCaptureFixture,
+    timeout: float,
+    event: str,
 ) -> None:
-    set_timeout(NEVER_SECONDS)
     caplog.set_level(logging.INFO)
     await migrated_database.pair.wait_caught_up()
     async with (
@@ -380,10 +388,13 @@ async def test_moves_do_not_interrupt_sync(
                 has_moved = not any(connection.has_expired for connection in connections)
                 return has_moved and present(upstream.cache).status.is_syncing
 
-            for move in (reader.move_to_standby, reader.move_to_primary, reader.move_to_standby):
-                await move()
-                await until(is_settled)
-    assert "moving cache sync to another server" in caplog.text
+            set_timeout(NEVER_SECONDS)
+            await reader.move_to_standby()
+            await until(is_settled)
+            caplog.clear()
+            set_timeout(timeout)
+            await reader.move_to_primary()
+            await until(lambda: event in caplog.text and is_settled())
     assert "cache sync failed" not in caplog.text
 
 
