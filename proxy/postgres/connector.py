@@ -163,8 +163,10 @@ class Connector:
         dial = partial(self._dial, application_name, command_timeout)
         try:
             server, connection = await self._log_in(dial, reselect=reselect)
+            self._has_seen_standby |= server.info.in_recovery
+            keeps_up = self._is_standby_that_keeps_up(server)
+            self._standby_host = server.host_index if keeps_up else None
             # Do this before the next await, during which another server may be selected.
-            self._record_role(server)
             self._leave_obsolete(server)
             self._connections = self.open_connections | {connection: server}
             if server.info.backend_pid != connection.get_server_pid():
@@ -286,14 +288,16 @@ class Connector:
     async def _log_in(
         self, dial: Dial, *, reselect: bool
     ) -> tuple[DatabaseServer, TrackedConnection]:
-        """Connect, and try again if a host that has just led to a standby leads to a primary.
+        """Connect, and try again if a host that led to a standby that keeps up leads elsewhere.
 
         An address can alternate between a primary and its standbys. Each periodic login could then
         reach a standby and retire a connection, whose replacement would always reach the primary.
+        A reader without any connection has probably lost its standby, and takes what it gets.
         """
         server, connection = await self.selector.connect(dial, reselect=reselect)
         for _ in range(ATTEMPTS_PER_ADDRESS - 1):
-            if server.info.in_recovery or server.host_index != self._standby_host:
+            expects_standby = server.host_index == self._standby_host and self.open_connections
+            if not expects_standby or self._is_standby_that_keeps_up(server):
                 break
             connection.terminate()
             server, connection = await self.selector.connect(dial)
@@ -342,24 +346,20 @@ class Connector:
             connection.terminate()
             raise LoginRefusedError(f"a proxy dropped the settings {dropped}: {POOLER_HINT}")
 
-    def _record_role(self, server: DatabaseServer) -> None:
-        """Remember whether a reader's login has reached a standby, and whether that keeps up."""
-        is_standby = self._read_only and server.info.in_recovery
-        self._has_seen_standby |= is_standby
-        self._standby_host = server.host_index if is_standby and self._keeps_up(server) else None
-
-    def _keeps_up(self, standby: DatabaseServer) -> bool:
-        """Return whether connections to a standby would not just move to the fresher primary.
+    def _is_standby_that_keeps_up(self, server: DatabaseServer) -> bool:
+        """Return whether a reader's connections to a server would not move to a fresher primary.
 
         If the heartbeat has stopped, a primary lags too. It has no lag unless a connection says so.
         """
+        if not self._read_only or not server.info.in_recovery:
+            return False
         measured = [
             connection.freshness
-            for connection, server in self.open_connections.items()
-            if self._is_primary(server)
+            for connection, other in self.open_connections.items()
+            if self._is_primary(other)
         ]
         primaries = measured or [Freshness(time.monotonic(), LagSource.HEARTBEAT)]
-        return not any(self._meter.is_fresher(primary, standby.freshness) for primary in primaries)
+        return not any(self._meter.is_fresher(primary, server.freshness) for primary in primaries)
 
     def _leave_obsolete(self, selected: DatabaseServer | None) -> None:
         """Leave the servers that an attempt, which selected this server, has made obsolete."""

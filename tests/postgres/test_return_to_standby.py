@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 
 import pytest
 from msgspec.structs import replace
@@ -16,7 +16,14 @@ from proxy.postgres import Database, QueryRunner, connector
 from proxy.postgres.lag import LagMeter
 from proxy.problems import ProblemCode
 from proxy.roles import Role
-from tests.postgres.support import Network, join_hosts, opened, paused_replay, reads_in_progress
+from tests.postgres.support import (
+    Network,
+    database_at,
+    join_hosts,
+    opened,
+    paused_replay,
+    reads_in_progress,
+)
 from tests.replication.support import (
     WRITER,
     monitoring,
@@ -232,6 +239,45 @@ async def test_address_that_alternates_with_a_lagging_standby_still_leads_to_the
             return not await QueryRunner(database).fetchval("SELECT pg_is_in_recovery()")
 
         await until(reads_from_primary)
+
+
+@pytest.mark.usefixtures("no_periodic_logins")
+async def test_return_to_a_standby_skips_its_lagging_sibling(dedicated_pair: PostgresPair) -> None:
+    """A connection to the sibling would move back to the primary, and start the return over."""
+    pair = dedicated_pair
+    await create_schema(pair.primary_uri())
+    healthy = await pair.add_standby()
+    async with monitoring(Role.METASTORE, pair.primary_uri()) as (_, writer):
+        await until(lambda: writer.report.heartbeat_at)
+    await pair.primary.execute(BACKDATE_HEARTBEAT)
+    async with (
+        paused_replay(pair),
+        monitoring(Role.METASTORE, pair.primary_uri()),
+        Network(healthy.uri(), pair.standby_uri(), pair.primary_uri()).run() as address,
+    ):
+        await healthy.wait_until(
+            "SELECT bool_or((value::json->>'at')::float > extract(epoch FROM now()) - 1) FROM kv"
+        )
+        database = database_at(f"{address.uri}?sslmode=disable", read_only=True)
+        with ExitStack() as stack:
+            for _ in range(2):
+                connection = await database.connect()
+                stack.callback(connection.terminate)
+                assert await connection.fetchval("SHOW port") == str(healthy.port)
+
+
+@pytest.mark.usefixtures("no_periodic_logins")
+async def test_reader_that_has_lost_its_standby_takes_the_first_login_to_the_primary(
+    migrated_database: ScratchDatabase,
+) -> None:
+    """Each login can take seconds, during which the node could serve nothing."""
+    await migrated_database.pair.wait_caught_up()
+    async with Network(migrated_database.standby_uri).run() as address:
+        database = database_at(f"{address.uri}?sslmode=disable", read_only=True)
+        await database.connector.check_login()
+        address.targets = [Network.target(migrated_database.primary_uri)]
+        await database.connector.check_login()
+        assert address.connection_count == 2
 
 
 @pytest.mark.usefixtures("no_periodic_logins")
