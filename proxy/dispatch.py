@@ -412,10 +412,9 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         """Return whether another candidate could serve the read, now or after a wait in the queue.
 
         No slot is ever free while other reads are waiting, so a read that left its attempt only for
-        a free slot would never leave in an overload. A read whose wait is over cannot queue again.
+        a free slot would never leave in an overload.
         """
-        may_queue = self._busy_deadline is None or time.monotonic() < self._busy_deadline
-        candidates = self._candidates(peers.with_free_slot() if may_queue else peers)
+        candidates = self._candidates(peers.with_free_slot())
         others = [other for other in candidates if other.key != part.key]
         return self._best_usable(others) is not None
 

@@ -318,14 +318,6 @@ async def test_stuck_read_gives_up_its_attempt_if_it_can_queue_for_a_working_pri
     assert script.fails_fast == ([gives_up] if stuck == "database" else [])
 
 
-async def test_read_whose_wait_has_expired_keeps_its_last_resort() -> None:
-    topology = replace(peers("p1"), max_fallbacks=1)
-    topology.traffic["p1"].fallbacks = 1
-    script = Script([UpstreamReport(UNREACHABLE)], topology)
-    await script.call()
-    assert (script.attempts, script.fails_fast) == (["database"], [False])
-
-
 async def test_running_write_is_never_abandoned() -> None:
     topology = peers("p1")
     unresponsive = replace(topology.backends["p1"], problem="timed out")
