@@ -60,7 +60,7 @@ async def run_in_pod(node: NodeProcess) -> subprocess.CompletedProcess[str]:
 async def run_on_host(database: ScratchDatabase) -> subprocess.CompletedProcess[str]:
     guide = blocks(ROOT / "docs" / "deploy.md")
     (script,) = (block.text for block in guide if "&& metastore-proxy migrate" in block.text)
-    script = re.sub(r"postgresql://\S+", shlex.quote(database.primary_uri), script)
+    script = re.sub(r"'postgresql://\S+'", shlex.quote(database.primary_uri), script)
     return await run_script(script, child_environment({}))
 
 
