@@ -46,5 +46,5 @@ jobs:
           sudo apt-get update
           sudo apt-get install --yes --no-install-recommends prometheus
       - run: make test-quickwit
-      # These suites do nothing without Quickwit, so `.ci/run` does not cover them.
-      - run: make bench-smoke BENCH_ARGS="database-load read-throughput searcher-latency"
+      # These suites need Quickwit for all or part of their work, which `.ci/run` does not cover.
+      - run: make bench-smoke BENCH_ARGS="database-load overload read-throughput searcher-latency"

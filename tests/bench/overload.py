@@ -1,6 +1,7 @@
 """What each kind of primary node completes with a slow database, or with a caller that pauses.
 
 Writers imitate Quickwit's client, which sets no deadline, gives up after 10 s, and retries twice.
+The suite ends with the overloaded fallback of `fallback_overload.py`.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from tests.bench import corpus
 from tests.bench.caller import CHANNEL_OPTIONS, Caller
 from tests.bench.corpus import Request
 from tests.bench.environment import Environment
+from tests.bench.fallback_overload import measure_fallback
 from tests.bench.publish_rate import OUR_NODE, QUICKWIT_NODE, primary_nodes
 from tests.bench.report import Report
 from tests.bench.sizes import sized
@@ -111,6 +113,10 @@ async def run(environment: Environment, report: Report) -> None:
                     for name, address in addresses.items():
                         index_uids = [await new_index(connection)] * pipelines
                         await measure_publishes(address, connection, index_uids, report, name)
+
+        router.kill()
+        if environment.settings.quickwit is not None:
+            await measure_fallback(environment.settings.quickwit, deployment, report)
 
 
 @asynccontextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from typing import Self
 
@@ -18,7 +19,7 @@ class Relay:
     Args:
         *targets: Addresses as `host:port`.
         bytes_per_second: The speed of responses. The relay queues the excess, as a tunnel does.
-        delay: The latency of responses, in seconds.
+        delay: The latency of responses, in seconds. Changing it also affects open connections.
     """
 
     def __init__(
@@ -26,7 +27,7 @@ class Relay:
     ) -> None:
         self.targets = list(targets)
         self._bytes_per_second = bytes_per_second
-        self._delay = delay
+        self.delay = delay
         self._connections: list[asyncio.Task[None]] = []
         self._server = AsyncExitStack()
 
@@ -58,15 +59,18 @@ class Relay:
         server_reader, server_writer = await asyncio.open_connection(target.host, target.port)
         try:
             await asyncio.gather(
-                _copy(reader, server_writer, math.inf, 0.0),
-                _copy(server_reader, writer, self._bytes_per_second, self._delay),
+                _copy(reader, server_writer, math.inf, lambda: 0.0),
+                _copy(server_reader, writer, self._bytes_per_second, lambda: self.delay),
             )
         finally:
             server_writer.close()
 
 
 async def _copy(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, speed: float, delay: float
+    reader: asyncio.StreamReader,
+    writer: asyncio.StreamWriter,
+    speed: float,
+    delay: Callable[[], float],
 ) -> None:
     queue: asyncio.Queue[tuple[float, bytes] | None] = asyncio.Queue()
 
@@ -75,7 +79,7 @@ async def _copy(
         with suppress(OSError):
             while data := await reader.read(16384):
                 link_free_at = max(link_free_at, time.monotonic()) + len(data) / speed
-                queue.put_nowait((link_free_at + delay, data))
+                queue.put_nowait((link_free_at + delay(), data))
         queue.put_nowait(None)
 
     async def deliver() -> None:

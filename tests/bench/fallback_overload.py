@@ -1,0 +1,142 @@
+"""Searches that real searchers complete while a slow metastore is overloaded for minutes.
+
+Quickwit alone is compared with the same cluster whose replica nodes have all stopped, so that its
+searchers fall back to a router. Searches use the `search-plan` endpoint, which makes the same two
+metastore calls as a search but needs no split files. This is part of the `overload` suite.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from proxy.cli.demo.processes import HOST, free_port, scratch_directory
+from proxy.roles import Role
+from tests.bench import corpus
+from tests.bench.environment import Deployment
+from tests.bench.report import Report
+from tests.bench.searcher_latency import GOSSIP_INTERVAL_MS, can_search, running_quickwit
+from tests.bench.sizes import sized
+from tests.support.cluster import cluster_with_postgres
+from tests.support.quickwit import QuickwitProcess
+from tests.support.relay import Relay
+from tests.support.waiting import until
+
+SEARCHERS: Final = sized(12, smoke=1)
+RESPONSE_DELAY_SECONDS: Final = sized(0.8, smoke=0.0)
+# Quickwit's metastore rejects calls beyond twice its pool, and a router queues those beyond 32.
+# The default pool thus causes rejections, and the larger one a queue.
+# For each pool size, these are the numbers of callers, each of which searches in a loop. The first
+# number is just above capacity, where Quickwit alone starts to fail searches.
+CALLERS_BY_POOL_SIZE: Final = sized({10: (36, 96), 20: (60, 96)}, smoke={10: (2,)})
+FAILURE_PAUSE_SECONDS: Final = 0.25
+# A searcher gives up on a call after three attempts of 10 s, so the overload is steady by then.
+WARM_UP_SECONDS: Final = sized(30, smoke=0.1)
+MEASURED_SECONDS: Final = sized(60, smoke=0.5)
+# Healthy code gives up to about 1.3. A queue that wastes its slots gives 1.8 or more.
+MAX_SHORTFALL: Final = 1.6
+
+_END: Final = corpus.split_start(10)
+_SEARCH: Final = f"logs-0/search-plan?query=*&end_timestamp={_END}"
+
+
+@dataclass
+class Outcomes:
+    """The number of searches that ended in each way."""
+
+    completed: int = 0
+    failed: int = 0
+
+
+async def measure_fallback(binary: Path, deployment: Deployment, report: Report) -> None:
+    """Compare the completed searches for each pool size, just above and far above capacity."""
+    for pool_size, loads in CALLERS_BY_POOL_SIZE.items():
+        for callers in loads:
+            start_cluster = partial(_slow_cluster, binary, deployment, pool_size)
+            async with start_cluster(falls_back=False) as searchers:
+                alone = await _search_in_loops(searchers, callers)
+            async with start_cluster(falls_back=True) as searchers:
+                fallback = await _search_in_loops(searchers, callers)
+            report.add(
+                f"Searches, Quickwit alone vs. fallback: pool of {pool_size}, {callers} callers",
+                alone.completed / max(1, fallback.completed),
+                "x",
+                limit=MAX_SHORTFALL,
+                detail=(
+                    f"{alone.completed} vs. {fallback.completed} completed; "
+                    f"{alone.failed} vs. {fallback.failed} failed"
+                ),
+            )
+
+
+@asynccontextmanager
+async def _slow_cluster(
+    binary: Path, deployment: Deployment, pool_size: int, *, falls_back: bool
+) -> AsyncIterator[Sequence[QuickwitProcess]]:
+    """Start Quickwit's metastore and the searchers, and then slow the database down."""
+    seed_port = free_port()
+    shared = {"peer_seeds": [f"{HOST}:{seed_port}"], "gossip_interval_ms": GOSSIP_INTERVAL_MS}
+    uri = deployment.postgres.uri(deployment.database)
+    database_address = f"{HOST}:{deployment.postgres.port}"
+    async with (
+        Relay(database_address) as link,
+        cluster_with_postgres(deployment.cluster.pair, scratch_directory(), **shared) as cluster,
+        AsyncExitStack() as stack,
+    ):
+
+        async def start(service: str, node_id: str, **config: Any) -> QuickwitProcess:
+            node = running_quickwit(binary, cluster, [service], node_id, **shared, **config)
+            return await stack.enter_async_context(node)
+
+        await start(
+            "metastore",
+            "metastore",
+            metastore_uri=uri.replace(database_address, link.address),
+            metastore={"postgres": {"min_connections": pool_size, "max_connections": pool_size}},
+            gossip_listen_port=seed_port,
+        )
+        if falls_back:
+            cluster.add_router()
+            # A router applies the fallback limit only once it has seen a replica node.
+            cluster.add("replica", Role.READ_REPLICA, uri, proxy={"cache": {"enabled": False}})
+            await cluster.start()
+        setting = {"use_metastore_read_replica": falls_back}
+        searchers = await asyncio.gather(
+            *(start("searcher", f"searcher-{n}", searcher=setting) for n in range(SEARCHERS))
+        )
+        for replica in cluster.nodes_with_role(Role.READ_REPLICA):
+            await replica.terminate()
+        for searcher in searchers:
+            await until(partial(can_search, searcher, _SEARCH), searcher.log_tail)
+        link.delay = RESPONSE_DELAY_SECONDS
+        yield searchers
+
+
+async def _search_in_loops(searchers: Sequence[QuickwitProcess], callers: int) -> Outcomes:
+    """Spread the callers over the searchers, and count the searches that end after the warm-up."""
+    total = Outcomes()
+
+    async def search_repeatedly(searcher: QuickwitProcess) -> None:
+        while True:
+            if await can_search(searcher, _SEARCH):
+                total.completed += 1
+            else:
+                total.failed += 1
+                await asyncio.sleep(FAILURE_PAUSE_SECONDS)
+
+    async with asyncio.TaskGroup() as group:
+        loops = [
+            group.create_task(search_repeatedly(searchers[number % len(searchers)]))
+            for number in range(callers)
+        ]
+        await asyncio.sleep(WARM_UP_SECONDS)
+        before = replace(total)
+        await asyncio.sleep(MEASURED_SECONDS)
+        for loop in loops:
+            loop.cancel()
+    return Outcomes(total.completed - before.completed, total.failed - before.failed)
