@@ -33,7 +33,9 @@ RESPONSE_DELAY_SECONDS: Final = sized(0.8, smoke=0.0)
 # The default pool thus causes rejections, and the larger one a queue.
 # For each pool size, these are the numbers of callers, each of which searches in a loop. The first
 # number is just above capacity, where Quickwit alone starts to fail searches.
-CALLERS_BY_POOL_SIZE: Final = sized({10: (36, 96), 20: (60, 96)}, smoke={10: (2,)})
+CALLERS_BY_POOL_SIZE: Final[dict[int, tuple[int, ...]]] = sized(
+    {10: (36, 96), 20: (60, 96)}, smoke={10: (2,)}
+)
 FAILURE_PAUSE_SECONDS: Final = 0.25
 # A searcher gives up on a call after three attempts of 10 s, so the overload is steady by then.
 WARM_UP_SECONDS: Final = sized(30, smoke=0.1)
