@@ -288,7 +288,7 @@ class Connector:
     async def _log_in(
         self, dial: Dial, *, reselect: bool
     ) -> tuple[DatabaseServer, TrackedConnection]:
-        """Connect, and try again if a host that led to a standby that keeps up leads elsewhere.
+        """Connect, and try again if the host was expected to lead to a standby that keeps up.
 
         An address can alternate between a primary and its standbys. Each periodic login could then
         reach a standby and retire a connection, whose replacement would always reach the primary.
@@ -347,9 +347,9 @@ class Connector:
             raise LoginRefusedError(f"a proxy dropped the settings {dropped}: {POOLER_HINT}")
 
     def _is_standby_that_keeps_up(self, server: DatabaseServer) -> bool:
-        """Return whether a reader's connections to a server would not move to a fresher primary.
+        """Return whether this is a reader, and the server a standby that is close to its primary.
 
-        If the heartbeat has stopped, a primary lags too. It has no lag unless a connection says so.
+        A stopped heartbeat makes the primary lag too. Its lag counts as zero without a connection.
         """
         if not self._read_only or not server.info.in_recovery:
             return False
