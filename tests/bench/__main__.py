@@ -11,28 +11,17 @@ from typing import Final
 import click
 
 from tests.bench import (
-    cache_budget,
     cache_restore,
-    cache_serving,
     cache_sync,
     charts,
-    client_lists,
-    cluster_check,
     crash_detection,
-    crash_loop,
-    daily_indexes,
     database_load,
     large_deployment,
-    large_splits,
-    many_shards,
     overload,
     publish_rate,
     read_throughput,
-    router_streams,
     scaling,
     searcher_latency,
-    several_databases,
-    sql_path,
 )
 from tests.bench.environment import STANDARD_SPLITS, Settings, open_environment
 from tests.bench.report import Report, console, python_build
@@ -41,29 +30,18 @@ from tests.support.quickwit import MISSING_BINARY_MESSAGE, find_quickwit
 
 # CI runs these at a tiny size, so each must take its sizes and durations from `sized`.
 DEFAULT_SUITES: Final = {
-    "sql-path": sql_path.run,
-    "cache-serving": cache_serving.run,
-    "large-splits": large_splits.run,
-    "many-shards": many_shards.run,
-    "daily-indexes": daily_indexes.run,
     "scaling": scaling.run,
     "read-throughput": read_throughput.run,
     "publish-rate": publish_rate.run,
     "overload": overload.run,
     "searcher-latency": searcher_latency.run,
     "database-load": database_load.run,
-    "client-lists": client_lists.run,
     "cache-sync": cache_sync.run,
-    "cache-budget": cache_budget.run,
     "cache-restore": cache_restore.run,
-    "several-databases": several_databases.run,
 }
 SUITES: Final = DEFAULT_SUITES | {
     "large-deployment": large_deployment.run,
-    "cluster-check": cluster_check.run,
     "crash-detection": crash_detection.run,
-    "crash-loop": crash_loop.run,
-    "router-streams": router_streams.run,
 }
 
 
@@ -96,21 +74,15 @@ SUITES: Final = DEFAULT_SUITES | {
     default=sized("build/bench", smoke="build/bench-smoke"),
     help="Directory for results and charts.",
 )
-@click.option(
-    "--baseline-python",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="An interpreter with another version of metastore-proxy installed, to compare with.",
-)
-def main(suites: Sequence[str], output: Path, baseline_python: Path | None, **sizes: int) -> None:
+def main(suites: Sequence[str], output: Path, **sizes: int) -> None:
     """Run the given benchmark suites, and fail if a result exceeds its limit.
 
-    By default, all suites run except for cluster-check, crash-detection, crash-loop,
-    large-deployment and router-streams.
+    By default, all suites run except for crash-detection and large-deployment.
 
     Requires Linux and an otherwise idle machine. Quickwit's own node is included if QUICKWIT_BIN
     is set or `quickwit` is on PATH.
     """
-    settings = Settings(quickwit=find_quickwit(), baseline_python=baseline_python, **sizes)
+    settings = Settings(quickwit=find_quickwit(), **sizes)
     if settings.quickwit is None:
         console.print(f"{MISSING_BINARY_MESSAGE}. Continuing without it.")
     build = python_build()
@@ -135,7 +107,7 @@ async def run_suites(names: Sequence[str], settings: Settings, output: Path) -> 
             await SUITES[name](environment, report)
             report.save(output / f"{name}.json")
             if report.search_costs:
-                charts.draw_search_costs(report.search_costs, output)
+                charts.draw_scaling(report.search_costs, output)
             if report.database_loads:
                 charts.draw_database_load(report.database_loads, output)
             exceeded += [result.name for result in report.results if result.exceeds_limit]

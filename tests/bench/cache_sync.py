@@ -15,7 +15,13 @@ import grpc
 from proxy.roles import Role
 from tests.bench import corpus
 from tests.bench.caller import Caller
-from tests.bench.environment import LOAD_TIMEOUT_SECONDS, Deployment, Environment, wait_until_fresh
+from tests.bench.environment import (
+    LOAD_TIMEOUT_SECONDS,
+    SYNC_INDEXES,
+    Deployment,
+    Environment,
+    wait_until_fresh,
+)
 from tests.bench.measurement import cpu_seconds, disk_mib, peak_memory_mib
 from tests.bench.report import Report, console
 from tests.bench.sizes import sized
@@ -32,10 +38,16 @@ VISIBILITY_CHECK_INTERVAL_SECONDS: Final = 0.02
 SAMPLE_INTERVAL_SECONDS: Final = 0.1
 STARTUP_SAMPLES: Final = sized(3, smoke=1)
 COPY_SAMPLES: Final = 2
+WAL_SAMPLE_SPLITS: Final = sized(1000, smoke=10)
 # Promised under "Sizing" in `docs/performance.md`.
 MAX_SYNC_CPU_PERCENT: Final = 5
 # Promised under "Should I use this?" in the README.
 MAX_PUBLISH_DELAY_SECONDS: Final = 1
+
+_INDEX_DEFINITIONS: Final = """
+SELECT string_agg(indexdef, ';') FROM pg_indexes WHERE indexname = ANY ($1)
+"""
+_WAL_POSITION: Final = "SELECT pg_current_wal_insert_lsn()"
 
 
 class Writer:
@@ -133,6 +145,8 @@ async def run(environment: Environment, report: Report) -> None:
                 )
                 await _measure_recovery(deployment, replica, load_seconds, report)
         await _measure_startup_during_outage(deployment, replica, report)
+    async with environment.deploy() as deployment:
+        await _measure_wal(deployment, report)
 
 
 async def _time_copy(deployment: Deployment) -> float:
@@ -257,3 +271,31 @@ async def _time_to_first_search(node: NodeProcess) -> float:
     elapsed = time.monotonic() - started
     node.kill()
     return elapsed
+
+
+async def _measure_wal(deployment: Deployment, report: Report) -> None:
+    """Compare the write-ahead log of a split's changes with and without the sync indexes."""
+    index_uid = corpus.EMPTY_INDEXES[-1]
+    numbers = itertools.count()
+    primary = await deployment.start_node(Role.METASTORE)
+
+    async def wal_bytes_per_split() -> float:
+        splits = [corpus.split_document(index_uid, next(numbers)) for _ in range(WAL_SAMPLE_SPLITS)]
+        before = await connection.fetchval(_WAL_POSITION)
+        await caller.publish(index_uid, splits)
+        await caller.mark_for_deletion(index_uid, [split["split_id"] for split in splits])
+        return (await connection.fetchval(_WAL_POSITION) - before) / WAL_SAMPLE_SPLITS
+
+    async with (
+        Caller(primary.address) as caller,
+        deployment.postgres.connection(deployment.database) as connection,
+    ):
+        # The first writes after a checkpoint log whole pages.
+        await wal_bytes_per_split()
+        with_indexes = await wal_bytes_per_split()
+        definitions = await connection.fetchval(_INDEX_DEFINITIONS, SYNC_INDEXES)
+        await connection.execute(f"DROP INDEX {', '.join(SYNC_INDEXES)}")
+        without_indexes = await wal_bytes_per_split()
+        await connection.execute(definitions)
+    name = "WAL per split, with vs. without the sync indexes"
+    report.add_ratio(name, with_indexes, without_indexes, "bytes", limit=1.15)

@@ -30,12 +30,9 @@ STYLE: Final = {
 }
 
 
-def draw_search_costs(costs: Sequence[SearchCost], directory: Path) -> None:
-    """Write `search-cost.png` and `scaling.png`."""
+def draw_scaling(costs: Sequence[SearchCost], directory: Path) -> None:
+    """Write `scaling.png`."""
     with mpl.rc_context(STYLE):
-        most_splits = max(cost.splits for cost in costs)
-        largest = [cost for cost in costs if cost.splits == most_splits]
-        _search_cost_chart(largest).savefig(directory / "search-cost.png", dpi=160)
         _scaling_chart(costs).savefig(directory / "scaling.png", dpi=160)
 
 
@@ -72,29 +69,6 @@ def _database_load_chart(curves: Sequence[LoadCurve]) -> Figure:
     panels[0].set_ylim(bottom=0)
     handles, labels = panels[0].get_legend_handles_labels()
     figure.legend(handles, labels, loc="outside lower center", ncols=len(Replicas), frameon=False)
-    return figure
-
-
-def _search_cost_chart(costs: Sequence[SearchCost]) -> Figure:
-    figure = Figure(figsize=(9, 2.3), layout="constrained")
-    figure.suptitle(f"Listing the last hour (600 splits) of {costs[0].splits:,}", weight="bold")
-    names = [cost.node for cost in costs]
-    colors = [COLORS[name] for name in names]
-    throughput, database = figure.subplots(ncols=2, sharey=True)
-    throughput.invert_yaxis()
-
-    bars = throughput.barh(names, [cost.requests_per_second for cost in costs], color=colors)
-    throughput.bar_label(bars, fmt="{:,.0f}", padding=4)
-    throughput.set_title("Requests per second (higher is better)")
-
-    bars = database.barh(names, [cost.database_cpu_ms for cost in costs], color=colors)
-    database.bar_label(bars, fmt="{:.2f} ms", padding=4)
-    database.set_title("Database CPU per request (lower is better)")
-
-    for axes in (throughput, database):
-        axes.margins(x=0.25)
-        axes.set_xticks([])
-        axes.spines["bottom"].set_visible(False)
     return figure
 
 

@@ -121,9 +121,9 @@ def last_hour(splits: int) -> int:
     return split_start(splits) - HOUR_SECONDS
 
 
-def split_document(index_uid: str, number: int, tag_count: int = TAGS_PER_SPLIT) -> Document:
+def split_document(index_uid: str, number: int) -> Document:
     """Return the metadata of a merged split that holds the logs of several tenants."""
-    tenants = (f"tenant_id:{tenant * 2_654_435_761:012x}" for tenant in range(1, tag_count))
+    tenants = (f"tenant_id:{tenant * 2_654_435_761:012x}" for tenant in range(1, TAGS_PER_SPLIT))
     return split_metadata(
         split_id(number),
         index_uid=index_uid,
@@ -143,13 +143,10 @@ async def insert_indexes(connection: asyncpg.Connection, index_uids: Sequence[st
 
 
 async def insert_splits(
-    connection: asyncpg.Connection,
-    index_uids: Sequence[str],
-    count: int,
-    tag_count: int = TAGS_PER_SPLIT,
+    connection: asyncpg.Connection, index_uids: Sequence[str], count: int
 ) -> None:
     """Insert `count` splits per index, as if they had been published one after another."""
-    document = split_document("%2$s", 0, tag_count)
+    document = split_document("%2$s", 0)
     document["split_id"] = "%1$s"
     document["time_range"] = "RANGE"
     template = compact(document).replace('"RANGE"', '{"start":%3$s,"end":%4$s}')

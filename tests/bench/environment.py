@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import itertools
 import shutil
-import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -16,7 +15,7 @@ from typing import Any, Final, TypeAlias
 import asyncpg
 import psutil
 
-from proxy.cli.demo.processes import HOST, ChildProcess, free_port, scratch_directory
+from proxy.cli.demo.processes import ChildProcess, scratch_directory
 from proxy.postgres.heartbeat import HEARTBEAT_KEY
 from proxy.roles import Role
 from tests.bench import corpus
@@ -63,7 +62,6 @@ class Settings:
     quickwit: Path | None
     large_splits: int
     large_indexes: int
-    baseline_python: Path | None
 
 
 class Deployment:
@@ -98,18 +96,6 @@ class Deployment:
         """Start a replica node that serves every request by SQL."""
         return await self.start_node(Role.READ_REPLICA, cache={"enabled": False})
 
-    async def add_search_only_replica(self, databases: Sequence[str]) -> NodeProcess:
-        """Configure a replica node with these `proxy.databases`, without starting it."""
-        name, _ = await self._create_user()
-        settings = {
-            **STANDALONE_SETTINGS,
-            "search_only": True,
-            "databases": {
-                database: {"uri": self.postgres.uri(database, user=name)} for database in databases
-            },
-        }
-        return self.cluster.add(name, Role.READ_REPLICA, proxy=settings)
-
     async def start_quickwit(self, binary: Path, uri: str = "") -> QuickwitProcess:
         """Start Quickwit's own metastore node, by default with a user of its own."""
         name, own_uri = await self._create_user()
@@ -120,14 +106,6 @@ class Deployment:
         node.start()
         await node.wait_ready()
         return node
-
-    def start_baseline(self, module: str, *arguments: str) -> tuple[ChildProcess, str]:
-        """Run a module that takes its listen address first. Returns the process and address."""
-        address = f"{HOST}:{free_port()}"
-        process = ChildProcess(module, self.cluster.directory)
-        self.other_processes.append(process)
-        process.launch([sys.executable, "-m", module, address, *arguments], {})
-        return process, address
 
     def database_cpu_seconds(self, node: ChildProcess) -> float:
         """Return the CPU time of a node's database sessions.
@@ -157,17 +135,15 @@ class Environment:
         self._databases: set[str] = set()
 
     @asynccontextmanager
-    async def deploy(
-        self, splits: int = STANDARD_SPLITS, tag_count: int = corpus.TAGS_PER_SPLIT
-    ) -> AsyncIterator[Deployment]:
+    async def deploy(self, splits: int = STANDARD_SPLITS) -> AsyncIterator[Deployment]:
         """Yield a deployment without nodes, on a corpus whose large index has `splits` splits."""
 
         async def fill(connection: asyncpg.Connection) -> None:
             await corpus.insert_indexes(connection, corpus.INDEX_UIDS)
             await corpus.insert_splits(connection, corpus.SMALL_INDEXES, corpus.SMALL_INDEX_SPLITS)
-            await corpus.insert_splits(connection, [corpus.LARGE_INDEX], splits, tag_count)
+            await corpus.insert_splits(connection, [corpus.LARGE_INDEX], splits)
 
-        async with self.deploy_custom(f"corpus_{splits}_{tag_count}", fill) as deployment:
+        async with self.deploy_custom(f"corpus_{splits}", fill) as deployment:
             yield deployment
 
     @asynccontextmanager

@@ -1,22 +1,18 @@
 """Replays one gRPC request fast enough to saturate a server.
 
-A grpcio client needs more CPU per request than the baseline server does. It would leave the server
-partly idle, which raises the baseline's cost and flatters every ratio. This generator writes
-prebuilt HTTP/2 frames (RFC 9113) and only counts the bytes that come back.
+A grpcio client needs more CPU for a small request than Quickwit's node does. It would leave that
+node partly idle, which flatters every ratio. This generator writes prebuilt HTTP/2 frames
+(RFC 9113) and only counts the bytes that come back.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-import multiprocessing
 import struct
 from collections import Counter
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from enum import IntEnum
-from multiprocessing.synchronize import Event
 from typing import Final, Self
 
 from tests.bench.caller import Caller
@@ -32,7 +28,6 @@ FLAG_END_HEADERS: Final = 0x4
 SETTING_INITIAL_WINDOW_SIZE: Final = 0x4
 WINDOW_BYTES: Final = 2**30
 READ_BUFFER_BYTES: Final = 2**20
-MAX_BACKGROUND_REQUESTS: Final = 2000
 # On an overloaded machine, a node can alternate between its cache and SQL, whose responses differ
 # by a few bytes. That would spoil a measurement, but not a smoke run.
 MIN_RESPONSE_FRACTION: Final = sized(1.0, smoke=0.999)
@@ -80,25 +75,6 @@ class Replay:
                     connection.send_request()
         finally:
             writer.close()
-
-    @asynccontextmanager
-    async def in_background(self, concurrency: int) -> AsyncIterator[None]:
-        """Keep requests in flight from another process, leaving this one free to take timings."""
-        context = multiprocessing.get_context("spawn")
-        started = context.Event()
-        process = context.Process(target=self._run_in_process, args=(concurrency, started))
-        process.start()
-        try:
-            await asyncio.to_thread(started.wait, 30)
-            yield
-            assert process.is_alive(), "the background load stopped early"
-        finally:
-            process.kill()
-            process.join()
-
-    def _run_in_process(self, concurrency: int, started: Event) -> None:
-        started.set()
-        asyncio.run(self.run(MAX_BACKGROUND_REQUESTS, concurrency))
 
 
 class _Http2Connection:

@@ -25,7 +25,6 @@ from tests.bench.sizes import sized
 from tests.postgres.support import Network
 from tests.support.documents import ULID_TEXT, delta, offset, source_config
 from tests.support.metastore import MetastoreDriver
-from tests.upgrade import releases
 
 PIPELINES: Final = 8
 PUBLISHES_PER_PIPELINE: Final = sized(20, smoke=2)
@@ -52,7 +51,7 @@ _index_numbers = count()
 
 
 async def run(environment: Environment, report: Report) -> None:
-    """Compare our primary node with Quickwit's and with another version, in alternating rounds."""
+    """Compare our primary node with Quickwit's, in alternating rounds."""
 
     async def fill(connection: asyncpg.Connection) -> None:
         await corpus.insert_indexes(connection, corpus.INDEX_UIDS)
@@ -112,17 +111,6 @@ async def primary_nodes(
             quickwit = await deployment.start_quickwit(settings.quickwit, uri)
             stack.push_async_callback(quickwit.kill)
             addresses[QUICKWIT_NODE] = quickwit.address
-        if settings.baseline_python is not None:
-            baseline = deployment.cluster.add(
-                "baseline", Role.METASTORE, uri, proxy=STANDALONE_SETTINGS
-            )
-            # Without `-I`, it would import the working directory's code.
-            command = [str(settings.baseline_python.absolute()), "-I", "-m", "proxy"]
-            version = releases.run(*command, "--version").split()[-1]
-            baseline.launch([*command, "run", "--service", "metastore"], baseline.variables)
-            stack.callback(baseline.kill)
-            await baseline.wait_ready()
-            addresses[f"version {version}"] = baseline.address
         yield addresses
 
 

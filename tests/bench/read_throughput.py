@@ -7,8 +7,7 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from tests.bench import corpus
-from tests.bench.cache_serving import ALL_SPLITS, ONE_HOUR, TEN_SPLITS
-from tests.bench.environment import Environment
+from tests.bench.environment import STANDARD_SPLITS, Environment
 from tests.bench.load_generator import Replay
 from tests.bench.report import Report
 from tests.bench.sizes import sized
@@ -23,6 +22,9 @@ class Case(NamedTuple):
     concurrency: int
 
 
+TEN_SPLITS: Final = corpus.list_splits(corpus.SMALL_INDEX)
+ONE_HOUR: Final = corpus.list_splits(corpus.LARGE_INDEX, corpus.last_hour(STANDARD_SPLITS))
+ALL_SPLITS: Final = corpus.list_splits(corpus.LARGE_INDEX)
 CASES: Final = (
     Case("IndexMetadata", corpus.index_metadata(), requests=1000, concurrency=16),
     Case("10 splits", TEN_SPLITS, requests=1000, concurrency=16),

@@ -51,7 +51,7 @@ async def run(environment: Environment, report: Report) -> None:
             uri = deployment.postgres.uri(deployment.database)
             paths = {}
             if splits == min(LARGE_INDEX_SPLITS):
-                await ingest_small_index(binary, deployment.cluster, uri)
+                await _ingest_small_index(binary, deployment.cluster, uri)
                 paths["term search of 10 splits"] = f"{INDEX_ID}/search?query=number:3"
             start = corpus.last_hour(splits)
             hour = f"start_timestamp={start}&end_timestamp={start + corpus.HOUR_SECONDS}"
@@ -79,7 +79,7 @@ async def _fill(connection: asyncpg.Connection, splits: int) -> None:
     await corpus.insert_splits(connection, [corpus.LARGE_INDEX], splits)
 
 
-async def ingest_small_index(binary: Path, cluster: Cluster, uri: str) -> None:
+async def _ingest_small_index(binary: Path, cluster: Cluster, uri: str) -> None:
     """Create an index with split files, using a temporary Quickwit node."""
     services = ["metastore", "control_plane", "indexer"]
     async with running_quickwit(
