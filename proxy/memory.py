@@ -16,6 +16,7 @@ from typing import Final
 
 RELEASE_INTERVAL_SECONDS: Final = 5.0
 MAX_GARBAGE_BYTES: Final = 16 * 1024 * 1024
+_M_ARENA_MAX: Final = -8
 
 
 class GarbageLimit:
@@ -34,8 +35,12 @@ class GarbageLimit:
 
 async def release_memory_periodically() -> None:
     """Collect garbage, and return free memory to the operating system, until canceled."""
+    libc = ctypes.CDLL(None)
     # Only glibc has this function.
-    malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    malloc_trim = getattr(libc, "malloc_trim", None)
+    if malloc_trim is not None:
+        # It does not trim the top of a thread's own arena, so make new threads use the main one.
+        libc.mallopt(_M_ARENA_MAX, 1)
     while True:
         await asyncio.sleep(RELEASE_INTERVAL_SECONDS)
         gc.collect()

@@ -80,6 +80,29 @@ async def test_crafted_searches(kind: str) -> None:
                     assert listing.is_cached
 
 
+async def test_large_requests_leave_nothing_in_the_threads_that_handled_them() -> None:
+    """With an arena for each thread, the node stays about 23 MiB larger instead of 4."""
+    rng = random.Random(1)
+    malformed = pb.ListSplitsRequest(query_json="x" * 2 * MIB)
+
+    async def send_requests() -> None:
+        for _ in range(10):
+            async with PlainClient(replica.address) as client:
+                with pytest.raises(grpc.aio.AioRpcError, match="deserialize"):
+                    await client.call("ListSplits", malformed)
+            await search(replica.address, index_uid, tags=crafted_tags(rng, MIB))
+
+    async with dedicated_cluster() as cluster:
+        primary = cluster.add_metastore()
+        replica = cluster.add_replica(proxy={"max_lag": "none"})
+        await cluster.start()
+        database = ScratchDatabase(cluster.pair, DATABASE)
+        index_uid = await create_splits(primary.address, database, "logs", 10)
+        await wait_until_cached(replica.address, index_uid, 10)
+        async with memory_returns(replica, 12):
+            await asyncio.gather(*(send_requests() for _ in range(8)))
+
+
 async def test_failed_forwarded_calls() -> None:
     request = pb.CreateIndexRequest(index_config_json="x" * 3 * MIB)
     async with dedicated_cluster() as cluster:
