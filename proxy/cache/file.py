@@ -34,8 +34,6 @@ from proxy.routing.freshness import Freshness
 FORMAT_VERSION: Final = 3
 DIRECTORY_NAME: Final = "metastore-proxy-cache"
 SAVED_DIRECTORY_NAME: Final = "saved"
-# Version 0.8 saved such a copy when it guessed that missing data had been deleted on purpose.
-_ROUTINE_COPY_PREFIX: Final = "routine."
 _MAX_LABEL_LENGTH: Final = 40
 _NAME_HASH_LENGTH: Final = 16
 
@@ -103,10 +101,7 @@ def list_saved_files(path: Path) -> list[Path]:
 
     Each is a complete cache in a single SQLite file, without a write-ahead log, and never changes.
     """
-    directory = path.parent / SAVED_DIRECTORY_NAME
-    pattern = f"{path.stem}-*.sqlite"
-    # A routine copy comes last, so that `cache save` prefers the file of a definite loss.
-    return [*sorted(directory.glob(pattern)), *directory.glob(f"{_ROUTINE_COPY_PREFIX}{pattern}")]
+    return sorted((path.parent / SAVED_DIRECTORY_NAME).glob(f"{path.stem}-*.sqlite"))
 
 
 def _hash_settings(uri: PostgresUri, *others: object) -> str:
@@ -237,7 +232,7 @@ def find_unused_files(data_dir: Path, uris: Iterable[PostgresUri]) -> list[Path]
         for path in sorted(directory.glob("*.sqlite")):
             owners[path] = path
         for path in sorted(directory.glob(f"{SAVED_DIRECTORY_NAME}/*-*.sqlite")):
-            stem, _, _ = path.name.removeprefix(_ROUTINE_COPY_PREFIX).rpartition("-")
+            stem, _, _ = path.name.rpartition("-")
             owners[path] = directory / f"{stem}.sqlite"
     unused = []
     for path, owner in owners.items():

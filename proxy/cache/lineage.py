@@ -52,7 +52,7 @@ class Lineage:
     Attributes:
         system_id: The PostgreSQL system identifier, or None if the server hides it.
         storage_id: Changes when the database or its tables are replaced, truncated or rewritten.
-        table_id: Changes only when they are replaced. None in a file written by version 0.5.
+        table_id: Changes only when they are replaced. Some files lack it.
         incarnation: Identifies one run of one server.
         position: None if the server hides it, as Amazon Aurora does.
     """

@@ -132,7 +132,7 @@ class BackupState(Struct, frozen=True):
         is_redacted: Whether source credentials have been removed.
         unreadable_tables: The error for each table whose rows are missing or outdated.
         metadata_complete_until: Like `complete_until`, for the indexes and the readable backup
-            tables, which are polled less often if they are large. Unknown before version 0.7.
+            tables, which are polled less often if they are large. Some files lack it.
     """
 
     complete_until: datetime

@@ -52,7 +52,7 @@ async def verify_cache(node: Target | None, config_file: str | None, database: s
                 if event.HasField("difference"):
                     differences[prefix] += 1
                     checked_rows.setdefault(prefix, 0)
-                    display.print(prefix + _format_difference(event.difference))
+                    print_lines(prefix + _format_difference(event.difference))
                 else:
                     progress = event.progress
                     checked_rows[prefix] = progress.checked_rows

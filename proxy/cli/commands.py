@@ -122,8 +122,8 @@ def migrate(config_file: str | None, check: bool, from_0_8: bool) -> int:
       metastore-proxy migrate --config node.yaml
       QW_METASTORE_URI=postgresql://owner:password@primary/quickwit metastore-proxy migrate
 
-    With --check, exits with 1 if a required migration is missing, or if a sync index is missing,
-    invalid or outdated.
+    With --check, exits with 1 if a required migration is missing, or if a sync index is missing
+    or invalid.
     """
     from proxy.cli.migrate import apply_migrations, check_schema
 

@@ -51,10 +51,10 @@ async def apply_migrations(config_file: str | None, *, from_0_8: bool) -> int:
             from_0_8=from_0_8,
             on_progress=on_migration,
         )
-        display.print(f"required migrations: {len(applied)} applied")
+        print_lines(f"required migrations: {len(applied)} applied")
         on_build = display.update if display.is_terminal else _ProgressLog().update
         outcome = await migrations.apply_deferred(database, on_progress=on_build)
-        display.print(f"deferred migrations: {outcome.value}")
+        print_lines(f"deferred migrations: {outcome.value}")
     return 1 if outcome is DeferredOutcome.FAILED else 0
 
 

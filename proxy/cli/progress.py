@@ -66,7 +66,3 @@ class ProgressDisplay:
         elif has_just_finished or time.monotonic() >= self._next_line_at:
             self._next_line_at = time.monotonic() + _PLAIN_INTERVAL_SECONDS
             print_lines(f"{step} ({completed:,} of {total:,})" if total else step, err=True)
-
-    def print(self, *lines: str) -> None:
-        """Print lines to standard output without disturbing the progress bar."""
-        print_lines(*lines)

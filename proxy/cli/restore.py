@@ -78,16 +78,16 @@ async def restore_backup(
             plan.warnings.append(_JANITOR_WARNING)
         exit_status = 1 if any(map(describe_omission, plan.indexes)) else 0
         if database is None:
-            display.print(*_plan_lines(plan, newer_file, "none"))
-            display.print("", "The file is intact. Set QW_METASTORE_URI to plan a restore.")
+            print_lines(*_plan_lines(plan, newer_file, "none"))
+            print_lines("", "The file is intact. Set QW_METASTORE_URI to plan a restore.")
             return exit_status
 
         restorer = Restorer(database, display.update)
         location = await restorer.check(plan)
         plan.warnings.append(_STOP_WARNING)
-        display.print(*_plan_lines(plan, newer_file, str(database.uri)))
+        print_lines(*_plan_lines(plan, newer_file, str(database.uri)))
         if not is_confirmed:
-            display.print("", "Nothing was changed. Add --yes to restore.")
+            print_lines("", "Nothing was changed. Add --yes to restore.")
             return exit_status
         audit_fields = {
             "file": _absolute(name),
@@ -97,9 +97,9 @@ async def restore_backup(
         }
         await _apply(restorer, plan, audit_fields)
         migrate = f"run `metastore-proxy migrate` on {location}, as the tables' owner"
-        display.print("", f"The restore is committed. If the rest is interrupted, {migrate}.")
+        print_lines("", f"The restore is committed. If the rest is interrupted, {migrate}.")
         if not await restorer.optimize():
-            display.print(f"To build the sync indexes, {migrate}.")
+            print_lines(f"To build the sync indexes, {migrate}.")
     _report_result(plan)
     return 0
 

@@ -15,7 +15,7 @@ from proxy import errors
 from proxy.client.client_call import ClientCall
 from proxy.errors import Code
 from proxy.routing.consistency import NOT_STARTED
-from proxy.routing.retries import AttemptError, Failure
+from proxy.routing.retries import AttemptError, Failure, classify_error
 from proxy.rpcs import Rpc
 
 SEED_HINT: Final = (
@@ -121,11 +121,7 @@ def classify_failure(
     """
     if encoded_error is not None:
         error = errors.decode(encoded_error)
-        if isinstance(error, errors.TooManyRequests):
-            return AttemptError(Failure.BUSY, error)
-        if isinstance(error, errors.Unsupported):
-            return AttemptError(Failure.UNSUPPORTED, error)
-        return AttemptError(Failure.BACKEND if error.is_transient else Failure.REQUEST, error)
+        return AttemptError(classify_error(error), error)
 
     message = details or code.name.lower().replace("_", " ")
     if code is Code.DEADLINE_EXCEEDED:

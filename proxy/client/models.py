@@ -175,8 +175,8 @@ class DeleteTask(Document, frozen=True):
         index_uid: The UID of the index to delete from.
         create_timestamp: When the task was created.
         query_ast: The query, as Quickwit's syntax tree.
-        start_timestamp: Inclusive lower bound on the documents' timestamps.
-        end_timestamp: Exclusive upper bound on the documents' timestamps.
+        start_timestamp: Inclusive start of the range that selects splits, rather than documents.
+        end_timestamp: Exclusive end of that range.
     """
 
     opstamp: int

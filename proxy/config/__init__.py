@@ -10,7 +10,6 @@ from proxy.config.model import (
     PoolSettings,
     PostgresFlags,
     ProxySettings,
-    TlsSection,
 )
 from proxy.config.uri import PostgresUri, parse_postgres_uri
 from proxy.config.values import ConfigError
@@ -25,7 +24,6 @@ __all__ = [
     "PostgresFlags",
     "PostgresUri",
     "ProxySettings",
-    "TlsSection",
     "config_path",
     "load_config",
     "parse_postgres_uri",

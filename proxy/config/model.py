@@ -444,8 +444,3 @@ class NodeConfig(Struct, frozen=True):
             return self.role is Role.ROUTER
         can_verify_peers = self.grpc.tls is None or bool(self.grpc.tls.ca_path)
         return self.proxy.forward and self.has_backends and can_verify_peers
-
-    @property
-    def is_database_read_only(self) -> bool:
-        """Whether the role or `QW_POSTGRES_READ_ONLY` makes database sessions read-only."""
-        return self.role.is_read_only or self.postgres.read_only

@@ -9,10 +9,9 @@ Gossip is unauthenticated. `GossipLimits` caps what forged datagrams can cost, b
 """
 
 from proxy.gossip.membership import Membership
-from proxy.gossip.view import ClusterView, MemberStatus, MemberView
+from proxy.gossip.view import MemberStatus, MemberView
 
 __all__ = [
-    "ClusterView",
     "MemberStatus",
     "MemberView",
     "Membership",

@@ -32,7 +32,7 @@ from proxy.gossip.members import MemberSnapshot
 from proxy.gossip.protocol import GossipProtocol
 from proxy.gossip.settings import GossipSettings
 from proxy.gossip.throttle import ReceiveThrottle
-from proxy.gossip.view import FIXED_KEYS, NOT_READY, READINESS, ClusterView
+from proxy.gossip.view import NOT_READY, READINESS, ClusterView
 from proxy.gossip.wire import (
     MAX_DATAGRAM_BYTES,
     Datagram,
@@ -191,17 +191,10 @@ class GossipAgent:
             log.error("the gossip thread did not stop", extra={"seconds": _CLOSE_TIMEOUT_SECONDS})
 
     def set_keys(self, keys: Mapping[str, str], node_id: str | None = None) -> None:
-        """Write keys of this node or an additional member, and gossip any changes promptly.
-
-        Raises:
-            ValueError: One of the `FIXED_KEYS` would change, which Quickwit would not notice.
-        """
+        """Write keys of this node or an additional member, and gossip any changes promptly."""
         node_id = node_id or self.view.me.node_id
         current = self._keys[node_id]
         changed = {key: value for key, value in keys.items() if current.get(key) != value}
-        for key in FIXED_KEYS:
-            if key in changed:
-                raise ValueError(f"`{key}` cannot change while the node is running")
         current.update(changed)
         if changed:
             self._call_in_thread(lambda: self._write_keys(changed, node_id))

@@ -355,7 +355,8 @@ class Membership:
 def initial_keys(config: NodeConfig, *, grpc: str, rest: str) -> dict[str, str]:
     """Return a starting node's keys in the order in which they must be written.
 
-    Quickwit requires the services and the gRPC address to be among the first keys it receives.
+    Quickwit requires the services and the gRPC address to be among the first keys it receives,
+    and reads them only once per generation.
     """
     services: Sequence[str] = (config.role.value,)
     if config.role is Role.ROUTER:

@@ -43,9 +43,6 @@ _MAX_SERVICES: Final = 16
 
 _WRITING_SERVICES: Final = frozenset({"compactor", "control-plane", "indexer", "janitor"})
 
-# Quickwit reads these once per generation, so they must not change.
-FIXED_KEYS: Final = (ENABLED_SERVICES, GRPC_ADVERTISE_ADDR)
-
 
 class MemberStatus(Enum):
     """The status of a member.

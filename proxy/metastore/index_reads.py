@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
-from typing import Final, NamedTuple, Protocol, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 import asyncpg
 import zstandard
+from google.protobuf.message import Message
 
 from proxy import errors, ids
 from proxy.ids import index_id_of
@@ -249,3 +250,10 @@ class _CompressedArray:
         self._compressed.append(self._stream.compress(self._pending))
         self._compressed.append(self._stream.flush())
         return b"".join(self._compressed)
+
+
+HANDLERS: Final[dict[type[Message], Callable[[IndexReader, Any], Awaitable[Message]]]] = {
+    pb.IndexMetadataRequest: index_metadata,
+    pb.IndexesMetadataRequest: indexes_metadata,
+    pb.ListIndexesMetadataRequest: list_indexes_metadata,
+}

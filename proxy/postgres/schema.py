@@ -40,7 +40,7 @@ QUICKWIT_0_9_MIGRATION: Final = 28
 # The redundant second test keeps the planner from expecting no rows. Quickwit's publish compares
 # split IDs with an array that is usually empty, and such a condition implies any predicate. Each
 # publish would read an index that looks empty, including a dead entry for every split published
-# since the last vacuum. The first test lets nodes of 1.3 use the index.
+# since the last vacuum.
 IS_STAGED: Final = "(split_state = 'Staged' OR split_state || '' = 'Staged')"
 UPDATE_TIMESTAMP_INDEX: Final = "metastore_proxy_splits_update_timestamp_idx"
 STAGED_INDEX: Final = "metastore_proxy_splits_staged_idx"

@@ -21,7 +21,7 @@ from proxy.postgres import read_query
 from proxy.postgres.migrations import ProgressCallback
 from proxy.restore import BackupError
 
-# The format of version 0.5. Every release reads all formats since, so never raise this.
+# Every release reads this format and all later ones, so never raise it.
 OLDEST_FORMAT_VERSION: Final = 3
 # SQLite has no checksums, so an export stores one in the header's unused `application_id` field.
 CHECKSUM_OFFSET: Final = 68
@@ -224,7 +224,7 @@ def _describe_format(name: str, version: object) -> str:
         return f"{name} is empty or is not a cache file: create one with `cache save`"
     return (
         f"{name} has cache format {version}, which this version of metastore-proxy cannot read: "
-        "use the version that wrote it, which must be 0.5 or later"
+        "use the version that wrote it"
     )
 
 

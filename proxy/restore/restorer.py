@@ -128,7 +128,7 @@ class Restorer:
         connection = await self._database.connect(APPLICATION_NAME)
         try:
             with translate_schema_errors("the restore failed, and can be rerun", self._database):
-                target = Target(connection, is_pooled=self._database.uri.is_pooled)
+                target = Target(connection)
                 await target.prepare()
                 yield target
         finally:

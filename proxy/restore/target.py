@@ -35,13 +35,12 @@ _SPLIT_COLUMNS: Final = (
 class Target:
     """The database to restore into. Timestamps are in binary format. Driver errors propagate."""
 
-    def __init__(self, connection: TrackedConnection, *, is_pooled: bool) -> None:
+    def __init__(self, connection: TrackedConnection) -> None:
         self._connection = connection
-        self._is_pooled = is_pooled
 
     async def prepare(self) -> None:
         """Disable the role's timeouts, and pass timestamps through, which is exact and fast."""
-        if not self._is_pooled:
+        if not self._connection.is_pooled:
             await self._connection.execute(schema_query("disable_timeouts"), False)
         await self._connection.set_type_codec(
             "timestamp",
@@ -59,7 +58,7 @@ class Target:
         """
         transaction = await begin(self._connection)
         await self._connection.enable_client_check()
-        if self._is_pooled:
+        if self._connection.is_pooled:
             await self._connection.execute(schema_query("disable_timeouts"), True)
         yield
         await commit(self._connection, transaction)

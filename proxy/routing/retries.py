@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
-from proxy.errors import MetastoreError
+from proxy.errors import MetastoreError, TooManyRequests, Unsupported
+from proxy.routing.consistency import Route
 
 # While retries are throttled, one read per interval may still be retried.
 THROTTLED_RETRY_INTERVAL_SECONDS: Final = 1.0
@@ -38,6 +39,17 @@ class Failure(Enum):
     UNSUPPORTED = auto()
     REQUEST = auto()
     DEADLINE = auto()
+
+
+def classify_error(error: MetastoreError) -> Failure:
+    """Return whether an error is the fault of the request, or why not."""
+    if isinstance(error, TooManyRequests):
+        return Failure.BUSY
+    if isinstance(error, Unsupported):
+        return Failure.UNSUPPORTED
+    if error.route == Route.STALE:
+        return Failure.STALE
+    return Failure.BACKEND if error.is_transient else Failure.REQUEST
 
 
 @dataclass(eq=False)

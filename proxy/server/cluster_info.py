@@ -75,7 +75,7 @@ class ClusterInfo:
                 if not member.keys:
                     continue
                 description = _describe_member(member, view.duplicates)
-                if _is_primary_node(member) and self._primary_problem(member, reachable) is None:
+                if member.is_primary and self._primary_problem(member, reachable) is None:
                     response.primaries.append(description)
                 else:
                     response.members.append(description)
@@ -136,7 +136,7 @@ class ClusterInfo:
         problems = [
             f"`{member.node_id}`: {self._primary_problem(member, reachable)}"
             for member in members
-            if _is_primary_node(member)
+            if member.is_primary
         ]
         if problems:
             return "; ".join(problems)
@@ -150,10 +150,6 @@ class ClusterInfo:
         return self._membership.isolation_reason or (
             f"no member of cluster `{view.cluster_id}` runs the `metastore` service: start one"
         )
-
-
-def _is_primary_node(member: MemberView) -> bool:
-    return member.is_primary or member.role is Role.METASTORE
 
 
 def _member_problem(member: MemberView) -> str | None:

@@ -18,7 +18,6 @@ from proxy.config import NodeConfig
 from proxy.routing import consistency
 from proxy.routing.consistency import Route
 from proxy.routing.freshness import Freshness, oldest
-from proxy.routing.retries import Failure
 from proxy.rpcs import Metadata, Rpc
 from proxy.server.byte_budget import Reservation
 from proxy.telemetry.calls import CallRecord
@@ -217,14 +216,3 @@ class StartedResponse(Generic[T]):
                 yield self.first
                 async for message in self.rest:
                     yield message
-
-
-def classify_error(error: errors.MetastoreError) -> Failure:
-    """Return whether an error of this node's database is the fault of the request, or why not."""
-    if isinstance(error, errors.TooManyRequests):
-        return Failure.BUSY
-    if isinstance(error, errors.Unsupported):
-        return Failure.UNSUPPORTED
-    if error.route == Route.STALE:
-        return Failure.STALE
-    return Failure.BACKEND if error.is_transient else Failure.REQUEST

@@ -5,7 +5,6 @@ from proxy.tls.files import (
     TlsFiles,
     TlsServer,
     TlsSettings,
-    Validity,
     certificate_identities,
     create_context,
 )
@@ -15,7 +14,6 @@ __all__ = [
     "TlsFiles",
     "TlsServer",
     "TlsSettings",
-    "Validity",
     "certificate_identities",
     "create_context",
 ]

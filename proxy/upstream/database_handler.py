@@ -19,15 +19,9 @@ from proxy.routing.consistency import Route
 from proxy.routing.freshness import Freshness
 from proxy.routing.ranking import NO_LIMITS
 from proxy.routing.requirements import Requirements, resolve_requirements
-from proxy.routing.retries import AttemptError, Failure
+from proxy.routing.retries import AttemptError, Failure, classify_error
 from proxy.server.admission import DatabaseAdmission
-from proxy.server.server_call import (
-    Origin,
-    ResponseMessages,
-    ServerCall,
-    StartedResponse,
-    classify_error,
-)
+from proxy.server.server_call import Origin, ResponseMessages, ServerCall, StartedResponse
 from proxy.telemetry.metrics import Metrics
 
 T = TypeVar("T")

@@ -7,11 +7,11 @@ cannot mark a result as partial, so a call covers every database that it needs, 
 from __future__ import annotations
 
 import copy
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, cast
+from typing import cast
 
 import msgspec
 from google.protobuf.message import Message
@@ -20,7 +20,6 @@ from proxy import errors
 from proxy.config import NodeConfig
 from proxy.metastore import documents, index_reads
 from proxy.metastore.index_patterns import IndexPatterns
-from proxy.metastore.index_reads import IndexReader
 from proxy.metastore.parquet_splits import decode_list_query
 from proxy.metastore.requests import reject_unknown_fields, required_index_uid
 from proxy.metastore.split_query import ListSplitsQuery, decode_query
@@ -42,12 +41,6 @@ from proxy.upstream.union_indexes import UnionIndexReader
 from proxy.upstream.union_parts import UnionParts
 from proxy.upstream.union_scope import needed_for_ids, needed_for_patterns, needed_for_uids
 from proxy.upstream.upstream import Upstream
-
-_INDEX_HANDLERS: Final[dict[str, Callable[[IndexReader, Any], Awaitable[Message]]]] = {
-    "IndexMetadata": index_reads.index_metadata,
-    "IndexesMetadata": index_reads.indexes_metadata,
-    "ListIndexesMetadata": index_reads.list_indexes_metadata,
-}
 
 
 class UnionRead(UpstreamRead):
@@ -97,7 +90,7 @@ class UnionRead(UpstreamRead):
         parts = UnionParts(self, self._call, plan, fail_fast)
         self.current_part = choices[0] if choices else candidate
         self._tried_caches.update(part.name for part in choices if part.is_cache)
-        if self._call.method.name in _INDEX_HANDLERS:
+        if self._call.method.request_type in index_reads.HANDLERS:
             messages = self._read_indexes(parts)
         elif self._query is not None:
             messages = self._list_splits(parts, self._query)
@@ -110,7 +103,7 @@ class UnionRead(UpstreamRead):
         return StartedResponse(first, messages, None, Origin.combine(parts.origins))
 
     async def _read_indexes(self, parts: UnionParts) -> ResponseMessages:
-        handler = _INDEX_HANDLERS[self._call.method.name]
+        handler = index_reads.HANDLERS[self._call.method.request_type]
         try:
             response = await handler(UnionIndexReader(parts), self._call.decode_request())
         except errors.NotFound:

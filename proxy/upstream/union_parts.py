@@ -16,14 +16,8 @@ from proxy.metastore.index_patterns import IndexPatterns
 from proxy.metastore.index_reads import IndexBatches, IndexOperation, IndexReader
 from proxy.postgres.pool import FailFast
 from proxy.routing.ranking import Candidate
-from proxy.routing.retries import AttemptError, Failure
-from proxy.server.server_call import (
-    Origin,
-    ResponseMessages,
-    ServerCall,
-    StartedResponse,
-    classify_error,
-)
+from proxy.routing.retries import AttemptError, Failure, classify_error
+from proxy.server.server_call import Origin, ResponseMessages, ServerCall, StartedResponse
 from proxy.upstream.read import Operation, UpstreamRead, name_database
 from proxy.upstream.union_scope import visible_uids
 from proxy.upstream.upstream import Upstream

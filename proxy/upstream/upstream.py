@@ -64,7 +64,7 @@ class Upstream:
         self.admits = settings.index_filter()
         self.index_patterns = settings.indexes
         is_replica = config.role is Role.READ_REPLICA
-        read_only = config.is_database_read_only
+        read_only = config.role.is_read_only or config.postgres.read_only
         self.database = Database(
             settings.required_uri,
             config.pool,

@@ -116,7 +116,6 @@ def test_saved_files_of_an_unused_cache_are_unused_too(tmp_path: Path) -> None:
         saved = new_saved_path(path, 0)
         saved.parent.mkdir(parents=True, exist_ok=True)
         saved.touch()
-        saved.with_name(f"routine.{saved.name}").touch()
 
     with claim_file(busy):
         assert find_unused_files(tmp_path, uris[:1]) == list_saved_files(old)
@@ -131,11 +130,6 @@ def test_saved_files_are_listed_by_database_and_never_share_a_path(tmp_path: Pat
         saved_paths[-1].parent.mkdir(parents=True, exist_ok=True)
         saved_paths[-1].touch()
     assert list_saved_files(ours) == saved_paths[:3]
-
-    # Version 0.8 gave this name to a precautionary copy.
-    copy = saved_paths[0].with_name(f"routine.{saved_paths[0].name}")
-    copy.touch()
-    assert list_saved_files(ours) == [*saved_paths[:3], copy]
 
 
 async def test_reopened_file_is_served_with_its_age_for_24_hours(harness: CacheHarness) -> None:
@@ -168,7 +162,7 @@ async def test_unusable_files_are_discarded(
         "not a database": lambda path: path.write_bytes(b"garbage" * 10_000),
         "malformed": lambda path: os.truncate(path, 2 * store.PAGE_BYTES),
         "incompatible": run_sql(CHANGE_FORMAT),
-        # A file of version 0.4 also has a header that cannot be decoded.
+        # A file of an older format can also have a header that cannot be decoded.
         "format": run_sql("UPDATE header SET json = '{}'; PRAGMA user_version = 2"),
         "already exists": run_sql("PRAGMA schema_version = 0"),
         "no such table": run_sql("DROP TABLE digests"),

@@ -88,6 +88,4 @@ async def test_config_errors_keep_their_lines(run: Run, tmp_path: Path) -> None:
 def test_progress(capsys: pytest.CaptureFixture[str]) -> None:
     with ProgressDisplay() as display:
         display.update(HOSTILE, 0, None)
-        display.print(HOSTILE)
-    for output in capsys.readouterr():
-        assert_escaped(output)
+    assert_escaped(capsys.readouterr().err)

@@ -30,7 +30,7 @@ STAGED: Final = "metastore_proxy_splits_staged_idx"
 TIMESTAMP: Final = "metastore_proxy_splits_update_timestamp_idx"
 ON_TIMESTAMP: Final = "ON splits (update_timestamp)"
 PREDICATE: Final = "split_state = 'Staged' OR split_state || '' = 'Staged'"
-INDEX_OF_1_3: Final = f"INDEX {STAGED} {ON_TIMESTAMP} WHERE split_state = 'Staged'"
+OUTDATED_INDEX: Final = f"INDEX {STAGED} {ON_TIMESTAMP} WHERE split_state = 'Staged'"
 CURRENT_INDEXES: Final = [
     (
         f"CREATE INDEX {STAGED} ON public.splits USING btree (update_timestamp)"
@@ -71,8 +71,8 @@ def database(
 
 @pytest.fixture
 async def outdated(database: ScratchDatabase) -> ScratchDatabase:
-    """`database`, with the index of staged splits that version 1.3 built."""
-    await database.execute(f"DROP INDEX {STAGED}; CREATE {INDEX_OF_1_3}")
+    """`database`, with an index of staged splits that lacks the redundant test."""
+    await database.execute(f"DROP INDEX {STAGED}; CREATE {OUTDATED_INDEX}")
     await database.pair.wait_caught_up()
     return database
 
@@ -99,7 +99,7 @@ async def migrate(run: Run) -> tuple[int, str]:
 @pytest.mark.parametrize(
     ("name", "definition"),
     [
-        pytest.param(STAGED, INDEX_OF_1_3, id="1.3"),
+        pytest.param(STAGED, OUTDATED_INDEX, id="plain predicate"),
         pytest.param(STAGED, f"INDEX {STAGED} {ON_TIMESTAMP}", id="no predicate"),
         pytest.param(
             STAGED, f"INDEX {STAGED} {ON_TIMESTAMP} WHERE {PREDICATE.lower()}", id="other state"
@@ -155,7 +155,7 @@ async def test_index_of_another_table_on_the_search_path_is_left_alone(
     await database.execute(
         f"""
         DROP INDEX {STAGED};
-        CREATE SCHEMA other CREATE TABLE splits (LIKE public.splits) CREATE {INDEX_OF_1_3};
+        CREATE SCHEMA other CREATE TABLE splits (LIKE public.splits) CREATE {OUTDATED_INDEX};
         ALTER DATABASE {database.name} SET search_path = public, other
         """
     )

@@ -113,7 +113,7 @@ SETTINGS: list[tuple[str, str, Any]] = [
         (("team_name", "prod"), ("region", "us=1")),
     ),
     ("QW_PROXY_SERVE_STALE=no", "proxy.serve_stale", False),
-    ("QW_POSTGRES_READ_ONLY=True", "is_database_read_only", True),
+    ("QW_POSTGRES_READ_ONLY=True", "postgres.read_only", True),
     ("QW_AVAILABILITY_ZONE=", "availability_zone", None),
     ("QW_LOG_FORMAT=ddg", "proxy.log_format", "json"),
     ("QW_LOG_FORMAT=full", "proxy.log_format", "console"),
@@ -182,11 +182,11 @@ def test_one_file_serves_all_roles(load: Load) -> None:
     text = "enabled_services: [indexer]\nproxy: {primary: ['a:1'], forward: true}"
     replica = load(text, services=(), environ={"QW_ENABLED_SERVICES": "metastore-read-replica"})
     assert (replica.role, replica.database_uri.hosts) == (Role.READ_REPLICA, ("db2",))
-    assert replica.is_database_read_only is True
+    assert replica.postgres.read_only is True
     assert replica.forwards_requests is True
     primary = load(text, environ={"QW_ENABLED_SERVICES": "metastore_read_replica"})
     assert (primary.role, primary.database_uri.hosts) == (Role.METASTORE, ("db1",))
-    assert primary.is_database_read_only is False
+    assert primary.postgres.read_only is False
     assert primary.forwards_requests is False
     assert primary.warnings == ()
     router = load(text, services=ROUTER)

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import grpc
 
-from proxy.gossip import ClusterView, MemberView
+from proxy.gossip.view import ClusterView, MemberView
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS
 from tests.gossip.support import running

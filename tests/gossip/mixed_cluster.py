@@ -16,9 +16,9 @@ from tests.gossip.support import CLUSTER, CODEC, KEYS, encode, member_id
 
 MINUTE: Final = 60.0
 HOUR: Final = 3_600.0
-# The grace periods for dead members. Our 1.3 follows chitchat too, so `ChitchatNode` covers it.
+# The grace periods for dead members.
 QUICKWIT_0_9_GRACE: Final = 2 * HOUR
-PROXY_1_3_GRACE: Final = 15 * MINUTE
+MEDIUM_GRACE: Final = 15 * MINUTE
 SHORT_GRACE: Final = 2 * MINUTE
 # Five times the default, which leaves the grace periods as they are and saves CPU time.
 INTERVAL_SECONDS: Final = 5.0

@@ -54,15 +54,6 @@ async def test_state_that_needs_a_large_datagram_is_sent() -> None:
         await until(lambda: (member := a.view.get("b")) and "readiness" in member.keys)
 
 
-async def test_fixed_keys_cannot_change() -> None:
-    keys = {"enabled_services": "metastore", "grpc_advertise_addr": "10.0.0.5:7281"}
-    async with running("a", keys=keys) as a:
-        a.set_keys(keys)
-        for change in ({"enabled_services": "metastore,searcher"}, {"grpc_advertise_addr": "x"}):
-            with pytest.raises(ValueError, match="cannot change while the node is running"):
-                a.set_keys(change)
-
-
 async def test_gossip_continues_while_the_event_loop_is_blocked() -> None:
     async with running("a") as a, running("b", a) as b:
         await until(lambda: live(a.view) == live(b.view) == A_AND_B)

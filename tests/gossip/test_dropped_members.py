@@ -16,8 +16,8 @@ from tests.gossip.mixed_cluster import (
     HOUR,
     INDEXER_KEYS,
     INTERVAL_SECONDS,
+    MEDIUM_GRACE,
     MINUTE,
-    PROXY_1_3_GRACE,
     QUICKWIT_0_9_GRACE,
     SHORT_GRACE,
     MixedCluster,
@@ -61,7 +61,7 @@ def stop_an_indexer(cluster: MixedCluster, grace: float = QUICKWIT_0_9_GRACE) ->
     ("graces", "loss"),
     [
         pytest.param([QUICKWIT_0_9_GRACE], 0.1, id="Quickwit 0.9.0"),
-        pytest.param([QUICKWIT_0_9_GRACE, PROXY_1_3_GRACE], 0.0, id="Quickwit 0.9.0 and our 1.3"),
+        pytest.param([QUICKWIT_0_9_GRACE, MEDIUM_GRACE], 0.0, id="two different periods"),
         pytest.param([20 * MINUTE], 0.0, id="slightly longer than ours"),
         pytest.param([SHORT_GRACE], 0.0, id="shorter than ours"),
     ],
@@ -91,7 +91,7 @@ def test_dead_member_is_never_resent_or_revived(graces: list[float], loss: float
 def test_new_node_gets_a_long_dead_members_keys_once_and_does_not_resend_them() -> None:
     cluster = MixedCluster()
     cluster.start_chitchat(1, QUICKWIT_0_9_GRACE)
-    old_release = cluster.start_chitchat(2, PROXY_1_3_GRACE)
+    other_peer = cluster.start_chitchat(2, MEDIUM_GRACE)
     cluster.start_ours(5)
     indexer = stop_an_indexer(cluster)
     cluster.advance(56 * MINUTE)
@@ -101,7 +101,7 @@ def test_new_node_gets_a_long_dead_members_keys_once_and_does_not_resend_them() 
     assert cluster.deltas.pop(indexer) <= 4
     cluster.advance(20 * MINUTE)
     assert cluster.deltas[indexer] == 0
-    assert old_release.added[indexer] == 1
+    assert other_peer.added[indexer] == 1
     assert cluster.listed_at[indexer] < cluster.now - 10 * MINUTE
 
 

@@ -16,7 +16,7 @@ from proxy.postgres import health
 from proxy.postgres.schema import SYNC_INDEXES
 from proxy.problems import ProblemCode
 from proxy.roles import Role
-from proxy.status.model import Severity, Status
+from proxy.status.model import Severity
 from proxy.status.text import render_text
 from tests.node.test_rollout import wait_for_problem
 from tests.server.support import create_splits, wait_until_cached
@@ -161,8 +161,6 @@ async def test_each_database_has_a_connection_once_it_is_probed(
         {"is_standby": False, "is_read_only": True},
         None,
     ]
-    # What is left is the status of version 1.1.
-    assert msgspec.convert(document, Status).databases[0].connection is None
 
 
 @pytest.mark.parametrize("builds_indexes", [True, False])

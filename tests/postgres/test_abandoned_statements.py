@@ -62,7 +62,7 @@ async def write_heartbeat(database: Database) -> None:
 
 async def start_restore(database: Database) -> None:
     connection = await database.connect()
-    target = Target(connection, is_pooled=True)
+    target = Target(connection)
     try:
         async with target.transaction():
             await target.lock_indexes()
@@ -73,7 +73,7 @@ async def start_restore(database: Database) -> None:
 async def rehearse_restore(database: Database) -> None:
     connection = await database.connect()
     try:
-        await Target(connection, is_pooled=True).rehearse(creates_schema=False)
+        await Target(connection).rehearse(creates_schema=False)
     finally:
         connection.terminate()
 

@@ -1,4 +1,4 @@
-"""Files in every cache format since 0.5 still work as backups.
+"""Files in cache format 3, and in every later one, work as backups.
 
 Each `data/*.sqlite.gz` was written by `cache save`, and holds the rows in `data/0.5.0.json`. Never
 regenerate one. See "Changing the cache's format" in `docs/develop.md`.

@@ -24,7 +24,7 @@ async def test_reflection_finds_every_kind_of_symbol(version: str) -> None:
     symbols = (
         SERVICE,
         f"{SERVICE}.IndexMetadata",
-        "quickwit.metastore.SourceType",
+        "quickwit.metastore.IndexMetadataFailureReason",
         "quickwit.metastore.IndexMetadataRequest",
         "quickwit.metastore.IndexMetadataRequest.index_id",
     )

@@ -10,8 +10,9 @@ from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
 from proxy.config import NodeConfig, ProxySettings
-from proxy.gossip import ClusterView, Membership, MemberStatus, MemberView, view
+from proxy.gossip import Membership, MemberStatus, MemberView, view
 from proxy.gossip.reports import MemberReport
+from proxy.gossip.view import ClusterView
 from proxy.problems import Problem, ProblemCode
 from proxy.roles import Role
 from proxy.routing.backends import (

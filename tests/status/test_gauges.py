@@ -19,7 +19,7 @@ from proxy.state.cache_status import CacheStatus
 from proxy.state.database_report import DatabaseReport
 from proxy.status import gauges
 from proxy.telemetry.metrics import SERIES, CacheMiss
-from proxy.tls import Validity
+from proxy.tls.files import Validity
 from tests.status.support import (
     NOW,
     UNREACHABLE,

@@ -1,4 +1,4 @@
-"""The sample backups that earlier releases have written."""
+"""A sample backup in each cache format."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 from proxy.cache.file import FORMAT_VERSION
 
 DATA = Path(__file__).parents[1] / "restore" / "data"
-# By format. Version 0.5 wrote format 3.
+# By format.
 SAMPLES = {
     3: DATA / "0.5.0.sqlite.gz",
     **{number: DATA / f"format-{number}.sqlite.gz" for number in range(4, FORMAT_VERSION + 1)},

@@ -112,13 +112,7 @@ class CacheReader:
         self._pool.close()
 
     async def _read_indexes(self, request: IndexRequest) -> AsyncGenerator[bytes, None]:
-        response: Message
-        if isinstance(request, pb.IndexMetadataRequest):
-            response = await index_reads.index_metadata(self.indexes, request)
-        elif isinstance(request, pb.IndexesMetadataRequest):
-            response = await index_reads.indexes_metadata(self.indexes, request)
-        else:
-            response = await index_reads.list_indexes_metadata(self.indexes, request)
+        response = await index_reads.HANDLERS[type(request)](self.indexes, request)
         yield response.SerializeToString()
 
     async def _list_splits(

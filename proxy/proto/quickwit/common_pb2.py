@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!proxy/proto/quickwit/common.proto\x12\x0fquickwit.common\"4\n\x08IndexUid\x12\x10\n\x08index_id\x18\x01 \x01(\t\x12\x16\n\x0eincarnation_id\x18\x02 \x01(\x0c\"(\n\rDocMappingUid\x12\x17\n\x0f\x64oc_mapping_uid\x18\x01 \x01(\x0c\"\x19\n\x06\x44ocUid\x12\x0f\n\x07\x64oc_uid\x18\x01 \x01(\x0c\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!proxy/proto/quickwit/common.proto\x12\x0fquickwit.common\"4\n\x08IndexUid\x12\x10\n\x08index_id\x18\x01 \x01(\t\x12\x16\n\x0eincarnation_id\x18\x02 \x01(\x0c\"(\n\rDocMappingUid\x12\x17\n\x0f\x64oc_mapping_uid\x18\x01 \x01(\x0c\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,6 +35,4 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_INDEXUID']._serialized_end=106
   _globals['_DOCMAPPINGUID']._serialized_start=108
   _globals['_DOCMAPPINGUID']._serialized_end=148
-  _globals['_DOCUID']._serialized_start=150
-  _globals['_DOCUID']._serialized_end=175
 # @@protoc_insertion_point(module_scope)

@@ -58,22 +58,3 @@ class DocMappingUid(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DocMappingUid: _TypeAlias = DocMappingUid  # noqa: Y015
-
-@_typing.final
-class DocUid(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    DOC_UID_FIELD_NUMBER: _builtins.int
-    doc_uid: _builtins.bytes
-    def __init__(
-        self,
-        *,
-        doc_uid: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["doc_uid", b"doc_uid"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___DocUid: _TypeAlias = DocUid  # noqa: Y015
