@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import errno
 import io
+import random
 import tempfile
 import time
+import tracemalloc
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 from typing import IO, Any
 
@@ -172,6 +175,22 @@ async def test_only_a_large_list_needs_the_temporary_directory(
         await list_ids(client)
     nodes.fresh.stream = sending(*BATCHES[:2])
     assert await list_ids(client) == SPLIT_IDS[:2]
+
+
+def test_memory_does_not_grow_with_the_list(monkeypatch: pytest.MonkeyPatch) -> None:
+    message_bytes = 100_000
+    monkeypatch.setattr(spool, "CHUNK_BYTES", 5 * message_bytes)
+    rng = random.Random(1)
+    tracemalloc.start()
+    try:
+        with closing(spool.Spool()) as messages:
+            for _ in range(200):
+                messages.append(rng.randbytes(message_bytes))
+            assert sum(map(len, messages.read())) == 200 * message_bytes
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 40 * message_bytes
 
 
 async def test_full_disk_is_not_retried(
