@@ -38,7 +38,6 @@ SUPPORTED_CONFIGS: Final = {
             "filled section": (
                 "searcher:\n  fast_field_cache_capacity: 10G\n  split_cache:\n    max_num_bytes: 1G"
             ),
-            "placeholder of 1.3": f"searcher:\n  {SETTING}: ${{USE_METASTORE_READ_REPLICA:-false}}",
             "placeholder among other keys": (
                 "searcher:\n  request_timeout_secs: 5\n"
                 f"  {SETTING}: ${{USE_METASTORE_READ_REPLICA:-false}}\n  warmup_memory_budget: 1G"

@@ -49,7 +49,8 @@ def test_secrets_reach_pods_only_through_standard_input_or_a_secret() -> None:
 
 def test_kubectl_receives_a_secrets_contents_on_standard_input() -> None:
     """Other users of the machine can read its arguments."""
-    text = "".join(page.read_text("utf-8") for page in GUIDES).replace("\\\n", "")
+    files = [*GUIDES, *(ROOT / "config" / "helm").rglob("*.yaml")]
+    text = "".join(file.read_text("utf-8") for file in files).replace("\\\n", "")
     commands = re.findall(r"kubectl .*(?:create|patch) secret .*", text)
     assert commands
     assert [command for command in commands if not command.endswith("=/dev/stdin <<'EOF'")] == []

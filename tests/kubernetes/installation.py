@@ -192,7 +192,7 @@ class Installation:
                 "resources": {"requests": {"cpu": "150m"}},
             },
             "config": {
-                # With a removed default, Helm's `--reuse-values` would change the shared config.
+                # A removed default must stay removed, or the shared config would change.
                 "data_dir": None,
                 "default_index_root_uri": f"file:///shared/{namespace.name}",
                 "indexer": {"enable_otlp_endpoint": False},

@@ -155,7 +155,9 @@ class QuickStart:
 
     def preview_upgrade(self) -> str:
         """Return the manifests that the guide's upgrade would apply without a values file."""
-        return self._run(f"{_find_in_guide('--set image.tag=')} --dry-run=server")
+        assert "omit `-f values.yaml`" in prose(KUBERNETES_GUIDE)
+        command = f"helm upgrade metastore-proxy {CHART} -n quickwit --dry-run=server"
+        return self._run(command)
 
     def check_status(self) -> str:
         """Follow step 5, and return the output."""

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -16,9 +15,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from proxy import __version__
 from tests.deploy.helm import Values, pod_spec
 from tests.kubernetes.cluster import (
+    PROXY_IMAGE,
     QUICKWIT_IMAGE,
     TIMEOUT_SECONDS,
     CommandError,
@@ -52,11 +51,6 @@ KILL_MAIN_PROCESS = "import resource; resource.prlimit(1, resource.RLIMIT_CPU, (
 # Prints the file's inode and creation time.
 DESCRIBE_CACHE_FILE = "stat -c '%i %W' /quickwit/qwdata/metastore-proxy-cache/*.sqlite"
 MISSING_INDEX_WARNING = "a database index is missing"
-# The contents of read-replica.yaml up to that release.
-VALUES_OF_1_3: Values = {
-    "config": {"searcher": {"use_metastore_read_replica": "${USE_METASTORE_READ_REPLICA:-false}"}},
-    "searcher": {"extraEnv": [{"name": "USE_METASTORE_READ_REPLICA", "value": "true"}]},
-}
 REVISIONS = itertools.count(1)
 
 
@@ -254,25 +248,15 @@ def test_setting_is_turned_off_for_unready_searchers(main: Installation) -> None
     quick_start.install("quickwit")
 
 
-def test_values_of_1_3_are_turned_off_and_uninstalled(main: Installation) -> None:
-    quick_start = QuickStart(main.namespace)
-    with main.phase("the values of 1.3 alone (Quickwit restarts)", may_fail=True):
-        main.quickwit.upgrade(VALUES_OF_1_3)
-    assert "initContainers" not in pod_spec(main.namespace.get("statefulset/quickwit-searcher"))
-    check_setting(main, is_on=True)
-    wait_until_healthy(main)
+def test_uninstalling_restarts_only_the_searchers(main: Installation) -> None:
+    with main.uninterrupted_indexing("from turning the setting on through uninstalling"):
+        with main.phase("turning the setting back on (the searchers restart)", may_fail=True):
+            QuickStart(main.namespace).turn_setting_on()
+        check_setting(main, is_on=True)
 
-    with main.uninterrupted_indexing("from the values of 1.3 through uninstalling"):
-        with main.phase("turning those values off (the searchers restart)", may_fail=True):
-            quick_start.turn_setting_off()
-        variable = ("printenv", "USE_METASTORE_READ_REPLICA")
-        assert main.namespace.execute("quickwit-searcher-0", *variable) == "true\n"
-        check_setting(main, is_on=False)
-
-        with main.phase(
-            "removing the file and the variable (the searchers restart)", may_fail=True
-        ):
-            main.quickwit.upgrade({"searcher": {"extraEnv": []}})
+        with main.phase("removing the file (the searchers restart)", may_fail=True):
+            main.quickwit.upgrade()
+        assert "initContainers" not in pod_spec(main.namespace.get("statefulset/quickwit-searcher"))
         check_setting(main, is_on=False)
         with main.phase("uninstalling"):
             main.proxy.uninstall()
@@ -280,7 +264,7 @@ def test_values_of_1_3_are_turned_off_and_uninstalled(main: Installation) -> Non
             main.namespace.wait_for_rollouts()
 
 
-def test_installing_next_to_the_placeholder_of_1_3(main: Installation) -> None:
+def test_installing_again(main: Installation) -> None:
     quick_start = QuickStart(main.namespace)
     with main.uninterrupted_indexing("installing again"):
         with main.phase("second installation"):
@@ -316,10 +300,10 @@ def test_pods_with_a_read_only_user_need_the_owners_uri(main: Installation) -> N
     wait_until_healthy(main)
 
 
-def test_documented_upgrade_drops_a_pinned_tag(main: Installation) -> None:
-    assert "tag:" in main.namespace.helm("get", "values", "metastore-proxy")
-    tags = re.findall(r"image: \S+:(\S+)", QuickStart(main.namespace).preview_upgrade())
-    assert set(tags) == {__version__}
+def test_upgrade_without_a_values_file_keeps_the_values(main: Installation) -> None:
+    preview = QuickStart(main.namespace).preview_upgrade()
+    assert "name: metastore-proxy-heartbeat" in preview
+    assert f"image: {PROXY_IMAGE}" in preview
 
 
 def test_image_ignores_an_injected_tracer(main: Installation) -> None:

@@ -1,4 +1,4 @@
-"""Installs earlier releases from the repository's history, and runs nodes from them."""
+"""Installs the previous release from the repository's history, and runs nodes from it."""
 
 from __future__ import annotations
 
@@ -13,19 +13,9 @@ from proxy.cli.demo.processes import child_environment
 from tests.docs.pages import ROOT
 from tests.support.processes import NodeProcess
 
-# The commit or tag of every earlier release since 0.5, oldest first.
-REVISIONS: Final = {
-    "0.5.0": "c876b62",
-    "0.6.0": "38fa6c6",
-    "0.7.0": "d5d0353",
-    "0.8.0": "82300db",
-    "0.9.0": "6dac9f2",
-    "1.0.0": "17ce6d8d",
-    "1.1.0": "1017aac0",
-    "1.2.0": "9c18ab5b",
-    "1.3.0": "100433e4",
-}
-PREVIOUS_VERSION: Final = list(REVISIONS)[-1]
+PREVIOUS_VERSION: Final = "1.4.0"
+# Its commit or tag.
+PREVIOUS_REVISION: Final = "dc0c11f6"
 
 
 def run(*command: str | Path, **variables: str) -> str:
@@ -65,10 +55,9 @@ class Release:
 CURRENT: Final = Release(ROOT, Path(sys.executable))
 
 
-def install(version: str) -> Release:
-    """Install a release with the dependencies of its image, or reuse an earlier installation."""
-    revision = REVISIONS[version]
-    directory = Path(sys.prefix) / "releases" / revision
+def install_previous() -> Release:
+    """Install the previous release with its image's dependencies, unless it is installed."""
+    directory = Path(sys.prefix) / "releases" / PREVIOUS_REVISION
     release = Release(directory / "source", directory / "bin" / "python")
     if (directory / "installed").exists():
         return release
@@ -77,7 +66,7 @@ def install(version: str) -> Release:
     release.source.mkdir(parents=True)
     archive = directory / "source.tar"
     try:
-        run("git", "-C", ROOT, "archive", "--output", archive, revision)
+        run("git", "-C", ROOT, "archive", "--output", archive, PREVIOUS_REVISION)
     except AssertionError as error:
         error.add_note("These tests need the repository's history: run `git fetch --unshallow`.")
         raise
@@ -87,6 +76,6 @@ def install(version: str) -> Release:
     locks = release.source / "config" / "requirements"
     run(*pip_install, "--no-compile", "-r", locks / "build.txt", "-r", locks / "image.txt")
     run(*pip_install, "--no-build-isolation", release.source)
-    assert version in run(*release.command, "--version")
+    assert PREVIOUS_VERSION in run(*release.command, "--version")
     (directory / "installed").touch()
     return release

@@ -28,7 +28,7 @@ from tests.support.plain import PlainClient
 from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.requests import template
 from tests.support.waiting import eventually, until
-from tests.upgrade.releases import CURRENT, PREVIOUS_VERSION, REVISIONS, Release, install, run
+from tests.upgrade.releases import CURRENT, Release, install_previous, run
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +80,7 @@ class Workload:
 
 @pytest.fixture
 async def cluster(dedicated_pair: PostgresPair, tmp_path: Path) -> AsyncIterator[Cluster]:
-    """A cluster without nodes or tables, so that the earlier release creates the schema."""
+    """A cluster without nodes or tables, so that the previous release creates the schema."""
     await dedicated_pair.create_database(DATABASE)
     async with cluster_with_postgres(dedicated_pair, tmp_path) as cluster:
         yield cluster
@@ -136,7 +136,7 @@ async def check_cluster(cluster: Cluster, workload: Workload) -> None:
 
 
 async def test_no_call_fails_during_upgrade_and_rollback(cluster: Cluster) -> None:
-    previous = install(PREVIOUS_VERSION)
+    previous = install_previous()
     primaries = [cluster.add_metastore() for _ in range(2)]
     replicas = [cluster.add_replica() for _ in range(2)]
     routers = [cluster.add_router() for _ in range(2)]
@@ -187,7 +187,7 @@ async def test_no_call_fails_during_upgrade_and_rollback(cluster: Cluster) -> No
 
 async def test_each_release_serves_the_cache_of_the_other_in_an_outage(cluster: Cluster) -> None:
     """With a database, a node that could not read the file would hide that by rebuilding it."""
-    previous = install(PREVIOUS_VERSION)
+    previous = install_previous()
     primary = cluster.add_metastore()
     replica = cluster.add_replica()
     async with deployed(cluster, previous) as workload:
@@ -212,7 +212,7 @@ async def test_unsynced_cache_of_the_other_release_stalls_a_rollout_only_after_a
     cluster: Cluster, is_rollback: bool, has_lost_split: bool
 ) -> None:
     """The latest change is a staged split, which must not count, because no cache contains it."""
-    previous = install(PREVIOUS_VERSION)
+    previous = install_previous()
     old_release, new_release = (CURRENT, previous) if is_rollback else (previous, CURRENT)
     primary = cluster.add_metastore()
     old = cluster.add_replica()
@@ -236,7 +236,7 @@ async def test_unsynced_cache_of_the_other_release_stalls_a_rollout_only_after_a
 async def test_waiting_caches_with_the_same_contents_are_upgraded_and_rolled_back(
     cluster: Cluster,
 ) -> None:
-    previous = install(PREVIOUS_VERSION)
+    previous = install_previous()
     primary = cluster.add_metastore()
     replicas = [cluster.add_replica() for _ in range(2)]
     async with deployed(cluster, previous) as workload:
@@ -253,9 +253,8 @@ async def test_waiting_caches_with_the_same_contents_are_upgraded_and_rolled_bac
                 await workload.check_splits(node)
 
 
-@pytest.mark.parametrize("version", REVISIONS)
-async def test_backup_of_an_earlier_release_is_restored(cluster: Cluster, version: str) -> None:
-    release = install(version)
+async def test_backup_of_the_previous_release_is_restored(cluster: Cluster) -> None:
+    release = install_previous()
     primary = cluster.add_metastore()
     async with deployed(cluster, release) as workload:
         driver = workload.drivers[primary]

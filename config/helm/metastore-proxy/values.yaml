@@ -1,8 +1,9 @@
 # By default, the chart installs two replica nodes, a Service and a fallback router. It needs an image that
 # you have built, and a Secret with the URI of Quickwit's database, which lists a standby and then the primary:
 #
-#   kubectl create secret generic metastore-proxy \
-#     --from-literal=replica-uri='postgresql://USER:PASSWORD@replica:5432,primary:5432/DATABASE'
+#   kubectl create secret generic metastore-proxy --from-env-file=/dev/stdin <<'EOF'
+#   replica-uri=postgresql://USER:PASSWORD@replica:5432,primary:5432/DATABASE
+#   EOF
 #
 # docs/kubernetes.md in the repository has a production checklist, and docs/concepts.md defines the terms
 # used here.
