@@ -39,7 +39,7 @@ async def release_memory_periodically() -> None:
     # Only glibc has this function.
     malloc_trim = getattr(libc, "malloc_trim", None)
     if malloc_trim is not None:
-        # It does not trim the top of a thread's own arena, so make new threads use the main one.
+        # `malloc_trim` leaves the top of a thread's own arena, so make new threads share one heap.
         libc.mallopt(_M_ARENA_MAX, 1)
     while True:
         await asyncio.sleep(RELEASE_INTERVAL_SECONDS)

@@ -145,7 +145,7 @@ async def apply_deferred(
             # Release the snapshot of the previous query, or the build would wait for it forever.
             await guard.execute("SELECT 1")
             if not database.uri.is_pooled:
-                await connection.execute(schema_query("disable_timeouts"), False)
+                await _disable_timeouts(connection, is_local=False)
             return await _run_deferred(
                 database, connection, on_progress, unless_restoring=unless_restoring
             )
@@ -271,6 +271,10 @@ async def _run_migration(connection: TrackedConnection, migration: Migration) ->
     )
 
 
+async def _disable_timeouts(connection: TrackedConnection, *, is_local: bool) -> None:
+    await connection.execute(schema_query("disable_timeouts"), is_local)
+
+
 @asynccontextmanager
 async def _connect(database: Database) -> AsyncIterator[TrackedConnection]:
     """Open a connection outside the pool, whose timeouts are too short for migrations."""
@@ -302,6 +306,6 @@ async def _migration_transaction(database: Database) -> AsyncIterator[TrackedCon
             )
         transaction = await begin(connection)
         await connection.enable_client_check()
-        await connection.execute(schema_query("disable_timeouts"), True)
+        await _disable_timeouts(connection, is_local=True)
         yield connection
         await commit(connection, transaction)

@@ -59,9 +59,9 @@ async def memory_returns(node: NodeProcess, margin_mib: int) -> AsyncIterator[No
     )
 
 
-@pytest.mark.parametrize("kind", ["patterns", "tags"])
-async def test_crafted_searches(kind: str) -> None:
-    rng = random.Random(1)
+@asynccontextmanager
+async def cached_replica() -> AsyncIterator[tuple[NodeProcess, str]]:
+    """Yield a replica node, and the UID of a small index that it has cached."""
     async with dedicated_cluster() as cluster:
         primary = cluster.add_metastore()
         replica = cluster.add_replica(proxy={"max_lag": "none"})
@@ -69,15 +69,25 @@ async def test_crafted_searches(kind: str) -> None:
         database = ScratchDatabase(cluster.pair, DATABASE)
         index_uid = await create_splits(primary.address, database, "logs", 10)
         await wait_until_cached(replica.address, index_uid, 10)
-        async with memory_returns(replica, 25), PlainClient(replica.address) as client:
-            for _ in range(130):
-                if kind == "patterns":
-                    request = pb.ListIndexesMetadataRequest(index_id_patterns=crafted_patterns(rng))
-                    _, trailers = await client.call("ListIndexesMetadata", request)
-                    assert "x-metastore-cache" in trailers
-                else:
-                    listing = await search(replica.address, index_uid, tags=crafted_tags(rng, MIB))
-                    assert listing.is_cached
+        yield replica, index_uid
+
+
+@pytest.mark.parametrize("kind", ["patterns", "tags"])
+async def test_crafted_searches(kind: str) -> None:
+    rng = random.Random(1)
+    async with (
+        cached_replica() as (replica, index_uid),
+        memory_returns(replica, 25),
+        PlainClient(replica.address) as client,
+    ):
+        for _ in range(130):
+            if kind == "patterns":
+                request = pb.ListIndexesMetadataRequest(index_id_patterns=crafted_patterns(rng))
+                _, trailers = await client.call("ListIndexesMetadata", request)
+                assert "x-metastore-cache" in trailers
+            else:
+                listing = await search(replica.address, index_uid, tags=crafted_tags(rng, MIB))
+                assert listing.is_cached
 
 
 async def test_large_requests_leave_nothing_in_the_threads_that_handled_them() -> None:
@@ -92,15 +102,8 @@ async def test_large_requests_leave_nothing_in_the_threads_that_handled_them() -
                     await client.call("ListSplits", malformed)
             await search(replica.address, index_uid, tags=crafted_tags(rng, MIB))
 
-    async with dedicated_cluster() as cluster:
-        primary = cluster.add_metastore()
-        replica = cluster.add_replica(proxy={"max_lag": "none"})
-        await cluster.start()
-        database = ScratchDatabase(cluster.pair, DATABASE)
-        index_uid = await create_splits(primary.address, database, "logs", 10)
-        await wait_until_cached(replica.address, index_uid, 10)
-        async with memory_returns(replica, 12):
-            await asyncio.gather(*(send_requests() for _ in range(8)))
+    async with cached_replica() as (replica, index_uid), memory_returns(replica, 12):
+        await asyncio.gather(*(send_requests() for _ in range(8)))
 
 
 async def test_failed_forwarded_calls() -> None:
