@@ -60,10 +60,15 @@ async def start(*nodes: QuickwitProcess) -> None:
         await node.wait_ready()
 
 
-async def restart(node: QuickwitProcess) -> None:
-    """Restart a node gracefully."""
+async def stop(node: ChildProcess) -> None:
+    """Stop a node gracefully."""
     node.send_signal(signal.SIGTERM)
     await node.wait(TIMEOUT_SECONDS)
+
+
+async def restart(node: QuickwitProcess) -> None:
+    """Restart a node gracefully."""
+    await stop(node)
     await start(node)
 
 
@@ -233,6 +238,13 @@ class Operator:
 
         await until(passes, receivers[0].log_tail, timeout=TIMEOUT_SECONDS)
         return restarted
+
+    async def restart_all_nodes(self, quickwit_nodes: Sequence[QuickwitProcess]) -> None:
+        """Stop the whole cluster and start it again, so that gossip forgets the killed indexers."""
+        for node in (*quickwit_nodes, *self._cluster.nodes):
+            await stop(node)
+        await self._cluster.start()
+        await start(*quickwit_nodes)
 
     async def remove_splits_without_a_file(self) -> str:
         """Preview and run the removal on the cluster's local storage, and return its output."""

@@ -109,6 +109,10 @@ async def test_every_index_ingests_after_quickwit_used_an_empty_database(
         await operator.save_newer_cache()
         await operator.empty_database()
         await operator.restore()
+    if layout == "all in one":
+        # This node can start ingesting before its first gossip, and then adopts the recreated
+        # index's UID from its dead predecessor's keys, however often it is restarted alone.
+        await operator.restart_all_nodes(writers)
     restarted = await operator.check_ingestion(receivers)
     report(f"restarted {restarted}")
     if layout == "two indexers":
