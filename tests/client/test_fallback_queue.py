@@ -276,7 +276,7 @@ async def test_call_for_the_primary_neither_takes_a_slot_nor_needs_one(
 
 async def test_read_on_a_replica_takes_no_slot(nodes: Nodes) -> None:
     replica = Turnstile(nodes.fresh)
-    async with nodes.client(fallback_concurrency=1) as client:
+    async with nodes.client(fallback_concurrency=1, max_lag=10.0) as client:
         reads = await start(client, "a")
         await until(lambda: replica.arrivals)
         assert client.executor.peers().fallbacks == 0
