@@ -93,6 +93,8 @@ class Reconciler:
     ) -> AsyncGenerator[SplitRange, None]:
         """Cover indexes with ranges, grouping small indexes and dividing large ones.
 
+        The ranges are in sort order, so that `RangeScan` can resume at any of them.
+
         Args:
             split_counts: The indexes, each with its split count in the database, or 0 if unknown.
             range_size: Overrides the number of splits per range.
@@ -103,6 +105,10 @@ class Reconciler:
         group_size = 0
         for index_uid in sorted(split_counts):
             size = max(split_counts[index_uid], self._store.digest(index_uid).row_count, 1)
+            if group and group_size + size > range_size:
+                yield SplitRange(tuple(group))
+                group = []
+                group_size = 0
             if size > range_size or start:
                 while end := await self._store.range_end(index_uid, start, range_size):
                     yield SplitRange((index_uid,), start, end)
@@ -110,10 +116,6 @@ class Reconciler:
                 yield SplitRange((index_uid,), start)
                 start = ""
                 continue
-            if group_size + size > range_size:
-                yield SplitRange(tuple(group))
-                group = []
-                group_size = 0
             group.append(index_uid)
             group_size += size
         if group:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from proxy.cache import Cache
-from proxy.cache.sync import poller, session, source, store
+from proxy.cache.sync import poller, range_scan, session, source, store
 from proxy.cache.sync.backup_poller import BackupPoller
 from proxy.cache.sync.cpu_budget import CpuBudget
 from proxy.cache.sync.session import RECONCILE_CPU_SHARE
@@ -171,6 +171,35 @@ async def test_reconciliation_does_not_starve_polls_when_the_database_slows_down
         await harness.execute("DELETE FROM indexes WHERE index_id = 'slow'")
         await harness.execute("DELETE FROM real_splits WHERE split_id = '002999'")
         await until(lambda: cache.status.split_count == 10_000)
+
+
+async def test_timeout_in_a_large_index_does_not_skip_the_small_ones(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(CpuBudget, "is_exhausted", lambda _: False)
+    monkeypatch.setattr(range_scan, "TIMEOUT_SECONDS", 0.1)
+    small_uids = [await harness.create_index(index_id) for index_id in ("audit", "traces")]
+    for uid in small_uids:
+        await harness.publish(uid, "edited")
+    large_uid = await harness.create_index("logs")
+    await harness.publish(large_uid, *numbered(200))
+    await harness.execute("UPDATE splits SET update_timestamp = '2001-01-01'")
+    await harness.publish(large_uid, "latest")
+    # In every reconciliation, the range with one of the large index's splits times out.
+    await harness.execute("ALTER TABLE splits RENAME TO real_splits")
+    await harness.execute(
+        "CREATE FUNCTION read_disk() RETURNS bool COST 1e6 LANGUAGE sql"
+        " AS $$ SELECT count(pg_sleep(0.15)) >= 0 $$"
+    )
+    await harness.execute(
+        "CREATE VIEW splits AS SELECT *, xmin FROM real_splits"
+        " WHERE split_id <> '000100' OR read_disk()"
+    )
+    async with harness.synced_cache(reconcile_interval=0, range_size=80) as cache:
+        await harness.execute("UPDATE real_splits SET delete_opstamp = 7 WHERE split_id = 'edited'")
+        await reconcile(harness, cache)
+        for uid in small_uids:
+            await harness.assert_matches_database(cache, uid)
 
 
 async def test_rows_that_a_query_skips_count_as_cpu_time(
