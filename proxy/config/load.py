@@ -105,8 +105,8 @@ def load_config(
     Raises:
         ConfigError: The configuration is invalid. All problems are reported together.
     """
-    environ = _normalize_environment(environ)
     document = {} if path is None else read_document(path, environ)
+    environ = _normalize_environment(environ)
     reader = _SettingsReader(document, environ)
     if path is not None and str(document.get("version")) not in ("0.8", "0.7"):
         reader.errors["version"] = 'the file must set `version: "0.8"` (or 0.7)'

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.config import ConfigError
 from proxy.config.files import read_document
-from tests.config.conftest import Problems
+from tests.config.conftest import Load, Problems
 
 ENVIRON = {"A": "alpha", "EMPTY": "", "REFERENCE": "${A}"}
 
@@ -41,6 +41,14 @@ def test_parsing_and_variable_expansion(
     path = tmp_path / name
     path.write_text(text, encoding="utf-8")
     assert read_document(path, ENVIRON)["k"] == expected
+
+
+def test_variables_are_expanded_as_they_were_set(load: Load) -> None:
+    config = load(
+        "availability_zone: ${QW_AVAILABILITY_ZONE}\nnode_id: node-${QW_LOG_FORMAT}",
+        environ={"QW_AVAILABILITY_ZONE": "", "QW_LOG_FORMAT": "ddg"},
+    )
+    assert (config.availability_zone, config.node_id) == (None, "node-ddg")
 
 
 def test_unset_variables_are_reported_with_line_numbers(problems: Problems) -> None:
