@@ -5,7 +5,6 @@ from __future__ import annotations
 import signal
 import sqlite3
 import sys
-import threading
 from collections import Counter
 from contextlib import aclosing
 from pathlib import Path
@@ -104,8 +103,6 @@ async def save_cache(
 
 def _unwind_on_signals() -> None:
     """Exit through an exception, which removes the unfinished copy. `nohup` keeps its effect."""
-    if threading.current_thread() is not threading.main_thread():
-        return
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, lambda received, _frame: sys.exit(128 + received))

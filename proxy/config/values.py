@@ -147,10 +147,8 @@ def parse_duration(text: str, *, is_limited: bool = True) -> float:
     return seconds
 
 
-def render_duration(seconds: float | None) -> str:
+def render_duration(seconds: float) -> str:
     """Format a duration in the largest unit that represents it exactly."""
-    if seconds is None:
-        return NONE
     if seconds == 0:
         return "0s"
     for unit in ("d", "h", "min", "s"):

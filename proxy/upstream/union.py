@@ -6,7 +6,6 @@ cannot mark a result as partial, so a call covers every database that it needs, 
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Sequence
 from contextlib import aclosing
 from dataclasses import replace
@@ -143,8 +142,7 @@ class UnionRead(UpstreamRead):
         request = cast("pb.ListSplitsRequest", self._call.decode_request())
         fields = msgspec.json.decode(request.query_json, type=dict[str, msgspec.Raw])
         query_json = documents.encode({**fields, "index_uids": index_uids})
-        restricted = copy.copy(request)
-        restricted.query_json = query_json
+        restricted = pb.ListSplitsRequest(query_json=query_json)
         return request_operation(self._config, self._call.method, restricted)
 
 
