@@ -173,17 +173,18 @@ class Discovery:
         nodes = [watcher for watcher in connected if watcher.backend.has_proxy_service]
         routers = [node for node in nodes if node.backend.role is BackendRole.ROUTER]
         others = [node for node in nodes if node not in routers]
+        behind_router = {}
         if not nodes:
             self._warn_about_quickwit_seeds(connected)
         elif not others or any(_routes_all_calls(node.backend) for node in routers):
             if (members := await self._merge_views(routers)) is not None:
                 self._members = {}
-                self.behind_router = members
+                behind_router = members
         elif (members := await self._merge_views(others)) is not None:
             if not _has_primary(members):
                 members = self._connected_primaries(connected) | members
             self._members = members
-            self.behind_router = {}
+        self.behind_router = behind_router
         self._is_query_pending = False
 
     async def _merge_views(

@@ -85,9 +85,14 @@ class CallExecutor:
         has_hard_limit = requirements.limits.hard_limit is not None
         needs_current_data = has_hard_limit or not requirements.allows_replica
         with self._monitor.activity.in_use():
-            if self.options.is_application and needs_current_data:
+            if self.options.is_application and needs_current_data and not self._has_only_router():
                 await self._monitor.refresh_primaries(call.timeout / 2)
             return await dispatch.run()
+
+    def _has_only_router(self) -> bool:
+        """Return whether every call goes to one router, which chooses the primary itself."""
+        roles = [backend.role for backend in self._monitor.topology.backends.values()]
+        return roles == [BackendRole.ROUTER]
 
     async def require_connection(self, address: str, timeout: float) -> None:
         """Check that a backend is connected, before a request is handed to gRPC.

@@ -150,9 +150,6 @@ class TopologyMonitor:
         A write is sent only once, so it must not go to a node that has frozen in the meantime. A
         node whose database has been superseded would also accept it, and would report no lag.
         """
-        roles = [backend.role for backend in self.topology.backends.values()]
-        if roles == [BackendRole.ROUTER]:
-            return
         now = time.monotonic()
 
         def is_current() -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -15,6 +16,7 @@ from proxy.client import (
     ClientOptions,
     MetastoreClient,
     MetastoreError,
+    Unavailable,
     discovery,
     monitor,
 )
@@ -80,6 +82,34 @@ async def test_working_primary_stays_although_no_node_lists_it(nodes: Nodes) -> 
         assert (await client.rpc.delete_index(WRITE)).served_by == "primary"
         await nodes.primary.stop()
         await client.wait_until(lambda backends: len(backends) == 1)
+
+
+async def test_primary_behind_a_stopped_router_is_not_reported(nodes: Nodes) -> None:
+    router = nodes.lagging
+    router.replication = reporting(role="metastore_router")
+    async with seeded(router) as client:
+        assert (await client.primary()).node_id == "primary"
+        await router.stop()
+
+        async def has_no_primary() -> bool:
+            try:
+                await client.primary(timeout=0.1)
+            except Unavailable:
+                return True
+            return False
+
+        await until(has_no_primary)
+
+
+async def test_primary_behind_a_router_is_looked_up_after_a_pause(nodes: Nodes) -> None:
+    router = nodes.lagging
+    router.replication = reporting(role="metastore_router")
+    async with seeded(router) as client:
+        assert (await client.primary()).node_id == "primary"
+        router.cluster_info = view([nodes.fresh], [])
+        # A synchronous script stops the event loop between its calls.
+        time.sleep(1.5)  # noqa: ASYNC251
+        assert (await client.primary()).node_id == nodes.fresh.name
 
 
 async def test_seed_relays_reads_if_no_other_node_is_reachable(nodes: Nodes) -> None:
