@@ -105,8 +105,8 @@ def load_config(
     Raises:
         ConfigError: The configuration is invalid. All problems are reported together.
     """
-    document = {} if path is None else read_document(path, environ)
     environ = _normalize_environment(environ)
+    document = {} if path is None else read_document(path, environ)
     reader = _SettingsReader(document, environ)
     if path is not None and str(document.get("version")) not in ("0.8", "0.7"):
         reader.errors["version"] = 'the file must set `version: "0.8"` (or 0.7)'
@@ -215,7 +215,8 @@ class _SettingsReader:
         if override:
             raw = override
             label = f"environment variable `{key.variable}` ({label})"
-        elif key.variable in self._environ:
+        # Kubernetes passes an empty string when the zone is unknown, which needs no warning.
+        elif key.variable in self._environ and key.path != "availability_zone":
             self.warnings.append(f"environment variable `{key.variable}` is empty and ignored")
         if raw is UNSET:
             return UNSET
@@ -343,9 +344,6 @@ def _normalize_environment(environ: Mapping[str, str]) -> dict[str, str]:
         normalized["RUST_LOG"] = ",".join(levels)
     if log_format := normalized.get("QW_LOG_FORMAT"):
         normalized["QW_LOG_FORMAT"] = "json" if log_format.lower() in ("json", "ddg") else "console"
-    if normalized.get("QW_AVAILABILITY_ZONE") == "":
-        # Kubernetes passes an empty string when the zone is unknown, which needs no warning.
-        del normalized["QW_AVAILABILITY_ZONE"]
     if protocol := normalized.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL"):
         normalized["OTEL_EXPORTER_OTLP_PROTOCOL"] = protocol
     return normalized

@@ -43,12 +43,16 @@ def test_parsing_and_variable_expansion(
     assert read_document(path, ENVIRON)["k"] == expected
 
 
-def test_variables_are_expanded_as_they_were_set(load: Load) -> None:
-    config = load(
-        "availability_zone: ${QW_AVAILABILITY_ZONE}\nnode_id: node-${QW_LOG_FORMAT}",
-        environ={"QW_AVAILABILITY_ZONE": "", "QW_LOG_FORMAT": "ddg"},
-    )
-    assert (config.availability_zone, config.node_id) == (None, "node-ddg")
+def test_empty_zone_can_be_expanded(load: Load) -> None:
+    environ = {"QW_AVAILABILITY_ZONE": ""}
+    config = load("availability_zone: ${QW_AVAILABILITY_ZONE}", environ=environ)
+    assert (config.availability_zone, config.warnings) == (None, ())
+
+
+def test_log_directives_for_other_crates_are_not_expanded(load: Load) -> None:
+    environ = {"RUST_LOG": "quickwit_search=debug"}
+    config = load("proxy:\n  log_level: ${RUST_LOG:-error}", environ=environ)
+    assert config.proxy.log_level == "error"
 
 
 def test_unset_variables_are_reported_with_line_numbers(problems: Problems) -> None:
