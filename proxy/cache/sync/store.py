@@ -388,11 +388,16 @@ class Store:
 
     @_in_writer_thread
     def invalidate_split(self, key: SplitKey) -> None:
-        """Reset the version of a split, so that a repair fetches it again."""
-        self._sqlite.execute(
-            "UPDATE splits SET version = 0 WHERE index_uid = ? AND split_id = ?",
-            (key.index_uid, key.split_id),
+        """Reset the version of a split, so that any reconciliation or repair fetches it again."""
+        parameters = (key.index_uid, key.split_id)
+        version = self._select_integer(
+            "SELECT max(version) FROM splits WHERE index_uid = ? AND split_id = ?", *parameters
         )
+        self._sqlite.execute(
+            "UPDATE splits SET version = 0 WHERE index_uid = ? AND split_id = ?", parameters
+        )
+        digest = self.digest(key.index_uid)
+        self._set_digest(key.index_uid, RowDigest(digest.row_count, digest.version_sum - version))
 
     @_in_writer_thread
     def recompute_digests(self, index_uids: Iterable[str]) -> None:

@@ -15,6 +15,7 @@ from proxy.proto.metastore_proxy.v1.proxy_pb2 import (
     CacheDifference,
     CacheProgress,
 )
+from proxy.restore.backup_file import BackupFile
 from tests.cache.support import CacheHarness, numbered, root_page_offset
 from tests.support.documents import uid_text
 from tests.support.waiting import until
@@ -162,3 +163,27 @@ async def test_runs_one_at_a_time_and_fails_with_sync(harness: CacheHarness) -> 
                 pass
         with pytest.raises(errors.Unavailable, match="does not exist"):
             await differences(cache)
+
+
+@pytest.mark.parametrize("range_size", [2, 1000])
+async def test_interrupted_run_leaves_a_restorable_file_that_sync_repairs(
+    harness: CacheHarness, range_size: int
+) -> None:
+    uid = await harness.create_index()
+    await harness.publish(uid, *numbered(10))
+    await harness.execute("UPDATE splits SET update_timestamp = '2001-01-01'")
+    await harness.publish(uid, "latest")
+    async with harness.synced_cache(range_size=range_size) as cache:
+        with closing(sqlite3.connect(harness.file)) as connection, connection:
+            connection.execute("UPDATE splits SET range_end = 1 WHERE split_id = '000001'")
+        # The run does not continue to its repair while some of its events are unread.
+        events = cache.verify()
+        assert isinstance(await anext(events), CacheDifference)
+        await harness.sync(cache)
+    await events.aclose()
+
+    with BackupFile.open(harness.file) as file:
+        file.check(lambda *_: None)
+    async with harness.synced_cache(range_size=range_size) as cache:
+        await harness.assert_matches_database(cache, uid)
+        assert await differences(cache) == set()
