@@ -267,7 +267,7 @@ class Cache:
             self._report(Problem(ProblemCode.CACHE_STORAGE_FAILED, f"cannot write: {error}"))
             await self._back_off()
             try:
-                await contents.store.reset()
+                await contents.reset()
             except StorageError as next_error:
                 error = next_error
             except UnusableFileError as defect:

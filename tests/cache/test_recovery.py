@@ -21,8 +21,8 @@ from msgspec.structs import replace
 
 from proxy import errors
 from proxy.cache import Cache
-from proxy.cache.failures import DamagedFileError
-from proxy.cache.file import cache_path
+from proxy.cache.failures import DamagedFileError, StorageError
+from proxy.cache.file import FileHeader, cache_path
 from proxy.cache.records import CachedSplit, SplitKey
 from proxy.cache.serving import split_queries
 from proxy.cache.serving.reader import CacheReader, to_cache_query
@@ -47,6 +47,7 @@ from tests.cache.support import (
     until_listed,
 )
 from tests.support.caches import BLOCK_BYTES, outage, until_problem, zero_block, zero_root_page
+from tests.support.documents import uid_text
 from tests.support.local import address, local_config, running
 from tests.support.optional import present
 from tests.support.plain import PlainClient
@@ -208,6 +209,25 @@ async def test_storage_error_is_retried(
         await until_listed(cache, uid, {"b", "c"})
         assert cache.status.split_count == 2
     assert DISCARDED not in caplog.text
+
+
+async def test_error_right_after_a_commit_does_not_hide_a_new_index(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit = store.Store.commit
+
+    async def commit_and_fail(self: store.Store, header: FileHeader, sequence: int) -> None:
+        """Fail as the checkpoint that follows a commit can."""
+        await commit(self, header, sequence)
+        if self.index_versions:
+            monkeypatch.setattr(store.Store, "commit", commit)
+            raise StorageError("disk I/O error")
+
+    async with harness.synced_cache() as cache:
+        monkeypatch.setattr(store.Store, "commit", commit_and_fail)
+        uid = await harness.create_index()
+        await harness.sync(cache)
+        assert cache.index_uids == frozenset({uid_text(uid)})
 
 
 async def test_no_zeroed_block_changes_a_response(harness: CacheHarness) -> None:

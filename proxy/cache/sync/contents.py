@@ -157,6 +157,11 @@ class CacheContents:
         self.freshness = freshness
         self._is_servable = True
 
+    async def reset(self) -> None:
+        """Return to the last commit after a `StorageError`, which may have followed that commit."""
+        await self.store.reset()
+        self.index_uids = frozenset(self.store.index_versions)
+
     async def _read_protected_header(self) -> FileHeader | None:
         """Return the header of a file that is worth keeping, even if it cannot be served."""
         if not self._file.path.exists():
