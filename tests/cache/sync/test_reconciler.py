@@ -32,6 +32,19 @@ async def reconcile(harness: CacheHarness, cache: Cache) -> None:
     await until(lambda: present(cache.status.last_reconciliation) > now)
 
 
+async def slow_down_splits(harness: CacheHarness, id_pattern: str, delay_query: str) -> None:
+    """Run a query whenever a matching split is read. The table is renamed to `real_splits`."""
+    await harness.execute("ALTER TABLE splits RENAME TO real_splits")
+    await harness.execute(
+        "CREATE FUNCTION read_disk() RETURNS bool COST 1e6 LANGUAGE sql"
+        f" AS $$ SELECT count(*) >= 0 FROM ({delay_query}) AS delay $$"
+    )
+    await harness.execute(
+        "CREATE VIEW splits AS SELECT *, xmin FROM real_splits"
+        f" WHERE split_id !~ '{id_pattern}' OR read_disk()"
+    )
+
+
 @pytest.mark.parametrize("range_size", [7, 1000])
 async def test_manual_edits_are_gone_after_one_reconciliation(
     harness: CacheHarness, range_size: int
@@ -143,15 +156,8 @@ async def test_reconciliation_does_not_starve_polls_when_the_database_slows_down
     await harness.execute("UPDATE splits SET update_timestamp = '2001-01-01'")
     await harness.publish(uid, "latest")
     # Once the index `slow` exists, 60 of the splits take 100 ms each to read.
-    await harness.execute("ALTER TABLE splits RENAME TO real_splits")
-    await harness.execute(
-        "CREATE FUNCTION read_disk() RETURNS bool COST 1e6 LANGUAGE sql"
-        " AS $$ SELECT count(pg_sleep(0.1)) >= 0 FROM indexes WHERE index_id = 'slow' $$"
-    )
-    await harness.execute(
-        "CREATE VIEW splits AS SELECT *, xmin FROM real_splits"
-        " WHERE split_id !~ '^00[0-2].[05]0$' OR read_disk()"
-    )
+    delay = "SELECT pg_sleep(0.1) FROM indexes WHERE index_id = 'slow'"
+    await slow_down_splits(harness, "^00[0-2].[05]0$", delay)
     async with harness.synced_cache(reconcile_interval=0) as cache:
         await harness.create_index("slow")
         await until(lambda: cache.status.index_count == 2)
@@ -186,15 +192,7 @@ async def test_timeout_in_a_large_index_does_not_skip_the_small_ones(
     await harness.execute("UPDATE splits SET update_timestamp = '2001-01-01'")
     await harness.publish(large_uid, "latest")
     # In every reconciliation, the range with one of the large index's splits times out.
-    await harness.execute("ALTER TABLE splits RENAME TO real_splits")
-    await harness.execute(
-        "CREATE FUNCTION read_disk() RETURNS bool COST 1e6 LANGUAGE sql"
-        " AS $$ SELECT count(pg_sleep(0.15)) >= 0 $$"
-    )
-    await harness.execute(
-        "CREATE VIEW splits AS SELECT *, xmin FROM real_splits"
-        " WHERE split_id <> '000100' OR read_disk()"
-    )
+    await slow_down_splits(harness, "^000100$", "SELECT pg_sleep(0.15)")
     async with harness.synced_cache(reconcile_interval=0, range_size=80) as cache:
         await harness.execute("UPDATE real_splits SET delete_opstamp = 7 WHERE split_id = 'edited'")
         await reconcile(harness, cache)
