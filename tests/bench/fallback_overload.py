@@ -8,8 +8,10 @@ metastore calls as a search but needs no split files. This is part of the `overl
 from __future__ import annotations
 
 import asyncio
+import random
+import time
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -43,6 +45,21 @@ MEASURED_SECONDS: Final = sized(60, smoke=0.5)
 # Healthy code gives up to about 1.3. A queue that wastes its slots gives 1.8 or more.
 MAX_SHORTFALL: Final = 1.6
 
+# Callers in a loop slow down with the cluster, which hides a collapse. In a second kind of load,
+# searches therefore arrive at random, at a fixed rate. With this delay, about 8 per second fit.
+ARRIVAL_DELAY_SECONDS: Final = sized(0.2, smoke=0.0)
+ARRIVAL_POOL_SIZE: Final = 10
+ARRIVAL_SEARCHERS: Final = sized(8, smoke=1)
+OVERLOAD_SEARCHES_PER_SECOND: Final = 20
+NORMAL_SEARCHES_PER_SECOND: Final = 4
+CALLER_TIMEOUT_SECONDS: Final = 30
+ARRIVAL_WARM_UP_SECONDS: Final = sized(40, smoke=0.1)
+OVERLOAD_SECONDS: Final = sized(80, smoke=0.6)
+RECOVERY_SECONDS: Final = sized(20, smoke=0.1)
+AFTERMATH_SECONDS: Final = sized(40, smoke=0.2)
+# The promise is about 90%. A fallback that collapses gives 10 or more.
+MAX_ARRIVAL_SHORTFALL: Final = 1.15
+
 _END: Final = corpus.split_start(10)
 _SEARCH: Final = f"logs-0/search-plan?query=*&end_timestamp={_END}"
 
@@ -64,21 +81,58 @@ async def measure_fallback(binary: Path, deployment: Deployment, report: Report)
                 alone = await _search_in_loops(searchers, callers)
             async with start_cluster(falls_back=True) as searchers:
                 fallback = await _search_in_loops(searchers, callers)
-            report.add(
-                f"Searches, Quickwit alone vs. fallback: pool of {pool_size}, {callers} callers",
-                alone.completed / max(1, fallback.completed),
-                "x",
-                limit=MAX_SHORTFALL,
-                detail=(
-                    f"{alone.completed} vs. {fallback.completed} completed; "
-                    f"{alone.failed} vs. {fallback.failed} failed"
-                ),
-            )
+            load = f"pool of {pool_size}, {callers} callers"
+            _compare(report, load, alone, fallback, MAX_SHORTFALL)
+    await _measure_arrivals(binary, deployment, report)
+
+
+async def _measure_arrivals(binary: Path, deployment: Deployment, report: Report) -> None:
+    """Compare the searches that complete at 2.5 times the capacity, and check the recovery."""
+    start_cluster = partial(
+        _slow_cluster,
+        binary,
+        deployment,
+        ARRIVAL_POOL_SIZE,
+        searcher_count=ARRIVAL_SEARCHERS,
+        delay_seconds=ARRIVAL_DELAY_SECONDS,
+    )
+    async with start_cluster(falls_back=False) as searchers:
+        alone, _ = await _search_at_fixed_rates(searchers)
+    async with start_cluster(falls_back=True) as searchers:
+        fallback, recovered = await _search_at_fixed_rates(searchers)
+    load = f"{OVERLOAD_SEARCHES_PER_SECOND} arrivals per second"
+    _compare(report, load, alone, fallback, MAX_ARRIVAL_SHORTFALL)
+    report.add(
+        f"Searches that failed over {RECOVERY_SECONDS} s after that overload: fallback",
+        recovered.failed,
+        "",
+        limit=0,
+        detail=f"{recovered.completed} completed",
+    )
+
+
+def _compare(report: Report, load: str, alone: Outcomes, fallback: Outcomes, limit: float) -> None:
+    report.add(
+        f"Searches, Quickwit alone vs. fallback: {load}",
+        alone.completed / max(1, fallback.completed),
+        "x",
+        limit=limit,
+        detail=(
+            f"{alone.completed} vs. {fallback.completed} completed; "
+            f"{alone.failed} vs. {fallback.failed} failed"
+        ),
+    )
 
 
 @asynccontextmanager
 async def _slow_cluster(
-    binary: Path, deployment: Deployment, pool_size: int, *, falls_back: bool
+    binary: Path,
+    deployment: Deployment,
+    pool_size: int,
+    *,
+    falls_back: bool,
+    searcher_count: int = SEARCHERS,
+    delay_seconds: float = RESPONSE_DELAY_SECONDS,
 ) -> AsyncIterator[Sequence[QuickwitProcess]]:
     """Start Quickwit's metastore and the searchers, and then slow the database down."""
     seed_port = free_port()
@@ -109,13 +163,13 @@ async def _slow_cluster(
             await cluster.start()
         setting = {"use_metastore_read_replica": falls_back}
         searchers = await asyncio.gather(
-            *(start("searcher", f"searcher-{n}", searcher=setting) for n in range(SEARCHERS))
+            *(start("searcher", f"searcher-{n}", searcher=setting) for n in range(searcher_count))
         )
         for replica in cluster.nodes_with_role(Role.READ_REPLICA):
             await replica.terminate()
         for searcher in searchers:
             await until(partial(can_search, searcher, _SEARCH), searcher.log_tail)
-        link.delay = RESPONSE_DELAY_SECONDS
+        link.delay = delay_seconds
         yield searchers
 
 
@@ -142,3 +196,43 @@ async def _search_in_loops(searchers: Sequence[QuickwitProcess], callers: int) -
         for loop in loops:
             loop.cancel()
     return Outcomes(total.completed - before.completed, total.failed - before.failed)
+
+
+async def _search_at_fixed_rates(searchers: Sequence[QuickwitProcess]) -> tuple[Outcomes, Outcomes]:
+    """Send too many searches, and then a normal number, however slowly they are served.
+
+    Returns:
+        The searches that ended in the overload after its warm-up, and those that ended more than
+        `RECOVERY_SECONDS` after the overload.
+    """
+    overloaded = Outcomes()
+    recovered = Outcomes()
+    generator = random.Random(0)
+    started_at = time.monotonic()
+
+    async def search(searcher: QuickwitProcess) -> None:
+        is_completed = False
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CALLER_TIMEOUT_SECONDS):
+                is_completed = await can_search(searcher, _SEARCH)
+        elapsed = time.monotonic() - started_at
+        if ARRIVAL_WARM_UP_SECONDS <= elapsed < OVERLOAD_SECONDS:
+            outcomes = overloaded
+        elif elapsed >= OVERLOAD_SECONDS + RECOVERY_SECONDS:
+            outcomes = recovered
+        else:
+            return
+        if is_completed:
+            outcomes.completed += 1
+        else:
+            outcomes.failed += 1
+
+    async with asyncio.TaskGroup() as group:
+        offset = 0.0
+        while offset < OVERLOAD_SECONDS + AFTERMATH_SECONDS:
+            await asyncio.sleep(started_at + offset - time.monotonic())
+            group.create_task(search(generator.choice(searchers)))
+            is_overload = offset < OVERLOAD_SECONDS
+            rate = OVERLOAD_SEARCHES_PER_SECOND if is_overload else NORMAL_SEARCHES_PER_SECOND
+            offset += generator.expovariate(rate)
+    return overloaded, recovered
