@@ -92,7 +92,7 @@ class PeerCall(Protocol[PeerT_co]):
 
     @property
     def busy_timeout(self) -> float:
-        """How many seconds to wait while the nodes are overloaded, starting now."""
+        """How many seconds to wait while the nodes are overloaded. Read when the wait begins."""
 
     def peers(self) -> Peers:
         """Return the current state of the nodes. There are none while retries are throttled."""
@@ -271,12 +271,21 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         return best_usable(candidates, self._limits, self._databases)
 
     async def _wait(self, candidates: Sequence[Candidate], best: Sequence[Candidate]) -> bool:
-        """Wait if a node may soon have capacity or connect, and return whether it did."""
+        """Wait if a node may soon have capacity or connect, and return whether it did.
+
+        Raises:
+            TooManyRequests: The wait for capacity is over.
+        """
         if self._remote is None:
             return False
         is_full = any(candidate.condition is Condition.FULL for candidate in candidates)
         if is_full or self._retry_busy_at < math.inf:
-            return await self._wait_for_capacity(self._remote, is_full=is_full)
+            if await self._wait_for_capacity(self._remote, is_full=is_full):
+                return True
+            if best and best[0].condition is Condition.RESPONDING:
+                return False
+            # Any other last resort is known to be failing, and a searcher would retry its error.
+            raise self._remote.explain_overload()
 
         # After a node has failed the call, the caller gets that error instead of waiting for other
         # nodes to connect. Two attempts of an application do not count, because it makes them while
@@ -306,7 +315,6 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             remote.leave_queue()
             await asyncio.sleep(self._retry_busy_at - now)
         else:
-            self._peer_error = remote.explain_overload()
             return False
         if time.monotonic() >= self._retry_busy_at:
             self._retry_busy_at = math.inf

@@ -204,6 +204,37 @@ async def test_own_database_is_not_tried_again_with_a_busy_node() -> None:
     assert script.attempts == ["database", "p1", "p1"]
 
 
+@pytest.mark.parametrize(("max_fallbacks", "expected"), [(1, []), (2, ["p1"])])
+async def test_failing_database_is_not_tried_after_the_wait_for_capacity(
+    max_fallbacks: int, expected: list[str]
+) -> None:
+    topology = replace(peers("p1"), max_fallbacks=max_fallbacks, reserved_fallbacks=1)
+    script = Script([UpstreamReport(UNREACHABLE)], topology, failures=[Failure.BUSY])
+    script.busy_timeout = -1.0
+    with pytest.raises(errors.MetastoreError):
+        await script.call()
+    assert script.attempts == expected
+
+
+async def test_draining_node_is_still_tried_after_the_wait_for_capacity() -> None:
+    topology = peers("p1", "p2")
+    set_backend(topology, replace(topology.backends["p2"], state=BackendState.NOT_SERVING))
+    script = Script([], topology, failures=[Failure.BUSY])
+    script.busy_timeout = -1.0
+    await script.call()
+    assert script.attempts == ["p1", "p2"]
+
+
+@pytest.mark.parametrize("max_fallbacks", [1, 2], ids=["own limit", "rejection"])
+async def test_stale_cache_serves_a_read_that_may_not_wait(max_fallbacks: int) -> None:
+    topology = replace(peers("p1"), max_fallbacks=max_fallbacks, reserved_fallbacks=1)
+    failures = [Failure.BUSY] * (max_fallbacks - 1)
+    script = Script([UpstreamReport(UNREACHABLE, STALE_CACHE)], topology, failures=failures)
+    script.busy_timeout = -1.0
+    await script.call()
+    assert script.attempts[-1] == "cache"
+
+
 UNREADY = {"state": BackendState.NOT_SERVING}
 # The only node, whether the caller is an application, how its attempts fail, and whether it waits.
 CONNECT_CASES: dict[str, tuple[str, dict, bool, list[Failure], bool]] = {

@@ -22,6 +22,7 @@ class ClientCall:
         requirements: The conditions that a backend must meet.
         attempted: The backend address of each attempt so far.
         on_attempt: Called with the channel of each attempt.
+        on_no_capacity: Called when a read first finds no capacity. Returns whether it may wait.
         is_spooled: Whether an attempt succeeds only once its whole stream is in `Attempt.spool`.
     """
 
@@ -46,6 +47,7 @@ class ClientCall:
         self.deadline = self.started_at + self.timeout
         self.attempted: list[str] = []
         self.on_attempt: Callable[[BackendChannel], None] | None = None
+        self.on_no_capacity: Callable[[], bool] | None = None
         self.is_spooled = False
 
     def timeout_error(self) -> errors.Timeout:

@@ -289,7 +289,9 @@ class BackendCall:
 
     @property
     def busy_timeout(self) -> float:
-        """How many seconds the call may wait for capacity, starting now."""
+        """How many seconds the call may wait for capacity, which it has just failed to find."""
+        if self._call.on_no_capacity is not None and not self._call.on_no_capacity():
+            return 0.0
         time_left = self._call.deadline - time.monotonic()
         reserve = min(_RESERVE_SECONDS, time_left / 2)
         return min(self._executor.options.busy_timeout, time_left - reserve)

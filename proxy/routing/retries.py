@@ -1,7 +1,8 @@
-"""Why an attempt failed, and the throttle on retries. `proxy.dispatch` does the retrying."""
+"""Why an attempt failed, and the limits on retries. `proxy.dispatch` does the retrying."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -12,6 +13,10 @@ from proxy.routing.consistency import Route
 
 # While retries are throttled, one read per interval may still be retried.
 THROTTLED_RETRY_INTERVAL_SECONDS: Final = 1.0
+# A shorter lack of capacity is a burst, which a searcher's timeout leaves time to wait out.
+LASTING_OVERLOAD_SECONDS: Final = 10.0
+# This is longer than a read waits for capacity, so an overload does not end while reads are queued.
+OVERLOAD_GAP_SECONDS: Final = 3.0
 
 
 class Failure(Enum):
@@ -92,3 +97,18 @@ class RetryThrottle:
     def record_success(self) -> None:
         """Stop throttling."""
         self._next_retry_at = None
+
+
+class OverloadDetector:
+    """Tells a lasting overload, in which waiting only makes searches pile up, from a burst."""
+
+    def __init__(self) -> None:
+        self._started_at = -math.inf
+        self._last_seen_at = -math.inf
+
+    def record_no_capacity(self, now: float) -> bool:
+        """Record that a read found no capacity, and return whether the overload is lasting."""
+        if now - self._last_seen_at >= OVERLOAD_GAP_SECONDS:
+            self._started_at = now
+        self._last_seen_at = now
+        return now - self._started_at >= LASTING_OVERLOAD_SECONDS

@@ -111,7 +111,7 @@ class ResponseHeaders:
 
     def next_backoff(self, error: errors.MetastoreError) -> float | None:
         """Return the seconds after which to run a failed read again, or None to fail it."""
-        if self._is_closed or not self._call.may_be_from_quickwit:
+        if self._is_closed or self._call.is_shed or not self._call.may_be_from_quickwit:
             return None
         if isinstance(error, errors.TooManyRequests):
             # Quickwit does not retry this error, and its own node never rejects a list. Any other

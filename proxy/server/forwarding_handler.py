@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import aclosing
 from functools import partial
 from secrets import token_hex
@@ -23,6 +24,7 @@ from proxy.routing import consistency
 from proxy.routing.backends import BackendRole
 from proxy.routing.consistency import Consistency
 from proxy.routing.requirements import Requirements
+from proxy.routing.retries import OverloadDetector
 from proxy.rpcs import METADATA_TEXT, Metadata
 from proxy.server.responses import end_to_end_metadata
 from proxy.server.server_call import ResponseMessages, ServerCall
@@ -51,6 +53,7 @@ class ForwardingHandler:
         self._membership = membership
         self._can_find_primary = config.discovers_backends or bool(config.proxy.primary)
         self._client = client
+        self._overload = OverloadDetector()
         self._node_id = config.node_id
         # The suffix keeps the name unique even if two nodes share an ID by mistake.
         self._hop_name = f"{config.node_id}/{token_hex(4)}"
@@ -67,6 +70,7 @@ class ForwardingHandler:
             metadata=self._outgoing_metadata(call),
         )
         _link(call, outgoing)
+        outgoing.on_no_capacity = partial(self._on_no_capacity, call)
         attempt = await self._client.executor.execute(outgoing)
         async with aclosing(self.relay(call, attempt)) as messages:
             async for message in messages:
@@ -82,6 +86,7 @@ class ForwardingHandler:
             metadata=self._outgoing_metadata(call),
         )
         _link(call, outgoing)
+        outgoing.on_no_capacity = partial(self._on_no_capacity, call)
         return BackendCall(
             self._client.executor, outgoing, connect_timeout=0.0, min_timeout=MIN_TIMEOUT_SECONDS
         )
@@ -100,6 +105,16 @@ class ForwardingHandler:
                 yield message
         if not was_complete:
             _relay_origin(call, attempt.info)
+
+    def _on_no_capacity(self, call: ServerCall) -> bool:
+        """Record that a read found no capacity, and return whether it may wait for some.
+
+        A search starts with a unary read. Rejecting that wastes nothing, whereas rejecting the
+        search's list would waste the first read.
+        """
+        is_lasting = self._overload.record_no_capacity(time.monotonic())
+        call.is_shed = is_lasting and call.may_be_from_quickwit and not call.method.is_streaming
+        return not call.is_shed
 
     def _outgoing_metadata(self, call: ServerCall) -> Metadata:
         """Return the metadata for the next node, or raise `Unavailable` on a forwarding loop."""

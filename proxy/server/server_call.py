@@ -65,6 +65,7 @@ class ServerCall(CallRecord):
             whether others are waiting for it. If so, a stalled stream is closed early.
         reservation: The call's part of the response budget, once it has a large message to send.
         has_waited_for_budget: Whether the read is being run again, now that there is room for it.
+        is_shed: Whether the read must not wait for capacity, because of a lasting overload.
         queued_bytes: The size of the messages that the handler holds for later, which count toward
             the reservation too.
         is_source_responsive: Checks whether the cache, database or node that the call is waiting
@@ -81,6 +82,7 @@ class ServerCall(CallRecord):
     contention_checks: list[Callable[[], bool]] = field(default_factory=list)
     reservation: Reservation | None = None
     has_waited_for_budget: bool = False
+    is_shed: bool = False
     queued_bytes: int = 0
     is_source_responsive: Callable[[], Awaitable[bool]] | None = None
     initial_metadata: Metadata = ()

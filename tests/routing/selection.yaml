@@ -435,11 +435,11 @@
   lag: {r1: 9}
   fallbacks: 2
   expect: []
-- name: ejected replica is the last resort after the wait at the fallback limit
+- name: ejected replica is not tried after the wait at the fallback limit
   backends: p1+ r1+
   ejected: [r1]
   fallbacks: 2
-  expect: [r1 replica]
+  expect: []
 - name: fallback limit does not apply to writes
   backends: p1+ r1+
   rpc: CreateIndex

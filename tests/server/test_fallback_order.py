@@ -17,6 +17,7 @@ from proxy.node import state_tracker
 from proxy.proto.quickwit.metastore_pb2 import ListSplitsRequest
 from proxy.roles import Role
 from proxy.rpcs import RPCS
+from proxy.telemetry.metrics import Metrics
 from tests.client.fake_node import Context, FakeNode, Turnstile, named_request, reporting_primary
 from tests.support.documents import compact, split_query
 from tests.support.local import address, local_config, running, with_uri
@@ -40,6 +41,7 @@ class Forwarder:
     client: PlainClient
     executor: CallExecutor
     turnstile: Turnstile
+    metrics: Metrics
     dispatched: int = 0
 
     def set_busy_timeout(self, seconds: float) -> None:
@@ -90,7 +92,8 @@ async def forwarding(role: Role, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
             config = with_uri(config, f"postgresql://user@127.0.0.1:{free_port()}/quickwit")
         async with running(config, is_ready=False) as node, PlainClient(address(node)) as client:
             await until(lambda: node.state.has_primary)
-            forwarder = Forwarder(client, present(node.components.client).executor, turnstile)
+            executor = present(node.components.client).executor
+            forwarder = Forwarder(client, executor, turnstile, node.components.metrics)
             forwarder.set_busy_timeout(LONG_TIMEOUT_SECONDS)
             monkeypatch.setattr(Dispatch, "run", count_and_run)
             yield forwarder
