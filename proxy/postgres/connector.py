@@ -87,6 +87,7 @@ class Connector:
             timeout=settings.acquire_timeout,
             has_connections=lambda: bool(self._current_connections),
             leave_superseded=partial(self._leave_obsolete, None),
+            on_superseded_host=self._leave_pooler,
         )
         self.unavailable_at = 0.0
         self.uri = uri
@@ -370,6 +371,18 @@ class Connector:
             elif is_writable and server.info.is_read_only and connection.acquired_at is None:
                 # A session keeps the `ALTER DATABASE` settings that it started with.
                 connection.terminate()
+
+    def _leave_pooler(self, host_index: int) -> None:
+        """Stop writing through a pooler that has just led a login to a superseded server.
+
+        It can send any connection's next transaction there, whichever server its login reached.
+        """
+        if self._read_only:
+            return
+        for connection, server in self._current_connections.items():
+            is_proxied = server.info.backend_pid != connection.get_server_pid()
+            if server.host_index == host_index and (connection.is_pooled or is_proxied):
+                self._leave(connection)
 
     def _is_obsolete(self, server: DatabaseServer, selected: DatabaseServer | None) -> bool:
         if self.selector.timelines.is_superseded(server.info):

@@ -203,9 +203,11 @@ class ServerSelector:
         timeout: float,
         has_connections: Callable[[], bool],
         leave_superseded: Callable[[], None],
+        on_superseded_host: Callable[[int], None],
     ) -> None:
         self._has_connections = has_connections
         self._leave_superseded = leave_superseded
+        self._on_superseded_host = on_superseded_host
         self.response_timeout = max(timeout, OVERDUE_LOGIN_SECONDS)
         self.timelines = Timelines()
         self._meter = meter
@@ -327,6 +329,8 @@ class ServerSelector:
                 connection.terminate()
                 raise
         self.timelines.record(info, heartbeat)
+        if self.timelines.is_superseded(info):
+            self._on_superseded_host(host_index)
         login_seconds = time.monotonic() - started
         return DatabaseServer(host_index, info, connection.freshness, login_seconds), connection
 

@@ -18,12 +18,14 @@ from proxy.postgres.lag import LagMeter, LagReading
 from proxy.postgres.pool import PING_AFTER_IDLE_SECONDS, PING_TIMEOUT_SECONDS, never
 from proxy.postgres.query_runner import LagCheck
 from proxy.postgres.schema import Migration
+from proxy.problems import ProblemCode
 from proxy.roles import Role
 from tests.postgres.pgbouncer import pgbouncer
 from tests.postgres.support import Network, database_at, opened
-from tests.replication.support import monitoring, wait_for_lag
+from tests.replication.support import monitoring, wait_for_lag, wait_for_problem
 from tests.support.local import create_sample_index, local_config, running
 from tests.support.postgres import STARTUP_SETTINGS, ScratchDatabase
+from tests.support.processes import PostgresPair
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -238,3 +240,28 @@ async def test_lost_prepared_statement_suggests_the_pgbouncer_flag(
         with pytest.raises(asyncpg.InvalidSQLStatementNameError) as caught:
             await connection.fetchval("SELECT 1")
     assert "add `pgbouncer=true`" in str(to_metastore_error(caught.value))
+
+
+async def test_writes_stop_while_the_pooler_leads_back_to_a_former_primary(
+    dedicated_pair: PostgresPair,
+) -> None:
+    pair = dedicated_pair
+    async with monitoring(Role.METASTORE, pair.primary_uri()):
+        await pair.wait_caught_up()
+    await pair.promote()
+    async with (
+        Network(pair.standby_uri()).run() as server,
+        # Each transaction gets a new server connection, whereas the node's connections stay.
+        pgbouncer(server.uri, pool_size=5, server_lifetime="0") as (uri,),
+        monitoring(Role.METASTORE, uri) as (database, monitor),
+    ):
+        writer = QueryRunner(database, writes=True)
+        await writer.execute("INSERT INTO kv VALUES ('before', '')")
+        server.targets = [Network.target(pair.primary_uri())]
+        await wait_for_problem(monitor, ProblemCode.TIMELINE_SUPERSEDED)
+        with pytest.raises(errors.Db, match="superseded"):
+            await writer.execute("INSERT INTO kv VALUES ('lost', '')")
+        server.targets = [Network.target(pair.standby_uri())]
+        await until(lambda: monitor.report.is_usable, lambda: monitor.report)
+        await writer.execute("INSERT INTO kv VALUES ('after', '')")
+        assert await writer.fetchval("SELECT count(*) FROM kv WHERE value = ''") == 2

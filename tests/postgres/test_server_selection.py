@@ -24,7 +24,7 @@ from proxy.postgres.timelines import Timelines
 from proxy.problems import ProblemCode
 from proxy.roles import Role
 from proxy.routing.freshness import Freshness, LagSource
-from tests.postgres.support import PRIMARY_SERVER, Network, database_at, opened
+from tests.postgres.support import PRIMARY_SERVER, Network, database_at, join_hosts, opened
 from tests.replication.support import WRITER, monitoring, wait_for_problem
 from tests.support.postgres import Credentials, ScratchDatabase
 from tests.support.processes import PostgresPair, PostgresServer
@@ -326,3 +326,28 @@ async def test_connections_follow_an_address_that_moves_to_a_clone(
         await database.connector.check_login()
         assert outside_pool.is_closed()
         assert await QueryRunner(database).fetchval("SHOW port") == str(clone.port)
+
+
+@pytest.mark.parametrize("has_second_host", [False, True])
+@pytest.mark.parametrize("link", ["direct", "pooler", "undeclared pooler"])
+async def test_writer_leaves_only_a_pooler_that_leads_to_a_former_primary(
+    dedicated_pair: PostgresPair, link: str, has_second_host: bool
+) -> None:
+    former = dedicated_pair.primary_uri()
+    await dedicated_pair.promote()
+    network = Network(dedicated_pair.standby_uri(), rewrites_pid=link == "undeclared pooler")
+    async with network.run() as address:
+        uri = join_hosts(address.uri, former) if has_second_host else address.uri
+        if link == "pooler":
+            uri += "?pgbouncer=true"
+        connector = database_at(uri, needs_primary=True).connector
+        connection = await connector.connect()
+        try:
+            await connector.check_login(reselect=True)
+            assert not connection.is_closed()
+            address.targets = [Network.target(former)]
+            with pytest.raises(errors.Connection, match="superseded by timeline 2"):
+                await connector.check_login(reselect=True)
+            assert connection.is_closed() == (link != "direct")
+        finally:
+            connection.terminate()
