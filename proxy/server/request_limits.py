@@ -10,8 +10,11 @@ import re
 import zlib
 from collections import Counter
 from collections.abc import Iterator
+from functools import cache
 from itertools import accumulate
-from typing import Final
+from typing import Final, cast
+
+from google.protobuf.descriptor import Descriptor
 
 from proxy.errors import InvalidArgument
 from proxy.rpcs import Rpc
@@ -91,7 +94,8 @@ def decompress(payload: bytes, max_bytes: int) -> bytes | None:
 def check_structure(rpc: Rpc, payload: bytes) -> int:
     """Check the repeated fields and JSON documents of an uncompressed request.
 
-    Only top-level fields are inspected, because no nested request message has either kind.
+    A nested field is counted across the whole request, against the limit of its top-level field.
+    None is declared as repeated, but protobuf lets any field, known or not, occur many times.
 
     Returns:
         The total number of protobuf fields and JSON values.
@@ -99,13 +103,12 @@ def check_structure(rpc: Rpc, payload: bytes) -> int:
     Raises:
         InvalidArgument: A limit is exceeded. The message names the field and the limit.
     """
-    field_names = {field.number: field.name for field in rpc.request_type.DESCRIPTOR.fields}
     elements: Counter[str] = Counter()
     json_values: Counter[str] = Counter()
-    for number, start, end in _scan_fields(payload):
-        name = field_names.get(number, "(unknown)")
+    request_type = cast("Descriptor", rpc.request_type.DESCRIPTOR)
+    for name, start, end in _walk_fields(request_type, payload, 0, len(payload)):
         elements[name] += 1
-        limit = MAX_ELEMENTS.get(name, DEFAULT_MAX_ELEMENTS)
+        limit = MAX_ELEMENTS.get(name.partition(".")[0], DEFAULT_MAX_ELEMENTS)
         if elements[name] > limit:
             raise InvalidArgument(
                 f"field `{name}` exceeds the limit of {limit} elements: send smaller requests"
@@ -138,11 +141,28 @@ def _check_json(field_name: str, document: bytes, earlier_values: int) -> int:
     return value_count
 
 
-def _scan_fields(payload: bytes) -> Iterator[tuple[int, int, int]]:
-    """Yield each field's number, and the start and end offsets of its value."""
-    end = 0
+def _walk_fields(
+    message_type: Descriptor, payload: bytes, offset: int, stop: int, prefix: str = ""
+) -> Iterator[tuple[str, int, int]]:
+    """Yield the dotted name of each field at any depth, and the offsets of its value."""
+    fields = _known_fields(message_type)
+    for number, start, end in _scan_fields(payload, offset, stop):
+        name, nested_type = fields.get(number, ("(unknown)", None))
+        yield prefix + name, start, end
+        if nested_type is not None:
+            yield from _walk_fields(nested_type, payload, start, end, f"{prefix}{name}.")
+
+
+@cache
+def _known_fields(message_type: Descriptor) -> dict[int, tuple[str, Descriptor | None]]:
+    return {field.number: (field.name, field.message_type) for field in message_type.fields}
+
+
+def _scan_fields(payload: bytes, offset: int, stop: int) -> Iterator[tuple[int, int, int]]:
+    """Yield the number of each field in a byte range, and the start and end of its value."""
+    end = offset
     try:
-        while end < len(payload):
+        while end < stop:
             tag, start = _read_varint(payload, end)
             wire_type = tag & 0b111
             if wire_type == _LENGTH_DELIMITED:

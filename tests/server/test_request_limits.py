@@ -7,6 +7,7 @@ import json
 import zlib
 
 import pytest
+from google.protobuf.wrappers_pb2 import BytesValue
 
 from proxy.errors import InvalidArgument
 from proxy.rpcs import RPCS
@@ -33,6 +34,9 @@ def check(rpc_name: str, **fields: object) -> None:
 def test_largest_quickwit_requests_are_accepted() -> None:
     check("DeleteSplits", split_ids=[ULID_TEXT] * 250_000)
     check("IndexesMetadata", subrequests=[{"index_uid": unknown_uid()}] * 10_000)
+    check("DeleteShards", index_uid=unknown_uid(), shard_ids=[{"shard_id": b"1"}] * 100_000)
+    shard = {"index_uid": unknown_uid(), "source_id": "a", "shard_id": {"shard_id": b"1"}}
+    check("OpenShards", subrequests=[shard] * 30_000)
     # The default `max_num_partitions`, each with three tag fields at their limit of 1,000 values.
     splits = [split_metadata(ULID_TEXT, tags=["tenant:value"] * 3000)] * 201
     check("StageSplits", split_metadata_list_serialized_json=compact(splits))
@@ -86,7 +90,7 @@ def test_small_requests_cannot_exceed_element_limits() -> None:
     assert lowest_limit * min_element_bytes >= request_limits.SMALL_REQUEST_BYTES
 
 
-def test_scanning_top_level_fields_is_sufficient() -> None:
+def test_only_top_level_fields_need_limits_of_their_own() -> None:
     fields = [field for rpc in RPCS.values() for field in rpc.request_type.DESCRIPTOR.fields]
     # The tag of field 15 could be mistaken for the first byte of a zlib header, 0x78.
     assert all(field.number != 15 and not field.is_packed for field in fields)
@@ -96,3 +100,29 @@ def test_scanning_top_level_fields_is_sufficient() -> None:
             assert not nested.is_repeated
             assert "json" not in nested.name
             fields.append(nested)
+
+
+def embed(number: int, message: bytes) -> bytes:
+    """Serialize a field of a message type, whose number is below 16."""
+    return bytes([number << 3 | 2]) + BytesValue(value=message).SerializeToString()[1:]
+
+
+@pytest.mark.parametrize(
+    ("rpc_name", "payload", "field"),
+    [
+        ("IndexesMetadata", embed(1, b"\x1b\x1c" * 20_000), "subrequests.(unknown)"),
+        ("IndexesMetadata", embed(1, b"\x48\x00" * 200) * 200, "subrequests.(unknown)"),
+        ("IndexesMetadata", embed(1, b"\x08\x00" * 40_000), "subrequests.index_id"),
+        (
+            "IndexesMetadata",
+            embed(1, embed(2, b"\x48\x00" * 40_000)),
+            "subrequests.index_uid.(unknown)",
+        ),
+        ("DeleteIndex", embed(1, b"\x48\x00" * 40_000), "index_uid.(unknown)"),
+    ],
+    ids=["groups", "spread over elements", "wrong type", "third level", "singular"],
+)
+def test_nested_fields_do_not_bypass_limits(rpc_name: str, payload: bytes, field: str) -> None:
+    with pytest.raises(InvalidArgument) as raised:
+        check_structure(RPCS[rpc_name], payload)
+    assert f"`{field}` exceeds the limit of 30000" in raised.value.message
