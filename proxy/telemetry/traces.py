@@ -7,11 +7,14 @@ is forwarded unchanged. Spans never contain request contents or error messages.
 from __future__ import annotations
 
 import asyncio
+import os
+import re
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote
 
 from opentelemetry import context, trace
 from opentelemetry.trace import Span, SpanKind, StatusCode, Tracer, TracerProvider
@@ -29,6 +32,8 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider as SdkTracerProvider
 
 _PROPAGATOR: Final = TraceContextTextMapPropagator()
+# What the SDK's parser and both transports accept.
+_OTLP_HEADER: Final = re.compile(r'[A-Za-z0-9_.-]+[ \t]*=[ \t]*(?P<value>[^";\\]*)')
 
 
 class _Installed:
@@ -129,6 +134,7 @@ async def export_spans(config: NodeConfig, timeout: float = 3.0) -> AsyncIterato
     Raises:
         ConfigError: The optional OpenTelemetry SDK is not installed, or rejects its settings.
     """
+    _check_credentials(config)
     try:
         provider = _create_provider(config)
     except ImportError as error:
@@ -149,6 +155,30 @@ async def export_spans(config: NodeConfig, timeout: float = 3.0) -> AsyncIterato
         flush = threading.Thread(target=provider.shutdown, name="span-export", daemon=True)
         flush.start()
         await asyncio.to_thread(flush.join, timeout)
+
+
+def _check_credentials(config: NodeConfig) -> None:
+    """Reject credentials that the exporter cannot use, because it would quote them in its logs."""
+    for prefix in ("OTEL_EXPORTER_OTLP", "OTEL_EXPORTER_OTLP_TRACES"):
+        headers = [header.strip() for header in os.environ.get(f"{prefix}_HEADERS", "").split(",")]
+        if not all(_is_valid_header(header) for header in headers if header):
+            raise ConfigError(
+                f"environment variable `{prefix}_HEADERS` must be a comma-separated list of "
+                "`name=value` with URL-encoded ASCII values, such as `authorization=Bearer%20...`"
+            )
+        if config.tracing.protocol == "grpc" and "@" in os.environ.get(f"{prefix}_ENDPOINT", ""):
+            raise ConfigError(
+                f"environment variable `{prefix}_ENDPOINT` cannot contain credentials with the "
+                f"`grpc` protocol: pass them in `{prefix}_HEADERS`"
+            )
+
+
+def _is_valid_header(header: str) -> bool:
+    match = _OTLP_HEADER.fullmatch(header)
+    if match is None:
+        return False
+    forms = (match["value"], unquote(match["value"]).strip())
+    return all(value.isascii() and value.isprintable() for value in forms)
 
 
 def _create_provider(config: NodeConfig) -> SdkTracerProvider:

@@ -80,3 +80,39 @@ async def test_error_for_a_service_that_is_not_a_role_names_the_roles(
     assert result.status == 2
     assert "metastore`, `metastore_read_replica` or `metastore_router`" in result.err
     assert "janitor" not in result.err
+
+
+@pytest.mark.parametrize("prefix", ["OTEL_EXPORTER_OTLP", "OTEL_EXPORTER_OTLP_TRACES"])
+@pytest.mark.parametrize(
+    ("suffix", "value"),
+    [
+        ("HEADERS", "Authorization: Bearer hunter2"),
+        ("HEADERS", "Authorization: Basic hunter2=="),
+        ("HEADERS", "tenant=a,hunter2"),
+        ("HEADERS", 'authorization="Bearer hunter2"'),
+        ("HEADERS", "key=hunter2;tenant=a"),
+        ("HEADERS", "key=hunter2%0Amore"),
+        ("HEADERS", "key=hunter2é"),
+        ("HEADERS", "hunter2+a=="),
+        ("ENDPOINT", "http://user:hunter2@127.0.0.1:1"),
+    ],
+)
+async def test_malformed_otlp_credentials_are_not_printed(
+    run: Run, monkeypatch: pytest.MonkeyPatch, prefix: str, suffix: str, value: str
+) -> None:
+    monkeypatch.setenv(f"{prefix}_{suffix}", value)
+    for command in ("check-config", "run"):
+        status, out, err = await run(command)
+        assert (status, out) == (2, "")
+        assert f"`{prefix}_{suffix}`" in err
+        assert "hunter2" not in err
+
+
+@pytest.mark.parametrize(
+    "headers", ["", "Authorization=Basic a+/b==", "a=Bearer%20b, X-Scope-OrgID = c,", "a=b\n"]
+)
+async def test_valid_otlp_headers_are_accepted(
+    run: Run, monkeypatch: pytest.MonkeyPatch, headers: str
+) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", headers)
+    assert (await run("check-config")).status == 0
