@@ -134,6 +134,7 @@ def load_config(
         **_with_derived_defaults(settings, role),
     )
     config = _with_implied_flags(config)
+    reader.ignore_unused_protocol(config)
     violations = list(check_settings(config))
     if is_node and role is not None:
         violations += check_node(config)
@@ -263,6 +264,11 @@ class _SettingsReader:
                 # Not an error, because Quickwit has many variables of its own.
                 for match in get_close_matches(name, variables, n=1, cutoff=0.9):
                     self.warnings.append(f"{label} is ignored: did you mean `{match}`?")
+
+    def ignore_unused_protocol(self, config: NodeConfig) -> None:
+        """Accept any OTLP protocol from the environment while tracing is off, as Quickwit does."""
+        if not config.tracing.enabled and self.origins.get("tracing.protocol") != "file":
+            self.errors.pop("tracing.protocol", None)
 
     def select_role(self, services: Sequence[str]) -> Role | None:
         """Return the role that `services` select, or record an error and return None."""

@@ -24,6 +24,7 @@ def valid_config(clean_process: None, monkeypatch: pytest.MonkeyPatch) -> None:
     [
         ("OTEL_BSP_MAX_QUEUE_SIZE", "0", "an `OTEL_*` environment variable is invalid"),
         ("OTEL_EXPORTER_OTLP_COMPRESSION", "zstd", "an `OTEL_*` environment variable is invalid"),
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json", "must be one of grpc, http/protobuf"),
         ("QW_ADVERTISE_ADDRESS", "0.0.0.0", "`advertise_address` 0.0.0.0 is not reachable"),
         ("QW_LISTEN_ADDRESS", "203.0.113.77", "`listen_address` 203.0.113.77 does not belong"),
     ],

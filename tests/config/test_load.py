@@ -120,6 +120,8 @@ SETTINGS: list[tuple[str, str, Any]] = [
     ("RUST_LOG=info,quickwit_metastore=debug", "proxy.log_level", "info,proxy=debug"),
     ("RUST_LOG=proxy::client=TRACE,tantivy=warn", "proxy.log_level", "proxy.client=trace"),
     ("RUST_LOG=tantivy=WARN", "proxy.log_level", "info"),
+    ("OTEL_EXPORTER_OTLP_PROTOCOL=http/json", "tracing.enabled", False),
+    ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL=http/proto", "tracing.enabled", False),
     ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL=http/protobuf", "tracing.protocol", "http/protobuf"),
     (
         "OTEL_EXPORTER_OTLP_HEADERS=authorization=Bearer%20top-secret-token,tenant=a",

@@ -91,7 +91,7 @@ def test_unsupported_version_is_rejected(problems: Problems, line: str) -> None:
         ("QW_POSTGRES_SKIP_MIGRATIONS=tru", "Expected `bool`"),
         ("QW_METRICS_LABELS=region", "must be a list of `name=value`"),
         ("QW_METRICS_LABELS=a=1,a=2", "must be a list of `name=value`"),
-        ("OTEL_EXPORTER_OTLP_PROTOCOL=pigeon", "must be one of grpc, http/protobuf"),
+        ("tracing: {protocol: pigeon}", "must be one of grpc, http/protobuf"),
         ("QW_PROXY_MAXLAG=3s", "`QW_PROXY_MAXLAG` is unknown: did you mean `QW_PROXY_MAX_LAG`?"),
         ("QW_PROXY_XYZZY=1", "is unknown: expected one of QW_PROXY_ALLOWED_WRITERS, "),
     ],
