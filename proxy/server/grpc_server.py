@@ -45,6 +45,10 @@ def server_options(settings: GrpcSettings) -> list[tuple[str, int]]:
         "grpc.max_metadata_size": _MAX_METADATA_BYTES,
         "grpc.absolute_max_metadata_size": 2 * _MAX_METADATA_BYTES,
         "grpc.max_concurrent_streams": _MAX_STREAMS_PER_CONNECTION,
+        # By default, grpcio cancels calls at random once 1,000 are waiting for the event loop. It
+        # counts those of all connections together, so only the limit above should apply.
+        "grpc.server.max_pending_requests": MAX_GRPC_OPTION,
+        "grpc.server.max_pending_requests_hard_limit": MAX_GRPC_OPTION,
         # `large_requests` decompresses requests, within a memory budget.
         "grpc.per_message_decompression": 0,
         "grpc.so_reuseport": 0,

@@ -1,8 +1,9 @@
-"""gRPC server reflection."""
+"""The gRPC server's reflection and transport limits."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from typing import Any
 
 import grpc
@@ -14,6 +15,7 @@ from proxy.config import NodeConfig
 from proxy.roles import Role
 from proxy.rpcs import SERVICE
 from proxy.server.grpc_server import GrpcServer
+from tests.support.plain import open_channel, unary_method
 
 
 @pytest.mark.parametrize("version", ["v1", "v1alpha"])
@@ -42,3 +44,23 @@ async def test_reflection_finds_every_kind_of_symbol(version: str) -> None:
         names = [FileDescriptorProto.FromString(file).name for file in files]
         assert "proxy/proto/quickwit/metastore.proto" in names, response
     await server.close(1.0, asyncio.Event())
+
+
+@pytest.mark.parametrize("connections", [1, 2])
+async def test_burst_up_to_the_stream_limit_is_served(connections: int) -> None:
+    async def call_concurrently() -> list[grpc.StatusCode]:
+        options = [("grpc.use_local_subchannel_pool", 1)]
+        async with open_channel(f"127.0.0.1:{server.port}", None, options) as channel:
+            check = unary_method(channel, "/grpc.health.v1.Health/Check")
+            await check(b"")
+            calls = [check(b"") for _ in range(4096)]
+            return [await call.code() for call in calls]
+
+    config = NodeConfig(role=Role.ROUTER, listen_address="127.0.0.1", grpc_listen_port=0)
+    server = GrpcServer(config, {}, None)
+    await server.open()
+    try:
+        for codes in await asyncio.gather(*(call_concurrently() for _ in range(connections))):
+            assert Counter(codes) == {grpc.StatusCode.OK: 4096}
+    finally:
+        await server.close(1.0, asyncio.Event())
