@@ -15,6 +15,9 @@ QUIET_PERIOD_SECONDS: Final = 0.3
 _CONNECTION_AGE_JITTER: Final = 1.1
 # Without a maximum connection age, callers that are still here may never leave.
 _DEFAULT_LINGER_SECONDS: Final = 1.0
+# The rest of the remaining time is kept for requests in flight. With the chart's defaults, this
+# share still covers a router's maximum connection age.
+_MAX_LINGER_SHARE: Final = 2 / 3
 
 
 async def wait_for_callers_to_leave(
@@ -44,7 +47,8 @@ async def wait_for_callers_to_leave(
     linger = _DEFAULT_LINGER_SECONDS
     if config.grpc.max_connection_age is not None:
         linger = config.grpc.max_connection_age * _CONNECTION_AGE_JITTER + QUIET_PERIOD_SECONDS
-    deadline = min(drain_deadline, time.monotonic() + linger)
+    now = time.monotonic()
+    deadline = now + min(linger, _MAX_LINGER_SHARE * (drain_deadline - now))
     while time.monotonic() < deadline:
         previous_count = count_requests()
         if await _is_set_within(forced, QUIET_PERIOD_SECONDS) or count_requests() == previous_count:
