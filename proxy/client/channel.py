@@ -172,6 +172,8 @@ def create_channel(
         # By default, the reconnect backoff grows to two minutes.
         ("grpc.initial_reconnect_backoff_ms", 100),
         ("grpc.max_reconnect_backoff_ms", 1000),
+        # By default, a name that has moved is not resolved again for up to 30 seconds.
+        ("grpc.dns_min_time_between_resolutions_ms", 1000),
         # Despite its name, this is the timeout of a single connection attempt.
         ("grpc.min_reconnect_backoff_ms", connect_timeout_ms),
         ("grpc.keepalive_time_ms", round(min(1000 * ping_interval, MAX_GRPC_OPTION))),
