@@ -327,8 +327,11 @@ class BackendCall:
         breaker.record_start(now)
         is_fallback = candidate.kind is CandidateKind.PRIMARY_NODE and requirements.allows_replica
         slot = self._use_fallback_slot(traffic) if is_fallback else nullcontext()
+        # A relay passes on the errors and delays of other nodes, and must not be blamed for them.
+        is_relay = candidate.kind is CandidateKind.RELAY
+        timer = nullcontext() if is_relay else self._time_read(candidate.name, now)
         try:
-            with slot, self._time_read(candidate.name, now):
+            with slot, timer:
                 attempt = await self._executor.attempt(
                     call, candidate, requirements, self._progress
                 )
@@ -345,7 +348,7 @@ class BackendCall:
             if failed.failure is Failure.REQUEST:
                 # An error such as NotFound is a valid response from a working backend.
                 self._record_response(breaker)
-            else:
+            elif not is_relay or failed.failure is Failure.BUSY:
                 self._failures[candidate.name] = failed
             raise
         self._record_response(breaker)

@@ -22,8 +22,16 @@ from proxy.client import (
 )
 from proxy.proto.metastore_proxy.v1 import proxy_pb2
 from proxy.proto.quickwit import metastore_pb2 as pb
+from proxy.routing.backends import Eligibility
 from tests.client.conftest import Nodes
-from tests.client.fake_node import FakeNode, aborting, reporting, reporting_primary
+from tests.client.fake_node import (
+    FakeNode,
+    UnaryHandler,
+    aborting,
+    failing,
+    reporting,
+    reporting_primary,
+)
 from tests.support.waiting import until
 
 REPLICA = "metastore_read_replica"
@@ -244,3 +252,31 @@ async def test_replica_does_not_wait_for_a_second_primary(nodes: Nodes, address:
         primaries = [nodes.primary.address, address.replace("PORT", str(frozen.getsockname()[1]))]
         async with still_opening(primaries, nodes.fresh) as replica_states:
             await until(lambda: replica_states() == ["serving"], timeout=5)
+
+
+@pytest.mark.parametrize(
+    "handler",
+    [failing(Unavailable("no primary is known")), aborting(grpc.StatusCode.UNAVAILABLE)],
+    ids=["own error", "relayed status"],
+)
+async def test_seed_is_not_ejected_while_the_primary_restarts(
+    nodes: Nodes, handler: UnaryHandler
+) -> None:
+    nodes.fresh.unary = handler
+    await nodes.primary.stop()
+    async with seeded(nodes.fresh, connect_timeout=30.0) as client:
+        reads = asyncio.gather(*(client.list_index_templates() for _ in range(10)))
+        await until(lambda: nodes.fresh.calls.total() >= 10)
+        await nodes.primary.start()
+        await reads
+        assert Eligibility.EJECTED not in {node.eligibility for node in client.backends()}
+
+
+async def test_seeds_without_a_primary_do_not_throttle_retries(nodes: Nodes) -> None:
+    nodes.set_replica_handler(failing(Unavailable("no primary is known")))
+    await nodes.primary.stop()
+    async with seeded(*nodes.replicas, connect_timeout=0.01) as client:
+        for _ in range(3):
+            with pytest.raises(Unavailable):
+                await client.list_index_templates()
+    assert [node.calls.total() for node in nodes.replicas] == [3, 3]
