@@ -379,8 +379,8 @@ class MetastoreClient:
                     node_id=node.node_id,
                     zone=node.zone,
                 )
-        for backend in self.backends():
-            if backend.role is BackendRole.PRIMARY and backend.eligibility is Eligibility.ELIGIBLE:
+        for backend in self.executor.current_primaries():
+            if backend.eligibility is Eligibility.ELIGIBLE:
                 return backend
         return None
 

@@ -31,9 +31,10 @@ from proxy.routing.backends import (
 )
 from proxy.routing.circuit_breaker import CircuitBreaker
 from proxy.routing.ranking import Candidate, CandidateKind
-from proxy.routing.requirements import Requirements
+from proxy.routing.requirements import PRIMARY_ONLY, Requirements
 from proxy.routing.retries import AttemptError, Failure, RetryThrottle
 from proxy.routing.stream_progress import StreamProgress
+from proxy.state.candidates import list_candidates
 from proxy.telemetry.calls import ClientObserver, current_call
 
 # A caller that gives up sooner than this says nothing about the backend.
@@ -215,6 +216,12 @@ class CallExecutor:
     def statuses(self) -> tuple[BackendStatus, ...]:
         """Return a snapshot of all backends, primaries first."""
         return self.peers().statuses(self.options.max_lag, time.monotonic())
+
+    def current_primaries(self) -> list[BackendStatus]:
+        """Return the primary nodes that a write may go to, which excludes superseded ones."""
+        candidates = list_candidates(PRIMARY_ONLY, (), self.peers(), time.monotonic())
+        addresses = {node.name for node in candidates if node.kind is CandidateKind.PRIMARY_NODE}
+        return [status for status in self.statuses() if status.address in addresses]
 
     def describe_backends(self) -> str:
         """Summarize the state of discovery and of every backend, for an error message."""

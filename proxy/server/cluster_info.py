@@ -13,7 +13,7 @@ from proxy.gossip import Membership
 from proxy.gossip.view import ClusterView, MemberStatus, MemberView
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.roles import Role
-from proxy.routing.backends import BackendRole, BackendStatus, Eligibility
+from proxy.routing.backends import BackendStatus
 
 # Free-form values from other members are truncated to this many characters.
 _MAX_VALUE_LENGTH: Final = 128
@@ -35,7 +35,7 @@ class PrimaryReferral:
 class ClusterInfo:
     """Finds primary nodes through gossip or, failing that, among the backends of the node's client.
 
-    A node that forwards calls reports only the primary nodes that it can reach.
+    A node that forwards calls reports only the primary nodes that it would send writes to.
     """
 
     def __init__(
@@ -104,13 +104,7 @@ class ClusterInfo:
     def _reachable_primaries(self) -> list[BackendStatus]:
         if self._client is None:
             return []
-        return [
-            backend
-            for backend in self._client.backends()
-            if backend.role is BackendRole.PRIMARY
-            and backend.is_serving
-            and backend.eligibility is not Eligibility.STANDBY
-        ]
+        return [node for node in self._client.executor.current_primaries() if node.is_serving]
 
     def _primary_problem(self, member: MemberView, reachable: list[BackendStatus]) -> str | None:
         """Return why callers should not be sent to a primary node, or None if they can be."""
@@ -122,7 +116,7 @@ class ClusterInfo:
             is_same_node = not backend.node_id or backend.node_id == member.node_id
             if is_same_node or backend.address == member.grpc_address:
                 return None
-        return "this node cannot reach it"
+        return "this node cannot reach it, or its database is not the current primary"
 
     def _explain_missing_primary(self, view: ClusterView | None) -> str:
         config = self._config
