@@ -134,6 +134,8 @@ class ClusterInfo:
         ]
         if problems:
             return "; ".join(problems)
+        if config.proxy.primary:
+            return f"this node cannot use `proxy.primary` ({', '.join(config.proxy.primary)})"
         if not config.proxy.gossip:
             return (
                 "gossip is disabled and `proxy.primary` is empty: enable `proxy.gossip`, "

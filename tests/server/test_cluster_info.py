@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import grpc
 import pytest
 
 from proxy.client import MetastoreClient
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
 from tests.client.fake_node import FakeNode, reporting_primary
-from tests.support.local import address, local_config, running
+from tests.support.local import address, local_config, running, with_uri
+from tests.support.plain import PlainClient
 from tests.support.waiting import eventually
 
 
@@ -32,3 +34,13 @@ async def test_primary_is_the_node_that_gets_the_writes(uses_router: bool) -> No
                         node_id=promoted.name, timeline=timeline
                     )
                     await eventually(check)
+
+
+@pytest.mark.parametrize("gossip", [False, True])
+@pytest.mark.parametrize("role", [Role.ROUTER, Role.READ_REPLICA])
+async def test_configured_primary_is_named_while_it_is_down(role: Role, gossip: bool) -> None:
+    config = local_config("node-1", role, primary=("127.0.0.1:2",), gossip=gossip)
+    config = with_uri(config, "postgresql://user@127.0.0.1:1/quickwit")
+    async with running(config, is_ready=False) as node, PlainClient(address(node)) as client:
+        with pytest.raises(grpc.aio.AioRpcError, match=r"`proxy.primary` \(127.0.0.1:2\)"):
+            await client.cluster_info()
