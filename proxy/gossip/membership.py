@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum, auto
 from typing import Final
 
@@ -23,6 +23,7 @@ from proxy.gossip.view import ClusterView, MemberStatus, MemberView, is_loopback
 from proxy.postgres.heartbeat import Heartbeat, HeartbeatWriter
 from proxy.problems import WRITE_ACCESS_PROBLEMS, Problem, ProblemCode
 from proxy.roles import Role
+from proxy.routing.backends import BackendRole, BackendStatus
 
 log = logging.getLogger(__name__)
 
@@ -263,6 +264,21 @@ class Membership:
             node_keys = {**self.view.me.keys, **self._status_keys()}
             if node_keys != self.view.me.keys:
                 self._set_standalone_view(node_keys)
+
+    def is_cluster_search_only(self, backends: Iterable[BackendStatus]) -> bool:
+        """Return whether the cluster is meant to have no primary node, rather than missing one.
+
+        A router has no such setting, so it decides by its `backends` and the cluster's members.
+        """
+        config = self._config
+        if config.role is not Role.ROUTER:
+            return config.proxy.search_only
+        if any(backend.role is BackendRole.PRIMARY for backend in backends):
+            return False
+        if self.view is None or self.view.has_writers:
+            return False
+        can_find_primary = config.discovers_backends or bool(config.proxy.primary)
+        return not can_find_primary or any(member.is_search_only for member in self.view.members)
 
     def publish_report(self, report: MemberReport) -> None:
         """Publish the node's report for the status pages of the other nodes."""

@@ -21,7 +21,6 @@ from proxy.dispatch import SLOW_READ_SECONDS
 from proxy.gossip import Membership
 from proxy.roles import Role
 from proxy.routing import consistency
-from proxy.routing.backends import BackendRole
 from proxy.routing.consistency import Consistency
 from proxy.routing.requirements import Requirements
 from proxy.routing.retries import OverloadDetector
@@ -51,7 +50,6 @@ class ForwardingHandler:
 
     def __init__(self, config: NodeConfig, client: MetastoreClient, membership: Membership) -> None:
         self._membership = membership
-        self._can_find_primary = config.discovers_backends or bool(config.proxy.primary)
         self._client = client
         self._overload = OverloadDetector()
         self._node_id = config.node_id
@@ -146,16 +144,7 @@ class ForwardingHandler:
             return False
         if any(key.startswith("x-metastore-") for key, _ in call.metadata):
             return False
-        return not self._is_cluster_search_only()
-
-    def _is_cluster_search_only(self) -> bool:
-        """Return whether the cluster is meant to have no primary node, rather than missing one."""
-        if any(backend.role is BackendRole.PRIMARY for backend in self._client.backends()):
-            return False
-        view = self._membership.view
-        if view is None or view.has_writers:
-            return False
-        return not self._can_find_primary or any(member.is_search_only for member in view.members)
+        return not self._membership.is_cluster_search_only(self._client.backends())
 
 
 def _link(call: ServerCall, outgoing: ClientCall) -> None:

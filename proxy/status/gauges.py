@@ -47,7 +47,6 @@ class NodeGauges(Collector):
         yield unlabeled_metric("metastore_proxy_ready", state.is_ready)
         drops = [((kind.value,), count) for kind, count in dropped_lines.items()]
         yield labeled_metric("metastore_proxy_dropped_log_lines_total", drops)
-        # Alerts expect a node with routing metrics to have a primary, unlike a search-only node.
         if report.peers is not None and not self.config.proxy.search_only:
             yield from self._routing(report.peers, state.reported_backends)
         yield from _merge_by_database(self._per_database(state, now))
@@ -73,7 +72,9 @@ class NodeGauges(Collector):
                 yield report.name, self._cache(report.cache, now)
 
     def _routing(self, peers: Peers, backends: Sequence[BackendStatus]) -> Iterator[Metric]:
-        yield unlabeled_metric("metastore_proxy_fallbacks_in_flight", peers.fallbacks)
+        # Alerts expect a node with this metric to have a primary.
+        if not self.membership.is_cluster_search_only(backends):
+            yield unlabeled_metric("metastore_proxy_fallbacks_in_flight", peers.fallbacks)
         yield unlabeled_metric("metastore_proxy_fallbacks_limit", or_infinity(peers.max_fallbacks))
         yield unlabeled_metric(
             "metastore_proxy_max_lag_seconds", or_infinity(self.config.proxy.max_lag)

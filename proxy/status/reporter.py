@@ -132,7 +132,7 @@ class StatusReporter:
             is_ready=state.is_ready,
             is_draining=state.is_draining,
             grpc_port=self.grpc_port,
-            search_only=config.proxy.search_only,
+            search_only=self._membership.is_cluster_search_only(state.backends),
             max_lag=config.proxy.max_lag,
             serve_stale=config.proxy.serve_stale,
             lacks_fallback=view is not None and view.lacks_fallback,

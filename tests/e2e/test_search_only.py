@@ -122,3 +122,6 @@ async def test_router_advertised_as_metastore_serves_a_search_only_cluster() -> 
         async with PlainClient(router.address) as client:
             _, trailers = await client.call("IndexesMetadata", b"")
         assert trailers["x-metastore-served-by"] == replica.node_id
+        await wait_for_text(router, "/status.txt", "This cluster is search-only.")
+        await wait_for_text(router, "/status.txt", "No problems detected.")
+        assert "metastore_proxy_fallbacks_in_flight" not in await read_text(router, "/metrics")

@@ -11,7 +11,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from proxy.errors import Code
-from proxy.gossip import MemberStatus
+from proxy.gossip import MemberStatus, view
+from proxy.gossip.view import MemberView
 from proxy.problems import Problem, ProblemCode
 from proxy.roles import Role
 from proxy.rpcs import RPCS
@@ -221,3 +222,30 @@ async def test_backend_series_start_at_zero_and_are_removed_with_the_backend() -
 async def test_backend_gauges(name: str, labels: dict[str, str], expected: float | None) -> None:
     metrics = create_node(Role.ROUTER).metrics
     assert await scrape(metrics, f"metastore_proxy_backend_{name}", **labels) == expected
+
+
+SEARCH_ONLY = member("replica", keys={view.ENABLED_SERVICES: "metastore,metastore_read_replica"})
+INDEXER = member("indexer", keys={view.ROLE: "", view.ENABLED_SERVICES: "indexer"})
+
+
+@pytest.mark.parametrize(
+    ("members", "needs_primary"),
+    [
+        ([SEARCH_ONLY], False),
+        ([member("replica")], True),
+        ([SEARCH_ONLY, INDEXER], True),
+        ([SEARCH_ONLY, member("primary", MemberStatus.DEAD)], True),
+    ],
+    ids=["search-only", "forgotten primary", "indexer", "dead primary"],
+)
+async def test_router_reports_a_missing_primary_unless_its_cluster_is_search_only(
+    members: list[MemberView], needs_primary: bool
+) -> None:
+    node = create_node(Role.ROUTER)
+    node.set_members(*members)
+    node.update(backends=[backend("replica")])
+    assert node.status_after(60).is_healthy != needs_primary
+    # `MetastoreProxyWritesFailing` fires for a node that has this metric, but no primary node.
+    in_flight = await scrape(node.metrics, "metastore_proxy_fallbacks_in_flight")
+    assert (in_flight is not None) == needs_primary
+    assert await scrape(node.metrics, "metastore_proxy_backend_eligibility") == 1

@@ -161,7 +161,7 @@ groups:
       # Quickwit's own metastore nodes are not scraped, so they are seen as the backends of other nodes.
       # One that is only busy is still `eligible`, and one that is `ejected` from reads still passes its probes.
       # Our primary nodes stay ready while the tables are locked, so only their probes count then.
-      # The last `or` covers a node that has no backends left; search-only nodes do not export that metric.
+      # The last `or` covers a node that has no backends left; no node of a search-only cluster exports that metric.
       - record: metastore_proxy:ready_primary_nodes:count
         expr: |
           max by (namespace, job) (
