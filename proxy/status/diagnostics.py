@@ -176,9 +176,13 @@ def _is_isolated(node: NodeStatus, status: Status) -> bool:
 
 def _drop_cluster_symptoms(by_code: dict[ProblemCode, Diagnostic], now: float) -> None:
     """Remove the diagnostics that a problem on another node explains."""
-    if by_code.keys() & {*DATABASE_FAILURES, ProblemCode.LOCK_WAIT}:
+    if causes := by_code.keys() & {*DATABASE_FAILURES, ProblemCode.LOCK_WAIT}:
         # Quickwit's own nodes and static backends do not report why they are not ready.
-        by_code.pop(ProblemCode.NODE_NOT_READY, None)
+        not_ready = by_code.pop(ProblemCode.NODE_NOT_READY, None)
+        if not_ready is not None and not_ready.severity is Severity.ERROR:
+            # A cause is as severe as the symptom that it replaces.
+            for code in causes:
+                by_code[code] = replace(by_code[code], severity=Severity.ERROR)
         by_code.pop(ProblemCode.NODE_EJECTED, None)
         for code in _EARLY_SIGNS:
             if code in by_code and now - by_code[code].since < _DETECTION_DELAY_SECONDS:

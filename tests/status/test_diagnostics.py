@@ -337,6 +337,18 @@ def test_table_lock_explains_a_stale_cache() -> None:
     assert status.summary.startswith("Searches are served from the cache (20 s old).")
 
 
+@pytest.mark.parametrize("eligibility", ["no_database", "not_serving", "eligible"])
+def test_lasting_table_lock_is_an_error_if_it_blocks_quickwits_writes(eligibility: str) -> None:
+    node = ScriptedNode(Role.READ_REPLICA)
+    locked = DatabaseReport(problem=Problem(ProblemCode.LOCK_WAIT))
+    primary = backend("primary", eligibility, has_proxy_service=False)
+    node.update(backends=[primary], database=locked, cache=available_cache(aged(20)))
+    status = node.status_after(AFTER_STARTUP)
+    severity = "warning" if eligibility == "eligible" else "error"
+    assert outline(status) == [f"{severity} lock_wait local"]
+    assert status.is_healthy == (WRITES_FAIL not in status.summary)
+
+
 def test_slow_startup_becomes_an_error() -> None:
     node = ScriptedNode(Role.METASTORE)
     node.update(database=DatabaseReport(problem=Problem(ProblemCode.STARTING)))
