@@ -67,6 +67,14 @@ class Metastore:
             max_message_size=max_message_size, redact_secrets=redact_secrets
         )
 
+    def check_access(self, rpc: Rpc) -> None:
+        """Raise `Forbidden` for a write to a read-only database, without connecting to it."""
+        if self.database.read_only and not rpc.is_read:
+            raise errors.Forbidden(
+                f"{rpc.name} is a write, but this node is a read-only replica: "
+                "send writes to a `metastore` node"
+            )
+
     def stream(
         self,
         rpc: Rpc,
@@ -89,11 +97,7 @@ class Metastore:
             Unsupported: The request has a field, key or value that only a newer version knows.
             MetastoreError: The request is invalid, or the database failed.
         """
-        if self.database.read_only and not rpc.is_read:
-            raise errors.Forbidden(
-                f"{rpc.name} is a write, but this node is a read-only replica: "
-                "send writes to a `metastore` node"
-            )
+        self.check_access(rpc)
         reject_unknown_fields(request)
         database = QueryRunner(
             self.database,

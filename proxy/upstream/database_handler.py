@@ -134,6 +134,7 @@ class DatabaseHandler:
     async def _run(
         self, call: ServerCall, query: DatabaseQuery[T], lag_check: LagCheck, fail_fast: FailFast
     ) -> AsyncGenerator[T, None]:
+        self._metastore.check_access(call.method)
         ticket = self._admission.admit(call.method)
         is_pool_starved = self._metastore.database.pool.is_starved
         call.contention_checks.append(is_pool_starved)

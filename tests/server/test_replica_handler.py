@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 import threading
 import time
@@ -25,7 +26,7 @@ from proxy.rpcs import RPCS
 from tests.server.support import create_splits, search, wait_until_cached
 from tests.support.cluster import DATABASE, dedicated_cluster
 from tests.support.endpoints import is_behind
-from tests.support.local import address, local_config, running
+from tests.support.local import address, local_config, running, with_uri
 from tests.support.optional import present
 from tests.support.plain import PlainClient, unary_method
 from tests.support.postgres import ScratchDatabase
@@ -232,3 +233,17 @@ async def test_node_that_may_not_fall_back_to_its_only_candidate_is_not_ready(
                 await until(lambda: node.state.has_primary)
                 await until(lambda: node.state.report.upstreams[0].readiness_problem is None)
                 assert node.state.is_ready == (limit > 0)
+
+
+async def test_write_is_denied_before_the_database_has_been_reached(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.INFO, "proxy.audit")
+    config = local_config("replica-1", Role.READ_REPLICA)
+    config = with_uri(config, "postgresql://user@127.0.0.1:1/quickwit")
+    async with running(config, is_ready=False) as node, PlainClient(address(node)) as client:
+        with pytest.raises(grpc.aio.AioRpcError) as raised:
+            await client.call("DeleteIndex", b"")
+    assert raised.value.code() is grpc.StatusCode.PERMISSION_DENIED
+    audited = [vars(record) for record in caplog.records if record.name == "proxy.audit"]
+    assert [line["outcome"] for line in audited] == ["denied"]
