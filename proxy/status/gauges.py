@@ -155,7 +155,7 @@ class NodeGauges(Collector):
         succeeded = sum(tls.reloads for tls in self.tls_files.values())
         failed = sum(tls.failed_reloads for tls in self.tls_files.values())
         yield labeled_metric(
-            "quickwit_tls_cert_reloads_total", [(("success",), succeeded), (("failure",), failed)]
+            "quickwit_tls_cert_reloads_total", [(("success",), succeeded), (("error",), failed)]
         )
         periods = {port: tls.validity for port, tls in self.tls_files.items() if tls.validity}
         yield labeled_metric(

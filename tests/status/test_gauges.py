@@ -249,3 +249,9 @@ async def test_router_reports_a_missing_primary_unless_its_cluster_is_search_onl
     in_flight = await scrape(node.metrics, "metastore_proxy_fallbacks_in_flight")
     assert (in_flight is not None) == needs_primary
     assert await scrape(node.metrics, "metastore_proxy_backend_eligibility") == 1
+
+
+async def test_certificate_reloads_have_quickwits_labels() -> None:
+    metrics = create_node(Role.ROUTER).metrics
+    assert await scrape(metrics, "quickwit_tls_cert_reloads_total", result="success") == 2
+    assert await scrape(metrics, "quickwit_tls_cert_reloads_total", result="error") == 1
