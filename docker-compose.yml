@@ -18,6 +18,8 @@ name: metastore-proxy
 x-hardened: &hardened
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+  # Docker's backoff is enough for one failing node. Before you add nodes, see "Restart loops" in
+  # docs/operate.md.
   restart: unless-stopped
 
 x-node: &node

@@ -14,12 +14,24 @@ from tests.deploy.containers import ROOT
 from tests.support.programs import find_program
 
 UNIT = ROOT / "config" / "systemd" / "metastore-proxy.service"
+# Quickwit 0.9.0 gossips about a dead member for this long.
+DEAD_MEMBER_SECONDS = 3600
+# Its gossip panicked after this many starts of a primary node.
+FATAL_START_COUNT = 676
 
 
 def test_stop_timeout_allows_a_full_drain() -> None:
     unit = ConfigParser()
     unit.read(UNIT)
     assert unit.getint("Service", "TimeoutStopSec") >= ProxySettings().drain_timeout + 15
+
+
+def test_four_failing_primary_nodes_cannot_crash_quickwits_gossip() -> None:
+    unit = ConfigParser()
+    unit.read(UNIT)
+    delay_seconds = unit.getint("Service", "RestartSec")
+    assert 4 * DEAD_MEMBER_SECONDS / delay_seconds < FATAL_START_COUNT
+    assert f"`RestartSec={delay_seconds}`" in (ROOT / "docs" / "operate.md").read_text("utf-8")
 
 
 @pytest.mark.slow
