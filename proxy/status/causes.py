@@ -55,6 +55,11 @@ _MANAGED_ADVICE: Final = (
     "If Patroni, a Kubernetes operator or a cloud provider manages PostgreSQL, change its servers "
     "and their settings only with that manager's own tool."
 )
+_BEHIND_ADVICE: Final = (
+    "After a restore, do not also restore the file of a node that was only behind, because that "
+    "duplicates documents. To tell, compare the files as in "
+    "docs/recovery-variants.md#a-node-that-was-only-behind."
+)
 
 # Diagnostics of equal severity are displayed in this order.
 CAUSES: Final[Mapping[ProblemCode, Cause]] = {
@@ -63,8 +68,9 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         title="The database may have lost data, so a replica node has saved its cache.",
         advice=(
             "Copy the file listed on the affected node's status page now, because replacing the "
-            "pod can delete it. Then restore it, or delete it if the loss was intended. See "
-            "config/prometheus/RUNBOOK.md#metastoreproxydatabaselostdata."
+            "pod can delete it. Then decide whether to restore it, or delete it if the loss was "
+            "intended. See config/prometheus/RUNBOOK.md#metastoreproxydatabaselostdata. "
+            f"{_BEHIND_ADVICE}"
         ),
         severity=Severity.ERROR,
     ),
@@ -73,7 +79,7 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         advice=(
             "Keep the replica nodes and their volumes, because they may have the newest copy, and "
             "see docs/recovery.md. If the database was reset on purpose, delete the file listed on "
-            "each node's status page."
+            f"each node's status page. {_BEHIND_ADVICE}"
         ),
         severity=Severity.ERROR,
         is_disruptive=True,
