@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from tests.docs.pages import PAGES, ROOT, blocks
+from tests.docs.pages import KUBERNETES_GUIDE, PAGES, ROOT, blocks
 
 TEXTS: Final = {
     path: path.read_text("utf-8").replace("\\\n", "")
@@ -19,6 +19,7 @@ TEXTS: Final = {
 }
 PROGRAMS: Final = ("apt", "initdb", "kubectl", "metastore-proxy", "pg_dump", "pg_isready", "psql")
 TLS_PARAMETERS: Final = "?sslmode=verify-full&sslrootcert=/ca.crt"
+ROLLBACK: Final = "helm rollback quickwit REVISION -n quickwit"
 
 
 def find_block(text: str) -> str:
@@ -54,10 +55,29 @@ def record_calls(script: str, directory: Path, **stubs: str) -> list[str]:
 def test_only_the_reader_chooses_the_chart_of_quickwits_release() -> None:
     """Helm would replace a wrapping chart or an edited copy, and delete what ours lacks."""
     pattern = r"helm (?:-n \S+ )?(?:upgrade|rollback) (?!(?:--install )?metastore-proxy )[^`\n]+"
-    (command,) = (command for text in TEXTS.values() for command in re.findall(pattern, text))
+    commands = [command for text in TEXTS.values() for command in re.findall(pattern, text)]
+    # A revision has the chart that the reader chose for it.
+    (command,) = (command for command in commands if command != ROLLBACK)
     assert command.startswith("helm upgrade quickwit YOUR_CHART --version YOUR_VERSION ")
     assert re.findall(r"-f (\S+)", command) == ["YOUR_VALUES", "YOUR_COPY"]
     assert "--install" not in command
+
+
+def test_failed_change_to_quickwit_is_rolled_back_before_the_next() -> None:
+    """Helm patches against the last successful revision, so the init container would stay."""
+    assert find_block("helm rollback quickwit").strip() == ROLLBACK
+    guide = TEXTS[KUBERNETES_GUIDE]
+    assert "listed as `deployed` as `REVISION`" in guide
+    for heading in ("Install", "A searcher does not start", "Uninstall"):
+        _, rest = guide.split(f"# {heading}\n")
+        section, _, _ = rest.partition("\n##")
+        assert "(#roll-back-a-failed-change-to-quickwit)" in section, heading
+
+
+def test_rollbacks_name_their_revision() -> None:
+    """By default, Helm takes the previous revision, even if that has failed too."""
+    pattern = r"helm (?:-n \S+ )?rollback [^`\s]+ ?([^`\s]*)"
+    assert set(re.findall(pattern, "\n".join(TEXTS.values()))) == {"REVISION"}
 
 
 def test_selectors_name_one_release(tmp_path: Path) -> None:

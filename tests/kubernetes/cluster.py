@@ -166,9 +166,17 @@ class Release:
         if wait:
             self.namespace.wait_for_rollouts()
 
-    def rollback(self) -> None:
-        """Return to the previous revision, and wait for its rollout."""
-        self.namespace.helm("rollback", self.name, "--wait", f"--timeout={TIMEOUT_SECONDS}s")
+    def deployed_revision(self) -> str:
+        """Return the revision that `helm history` lists as `deployed`."""
+        history = json.loads(self.namespace.helm("history", self.name, "--output=json"))
+        (revision,) = (entry["revision"] for entry in history if entry["status"] == "deployed")
+        return str(revision)
+
+    def rollback(self, revision: str | None = None) -> None:
+        """Return to a revision, by default the last successful one, and wait for its rollout."""
+        revision = revision or self.deployed_revision()
+        flags = ("--wait", f"--timeout={TIMEOUT_SECONDS}s")
+        self.namespace.helm("rollback", self.name, revision, *flags)
         self.values = json.loads(self.namespace.helm("get", "values", self.name, "--output=json"))
         self.namespace.wait_for_rollouts()
 

@@ -47,10 +47,10 @@ def _fill_in_uri(command: str, database: str) -> str:
     return command.replace("DATABASE", database).replace("@replica:", "@standby:")
 
 
-def searcher_values(*, is_on: bool) -> str:
+def searcher_values(*, is_on: bool, image: str = QUICKWIT_IMAGE) -> str:
     """Return a copy of read-replica.yaml, edited as the guide says."""
     text = (CHART.parent / "quickwit" / "read-replica.yaml").read_text("utf-8")
-    text, count = re.subn(r"(?m)^( +image:) .*", rf"\1 {QUICKWIT_IMAGE}", text)
+    text, count = re.subn(r"(?m)^( +image:) .*", rf"\1 {image}", text)
     assert count == 1
     return text if is_on else text.replace('value: "true"', 'value: "false"')
 
@@ -119,6 +119,14 @@ class QuickStart:
         """Follow step 4, and return its preview."""
         return self._deploy_quickwit(is_on=True)
 
+    def turn_setting_on_with_missing_image(self, timeout: int) -> None:
+        """Follow step 4 with an init container that cannot start, which raises `CommandError`."""
+        self._deploy_quickwit(is_on=True, image="registry.invalid/quickwit:0", timeout=timeout)
+
+    def roll_back_quickwit(self, revision: str) -> None:
+        """Run the guide's rollback of a failed change."""
+        self._run(_find_in_guide("helm rollback quickwit").replace("REVISION", revision))
+
     def turn_setting_off(self) -> str:
         """Follow the Kubernetes guide, and return the preview."""
         return self._deploy_quickwit(is_on=False)
@@ -163,19 +171,26 @@ class QuickStart:
         """Follow step 5, and return the output."""
         return self._run(installation_commands()[5])
 
-    def _deploy_quickwit(self, *, is_on: bool, wait: bool = True) -> str:
+    def _deploy_quickwit(
+        self,
+        *,
+        is_on: bool,
+        wait: bool = True,
+        image: str = QUICKWIT_IMAGE,
+        timeout: int = TIMEOUT_SECONDS,
+    ) -> str:
         """Deploy the installed chart with the release's values and a copy of read-replica.yaml."""
         metadata = json.loads(self.namespace.helm("get", "metadata", "quickwit", "--output=json"))
         with tempfile.TemporaryDirectory() as directory:
             values = Path(directory, "values.yaml")
             self._run(save_values_command(values))
             copy = Path(directory, "read-replica.yaml")
-            copy.write_text(searcher_values(is_on=is_on), "utf-8")
+            copy.write_text(searcher_values(is_on=is_on, image=image), "utf-8")
             command = upgrade_command(QUICKWIT_CHART, metadata["version"], values, copy)
             if not wait:
                 command = command.replace(" --wait", "")
             preview = self._run(preview_script(command), shell="bash")
-            self._run(f"{command} --timeout={TIMEOUT_SECONDS}s")
+            self._run(f"{command} --timeout={timeout}s")
         if wait:
             self.namespace.wait_for_rollouts()
         return preview

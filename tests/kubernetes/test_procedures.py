@@ -150,6 +150,30 @@ def test_first_install_after_quickwit_without_metastore(second: Installation) ->
     second.proxy.upgrade({"metastore": {"enabled": False}, "heartbeat": {"enabled": True}})
 
 
+def test_rollback_removes_an_init_container_that_cannot_start(main: Installation) -> None:
+    quick_start = QuickStart(main.namespace)
+    workload = "statefulset/quickwit-searcher"
+    original = pod_spec(main.namespace.get(workload))
+
+    def unready_pods() -> list[str]:
+        return [pod for pod, is_ready in main.quickwit.pods("searcher").items() if not is_ready]
+
+    with (
+        main.uninterrupted_indexing("a searcher that does not start, and rollback"),
+        main.phase("a searcher that does not start, and rollback", may_fail=True),
+    ):
+        with pytest.raises(CommandError, match="UPGRADE FAILED"):
+            quick_start.turn_setting_on_with_missing_image(STALLED_ROLLOUT_SECONDS)
+        assert pod_spec(main.namespace.get(workload)) != original
+        wait_until(unready_pods, "a searcher has been replaced")
+        (failed_pod,) = unready_pods()
+        quick_start.roll_back_quickwit(main.quickwit.deployed_revision())
+        assert pod_spec(main.namespace.get(workload)) == original
+        main.namespace.kubectl("delete", "pod", failed_pod, "--ignore-not-found")
+        main.namespace.wait_for_rollouts()
+    assert not quick_start.is_setting_on()
+
+
 def test_first_install_on_the_wrong_database_fails(main: Installation) -> None:
     with main.phase("installation on the wrong database"):
         with pytest.raises(CommandError, match="helm install"):
@@ -472,11 +496,12 @@ def test_rollback_keeps_the_autoscaled_size(main: Installation) -> None:
         main.proxy.upgrade({"autoscaling": {"enabled": True, "metrics": [metric]}})
         wait_until(lambda: len(main.proxy.pods("read-replica")) == 2, "the minimum is restored")
         old_revision = main.proxy.values["podAnnotations"]
+        helm_revision = main.proxy.deployed_revision()
         main.proxy.upgrade(new_revision())
         # This goes through the scale subresource, as the autoscaler does.
         workload = "deployment/metastore-proxy-read-replica"
         main.namespace.kubectl("scale", workload, "--replicas=3")
-        main.proxy.rollback()
+        main.proxy.rollback(helm_revision)
         template = main.namespace.get(workload)["spec"]["template"]
         assert old_revision.items() <= template["metadata"]["annotations"].items()
         assert list(main.proxy.pods("read-replica").values()) == [True] * 3
