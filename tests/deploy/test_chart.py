@@ -31,6 +31,7 @@ from tests.docs.pages import KUBERNETES_PAGES, ROOT, blocks, installation_comman
 
 pytestmark = pytest.mark.slow
 
+DEFAULT_CONTAINER = "kubectl.kubernetes.io/default-container"
 SERVICE_BY_COMPONENT = {
     "metastore": "metastore",
     "read-replica": "metastore_read_replica",
@@ -821,6 +822,20 @@ def render_test_pod(values: Values) -> Manifest:
     template = "--show-only=templates/tests/status.yaml"
     result = helm("template", CHART, template, "--values=-", stdin=json.dumps(values))
     return YAML(typ="safe").load(result.stdout)
+
+
+@pytest.mark.parametrize(
+    "values", [ALL_FEATURES, {"readReplica": {"cache": {"persistence": {"enabled": True}}}}]
+)
+@pytest.mark.parametrize("annotations", [{"team": "search"}, {DEFAULT_CONTAINER: "mine"}])
+def test_every_pod_names_its_default_container(values: Values, annotations: Values) -> None:
+    """Otherwise, `kubectl exec` and `kubectl logs` use an injected proxy that comes first."""
+    values = values | {"podAnnotations": annotations}
+    templates = [workload["spec"]["template"] for workload in workloads(render(values))]
+    for pod in (*templates, render_test_pod(values)):
+        (container,) = pod["spec"]["containers"]
+        expected = {DEFAULT_CONTAINER: container["name"]} | annotations
+        assert expected.items() <= pod["metadata"]["annotations"].items()
 
 
 def test_helm_test_fits_on_a_full_cluster_and_needs_no_database(tmp_path: Path) -> None:

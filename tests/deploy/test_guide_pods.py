@@ -13,7 +13,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from tests.deploy.helm import Manifest, Values, find_manifest, main_container, pod_spec, render
-from tests.deploy.test_chart import validate
+from tests.deploy.test_chart import DEFAULT_CONTAINER, validate
 from tests.docs.pages import PAGES, ROOT, blocks
 from tests.support.backups import BACKUP
 from tests.support.postgres import ScratchDatabase
@@ -103,6 +103,7 @@ def test_recovery_pod_runs_wherever_the_replica_pods_do(layout: str, tmp_path: P
     assert all(volume in spec["volumes"] for volume in original["volumes"])
 
     (container,) = spec["containers"]
+    assert pod["metadata"]["annotations"][DEFAULT_CONTAINER] == container["name"]
     node = main_container(workload)
     for key in ("image", "imagePullPolicy", "securityContext", "resources"):
         assert container[key] == node[key], key

@@ -12,7 +12,7 @@
 cluster:
   # Defaults to NAMESPACE-quickwit, which matches a Quickwit release named `quickwit`. If Quickwit's
   # values set `config.cluster_id`, use that. Otherwise, look it up:
-  # kubectl exec quickwit-searcher-0 -- printenv QW_CLUSTER_ID
+  # kubectl exec quickwit-searcher-0 -c quickwit -- printenv QW_CLUSTER_ID
   id: ""
   # Quickwit's headless Service. Use `quickwit-headless.NAMESPACE` if it is in another namespace. The
   # chart adds its own Services, so that new pods can also join through the running ones.

@@ -40,16 +40,18 @@ annotations:
 {{- end -}}
 
 {{/*
-A pod's labels and annotations. Takes the `.root` context, the `.component` and its `.role` values, and
-the chart's own `.annotations`, if any.
+A pod's labels and annotations. Takes the `.root` context, the `.component` and its `.role` values, the
+name of the main `.container`, and the chart's own `.annotations`, if any.
 */}}
 {{- define "metastore-proxy.podMetadata" -}}
 {{- $values := .root.Values -}}
 {{- $selector := include "metastore-proxy.selector" . | fromYaml -}}
+{{- /* Otherwise, kubectl uses the first container, which can be an injected proxy. */ -}}
+{{- $default := dict "kubectl.kubernetes.io/default-container" .container -}}
 labels:
   {{- include "metastore-proxy.merge" (list $selector .role.podLabels $values.podLabels $values.additionalLabels) | nindent 2 }}
 annotations:
-  {{- include "metastore-proxy.merge" (list .role.podAnnotations $values.podAnnotations .annotations) | nindent 2 }}
+  {{- include "metastore-proxy.merge" (list .role.podAnnotations $values.podAnnotations .annotations $default) | nindent 2 }}
 {{- end -}}
 
 {{/* Merges a list of optional string maps. Earlier maps take precedence, and null values are dropped. */}}

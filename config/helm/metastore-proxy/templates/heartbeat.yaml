@@ -17,7 +17,7 @@ spec:
       {{- include "metastore-proxy.selector" $context | nindent 6 }}
   template:
     metadata:
-      {{- include "metastore-proxy.podMetadata" (dict "root" . "role" $role "component" "heartbeat" "annotations" $podAnnotations) | nindent 6 }}
+      {{- include "metastore-proxy.podMetadata" (dict "root" . "role" $role "component" "heartbeat" "container" "heartbeat" "annotations" $podAnnotations) | nindent 6 }}
     spec:
       {{- include "metastore-proxy.pod" $context | nindent 6 }}
       serviceAccountName: {{ include "metastore-proxy.serviceAccount" . }}

@@ -14,7 +14,7 @@ spec:
   ttlSecondsAfterFinished: 86400
   template:
     metadata:
-      {{- include "metastore-proxy.podMetadata" (dict "root" . "role" $migration "component" "migration") | nindent 6 }}
+      {{- include "metastore-proxy.podMetadata" (dict "root" . "role" $migration "component" "migration" "container" "migration") | nindent 6 }}
     spec:
       {{- include "metastore-proxy.pod" (dict "root" . "role" .Values.metastore) | nindent 6 }}
       {{- if not .Values.serviceAccount.create }}

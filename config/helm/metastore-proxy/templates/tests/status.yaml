@@ -7,7 +7,8 @@ apiVersion: v1
 kind: Pod
 metadata:
   {{- $config := include "metastore-proxy.configAnnotation" (dict "root" $ "role" (omit $role "databases") "component" $target) | fromYaml }}
-  {{- $annotations := include "metastore-proxy.merge" (list $hook $config $.Values.podAnnotations) | fromYaml }}
+  {{- $default := dict "kubectl.kubernetes.io/default-container" "status" }}
+  {{- $annotations := include "metastore-proxy.merge" (list $hook $config $.Values.podAnnotations $default) | fromYaml }}
   {{- include "metastore-proxy.metadata" (dict "root" $ "component" "test" "labels" $.Values.podLabels "annotations" $annotations) | nindent 2 }}
 spec:
   {{- /* The test needs no database, so it has no sidecars, which `helm test --logs` cannot handle. */}}
