@@ -34,7 +34,7 @@ _KIND_LABELS: Final = {
 
 
 async def verify_cache(node: Target | None, config_file: str | None, database: str) -> int:
-    """Have a node verify and repair its caches. Return 1 if it found any differences."""
+    """Have a node verify and repair its caches. Return 1 if it reported any differences."""
     config = load_config(config_path(config_file), is_node=False)
     if node is None:
         address = Target(config.local_address, config.grpc_listen_port)

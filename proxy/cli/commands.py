@@ -332,14 +332,15 @@ def verify(node: Target | None, config_file: str | None, database: str) -> int:
     """Compare the cache with the database and repair it.
 
     The running node compares every row, which is safe during writes but reads all published splits
-    from the database. Each difference is printed and repaired. If the node sets
-    `proxy.allowed_writers`, this command requires a writer's certificate in `grpc.tls`.
+    from the database. Each difference is repaired and printed, except that splits whose rows were
+    deleted from the database are removed silently. If the node sets `proxy.allowed_writers`, this
+    command requires a writer's certificate in `grpc.tls`.
 
     \b
     Example:
       metastore-proxy cache verify --node replica-1:7281
 
-    Exits with 0 only if there were no differences.
+    Exits with 0 only if no difference was printed.
     """
     from proxy.cli.cache import verify_cache
 

@@ -31,8 +31,10 @@ class ClientOptions:
 
     Attributes:
         max_lag: Avoid replicas with more lag than this. If None, only the nodes' own limit applies.
+            A value above their limit can return data that they mark as stale.
         serve_stale: Whether to accept data that exceeds `max_lag` when no node has fresher data.
             This never overrides a call's own `max_lag`, or `Consistency.READ_YOUR_WRITES`.
+            It has no effect if `max_lag` is None.
         fallback_concurrency: Maximum concurrent reads that primaries serve in place of replicas.
         freshness_interval: How often each backend's lag is polled. An idle client polls healthy
             backends only about every 10 seconds.

@@ -255,8 +255,7 @@ class Operator:
         output = await self.run(in_clone + guide_script(f"{CLEANUP_SCRIPT} --yes"))
         for node in self._replicas():
             verify = guide_script("cache verify").strip().replace("replica-1:7280", node.address)
-            # The command exits with 1 unless a reconciliation has got there first.
-            assert "rows checked" in await self.run(f"{verify} || test $? = 1")
+            assert "no differences" in await self.run(verify)
         return output
 
     async def list_orphans(self, index_id: str) -> set[str]:

@@ -181,6 +181,20 @@ async def test_original_index_outlasts_a_recreated_one(scenario: Scenario) -> No
     assert await select(damaged, "TABLE delete_tasks") == []
 
 
+async def test_refused_file_of_the_same_cluster_can_be_added_later(scenario: Scenario) -> None:
+    """The first cache kept syncing after Quickwit had moved to an empty database."""
+    await scenario.original.publish(await scenario.original.create_index(), "old")
+    await scenario.target.publish(await scenario.target.create_index(), "new")
+    # An index's creation time has whole seconds.
+    await asyncio.sleep(2)
+    await scenario.save()
+    await scenario.save_newer()
+    assert "another Quickwit cluster" in await scenario.refused(scenario.newer)
+    await scenario.restore("--yes")
+    await scenario.repeat(scenario.newer_path.rename(scenario.path))
+    assert await scenario.published() == {"old", "new"}
+
+
 async def test_original_index_outlasts_one_in_another_place(scenario: Scenario) -> None:
     original = scenario.original
     await original.publish(await create_index_at(original, "logs", "s3://a/custom"), "old")
