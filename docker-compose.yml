@@ -18,8 +18,8 @@ name: metastore-proxy
 x-hardened: &hardened
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  # Docker's backoff is enough for one failing node. Before you add nodes, see "Restart loops" in
-  # docs/operate.md.
+  # Docker's backoff is enough for this file's one primary node, but not for several nodes that all
+  # fail after 10 s. Before you use this in production, see "Restart loops" in docs/operate.md.
   restart: unless-stopped
 
 x-node: &node

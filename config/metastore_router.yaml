@@ -26,8 +26,9 @@ rest:
   listen_port: 7480
 
 grpc:
-  # A client stays with one router until its connection closes. Keep this well below
-  # `proxy.drain_timeout`, so that clients leave a draining router without failed requests.
+  # A client stays with one router until its connection closes. So that clients leave a draining
+  # router without failed requests, keep `proxy.drain_timeout` at least twice this age, plus
+  # `proxy.shutdown_delay`.
   max_connection_age: 10s
   # For TLS, see metastore.yaml. Routers require `ca_path` to verify their backends.
 
