@@ -373,7 +373,7 @@ class Connector:
                 connection.terminate()
 
     def _leave_pooler(self, host_index: int) -> None:
-        """Stop writing through a pooler that has just led a login to a superseded server.
+        """Stop writing through a pooler that has just led a login to a former primary.
 
         It can send any connection's next transaction there, whichever server its login reached.
         """

@@ -329,7 +329,7 @@ class ServerSelector:
                 connection.terminate()
                 raise
         self.timelines.record(info, heartbeat)
-        if self.timelines.is_superseded(info):
+        if self.timelines.is_superseded(info) and not info.in_recovery:
             self._on_superseded_host(host_index)
         login_seconds = time.monotonic() - started
         return DatabaseServer(host_index, info, connection.freshness, login_seconds), connection

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 
 import asyncpg
@@ -349,5 +350,30 @@ async def test_writer_leaves_only_a_pooler_that_leads_to_a_former_primary(
             with pytest.raises(errors.Connection, match="superseded by timeline 2"):
                 await connector.check_login(reselect=True)
             assert connection.is_closed() == (link != "direct")
+        finally:
+            connection.terminate()
+
+
+@pytest.mark.parametrize("is_standby", [False, True])
+async def test_writer_leaves_a_pooler_with_two_servers_only_if_it_could_lose_writes(
+    dedicated_pair: PostgresPair, is_standby: bool
+) -> None:
+    pair = dedicated_pair
+    async with monitoring(Role.METASTORE, pair.primary_uri()):
+        await until(lambda: pair.primary.value("SELECT count(*) FROM kv"))
+    await pair.promote()
+    if is_standby:
+        await pair.primary.stop()
+        (pair.primary.data / "standby.signal").touch()
+        await pair.primary.start()
+    async with Network(pair.standby_uri()).run() as address:
+        connector = database_at(f"{address.uri}?pgbouncer=true", needs_primary=True).connector
+        connection = await connector.connect()
+        address.targets.append(Network.target(pair.primary_uri()))
+        try:
+            for _ in address.targets:
+                with suppress(errors.Connection):
+                    await connector.check_login()
+            assert connection.is_closed() != is_standby
         finally:
             connection.terminate()
