@@ -113,7 +113,8 @@ class ClusterInfo:
             return problem
         for backend in reachable:
             # Quickwit's own nodes do not report their ID, and may be known by another address.
-            is_same_node = not backend.node_id or backend.node_id == member.node_id
+            is_quickwit = not backend.node_id and member.role is None
+            is_same_node = is_quickwit or backend.node_id == member.node_id
             if is_same_node or backend.address == member.grpc_address:
                 return None
         return "this node cannot reach it, or its database is not the current primary"

@@ -6,9 +6,12 @@ import grpc
 import pytest
 
 from proxy.client import MetastoreClient
+from proxy.gossip import view
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.roles import Role
+from proxy.server.cluster_info import ClusterInfo
 from tests.client.fake_node import FakeNode, reporting_primary
+from tests.status.support import ScriptedNode, member
 from tests.support.local import address, local_config, running, with_uri
 from tests.support.plain import PlainClient
 from tests.support.waiting import eventually
@@ -44,3 +47,18 @@ async def test_configured_primary_is_named_while_it_is_down(role: Role, gossip: 
     async with running(config, is_ready=False) as node, PlainClient(address(node)) as client:
         with pytest.raises(grpc.aio.AioRpcError, match=r"`proxy.primary` \(127.0.0.1:2\)"):
             await client.cluster_info()
+
+
+async def test_reachable_quickwit_node_does_not_vouch_for_our_primary_nodes() -> None:
+    node = ScriptedNode()
+    keys = {view.GRPC_ADVERTISE_ADDR: "10.0.0.1:7281"}
+    node.set_members(
+        member("primary-former", keys=keys), member("primary-quickwit", keys=keys | {view.ROLE: ""})
+    )
+    async with (
+        FakeNode("quickwit", is_quickwit=True) as quickwit,
+        MetastoreClient(primaries=[quickwit.address]) as client,
+    ):
+        await client.primary()
+        response = ClusterInfo(node.config, node.membership, client).describe()
+    assert [primary.node_id for primary in response.primaries] == ["primary-quickwit"]
