@@ -29,6 +29,7 @@ from tests.client.fake_node import (
     UnaryHandler,
     aborting,
     failing,
+    hang,
     reporting,
     reporting_primary,
 )
@@ -280,3 +281,15 @@ async def test_seeds_without_a_primary_do_not_throttle_retries(nodes: Nodes) -> 
             with pytest.raises(Unavailable):
                 await client.list_index_templates()
     assert [node.calls.total() for node in nodes.replicas] == [3, 3]
+
+
+async def test_seed_is_not_demoted_while_it_waits_for_a_primary(
+    nodes: Nodes, caplog: pytest.LogCaptureFixture
+) -> None:
+    nodes.fresh.unary = hang
+    await nodes.primary.stop()
+    async with seeded(nodes.fresh) as client:
+        while nodes.fresh.calls.total() < 3:
+            with pytest.raises(MetastoreError):
+                await client.list_index_templates(timeout=0.2)
+    assert "demoted" not in caplog.text

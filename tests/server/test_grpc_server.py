@@ -46,7 +46,7 @@ async def test_reflection_finds_every_kind_of_symbol(version: str) -> None:
     await server.close(1.0, asyncio.Event())
 
 
-@pytest.mark.parametrize("connections", [1, 2])
+@pytest.mark.parametrize("connections", [1, pytest.param(2, marks=pytest.mark.slow)])
 async def test_burst_up_to_the_stream_limit_is_served(connections: int) -> None:
     async def call_concurrently() -> list[grpc.StatusCode]:
         options = [("grpc.use_local_subchannel_pool", 1)]
