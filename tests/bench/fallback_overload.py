@@ -42,8 +42,8 @@ FAILURE_PAUSE_SECONDS: Final = 0.25
 # A searcher gives up on a call after three attempts of 10 s, so the overload is steady by then.
 WARM_UP_SECONDS: Final = sized(30, smoke=0.1)
 MEASURED_SECONDS: Final = sized(60, smoke=0.5)
-# Healthy code gives up to about 1.3. A queue that wastes its slots gives 1.8 or more.
-MAX_SHORTFALL: Final = 1.6
+# Healthy code gives up to about 1.1. A queue that wastes its slots gives 1.8 or more.
+MAX_SHORTFALL: Final = 1.25
 
 # Callers in a loop slow down with the cluster, which hides a collapse. In a second kind of load,
 # searches therefore arrive at random, at a fixed rate. With this delay, about 8 per second fit.
