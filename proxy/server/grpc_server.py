@@ -29,6 +29,8 @@ _MAX_METADATA_BYTES: Final = 16 * 1024
 _FRAMING_BYTES: Final = 1024
 # grpcio has no limit by default.
 _MAX_STREAMS_PER_CONNECTION: Final = 4096
+# Headroom for finished calls, which grpcio counts toward that limit until it has freed them.
+_FINISHED_STREAMS: Final = 512
 
 
 def server_options(settings: GrpcSettings) -> list[tuple[str, int]]:
@@ -44,7 +46,7 @@ def server_options(settings: GrpcSettings) -> list[tuple[str, int]]:
         ),
         "grpc.max_metadata_size": _MAX_METADATA_BYTES,
         "grpc.absolute_max_metadata_size": 2 * _MAX_METADATA_BYTES,
-        "grpc.max_concurrent_streams": _MAX_STREAMS_PER_CONNECTION,
+        "grpc.max_concurrent_streams": _MAX_STREAMS_PER_CONNECTION + _FINISHED_STREAMS,
         # By default, grpcio cancels calls at random once 1,000 are waiting for the event loop. It
         # counts those of all connections together, so only the limit above should apply.
         "grpc.server.max_pending_requests": MAX_GRPC_OPTION,

@@ -15,6 +15,7 @@ from proxy.config import NodeConfig
 from proxy.roles import Role
 from proxy.rpcs import SERVICE
 from proxy.server.grpc_server import GrpcServer
+from tests.support.cluster import dedicated_cluster
 from tests.support.plain import open_channel, unary_method
 
 
@@ -64,3 +65,21 @@ async def test_burst_up_to_the_stream_limit_is_served(connections: int) -> None:
             assert Counter(codes) == {grpc.StatusCode.OK: 4096}
     finally:
         await server.close(1.0, asyncio.Event())
+
+
+@pytest.mark.slow
+async def test_caller_can_stay_at_the_stream_limit() -> None:
+    """A call can arrive before the node's process has freed the one that it replaces."""
+    codes: Counter[grpc.StatusCode] = Counter()
+
+    async def call_repeatedly() -> None:
+        for _ in range(6):
+            codes.update([await check(b"").code()])
+
+    async with dedicated_cluster() as cluster:
+        node = cluster.add_metastore()
+        await cluster.start()
+        async with open_channel(node.address, None, []) as channel:
+            check = unary_method(channel, "/grpc.health.v1.Health/Check")
+            await asyncio.gather(*(call_repeatedly() for _ in range(4096)))
+    assert set(codes) == {grpc.StatusCode.OK}
