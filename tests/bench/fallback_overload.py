@@ -42,8 +42,8 @@ FAILURE_PAUSE_SECONDS: Final = 0.25
 # A searcher gives up on a call after three attempts of 10 s, so the overload is steady by then.
 WARM_UP_SECONDS: Final = sized(30, smoke=0.1)
 MEASURED_SECONDS: Final = sized(60, smoke=0.5)
-# Healthy code gives up to about 1.1. A queue that wastes its slots gives 1.8 or more.
-MAX_SHORTFALL: Final = 1.25
+# The promise is about 90%. A queue that wastes its slots gives 1.8 or more.
+MAX_SHORTFALL: Final = 1.15
 
 # Callers in a loop slow down with the cluster, which hides a collapse. In a second kind of load,
 # searches therefore arrive at random, at a fixed rate. With this delay, about 8 per second fit.
@@ -57,8 +57,6 @@ ARRIVAL_WARM_UP_SECONDS: Final = sized(40, smoke=0.1)
 OVERLOAD_SECONDS: Final = sized(80, smoke=0.6)
 RECOVERY_SECONDS: Final = sized(20, smoke=0.1)
 AFTERMATH_SECONDS: Final = sized(40, smoke=0.2)
-# The promise is about 90%. A fallback that collapses gives 10 or more.
-MAX_ARRIVAL_SHORTFALL: Final = 1.15
 
 _END: Final = corpus.split_start(10)
 _SEARCH: Final = f"logs-0/search-plan?query=*&end_timestamp={_END}"
@@ -82,7 +80,7 @@ async def measure_fallback(binary: Path, deployment: Deployment, report: Report)
             async with start_cluster(falls_back=True) as searchers:
                 fallback = await _search_in_loops(searchers, callers)
             load = f"pool of {pool_size}, {callers} callers"
-            _compare(report, load, alone, fallback, MAX_SHORTFALL)
+            _compare(report, load, alone, fallback)
     await _measure_arrivals(binary, deployment, report)
 
 
@@ -101,7 +99,7 @@ async def _measure_arrivals(binary: Path, deployment: Deployment, report: Report
     async with start_cluster(falls_back=True) as searchers:
         fallback, recovered = await _search_at_fixed_rates(searchers)
     load = f"{OVERLOAD_SEARCHES_PER_SECOND} arrivals per second"
-    _compare(report, load, alone, fallback, MAX_ARRIVAL_SHORTFALL)
+    _compare(report, load, alone, fallback)
     report.add(
         f"Searches that failed over {RECOVERY_SECONDS} s after that overload: fallback",
         recovered.failed,
@@ -111,12 +109,12 @@ async def _measure_arrivals(binary: Path, deployment: Deployment, report: Report
     )
 
 
-def _compare(report: Report, load: str, alone: Outcomes, fallback: Outcomes, limit: float) -> None:
+def _compare(report: Report, load: str, alone: Outcomes, fallback: Outcomes) -> None:
     report.add(
         f"Searches, Quickwit alone vs. fallback: {load}",
         alone.completed / max(1, fallback.completed),
         "x",
-        limit=limit,
+        limit=MAX_SHORTFALL,
         detail=(
             f"{alone.completed} vs. {fallback.completed} completed; "
             f"{alone.failed} vs. {fallback.failed} failed"

@@ -257,6 +257,9 @@ class Injector:
             lambda: present(self.cache).status,
             timeout=STALL_SECONDS,
         )
+        self.raise_failure()
+
+    def raise_failure(self) -> None:
         if self._failure is not None:
             raise self._failure
 
@@ -419,6 +422,7 @@ async def test_every_commit_is_restorable_and_consistent(
         for index in workload.valid_until:
             await harness.assert_matches_database(cache, index.uid)
 
+    injector.raise_failure()
     assert set(injector.events) == set(Event)
     # Sync also recovers from its own bugs, by retrying or rebuilding, and only logs them.
     logged = {record.message for record in caplog.records if record.name.startswith("proxy.cache")}
