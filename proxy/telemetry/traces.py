@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 _PROPAGATOR: Final = TraceContextTextMapPropagator()
 # What the SDK's parser and both transports accept.
 _OTLP_HEADER: Final = re.compile(r'[A-Za-z0-9_.-]+[ \t]*=[ \t]*(?P<value>[^";\\]*)')
+# A URL whose credentials have no character that would end them early.
+_URL_WITH_CREDENTIALS: Final = re.compile(r"(?i:https?)://[^\s/?#\\\[\]]+@[^@]+")
 
 
 class _Installed:
@@ -166,11 +168,17 @@ def _check_credentials(config: NodeConfig) -> None:
                 f"environment variable `{prefix}_HEADERS` must be a comma-separated list of "
                 "`name=value` with URL-encoded ASCII values, such as `authorization=Bearer%20...`"
             )
-        if config.tracing.protocol == "grpc" and "@" in os.environ.get(f"{prefix}_ENDPOINT", ""):
-            raise ConfigError(
-                f"environment variable `{prefix}_ENDPOINT` cannot contain credentials with the "
-                f"`grpc` protocol: pass them in `{prefix}_HEADERS`"
-            )
+    variable = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"
+    if not os.environ.get(variable):
+        variable = "OTEL_EXPORTER_OTLP_ENDPOINT"
+    endpoint = os.environ.get(variable, "").strip()
+    is_usable = config.tracing.protocol != "grpc" and _URL_WITH_CREDENTIALS.fullmatch(endpoint)
+    if "@" in endpoint and not is_usable:
+        raise ConfigError(
+            f"environment variable `{variable}` can contain credentials only URL-encoded, in an "
+            "HTTP or HTTPS URL with the `http/protobuf` protocol: "
+            "pass them in `OTEL_EXPORTER_OTLP_HEADERS` instead"
+        )
 
 
 def _is_valid_header(header: str) -> bool:

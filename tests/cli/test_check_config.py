@@ -117,3 +117,33 @@ async def test_valid_otlp_headers_are_accepted(
 ) -> None:
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", headers)
     assert (await run("check-config")).status == 0
+
+
+@pytest.mark.parametrize(
+    "endpoint",
+    [
+        *(f"https://user:hunter2{character}x@127.0.0.1:1" for character in "/?#\\[ "),
+        "user:hunter2@127.0.0.1:1",
+    ],
+)
+async def test_malformed_credentials_in_an_http_endpoint_are_not_printed(
+    run: Run, monkeypatch: pytest.MonkeyPatch, endpoint: str
+) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint)
+    status, out, err = await run("check-config")
+    assert (status, out) == (2, "")
+    assert "`OTEL_EXPORTER_OTLP_ENDPOINT`" in err
+    assert "hunter2" not in err
+
+
+@pytest.mark.parametrize(
+    ("protocol", "traces_endpoint"), [("http/protobuf", ""), ("grpc", "http://127.0.0.1:1")]
+)
+async def test_endpoint_may_have_credentials_that_are_usable_or_unused(
+    run: Run, monkeypatch: pytest.MonkeyPatch, protocol: str, traces_endpoint: str
+) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_PROTOCOL", protocol)
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "https://user:a%2Fb+c=@127.0.0.1:1/otlp")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", traces_endpoint)
+    assert (await run("check-config")).status == 0
