@@ -31,6 +31,8 @@ _FRAMING_BYTES: Final = 1024
 _MAX_STREAMS_PER_CONNECTION: Final = 4096
 # Headroom for finished calls, which grpcio counts toward that limit until it has freed them.
 _FINISHED_STREAMS: Final = 512
+# Two full connections. Each call that is waiting for the event loop takes about 15 KB.
+_MAX_WAITING_CALLS: Final = 2 * (_MAX_STREAMS_PER_CONNECTION + _FINISHED_STREAMS)
 
 
 def server_options(settings: GrpcSettings) -> list[tuple[str, int]]:
@@ -47,10 +49,10 @@ def server_options(settings: GrpcSettings) -> list[tuple[str, int]]:
         "grpc.max_metadata_size": _MAX_METADATA_BYTES,
         "grpc.absolute_max_metadata_size": 2 * _MAX_METADATA_BYTES,
         "grpc.max_concurrent_streams": _MAX_STREAMS_PER_CONNECTION + _FINISHED_STREAMS,
-        # By default, grpcio cancels calls at random once 1,000 are waiting for the event loop. It
-        # counts those of all connections together, so only the limit above should apply.
-        "grpc.server.max_pending_requests": MAX_GRPC_OPTION,
-        "grpc.server.max_pending_requests_hard_limit": MAX_GRPC_OPTION,
+        # grpcio cancels the calls that exceed this limit, counted across all connections. By
+        # default, it starts at 1,000, which is less than one connection may send.
+        "grpc.server.max_pending_requests": _MAX_WAITING_CALLS,
+        "grpc.server.max_pending_requests_hard_limit": _MAX_WAITING_CALLS,
         # `large_requests` decompresses requests, within a memory budget.
         "grpc.per_message_decompression": 0,
         "grpc.so_reuseport": 0,

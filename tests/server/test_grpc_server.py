@@ -83,3 +83,33 @@ async def test_caller_can_stay_at_the_stream_limit() -> None:
             check = unary_method(channel, "/grpc.health.v1.Health/Check")
             await asyncio.gather(*(call_repeatedly() for _ in range(4096)))
     assert set(codes) == {grpc.StatusCode.OK}
+
+
+async def test_waiting_calls_are_limited_across_connections() -> None:
+    """Each call takes memory while it waits. The blocking client keeps the event loop busy."""
+
+    def send_burst(channel: grpc.Channel) -> list[grpc.Future[bytes]]:
+        check = channel.unary_unary("/grpc.health.v1.Health/Check")
+        calls = [check.future(b"") for _ in range(4000)]
+        # gRPC handles a connection's calls in order, and rejects this one without the event loop.
+        with pytest.raises(grpc.RpcError):
+            check(b"", metadata=[("padding", "x" * 40_000)], timeout=10)
+        return calls
+
+    config = NodeConfig(role=Role.ROUTER, listen_address="127.0.0.1", grpc_listen_port=0)
+    server = GrpcServer(config, {}, None)
+    await server.open()
+    address = f"127.0.0.1:{server.port}"
+    options = [("grpc.use_local_subchannel_pool", 1)]
+    channels = [grpc.insecure_channel(address, options) for _ in range(3)]
+    try:
+        calls = [call for channel in channels for call in send_burst(channel)]
+        codes = await asyncio.to_thread(lambda: Counter(call.code() for call in calls))
+        assert set(codes) == {grpc.StatusCode.OK, grpc.StatusCode.CANCELLED}
+        assert 2 * 4096 <= codes[grpc.StatusCode.OK] < 10_000
+        async with open_channel(address, None, []) as channel:
+            await unary_method(channel, "/grpc.health.v1.Health/Check")(b"")
+    finally:
+        for blocking_channel in channels:
+            blocking_channel.close()
+        await server.close(1.0, asyncio.Event())
