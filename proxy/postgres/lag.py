@@ -110,7 +110,9 @@ class LagMeter:
             self.primary_incarnations.add(row.incarnation)
         heartbeat = row.heartbeat
         primary = self.primary
-        is_wrong_database = _is_wrong_database(heartbeat, connection.identity, primary)
+        # A pooler may have moved the connection since its identity was read.
+        identity = connection.identity if row.incarnation == connection.incarnation else ""
+        is_wrong_database = _is_wrong_database(heartbeat, identity, primary)
         skew = self._skews[row.incarnation]
         freshness: Freshness | None
         if is_wrong_database or (heartbeat is None and primary.has_heartbeat):
@@ -150,7 +152,10 @@ class LagMeter:
         row = await connection.fetch_if_allowed(read_query(__package__, "lag/standby"))
         if row is None:
             return None
-        return self._estimates[incarnation].update(StandbyProgress(**row), requested_at)
+        fields = dict(row)
+        # A pooler may have sent this statement to another server than the one that was asked for.
+        self._estimates[fields.pop("incarnation")].update(StandbyProgress(**fields), requested_at)
+        return self._estimates[incarnation].freshness
 
 
 async def _read_heartbeat_if_allowed(connection: TrackedConnection) -> HeartbeatRow:
@@ -240,12 +245,15 @@ class StandbyEstimate:
     Once a standby has replayed all the WAL that it knew of at a poll, it is current as of that
     poll, provided that it was streaming then. It is also never older than its last commit. It
     cannot know about WAL that it has not received, so this can understate the lag.
+
+    Attributes:
+        freshness: The latest estimate, or None if unknown.
     """
 
     def __init__(self) -> None:
         # The oldest position that is still to be replayed. A newer one might never be reached.
         self._target: _WalEnd | None = None
-        self._freshness: Freshness | None = None
+        self.freshness: Freshness | None = None
 
     def update(self, progress: StandbyProgress, requested_at: float) -> Freshness | None:
         """Return the estimate after a query at the given monotonic time, or None if unknown."""
@@ -257,7 +265,7 @@ class StandbyEstimate:
         # A commit from the future shows clock skew rather than fresh data.
         if progress.commit_age is not None and progress.commit_age >= 0:
             self._advance_to(requested_at - progress.commit_age)
-        return self._freshness
+        return self.freshness
 
     def _check_target(self, replayed_lsn: int) -> None:
         if self._target is not None and replayed_lsn >= self._target.lsn:
@@ -265,5 +273,5 @@ class StandbyEstimate:
             self._target = None
 
     def _advance_to(self, as_of: float) -> None:
-        if self._freshness is None or as_of > self._freshness.as_of:
-            self._freshness = Freshness(as_of, LagSource.ESTIMATE)
+        if self.freshness is None or as_of > self.freshness.as_of:
+            self.freshness = Freshness(as_of, LagSource.ESTIMATE)

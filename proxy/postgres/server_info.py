@@ -3,9 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.queries import read_query
+
+_INFO: Final = read_query(__package__, "server/info")
+_IDENTITY: Final = read_query(__package__, "server/identity")
+_TIMELINE: Final = read_query(__package__, "server/timeline")
+_BASIC_QUERY: Final = _INFO.format(identity="NULL", timeline="NULL")
+# In order of preference. Managed services can restrict the functions of either fragment.
+_DETAILED_QUERIES: Final = (
+    _INFO.format(identity=_IDENTITY, timeline=_TIMELINE),
+    _INFO.format(identity="NULL", timeline=_TIMELINE),
+    _INFO.format(identity=_IDENTITY, timeline="NULL"),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,16 +49,18 @@ class ServerInfo:
 
 
 async def read_server_info(connection: TrackedConnection) -> ServerInfo:
-    """Query the server behind a connection, which remembers it. Driver errors propagate."""
-    (row,) = await connection.fetch(read_query(__package__, "server/info"))
+    """Query the server behind a connection, which remembers it. Driver errors propagate.
+
+    All fields come from one statement, because a pooler can send each statement to another server.
+    """
+    (row,) = await connection.fetch(_BASIC_QUERY)
+    # The connection remembers rejected queries for each server.
     connection.record_incarnation(row["incarnation"])
-    identity = await connection.fetch_if_allowed(read_query(__package__, "server/identity"))
-    connection.record_identity("" if identity is None else identity["identity"])
-    timeline = None
-    if not row["in_recovery"]:
-        timeline = await connection.fetch_if_allowed(read_query(__package__, "server/timeline"))
-    return ServerInfo(
-        **row,
-        identity=connection.identity,
-        timeline=0 if timeline is None else timeline["timeline"],
-    )
+    for query in _DETAILED_QUERIES:
+        if (detailed := await connection.fetch_if_allowed(query)) is not None:
+            row = detailed
+            break
+    server = ServerInfo(**row)
+    connection.record_incarnation(server.incarnation)
+    connection.record_identity(server.identity)
+    return server

@@ -324,7 +324,7 @@ class ServerSelector:
                 await connection.probe_client_check()
                 heartbeat = None
                 if info.in_recovery or (self._is_multi_host and not self._needs_primary):
-                    heartbeat = await self._measure(connection)
+                    heartbeat = await self._measure(connection, info.incarnation)
             except BaseException:
                 connection.terminate()
                 raise
@@ -334,13 +334,16 @@ class ServerSelector:
         login_seconds = time.monotonic() - started
         return DatabaseServer(host_index, info, connection.freshness, login_seconds), connection
 
-    async def _measure(self, connection: TrackedConnection) -> Heartbeat | None:
-        """Measure a connection's lag if possible, and return the heartbeat that it sees."""
+    async def _measure(self, connection: TrackedConnection, incarnation: str) -> Heartbeat | None:
+        """Measure a connection's lag if possible, and return the given server's heartbeat."""
         heartbeat = None
         await connection.execute(read_query(__package__, "server/begin_measurement"))
         await connection.configure_transaction()
         try:
-            heartbeat = (await self._meter.read(connection)).heartbeat
+            reading = await self._meter.read(connection)
+            # A pooler may have sent this transaction to another server than the login's queries.
+            if reading.incarnation == incarnation:
+                heartbeat = reading.heartbeat
         except asyncpg.PostgresError:
             # If the connection has survived, its user measures it again and reports any error.
             if connection.is_closed():

@@ -68,6 +68,10 @@ class HeartbeatPublisher:
         document = msgspec.json.encode(fields).decode()
         async with connection.transaction_if_pooled(read_only=False):
             self._last_written = await connection.fetchval(
-                read_query(__package__, "write_heartbeat"), HEARTBEAT_KEY, expected, document
+                read_query(__package__, "write_heartbeat"),
+                HEARTBEAT_KEY,
+                expected,
+                document,
+                server.incarnation,
             )
         return self._last_written is not None

@@ -13,6 +13,7 @@ from proxy import errors
 from proxy.config import PoolSettings, parse_postgres_uri
 from proxy.postgres import Database, QueryRunner, migrations
 from proxy.postgres.connection import TrackedConnection
+from proxy.postgres.connector import LOGIN_BACKOFF_SECONDS
 from proxy.postgres.errors import DRIVER_ERRORS, to_metastore_error
 from proxy.postgres.lag import LagMeter, LagReading
 from proxy.postgres.pool import PING_AFTER_IDLE_SECONDS, PING_TIMEOUT_SECONDS, never
@@ -265,3 +266,52 @@ async def test_writes_stop_while_the_pooler_leads_back_to_a_former_primary(
         await until(lambda: monitor.report.is_usable, lambda: monitor.report)
         await writer.execute("INSERT INTO kv VALUES ('after', '')")
         assert await writer.fetchval("SELECT count(*) FROM kv WHERE value = ''") == 2
+
+
+async def test_writes_stop_at_a_former_primary_after_the_pooler_has_led_to_both(
+    dedicated_pair: PostgresPair,
+) -> None:
+    async def write() -> bool:
+        try:
+            await writer.execute("INSERT INTO kv VALUES (gen_random_uuid(), '')")
+        except (errors.MetastoreError, *DRIVER_ERRORS):
+            return False
+        return True
+
+    async def write_continuously() -> None:
+        while True:
+            await write()
+            await asyncio.sleep(0.01)
+
+    async def is_rejected() -> bool:
+        return not await write() and "superseded" in str(monitor.report.problem)
+
+    pair = dedicated_pair
+    async with monitoring(Role.METASTORE, pair.primary_uri()):
+        await pair.wait_caught_up()
+    await pair.promote()
+    former = Network.target(pair.primary_uri())
+    promoted = Network.target(pair.standby_uri())
+    async with (
+        Network(pair.standby_uri()).run() as server,
+        pgbouncer(server.uri, pool_size=20, server_lifetime="0") as (uri,),
+        monitoring(Role.METASTORE, uri) as (database, monitor),
+        asyncio.TaskGroup() as tasks,
+    ):
+        writer = QueryRunner(database, writes=True)
+        load = [tasks.create_task(write_continuously()) for _ in range(3)]
+        server.targets = [former, promoted]
+        for _ in range(30):
+            with suppress(errors.Connection):
+                await database.connector.check_login()
+        server.targets = [former]
+        await until(is_rejected, lambda: monitor.report)
+        lost = await pair.primary.value("SELECT count(*) FROM kv")
+        # Several logins must not let writes through again.
+        await asyncio.sleep(3 * LOGIN_BACKOFF_SECONDS)
+        assert await pair.primary.value("SELECT count(*) FROM kv") == lost
+        server.targets = [promoted]
+        await until(write, lambda: monitor.report)
+        await until(lambda: monitor.report.is_usable, lambda: monitor.report)
+        for task in load:
+            task.cancel()

@@ -1,5 +1,6 @@
 -- Return a standby's own view of its replication progress. Requires no privileges.
 SELECT
+    pg_postmaster_start_time()::text AS incarnation,
     -- `latest_end_lsn`, the sender's end of WAL, is NULL unless the role has `pg_read_all_stats`.
     greatest(pg_last_wal_receive_lsn(), latest_end_lsn) AS received_lsn,
     pg_last_wal_replay_lsn() AS replayed_lsn,
