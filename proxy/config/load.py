@@ -28,15 +28,16 @@ from proxy.config.model import (
     WILDCARD_ADDRESSES,
     GrpcSettings,
     NodeConfig,
+    TracingSettings,
     parse_log_levels,
 )
 from proxy.config.validation import check_node, check_settings, collect_warnings
 from proxy.config.values import HOST_NAME_PATTERN, NONE, ConfigError, suggest
 from proxy.roles import DEFAULT_SERVICES, SERVICE_NAMES, Role
 
-# Quickwit keys and sections that are accepted but have no effect here.
+# Quickwit keys and sections that are accepted but have no effect here. Never add one that restricts
+# access, because its user would believe that the node is protected.
 _IGNORED_KEYS: Final = (
-    "authorization",
     "compactor",
     "default_index_root_uri",
     "docs_clustering",
@@ -67,8 +68,13 @@ _IMPLIED_FLAGS: Final = {
 _KUBERNETES_VARIABLE: Final = re.compile(r".*_(SERVICE_HOST|(SERVICE_)?PORT(_.+)?)")
 # Clients keep their connections open. A maximum age moves them off a router that is draining.
 _ROUTER_CONNECTION_AGE_SECONDS: Final = 10.0
-# Shorter OTLP header values are tenant names and the like, which must not be redacted.
+# Shorter OTLP header values and paths are tenant names and the like, which must not be redacted.
 _MIN_TOKEN_LENGTH: Final = 8
+_OTLP_TRACES_PATH: Final = "/v1/traces"
+# Everything after the host and port of a URL, whose scheme may be missing.
+_URL_TARGET: Final = re.compile(r"(?:\w+://)?[^/?#]*(.*)", re.DOTALL)
+# Where an exporter may cut a URL or change its encoding before it logs it.
+_URL_BREAK: Final = re.compile(r"%..|/(?=/)|[^\w/=&+:,.~-]", re.ASCII)
 _MAX_HOST_LABEL_CHARS: Final = 63
 _SECTION_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 # Deeper than any real key. YAML anchors can make a document infinitely deep.
@@ -129,7 +135,6 @@ def load_config(
 
     config = NodeConfig(
         role=role or Role.METASTORE,
-        secrets=tuple(_otlp_tokens(environ)),
         origins=reader.origins,
         **_with_derived_defaults(settings, role),
     )
@@ -145,7 +150,11 @@ def load_config(
             problems.append(violation.message)
     if problems:
         raise ConfigError(*problems, source=None if path is None else str(path))
-    return replace(config, warnings=(*reader.warnings, *collect_warnings(config)))
+    return replace(
+        config,
+        secrets=(*_otlp_endpoint_tokens(environ, config.tracing), *_otlp_header_tokens(environ)),
+        warnings=(*reader.warnings, *collect_warnings(config)),
+    )
 
 
 class _SettingsReader:
@@ -355,7 +364,23 @@ def _normalize_environment(environ: Mapping[str, str]) -> dict[str, str]:
     return normalized
 
 
-def _otlp_tokens(environ: Mapping[str, str]) -> Iterator[str]:
+def _otlp_endpoint_tokens(environ: Mapping[str, str], tracing: TracingSettings) -> Iterator[str]:
+    """Yield the OTLP endpoint's path and query string, in which some vendors issue a token.
+
+    They are not split into words, because those would be redacted from all other messages too.
+    """
+    endpoint = environ.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
+    if not endpoint:
+        endpoint = environ.get("OTEL_EXPORTER_OTLP_ENDPOINT", "")
+        if tracing.protocol != "grpc":
+            endpoint = endpoint.removesuffix("/") + _OTLP_TRACES_PATH
+    target = _URL_TARGET.sub(r"\1", endpoint.strip())
+    for token in (target, *_URL_BREAK.split(target)):
+        if tracing.enabled and len(token) >= _MIN_TOKEN_LENGTH and token != _OTLP_TRACES_PATH:
+            yield token
+
+
+def _otlp_header_tokens(environ: Mapping[str, str]) -> Iterator[str]:
     """Yield the credentials in the OTLP exporter's headers, so that logs can redact them."""
     for name in ("OTEL_EXPORTER_OTLP_HEADERS", "OTEL_EXPORTER_OTLP_TRACES_HEADERS"):
         for header in environ.get(name, "").split(","):

@@ -161,16 +161,14 @@ async def export_spans(config: NodeConfig, timeout: float = 3.0) -> AsyncIterato
 
 def _check_credentials(config: NodeConfig) -> None:
     """Reject credentials that the exporter cannot use, because it would quote them in its logs."""
-    for prefix in ("OTEL_EXPORTER_OTLP", "OTEL_EXPORTER_OTLP_TRACES"):
-        headers = [header.strip() for header in os.environ.get(f"{prefix}_HEADERS", "").split(",")]
-        if not all(_is_valid_header(header) for header in headers if header):
-            raise ConfigError(
-                f"environment variable `{prefix}_HEADERS` must be a comma-separated list of "
-                "`name=value` with URL-encoded ASCII values, such as `authorization=Bearer%20...`"
-            )
-    variable = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"
-    if not os.environ.get(variable):
-        variable = "OTEL_EXPORTER_OTLP_ENDPOINT"
+    variable = _variable_in_use("HEADERS")
+    headers = [header.strip() for header in os.environ.get(variable, "").split(",")]
+    if not all(_is_valid_header(header) for header in headers if header):
+        raise ConfigError(
+            f"environment variable `{variable}` must be a comma-separated list of "
+            "`name=value` with URL-encoded ASCII values, such as `authorization=Bearer%20...`"
+        )
+    variable = _variable_in_use("ENDPOINT")
     endpoint = os.environ.get(variable, "").strip()
     is_usable = config.tracing.protocol != "grpc" and _URL_WITH_CREDENTIALS.fullmatch(endpoint)
     if "@" in endpoint and not is_usable:
@@ -179,6 +177,12 @@ def _check_credentials(config: NodeConfig) -> None:
             "HTTP or HTTPS URL with the `http/protobuf` protocol: "
             "pass them in `OTEL_EXPORTER_OTLP_HEADERS` instead"
         )
+
+
+def _variable_in_use(setting: str) -> str:
+    """Return the name of the variable that the exporter reads. It never parses the other one."""
+    variable = f"OTEL_EXPORTER_OTLP_TRACES_{setting}"
+    return variable if os.environ.get(variable) else f"OTEL_EXPORTER_OTLP_{setting}"
 
 
 def _is_valid_header(header: str) -> bool:

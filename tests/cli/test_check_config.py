@@ -119,6 +119,30 @@ async def test_valid_otlp_headers_are_accepted(
     assert (await run("check-config")).status == 0
 
 
+@pytest.mark.parametrize("protocol", ["grpc", "http/protobuf"])
+@pytest.mark.parametrize(("traces_headers", "expected"), [("key=value", 0), ("", 2)])
+async def test_only_the_otlp_headers_in_use_are_checked(
+    run: Run, monkeypatch: pytest.MonkeyPatch, protocol: str, traces_headers: str, expected: int
+) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_PROTOCOL", protocol)
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "Authorization: Bearer hunter2")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_HEADERS", traces_headers)
+    status, out, err = await run("check-config")
+    assert status == expected
+    assert "hunter2" not in out + err
+
+
+@pytest.mark.parametrize("path", ["", "/quickwit", "/v1/quickwit/"])
+async def test_ordinary_otlp_path_is_not_redacted_from_other_text(
+    run: Run, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:1{path}")
+    result = await run("check-config")
+    assert "postgresql://user@127.0.0.1:1/quickwit" in result.out
+    assert "redacted" not in result.out
+
+
 @pytest.mark.parametrize(
     "endpoint",
     [

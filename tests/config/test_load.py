@@ -226,7 +226,6 @@ ingest_api: {max_queue_memory_usage: 2GiB}
 searcher: {fast_field_cache_capacity: 10G, use_metastore_read_replica: true}
 jaeger: {enable_endpoint: true}
 rest: {cors_allow_origins: "*", extra_headers: {x-header-1: value}}
-authorization: {anything: [1, {x: y}]}
 """
 
 
@@ -245,6 +244,15 @@ def test_config_from_quickwit_helm_chart_loads(load: Load, service: str) -> None
     assert (config.role.value, config.warnings) == (service, ())
     assert (config.gossip_listen_port, config.pool.max_connections) == (7282, 50)
     assert config.proxy.max_lag == 10.0
+
+
+@pytest.mark.parametrize("section", ["{root_public_key: hunter2}", "{}", ""])
+def test_authorization_is_rejected_because_nothing_would_enforce_it(
+    load: Load, section: str
+) -> None:
+    with pytest.raises(ConfigError, match="unknown key `authorization") as caught:
+        load(f"authorization: {section}")
+    assert "hunter2" not in str(caught.value)
 
 
 @pytest.mark.parametrize("name", ["metastore", "metastore_read_replica", "metastore_router"])

@@ -1,4 +1,4 @@
-"""Both span exporters use the configured certificates and headers."""
+"""Both span exporters use the configured certificates and headers, and log no token."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ import grpc
 import pytest
 from aiohttp import web
 
-from proxy.config import NodeConfig
+from proxy.config import NodeConfig, load_config
 from proxy.config.model import TracingSettings
 from proxy.errors import Code
+from proxy.redaction import redact
 from proxy.roles import Role
 from proxy.status.http import listen
 from proxy.telemetry import traces
@@ -19,6 +20,13 @@ from proxy.tls import TlsFiles
 from tests.support.certificates import CertificateAuthority, tls_settings
 
 TRACE_SERVICE = "opentelemetry.proto.collector.trace.v1.TraceService"
+# The exporters rewrite these before they log them.
+UNUSUAL_ENDPOINTS = (
+    "http://127.0.0.1:1//hunter2-x/",
+    "http://127.0.0.1:1?key=a%2bb|hunter2-x%7e",
+    "http://127.0.0.1:1/hunter2-x?key=hunter2#hunter2-y",
+    "127.0.0.1:1/hunter2-x",
+)
 
 
 @pytest.fixture
@@ -77,3 +85,36 @@ async def test_grpc_exporter(tls: TlsFiles, monkeypatch: pytest.MonkeyPatch) -> 
     finally:
         await server.stop(None)
     assert keys == ["secret"]
+
+
+@pytest.mark.parametrize("protocol", ["grpc", "http/protobuf"])
+@pytest.mark.parametrize("prefix", ["OTEL_EXPORTER_OTLP", "OTEL_EXPORTER_OTLP_TRACES"])
+@pytest.mark.parametrize(
+    "endpoint",
+    [
+        "http://127.0.0.1:1/receiver/hunter2==?tenant=a&token=hunter2",
+        *(pytest.param(endpoint, marks=pytest.mark.slow) for endpoint in UNUSUAL_ENDPOINTS),
+    ],
+)
+async def test_token_in_the_endpoint_is_redacted_while_the_collector_is_down(
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    protocol: str,
+    prefix: str,
+    endpoint: str,
+) -> None:
+    environ = {
+        "QW_ENABLE_OPENTELEMETRY_OTLP_EXPORTER": "true",
+        "OTEL_EXPORTER_OTLP_PROTOCOL": protocol,
+        # Enough for one retry.
+        "OTEL_EXPORTER_OTLP_TIMEOUT": "1.5",
+        f"{prefix}_ENDPOINT": endpoint,
+    }
+    for name, value in environ.items():
+        monkeypatch.setenv(name, value)
+    config = load_config(None, environ=environ, is_node=False)
+    async with traces.export_spans(config, timeout=15):
+        traces.end_span(traces.start_server_span(CallRecord("ListSplits")), Code.OK)
+    logs = redact(caplog.text, config.secrets)
+    assert "127.0.0.1" in logs
+    assert "hunter2" not in logs
