@@ -307,7 +307,7 @@ def _validate(parameters: dict[str, str]) -> None:
         if not all(argument.startswith(_PROXY_OPTION_PREFIXES) for argument in arguments):
             raise ConfigError(
                 "`pgbouncer=true` does not support `options`: pass settings as `options[<name>]`, "
-                "or use `ALTER ROLE ... SET`"
+                "or use `ALTER ROLE ... SET`, followed by PgBouncer's `RECONNECT`"
             )
     is_fully_verified = parameters.get("sslmode", "verify-full") == "verify-full"
     if parameters.get("sslrootcert") == "system" and not is_fully_verified:

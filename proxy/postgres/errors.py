@@ -25,7 +25,7 @@ ROW_SECURITY_HINT: Final = (
 )
 POOLER_HINT: Final = (
     "if the URI points to a connection pooler, add `pgbouncer=true` to it and move any `options` "
-    "to the database role with `ALTER ROLE ... SET`"
+    "to the database role with `ALTER ROLE ... SET`, followed by PgBouncer's `RECONNECT`"
 )
 
 # asyncpg raises `InternalClientError` if the server closes a connection with an open transaction.

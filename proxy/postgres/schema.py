@@ -101,8 +101,9 @@ class SchemaLocation:
         return (
             f"Quickwit's tables are not in {self}, but in schema {names}: run roles.sql or `ALTER "
             f"ROLE {self.role} IN DATABASE {self.database} SET search_path = "
-            f"{self.other_schemas[0]}`, and then restart this process. For a separate metastore, "
-            f"set `search_path` to `{self.schema}` instead"
+            f"{self.other_schemas[0]}`, then run `RECONNECT` in the admin console of any PgBouncer "
+            "in between, and restart this process. For a separate metastore, set `search_path` to "
+            f"`{self.schema}` instead"
         )
 
     def describe_old_schema(self) -> str:

@@ -118,6 +118,7 @@ async def test_second_metastore_in_a_database_requires_a_search_path(
         status, _, err = await run("migrate", *options)
         assert status == 1
         assert "schema `public`, but in schema `app`" in err
+        assert "`RECONNECT`" in err
         assert "metastore-proxy migrate" not in err
     assert await migrated_database.value("SELECT to_regclass('public._sqlx_migrations')") is None
 
