@@ -70,10 +70,7 @@ class Metastore:
     def check_access(self, rpc: Rpc) -> None:
         """Raise `Forbidden` for a write to a read-only database, without connecting to it."""
         if self.database.read_only and not rpc.is_read:
-            raise errors.Forbidden(
-                f"{rpc.name} is a write, but this node is a read-only replica: "
-                "send writes to a `metastore` node"
-            )
+            raise errors.Forbidden(f"{rpc.name} is a write, but this node is a read-only replica")
 
     def stream(
         self,

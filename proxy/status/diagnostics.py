@@ -93,7 +93,11 @@ def summarize(status: Status) -> str:
     if any(node.is_self and _is_isolated(node, status) for node in status.nodes):
         # The nodes that it sees, including itself, are not the ones that Quickwit uses.
         return "Searchers cannot find this node, and it cannot see how they are being served."
-    return f"{search_impact(status).text} {write_impact(status).text}"
+    searches = search_impact(status)
+    writes = write_impact(status)
+    if writes.is_failing and searches.has_setup_hint:
+        return f"{writes.text} {searches.text}"
+    return f"{searches.text} {writes.text}"
 
 
 def advise(status: Status) -> list[str]:

@@ -37,10 +37,11 @@ _UNREADY: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Impact:
-    """How a kind of request is being served, and whether it is failing."""
+    """How a kind of request is being served, and whether it is failing or may lack some setup."""
 
     text: str
     is_failing: bool = False
+    has_setup_hint: bool = False
 
 
 def search_impact(status: Status) -> Impact:
@@ -115,7 +116,8 @@ def _describe_replica_use(status: Status, source: str) -> Impact:
     period = f"in the last {RECENT_SEARCH_MINUTES} minutes" if last_search else "yet"
     return Impact(
         f"Searches can be served {source}, but no searcher has used a replica node {period}. "
-        "Searchers need `use_metastore_read_replica: true`."
+        "Searchers need `use_metastore_read_replica: true`.",
+        has_setup_hint=True,
     )
 
 

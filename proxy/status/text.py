@@ -207,7 +207,7 @@ def _mark_estimate(age: str, is_estimate: bool) -> str:
 
 def _busiest_lines(title: str, keys: Iterable[BusyKey]) -> list[str]:
     rows = [(f"  {key.name}", f"{key.request_rate:.2f}") for key in keys]
-    return format_table([(f"  {title}", "requests/s"), *rows]) if rows else []
+    return format_table([(f"  {title}", "requests/s, last minute"), *rows]) if rows else []
 
 
 def _format_size(size_bytes: int) -> str:

@@ -103,7 +103,7 @@ async def test_write_is_retried_after_schema_change(
 
 async def test_read_only_node_rejects_writes_without_connecting() -> None:
     replica = Database(parse_postgres_uri("postgresql://nowhere/x"), PoolSettings(), read_only=True)
-    with pytest.raises(errors.Forbidden, match="send writes to a `metastore` node"):
+    with pytest.raises(errors.Forbidden, match="this node is a read-only replica"):
         await call(replica, "GetClusterIdentity")
 
 

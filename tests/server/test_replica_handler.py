@@ -247,3 +247,25 @@ async def test_write_is_denied_before_the_database_has_been_reached(
     assert raised.value.code() is grpc.StatusCode.PERMISSION_DENIED
     audited = [vars(record) for record in caplog.records if record.name == "proxy.audit"]
     assert [line["outcome"] for line in audited] == ["denied"]
+
+
+async def test_denied_write_says_once_where_to_send_it(clean_database: ScratchDatabase) -> None:
+    config = with_uri(local_config("replica-1", Role.READ_REPLICA), clean_database.primary_uri)
+    async with (
+        running(
+            with_uri(local_config("primary", Role.METASTORE), clean_database.primary_uri)
+        ) as primary,
+        running(replace(config, proxy=replace(config.proxy, primary=(address(primary),)))) as node,
+        PlainClient(address(node)) as client,
+    ):
+
+        async def deny() -> str:
+            with pytest.raises(grpc.aio.AioRpcError) as raised:
+                await client.call("DeleteIndex", b"")
+            return str(raised.value.details())
+
+        async def has_referral() -> bool:
+            return address(primary) in await deny()
+
+        await until(has_referral)
+        assert (await deny()).count("send ") == 1

@@ -101,6 +101,14 @@ def test_only_observed_searches_count_as_served(last_search: str, expected: str)
     assert status.diagnostics == []
 
 
+def test_failing_writes_come_before_the_hint_about_the_setting() -> None:
+    node = ScriptedNode()
+    node.metrics.last_search = 0.0
+    node.update(backends=[PRIMARY_DOWN, FRESH])
+    node.set_members(member("replica-1", keys={reports.LAST_SEARCH: "0"}))
+    assert node.status_after(AFTER_STARTUP).summary == f"{WRITES_FAIL} {UNUSED} yet. {SETTING}"
+
+
 def test_members_of_an_uninstalled_release_do_not_hide_the_missing_setting() -> None:
     node = ScriptedNode()
     node.metrics.last_search = 0.0

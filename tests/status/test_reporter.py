@@ -156,6 +156,7 @@ def test_hit_ratio_and_busiest_keys_cover_the_last_minute() -> None:
     assert status.busiest_indexes[0] == BusyKey("web-*", 3.0)
     assert len(status.busiest_indexes) == MAX_BUSIEST_KEYS
     assert status.busiest_callers == [BusyKey("10.0.0.7", 3.0)]
+    assert "busiest callers  requests/s, last minute\n" in render_from_json(status)
 
     status = node.status_after(60)
     assert status.cache is not None
