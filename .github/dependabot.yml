@@ -17,6 +17,7 @@ updates:
     schedule:
       interval: weekly
     ignore:
+      # Moved to a new series by hand, after the slow, timing and churn tests have passed on it.
       - dependency-name: python
         update-types: ["version-update:semver-major", "version-update:semver-minor"]
 

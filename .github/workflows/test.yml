@@ -1,5 +1,5 @@
-# Runs all tests on the oldest and newest supported versions of Python and PostgreSQL, and the main
-# tests on the Python versions in between and on macOS.
+# Runs all tests on the oldest and newest supported versions of Python and PostgreSQL and on the
+# image's Python, and the main tests on the other Python versions and on macOS.
 name: Tests
 on:
   push:
@@ -18,6 +18,8 @@ jobs:
         include:
           - python: "3.11"
             postgresql: 15
+          - python: "3.14" # the image's
+            postgresql: 18
           - python: "3.15"
             postgresql: 18
     runs-on: ubuntu-24.04
@@ -45,7 +47,7 @@ jobs:
       fail-fast: false
       matrix:
         # Ubuntu 24.04 ships 3.12.3, whose sqlite3 module differs from that of later releases.
-        python: ["3.12.3", "3.13", "3.14"]
+        python: ["3.12.3", "3.13"]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:

@@ -5,7 +5,7 @@
 #   docker build -f config/docker/Dockerfile -t metastore-proxy .
 #   docker run -e QW_METASTORE_URI=... -p 7280-7281:7280-7281 metastore-proxy run --service metastore
 
-FROM python:3.11.16-slim-bookworm AS build
+FROM python:3.14.10-slim-trixie AS build
 
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 WORKDIR /source
@@ -22,7 +22,7 @@ RUN pip wheel --no-deps --no-build-isolation --wheel-dir /wheels . \
 # -I ignores all PYTHON* variables, so -B takes the place of PYTHONDONTWRITEBYTECODE.
 RUN sed -i '1s/$/ -IB/' /opt/metastore-proxy/bin/metastore-proxy /opt/metastore-proxy/bin/metastore-proxy-health
 
-FROM python:3.11.16-slim-bookworm
+FROM python:3.14.10-slim-trixie
 
 LABEL org.opencontainers.image.title="metastore-proxy" \
       org.opencontainers.image.description="A read-replica routing proxy for Quickwit's metastore, with a local cache" \
@@ -30,7 +30,7 @@ LABEL org.opencontainers.image.title="metastore-proxy" \
 
 # Remove the package installers, and create a data directory that any user ID can write to.
 RUN python -m pip uninstall --yes pip setuptools wheel \
-    && rm -rf /usr/local/lib/python3.11/ensurepip \
+    && rm -rf /usr/local/lib/python3.*/ensurepip \
     && install --directory --mode=1777 /quickwit/qwdata
 COPY --from=build /opt/metastore-proxy /opt/metastore-proxy
 COPY --chmod=755 config/docker/node.yaml /quickwit/node.yaml
