@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
-import yaml
+from ruamel.yaml import YAML
 
 from tests.docs.pages import ROOT
 
@@ -16,7 +16,7 @@ def test_only_the_readiness_probe_depends_on_readiness() -> None:
     """Otherwise, Kubernetes would restart a pod during its first load, or during an outage."""
     helpers = (TEMPLATES / "_helpers.tpl").read_text()
     (template,) = re.findall(r'(?s)define "metastore-proxy\.probes" -}}(.*?)\n{{- end', helpers)
-    probes = yaml.safe_load(re.sub(r"{{.*}}", "", template))
+    probes = YAML(typ="safe").load(re.sub(r"{{.*}}", "", template))
     assert {name: probe["httpGet"] for name, probe in probes.items()} == {
         "startupProbe": {"path": "/health/livez", "port": "health"},
         "livenessProbe": {"path": "/health/livez", "port": "health"},

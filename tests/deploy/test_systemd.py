@@ -26,7 +26,7 @@ def test_stop_timeout_allows_a_full_drain() -> None:
     assert unit.getint("Service", "TimeoutStopSec") >= ProxySettings().drain_timeout + 15
 
 
-def test_four_failing_primary_nodes_cannot_crash_quickwits_gossip() -> None:
+def test_restart_delay_keeps_four_nodes_below_the_fatal_start_count() -> None:
     unit = ConfigParser()
     unit.read(UNIT)
     delay_seconds = unit.getint("Service", "RestartSec")
