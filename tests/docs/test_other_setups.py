@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from tests.docs.pages import KUBERNETES_GUIDE, PAGES, ROOT, blocks
+from tests.docs.pages import KUBERNETES_GUIDE, KUBERNETES_OPERATIONS, PAGES, ROOT, blocks
 
 TEXTS: Final = {
     path: path.read_text("utf-8").replace("\\\n", "")
@@ -66,12 +66,15 @@ def test_only_the_reader_chooses_the_chart_of_quickwits_release() -> None:
 def test_failed_change_to_quickwit_is_rolled_back_before_the_next() -> None:
     """Helm patches against the last successful revision, so the init container would stay."""
     assert find_block("helm rollback quickwit").strip() == ROLLBACK
-    guide = TEXTS[KUBERNETES_GUIDE]
-    assert "listed as `deployed` as `REVISION`" in guide
-    for heading in ("Install", "A searcher does not start", "Uninstall"):
-        _, rest = guide.split(f"# {heading}\n")
+    assert "listed as `deployed` as `REVISION`" in TEXTS[KUBERNETES_GUIDE]
+    for page, heading in (
+        (KUBERNETES_GUIDE, "Install"),
+        (KUBERNETES_OPERATIONS, "A searcher does not start"),
+        (KUBERNETES_OPERATIONS, "Uninstall"),
+    ):
+        _, rest = TEXTS[page].split(f"# {heading}\n")
         section, _, _ = rest.partition("\n##")
-        assert "(#roll-back-a-failed-change-to-quickwit)" in section, heading
+        assert "#roll-back-a-failed-change-to-quickwit)" in section, heading
 
 
 def test_rollbacks_name_their_revision() -> None:

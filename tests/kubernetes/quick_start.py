@@ -1,4 +1,4 @@
-"""Runs the commands of docs/kubernetes.md, as they are written."""
+"""Runs the commands of docs/kubernetes.md and docs/kubernetes-operations.md, as they are written."""
 
 from __future__ import annotations
 
@@ -14,7 +14,14 @@ from typing import Final
 
 from proxy import __version__
 from tests.deploy.values_schema import CHART
-from tests.docs.pages import KUBERNETES_GUIDE, ROOT, blocks, installation_commands, prose
+from tests.docs.pages import (
+    KUBERNETES_GUIDE,
+    KUBERNETES_OPERATIONS,
+    ROOT,
+    blocks,
+    installation_commands,
+    prose,
+)
 from tests.kubernetes.cluster import (
     CONTEXT_VARIABLE,
     PROXY_IMAGE,
@@ -32,7 +39,8 @@ MAX_COMMANDS: Final = 6
 
 
 def _find_in_guide(text: str) -> str:
-    (block,) = (block for block in blocks(KUBERNETES_GUIDE) if text in block.text)
+    pages = (KUBERNETES_GUIDE, KUBERNETES_OPERATIONS)
+    (block,) = (block for page in pages for block in blocks(page) if text in block.text)
     return block.text.rstrip()
 
 
@@ -163,7 +171,7 @@ class QuickStart:
 
     def preview_upgrade(self) -> str:
         """Return the manifests that the guide's upgrade would apply without a values file."""
-        assert "omit `-f values.yaml`" in prose(KUBERNETES_GUIDE)
+        assert "omit `-f values.yaml`" in prose(KUBERNETES_OPERATIONS)
         command = f"helm upgrade metastore-proxy {CHART} -n quickwit --dry-run=server"
         return self._run(command)
 
