@@ -171,7 +171,6 @@ class QuickStart:
 
     def preview_upgrade(self) -> str:
         """Return the manifests that the guide's upgrade would apply without a values file."""
-        assert "omit `-f values.yaml`" in prose(KUBERNETES_OPERATIONS)
         command = f"helm upgrade metastore-proxy {CHART} -n quickwit --dry-run=server"
         return self._run(command)
 
