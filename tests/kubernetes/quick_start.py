@@ -1,4 +1,4 @@
-"""Runs the commands of docs/kubernetes.md and docs/kubernetes-operations.md, as they are written."""
+"""Runs the commands of docs/kubernetes.md and docs/kubernetes-operations.md, as written."""
 
 from __future__ import annotations
 
