@@ -285,6 +285,8 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
             if best and best[0].condition is Condition.RESPONDING:
                 return False
             # Any other last resort is known to be failing, and a searcher would retry its error.
+            # This also skips two that might serve the read: a node with several databases of which
+            # only one lags too far, and a router that is draining during a database outage.
             raise self._remote.explain_overload()
 
         # After a node has failed the call, the caller gets that error instead of waiting for other
@@ -420,7 +422,8 @@ class Dispatch(Generic[LocalT_co, PeerT_co]):
         """Return whether another candidate could serve the read, now or after a wait in the queue.
 
         No slot is ever free while other reads are waiting, so a read that left its attempt only for
-        a free slot would never leave in an overload.
+        a free slot would never leave in an overload. The price is that the read can be rejected
+        although the node or database that it has left would have recovered.
         """
         candidates = self._candidates(peers.with_free_slot())
         others = [other for other in candidates if other.key != part.key]

@@ -405,7 +405,10 @@ class BackendCall:
 
     @contextmanager
     def _time_read(self, address: str, started_at: float) -> Iterator[None]:
-        """Report to a backend's `SlowReadDetector` whether the block gets a timely response."""
+        """Report to a backend's `SlowReadDetector` whether the block gets a timely response.
+
+        The block ends when the response starts, so a stream that stalls later does not count.
+        """
         rpc = self._call.rpc
         timeout = min(SLOW_READ_SECONDS, self._call.deadline - started_at)
         if not rpc.is_read or timeout < self._min_timeout:

@@ -17,6 +17,7 @@ from urllib.parse import parse_qsl, quote, unquote
 from proxy.config.values import ConfigError
 from proxy.redaction import REDACTED, redact_query
 
+# asyncpg caches only statements of up to 15 KiB, so this also limits a connection's cache in bytes.
 DEFAULT_STATEMENT_CACHE_SIZE: Final = 100
 _MAX_PORT: Final = 65535
 

@@ -9,6 +9,13 @@ the dropped members that its recipient lists: it claims their highest possible v
 - Chitchat adds any member that it does not know, so a peer is sent only members that it has listed.
 - Our nodes ignore each other's declining entries, which they would otherwise echo forever.
 - A member whose heartbeat increases is no longer dropped, so its keys are requested again.
+
+Declining takes an earlier digest from the peer's advertised address. A peer therefore sends the
+keys once more when it joins or returns. It keeps sending them if its datagrams come from another
+address, or if the cluster has more members than fit in one datagram, which is about 800.
+
+A node that restarts at the same address within seconds can receive a digest that was meant for its
+predecessor. It then lists the predecessor's dead members as dead, too.
 """
 
 from __future__ import annotations

@@ -230,6 +230,7 @@ class GossipProtocol:
 
         Dead members are still contacted, and a stopped pod's address can pass to any other pod.
         An address that we have never contacted belongs to a peer that replies from a second one.
+        An inherited address still causes the warning while DNS returns it for one of the seeds.
         """
         may_be_inherited = address in self._former_seeds or self.members.has_known(address)
         if address in self._seed_addresses or not may_be_inherited:

@@ -6,7 +6,10 @@ on a call after about 2 s. Random gossip does not deliver heartbeats often enoug
 The searcher derives that timeout from the mean interval between heartbeats, and starts the mean
 with 25 s of imaginary intervals (see `detector`). Regular heartbeats take two minutes to outweigh
 them, which a node in a crash loop never reaches. Each searcher therefore first gets a backlog of
-extra heartbeats, in bursts.
+extra heartbeats, in bursts. With 75 searchers or more, the traffic limits leave no room for bursts.
+
+Routers and primary nodes send no such heartbeats, even while they provide the fallback, so
+searchers detect their crashes only as quickly as those of Quickwit's nodes.
 
 Chitchat has no heartbeat message, so this is an unsolicited SYN_ACK. The reply would contain the
 state of every member that its digest omits. The digest therefore lists all members that the
@@ -138,7 +141,11 @@ class SearcherHeartbeats:
             searcher.known_ids = tuple(digest)
 
     def record_rejection(self, source: Endpoint) -> None:
-        """Stop the heartbeats to another cluster's node. They have no cluster ID to reject."""
+        """Stop the heartbeats to another cluster's node. They have no cluster ID to reject.
+
+        Until then, a node that has inherited a searcher's address can learn our members' names. It
+        lists them without services, and forgets them like any stopped member.
+        """
         self._searchers.pop(source, None)
 
     def next_round(self, members: Iterable[Member]) -> HeartbeatRound:

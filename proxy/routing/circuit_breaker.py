@@ -7,6 +7,9 @@
 | half-open | the call succeeds              | closed                         |
 | half-open | the call fails                 | open, with twice the backoff   |
 | half-open | the call has no result in time | half-open: one more is allowed |
+
+A backend that fails only one RPC may never be ejected, because its other responses reset the count.
+The failed reads are still retried on other backends.
 """
 
 from __future__ import annotations

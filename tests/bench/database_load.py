@@ -2,7 +2,9 @@
 
 Our deployment is the Kubernetes guide's, plus TLS and the chart's two heartbeat writers. Its idle
 load is also measured without those writers, and with few publishes. The deployments take turns, so
-that every PostgreSQL process can be counted, and the machine's drift affects them alike.
+that every PostgreSQL process can be counted, and the machine's drift affects them alike. Each CPU
+figure is the median of the rounds, which differ by up to 0.3% of a core without searches.
+
 Quickwit's side is measured at its best:
 
 - Its database has neither our sync indexes nor a heartbeat.
