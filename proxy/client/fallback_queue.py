@@ -2,6 +2,8 @@
 
 A slot that becomes free is reserved for the oldest waiting read immediately, so no other read can
 take the slot before that one has resumed. A read that cannot use its slot passes it on by leaving.
+If reads only looked for a free slot now and then, new reads would overtake them, and some would be
+rejected although the primary nodes keep up.
 
 A waiting read must also notice that something else can serve it, such as a replica node that has
 returned. That depends on the read's own limits and failures, so each read has to rank its

@@ -294,7 +294,10 @@ class TopologyMonitor:
         await asyncio.sleep(with_jitter(_TLS_CHECK_INTERVAL_SECONDS))
 
     async def _replace_silent_connections(self) -> None:
-        """Try new connections to unresponsive routers and primaries, which may share an address."""
+        """Try new connections to unresponsive routers and primaries, which may share an address.
+
+        Behind a load balancer, a new connection may reach another node.
+        """
 
         def find_silent() -> list[BackendWatcher]:
             return [

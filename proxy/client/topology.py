@@ -58,6 +58,7 @@ def update_topology(topology: Topology, backends: Collection[Backend]) -> Topolo
             return True
         # In a recovery, a replica node can reach the new server before or after the primaries do.
         # An unknown node stays excluded, because its waiting cache would outrank all other nodes.
+        # Pod addresses are reused, and two installations can have the same IDs, so both must match.
         is_known = known_nodes.get(backend.address) == backend.node_id
         if is_known and _searches_only_its_cache(backend):
             return False

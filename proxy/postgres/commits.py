@@ -7,6 +7,9 @@ checkpoint advance then discards the only other copy of its documents.
 asyncpg sends that request whenever a statement is interrupted, so a write must not use autocommit,
 in which a wait for a lock looks the same as a wait for a standby. Closing a connection is safe,
 because the server keeps waiting.
+
+Two kinds of writes need no such protection. The heartbeat never waits for a standby, and the next
+primary node to start repeats a background index build that a failover has lost.
 """
 
 from __future__ import annotations

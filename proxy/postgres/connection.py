@@ -212,6 +212,7 @@ class TrackedConnection(asyncpg.Connection):
 
         A request fails once the server has kept it waiting for `RETIRED_TIMEOUT_SECONDS`. Outside
         the pool, the owner has that long to replace it, from its last lag measurement.
+        The cache thus neither waits for a frozen server nor keeps following a former primary.
         """
         self.is_retired = True
         if self.idle_since is not None:

@@ -129,6 +129,8 @@ class Connector:
 
         The heartbeat shows that the server, or its primary, is still the one being written to. That
         is what frequent logins would find out, at about 16 ms of the server's CPU time each.
+        A writer never qualifies, because only a login can show that its own heartbeat goes to the
+        wrong server.
         """
         freshness = self._latest_freshness()
         if not self._read_only or freshness is None or freshness.is_estimate:

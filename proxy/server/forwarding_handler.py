@@ -97,6 +97,8 @@ class ForwardingHandler:
         async with aclosing(self._client.executor.read(attempt)) as messages:
             async for message in messages:
                 unread_bytes = max(0, unread_bytes - len(message))
+                # If the buffers counted before the first message, a few slow lists could use up
+                # the response budget, and block small lists.
                 call.buffered_bytes = unread_bytes
                 if not attempt.is_complete:
                     call.buffered_bytes += NODE_RECEIVE_WINDOW_BYTES

@@ -234,7 +234,11 @@ class MetastoreService:
     async def _respond_with_retries(
         self, call: ServerCall, context: Context, writer: ResponseWriter, headers: ResponseHeaders
     ) -> bytes | None:
-        """Serve a read, and retry the failures that early headers keep its caller from avoiding."""
+        """Serve a read, and retry the failures that early headers keep its caller from avoiding.
+
+        A retry goes to the back of the fallback queue. Otherwise, in an overload, every slot would
+        go to the oldest read, which its searcher is about to cancel.
+        """
         while True:
             try:
                 return await self._respond(call, context, writer, headers)

@@ -16,7 +16,8 @@ from proxy.routing import consistency
 from proxy.rpcs import METADATA_KEY, METADATA_TEXT, Metadata
 from proxy.server.server_call import ServerCall
 
-# How long a stream may stall while other calls are waiting for its resources.
+# How long a stream may stall while other calls are waiting for its resources. It applies only
+# then, because a searcher does not retry a list that has started.
 CONTENDED_STALL_TIMEOUT_SECONDS: Final = 2.0
 _STALL_CHECK_INTERVAL_SECONDS: Final = 0.2
 

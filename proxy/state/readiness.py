@@ -83,7 +83,10 @@ def _check_gate(node: NodeReport) -> Readiness | None:
 
 
 def _lacks_database(node: NodeReport, own: UpstreamReport) -> bool:
-    """Return whether a node has no data for a database, unless its peers have none either."""
+    """Return whether a node has no data for a database, unless its peers have none either.
+
+    In that case, the rollout has nothing to lose.
+    """
     if own.has_data:
         return False
     reported = [peer for _, peer in _shared_databases(node) if peer.name == own.name]

@@ -70,8 +70,11 @@ class SplitPoller:
     async def catch_up(self, snapshot: DatabaseSnapshot, since: datetime) -> None:
         """Write the changes that a cache has probably missed, without committing them.
 
-        This only saves work for the comparison that must follow in the same snapshot. Repairing an
-        index scans all of its splits, even if just one differs.
+        This only saves work for the comparison that must follow in the same snapshot, so that
+        later writes do not count as differences. Repairing an index scans all of its splits, even
+        if just one differs.
+
+        The check for lost data must come first, because this changes the rows that it uses.
 
         Args:
             since: The latest change that the cache saw in an earlier session.

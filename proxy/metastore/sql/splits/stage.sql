@@ -1,6 +1,7 @@
 -- Insert splits, overwriting only those that are still staged, and return the IDs written.
 -- To prevent deadlocks, locks are taken in the same order as for a publish: the index row first,
 -- then the splits by ID in the database's collation.
+-- Staging a split again cannot undo its publish, because both lock the split's own row.
 WITH locked AS MATERIALIZED (
     SELECT index_uid FROM indexes WHERE index_uid = $1 FOR KEY SHARE
 )
