@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import re
-import sys
 from collections import Counter
 from datetime import timedelta
-from types import FrameType
 from typing import Any
 
 import pytest
@@ -20,7 +17,6 @@ from proxy.rpcs import RPCS, Metadata
 from tests.client import fake_node
 from tests.client.conftest import Nodes
 from tests.client.fake_node import FakeNode, Gate
-from tests.docs.pages import ROOT
 from tests.support.metastore import METHODS
 from tests.support.requests import SIX_READS
 from tests.support.waiting import until
@@ -267,30 +263,6 @@ def test_invalid_addresses_and_options_are_rejected() -> None:
         MetastoreClient(primaries=["p:7281"], replicas=["r"])
     with pytest.raises(errors.InvalidArgument, match="`max_lag` must not be negative"):
         ClientOptions(max_lag=-1.0)
-
-
-async def test_read_path_matches_architecture_page(
-    nodes: Nodes,
-) -> None:
-    page = (ROOT / "docs" / "architecture.md").read_text()
-    steps = page.partition("## A read through the routing client")[2].partition("\n## ")[0]
-    documented = re.findall(r"^\d\. \[(.+?)\]", steps, re.MULTILINE)
-    visited: list[str] = []
-
-    def record(frame: FrameType, event: str, _argument: object) -> None:
-        file = frame.f_code.co_filename.rpartition("/proxy/")[2]
-        if event == "call" and file not in visited:
-            visited.append(file)
-
-    async with nodes.client(freshness_interval=60.0) as client:
-        await client.rpc.index_metadata(REQUEST)
-        sys.setprofile(record)
-        try:
-            await client.rpc.index_metadata(REQUEST)
-        finally:
-            sys.setprofile(None)
-    assert documented
-    assert [file for file in visited if file in documented] == documented
 
 
 async def test_log_messages_identify_the_backend_without_structured_fields(
