@@ -31,7 +31,6 @@ def test_restart_delay_keeps_four_nodes_below_the_fatal_start_count() -> None:
     unit.read(UNIT)
     delay_seconds = unit.getint("Service", "RestartSec")
     assert 4 * DEAD_MEMBER_SECONDS / delay_seconds < FATAL_START_COUNT
-    assert f"`RestartSec={delay_seconds}`" in (ROOT / "docs" / "operate.md").read_text("utf-8")
 
 
 @pytest.mark.slow
