@@ -13,9 +13,9 @@ from proxy.cli.demo.processes import child_environment
 from tests.docs.pages import ROOT
 from tests.support.processes import NodeProcess
 
-PREVIOUS_VERSION: Final = "1.5.0"
+PREVIOUS_VERSION: Final = "1.5.1"
 # Its commit or tag.
-PREVIOUS_REVISION: Final = "c6129296"
+PREVIOUS_REVISION: Final = "47d9902a"
 
 
 def run(*command: str | Path, **variables: str) -> str:
