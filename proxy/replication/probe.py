@@ -35,7 +35,8 @@ _STANDBY_MISSING: Final = Problem(
     ProblemCode.SYNCHRONOUS_STANDBY_MISSING,
     "commits are waiting for a synchronous standby: if PostgreSQL is managed, as by Patroni, "
     "repair the standby with the manager's own tool; otherwise, start it, or remove it from "
-    "`synchronous_standby_names` on the primary, unless it has been promoted",
+    "`synchronous_standby_names` on the primary, unless another server has been promoted in place "
+    "of this one",
 )
 
 

@@ -164,8 +164,8 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         title="Commits are waiting for a synchronous standby.",
         advice=(
             f"{_MANAGED_ADVICE} Start the standby, or remove it from `synchronous_standby_names`. "
-            "Do not promote a removed standby until it has caught up. If the standby has already "
-            "been promoted, do neither, and see docs/postgresql.md#failover."
+            "Do not promote a removed standby until it has caught up. If another server has been "
+            "promoted in place of this one, do neither, and see docs/postgresql.md#failover."
         ),
         severity=Severity.ERROR,
         is_disruptive=True,
