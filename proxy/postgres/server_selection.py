@@ -20,8 +20,7 @@ from proxy.addresses import join_address
 from proxy.config import PostgresUri
 from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.errors import DRIVER_ERRORS, LOGIN_REJECTED, describe, recognize_refusals
-from proxy.postgres.heartbeat import Heartbeat
-from proxy.postgres.lag import LagMeter
+from proxy.postgres.lag import LagMeter, LagReading
 from proxy.postgres.parameters import DEFAULT_PORT
 from proxy.postgres.queries import read_query
 from proxy.postgres.server_info import ServerInfo, read_server_info
@@ -322,35 +321,36 @@ class ServerSelector:
                 with recognize_refusals():
                     info = await read_server_info(connection)
                 await connection.probe_client_check()
-                heartbeat = None
+                reading = None
                 if info.in_recovery or (self._is_multi_host and not self._needs_primary):
-                    heartbeat = await self._measure(connection, info.incarnation)
+                    reading = await self._measure(connection)
             except BaseException:
                 connection.terminate()
                 raise
-        self.timelines.record(info, heartbeat)
+        if reading is None or not info.in_recovery:
+            self.timelines.record(info)
+        elif reading.incarnation == info.incarnation:
+            # Otherwise, a pooler has sent the measurement to another server.
+            self.timelines.record(info, reading.heartbeat)
         if self.timelines.is_superseded(info) and not info.in_recovery:
             self._on_superseded_host(host_index)
         login_seconds = time.monotonic() - started
         return DatabaseServer(host_index, info, connection.freshness, login_seconds), connection
 
-    async def _measure(self, connection: TrackedConnection, incarnation: str) -> Heartbeat | None:
-        """Measure a connection's lag if possible, and return the given server's heartbeat."""
-        heartbeat = None
+    async def _measure(self, connection: TrackedConnection) -> LagReading | None:
+        """Measure a connection's lag, or return None if that fails."""
+        reading = None
         await connection.execute(read_query(__package__, "server/begin_measurement"))
         await connection.configure_transaction()
         try:
             reading = await self._meter.read(connection)
-            # A pooler may have sent this transaction to another server than the login's queries.
-            if reading.incarnation == incarnation:
-                heartbeat = reading.heartbeat
         except asyncpg.PostgresError:
             # If the connection has survived, its user measures it again and reports any error.
             if connection.is_closed():
                 raise
         # PostgreSQL alerts often count rollbacks. After an error, this rolls back all the same.
         await connection.execute("COMMIT")
-        return heartbeat
+        return reading
 
     def _select(self, attempts: Mapping[int, _ConnectTask]) -> DatabaseServer:
         servers = []

@@ -18,7 +18,7 @@ from proxy.postgres.lag import LagMeter
 from proxy.postgres.server_info import ServerInfo, read_server_info
 from proxy.replication.publisher import HeartbeatPublisher
 from proxy.routing.primary_database import PrimaryDatabase
-from tests.postgres.support import database_at
+from tests.postgres.support import Network, database_at
 from tests.replication.support import WRITER
 from tests.support.optional import present
 from tests.support.postgres import ScratchDatabase, create_schema
@@ -134,14 +134,22 @@ async def test_standby_does_not_get_the_timeline_of_another_servers_heartbeat(
     dedicated_pair: PostgresPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await create_schema(dedicated_pair.primary_uri())
-    left_behind = await describe((await dedicated_pair.add_standby()).uri("postgres"))
+    uri = (await dedicated_pair.add_standby()).uri("postgres")
+    left_behind = await describe(uri)
+    await write_heartbeat(dedicated_pair.primary_uri())
     await dedicated_pair.wait_caught_up()
     await dedicated_pair.promote()
+    await dedicated_pair.standby.execute("DELETE FROM kv WHERE key LIKE '%heartbeat'")
     await write_heartbeat(dedicated_pair.standby_uri())
-    monkeypatch.setattr("proxy.postgres.server_selection.read_server_info", returning(left_behind))
-    database = database_at(dedicated_pair.standby_uri(), read_only=True)
-    (await database.connect()).terminate()
-    assert database.connector.selector.timelines.of_server(left_behind) == 0
+    async with Network(uri).run() as network:
+        connector = database_at(network.uri, read_only=True).connector
+        await connector.check_login()
+        network.targets = [Network.target(dedicated_pair.standby_uri())]
+        monkeypatch.setattr(
+            "proxy.postgres.server_selection.read_server_info", returning(left_behind)
+        )
+        await connector.check_login()
+    assert connector.selector.timelines.of_server(left_behind) == 1
 
 
 async def test_lagging_standby_does_not_get_another_standbys_estimate(
