@@ -73,8 +73,8 @@ _MIN_TOKEN_LENGTH: Final = 8
 _OTLP_TRACES_PATH: Final = "/v1/traces"
 # Everything after the host and port of a URL, whose scheme may be missing.
 _URL_TARGET: Final = re.compile(r"(?:\w+://)?[^/?#]*(.*)", re.DOTALL)
-# Where an exporter may cut a URL or change its encoding before it logs it.
-_URL_BREAK: Final = re.compile(r"%..|/(?=/)|[^\w/=&+:,.~-]", re.ASCII)
+# Where a URL may be cut or rewritten before it is logged.
+_URL_BREAK: Final = re.compile(r"%..|/(?=/)|[^\w/=+:,.~-]", re.ASCII)
 _MAX_HOST_LABEL_CHARS: Final = 63
 _SECTION_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 # Deeper than any real key. YAML anchors can make a document infinitely deep.
@@ -375,7 +375,8 @@ def _otlp_endpoint_tokens(environ: Mapping[str, str], tracing: TracingSettings) 
         if tracing.protocol != "grpc":
             endpoint = endpoint.removesuffix("/") + _OTLP_TRACES_PATH
     target = _URL_TARGET.sub(r"\1", endpoint.strip())
-    for token in (target, *_URL_BREAK.split(target)):
+    normalized = re.sub("%..", lambda escape: escape[0].upper(), target)
+    for token in (target, normalized, *_URL_BREAK.split(target)):
         if tracing.enabled and len(token) >= _MIN_TOKEN_LENGTH and token != _OTLP_TRACES_PATH:
             yield token
 

@@ -25,6 +25,8 @@ UNUSUAL_ENDPOINTS = (
     "http://127.0.0.1:1//hunter2-x/",
     "http://127.0.0.1:1?key=a%2bb|hunter2-x%7e",
     "http://127.0.0.1:1/hunter2-x?key=hunter2#hunter2-y",
+    "http://127.0.0.1:1/?t=%2bhunter2%2f",
+    "http://127.0.0.1:1/?token=hunter2&password=x",
     "127.0.0.1:1/hunter2-x",
 )
 
