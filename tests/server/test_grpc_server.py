@@ -11,10 +11,10 @@ import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_reflection.v1alpha import reflection_pb2 as pb
 
-from proxy.config import NodeConfig
+from proxy.config import GrpcSettings, NodeConfig
 from proxy.roles import Role
 from proxy.rpcs import SERVICE
-from proxy.server.grpc_server import GrpcServer
+from proxy.server.grpc_server import GrpcServer, server_options
 from tests.support.cluster import dedicated_cluster
 from tests.support.plain import open_channel, unary_method
 
@@ -85,15 +85,23 @@ async def test_caller_can_stay_at_the_stream_limit() -> None:
     assert set(codes) == {grpc.StatusCode.OK}
 
 
+@pytest.mark.parametrize("option", ["max_pending_requests", "max_pending_requests_hard_limit"])
+def test_two_full_connections_may_wait_but_not_three(option: str) -> None:
+    limit = dict(server_options(GrpcSettings()))[f"grpc.server.{option}"]
+    assert 2 * 4096 <= limit < 3 * 4096
+
+
+# gRPC also cancels any call that has waited for 30 seconds.
+@pytest.mark.timing
 async def test_waiting_calls_are_limited_across_connections() -> None:
     """Each call takes memory while it waits. The blocking client keeps the event loop busy."""
 
-    def send_burst(channel: grpc.Channel) -> list[grpc.Future[bytes]]:
-        check = channel.unary_unary("/grpc.health.v1.Health/Check")
+    def send_burst(channel: grpc.Channel) -> list[Any]:
+        check: Any = channel.unary_unary("/grpc.health.v1.Health/Check")
         calls = [check.future(b"") for _ in range(4000)]
         # gRPC handles a connection's calls in order, and rejects this one without the event loop.
-        with pytest.raises(grpc.RpcError):
-            check(b"", metadata=[("padding", "x" * 40_000)], timeout=10)
+        oversized = check.future(b"", metadata=[("padding", "x" * 40_000)], timeout=20)
+        assert oversized.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         return calls
 
     config = NodeConfig(role=Role.ROUTER, listen_address="127.0.0.1", grpc_listen_port=0)
