@@ -42,8 +42,8 @@ ROLES = {
 }
 HEADLINE = (
     r"Attempts to use the database have failed since \d\d:\d\d UTC\. "
-    r"Searches can be served from the cache \([\d.]+ s old\), but no searcher .*\. "
-    r"Writes are failing\."
+    r"Writes are failing\. "
+    r"Searches can be served from the cache \([\d.]+ s old\), but no searcher .*\."
 )
 
 
