@@ -367,7 +367,7 @@ def _normalize_environment(environ: Mapping[str, str]) -> dict[str, str]:
 def _otlp_endpoint_tokens(environ: Mapping[str, str], tracing: TracingSettings) -> Iterator[str]:
     """Yield the OTLP endpoint's path and query string, in which some vendors issue a token.
 
-    They are not split into words, because those would be redacted from all other messages too.
+    A path is not split at its slashes, or its words would be redacted from other messages too.
     """
     endpoint = environ.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
     if not endpoint:

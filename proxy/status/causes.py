@@ -163,9 +163,10 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ProblemCode.SYNCHRONOUS_STANDBY_MISSING: Cause(
         title="Commits are waiting for a synchronous standby.",
         advice=(
-            f"{_MANAGED_ADVICE} Start the standby, or remove it from `synchronous_standby_names`. "
-            "Do not promote a removed standby until it has caught up. If another server has been "
-            "promoted in place of this one, do neither, and see docs/postgresql.md#failover."
+            f"{_MANAGED_ADVICE} If another server has been promoted in place of this one, only "
+            "fence this one, as in docs/postgresql.md#failover. Otherwise, start the standby, or "
+            "remove it from `synchronous_standby_names`. Do not promote a removed standby until it "
+            "has caught up."
         ),
         severity=Severity.ERROR,
         is_disruptive=True,
