@@ -38,6 +38,7 @@ from tests.support.plain import unary_method
 from tests.support.postgres import scratch_database
 from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.requests import populate_metastore, template
+from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.slow,
@@ -293,6 +294,7 @@ async def test_heavy_requests_take_turns_without_blocking_light_ones() -> None:
     heavy = request_of(19 * MIB)
     async with admission.reserve(len(heavy), len(heavy)):
         queued = [asyncio.create_task(serve(heavy)) for _ in range(3)]
+        await until(admission.has_waiters)
         await serve(request_of(MIB))
         with pytest.raises(TooManyRequests):
             await serve(heavy)
