@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 from proxy.config import PoolSettings, parse_postgres_uri
 from proxy.postgres import Database, QueryRunner
+from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.lag import LagMeter
 from proxy.postgres.server_info import ServerInfo
 from tests.support.postgres import ScratchDatabase
@@ -67,6 +68,16 @@ async def opened(
         yield database
     finally:
         await database.pool.close()
+
+
+@asynccontextmanager
+async def connected(uri: str) -> AsyncIterator[TrackedConnection]:
+    """Open one connection, outside any pool, for the duration of the context."""
+    connection = await database_at(uri).connect()
+    try:
+        yield connection
+    finally:
+        connection.terminate()
 
 
 @asynccontextmanager

@@ -6,8 +6,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager, closing
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import closing
 from itertools import cycle, product
 from typing import Any
 
@@ -18,7 +18,7 @@ from proxy.postgres.lag import LagMeter
 from proxy.postgres.server_info import ServerInfo, read_server_info
 from proxy.replication.publisher import HeartbeatPublisher
 from proxy.routing.primary_database import PrimaryDatabase
-from tests.postgres.support import Network, database_at
+from tests.postgres.support import Network, connected, database_at
 from tests.replication.support import WRITER
 from tests.support.optional import present
 from tests.support.postgres import ScratchDatabase, create_schema
@@ -29,15 +29,6 @@ IDENTITY = """
     SELECT system_identifier || '/' || oid FROM pg_control_system(), pg_database
     WHERE datname = current_database()
 """
-
-
-@asynccontextmanager
-async def connected(uri: str) -> AsyncIterator[TrackedConnection]:
-    connection = await database_at(uri).connect()
-    try:
-        yield connection
-    finally:
-        connection.terminate()
 
 
 def route_queries(connection: TrackedConnection, sessions: Iterable[TrackedConnection]) -> None:

@@ -6,18 +6,15 @@ The unmarked tests need no pooler. They imitate one by changing a session's prep
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import asyncpg
 import pytest
 
 from proxy.config import PoolSettings
 from proxy.postgres import Database, QueryRunner
-from proxy.postgres.connection import TrackedConnection
 from proxy.postgres.errors import explain, to_metastore_error
 from tests.postgres.pgbouncer import pgbouncer, supports_prepared_statements
-from tests.postgres.support import database_at, opened
+from tests.postgres.support import connected, opened
 from tests.support.postgres import ScratchDatabase
 
 CAPACITY = "statement-cache-capacity=100"
@@ -28,15 +25,6 @@ STATEMENT_NAME = "SELECT name FROM pg_prepared_statements WHERE statement = $1"
 GENERIC_PLANS = "SELECT sum(generic_plans) FROM pg_prepared_statements WHERE statement = $1"
 READ = "SELECT value FROM kv WHERE key = $1"
 DELETE = "DELETE FROM kv WHERE key = $1"
-
-
-@asynccontextmanager
-async def connected(uri: str) -> AsyncIterator[TrackedConnection]:
-    connection = await database_at(uri).connect()
-    try:
-        yield connection
-    finally:
-        connection.terminate()
 
 
 def imitate_new_process(monkeypatch: pytest.MonkeyPatch) -> None:
