@@ -4,9 +4,9 @@
 # All of Quickwit's pods share one config, and restart when it changes. An init container therefore makes
 # a copy of that config with `searcher.use_metastore_read_replica`, and the searcher starts with the copy.
 #
-# Add a copy of this file to the way that you already deploy Quickwit, after your own values. Helm replaces
-# lists instead of merging them, so first adapt the copy, as described under "Adapt the searchers' values" in
-# docs/kubernetes-options.md. Then follow step 4 of "Install" in docs/kubernetes.md.
+# To deploy a copy of this file, follow step 4 of "Install" in docs/kubernetes.md. Helm replaces lists
+# instead of merging them, so you may have to adapt the copy, as described under "Adapt the searchers'
+# values" in docs/kubernetes-options.md.
 # If Quickwit's chart is a dependency of yours, nest the contents under the dependency's name or alias.
 #
 # If the chart has a read-only metastore of its own, leave it off. Searchers would use those nodes too,
