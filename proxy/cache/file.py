@@ -27,6 +27,7 @@ from proxy.cache.failures import (
 from proxy.cache.lineage import Lineage
 from proxy.cache.records import BackupState
 from proxy.config import PostgresUri
+from proxy.paths import exists, find_files
 from proxy.routing.freshness import Freshness
 
 # Increment this when the schema, the version hashes or the rendering of documents changes. Older
@@ -91,7 +92,7 @@ def new_saved_path(path: Path, unix_time: float) -> Path:
     while True:
         timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(unix_time))
         saved_path = path.parent / SAVED_DIRECTORY_NAME / f"{path.stem}-{timestamp}.sqlite"
-        if not saved_path.exists():
+        if not exists(saved_path):
             return saved_path
         unix_time += 1
 
@@ -101,7 +102,7 @@ def list_saved_files(path: Path) -> list[Path]:
 
     Each is a complete cache in a single SQLite file, without a write-ahead log, and never changes.
     """
-    return sorted((path.parent / SAVED_DIRECTORY_NAME).glob(f"{path.stem}-*.sqlite"))
+    return find_files(path.parent / SAVED_DIRECTORY_NAME, f"{path.stem}-*.sqlite")
 
 
 def _hash_settings(uri: PostgresUri, *others: object) -> str:
@@ -126,7 +127,7 @@ class CacheFile:
 
     def prepare(self) -> None:
         """Create the file if it is missing, restrict it to its owner, and check write access."""
-        if not self.path.exists():
+        if not exists(self.path):
             self.path.touch(mode=0o600)
         for path in self._existing_paths():
             # Kubernetes adds group permissions when it mounts a volume with `fsGroup`. After a
@@ -183,7 +184,7 @@ class CacheFile:
         return [self.path, self._wal_path, self._shared_memory_path]
 
     def _existing_paths(self) -> list[Path]:
-        return [path for path in self._paths() if path.exists()]
+        return [path for path in self._paths() if exists(path)]
 
 
 def _flush(path: Path) -> None:

@@ -19,6 +19,7 @@ from proxy.cli.progress import ProgressDisplay
 from proxy.cli.restore import describe_age, describe_omission
 from proxy.cli.terminal import print_lines
 from proxy.config import NodeConfig, config_path, load_config
+from proxy.paths import exists, find_files
 from proxy.proto.metastore_proxy.v1.proxy_pb2 import CacheDifference
 from proxy.restore import BackupError
 from proxy.restore.backup_file import BackupFile
@@ -127,8 +128,8 @@ def _select_file(config: NodeConfig, database: str, *, live: bool) -> Path:
             "the live cache may have followed a damaged database. Use --live for the live cache.",
             err=True,
         )
-    elif not path.exists():
-        others = ", ".join(map(str, sorted(path.parent.rglob("*.sqlite")))) or "none"
+    elif not exists(path):
+        others = ", ".join(map(str, find_files(path.parent, "*.sqlite", recursive=True))) or "none"
         raise BackupError(
             f"there is no cache at {path}: run this on a replica node's host, with its user, "
             f"config, environment and working directory (other cache files: {others})"
@@ -138,7 +139,7 @@ def _select_file(config: NodeConfig, database: str, *, live: bool) -> Path:
 
 def _list_files_of_other_uris(config: NodeConfig, directory: Path) -> list[Path]:
     """Unlike `find_unused_files`, this takes no locks, so it also works on a read-only volume."""
-    files = set(directory.rglob("*.sqlite"))
+    files = set(find_files(directory, "*.sqlite", recursive=True))
     for settings in config.databases.values():
         path = cache_path(Path(config.data_dir), settings.required_uri)
         files -= {path, *list_saved_files(path)}

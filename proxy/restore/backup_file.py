@@ -17,6 +17,7 @@ import msgspec
 
 from proxy.cache.file import FORMAT_VERSION, FileHeader
 from proxy.cache.records import BACKUP_TIMESTAMPS, IDENTITY_KEY, RESTORE_KEY, BackupTable
+from proxy.paths import exists
 from proxy.postgres import read_query
 from proxy.postgres.migrations import ProgressCallback
 from proxy.restore import BackupError
@@ -120,7 +121,7 @@ class BackupFile:
             OSError: It is missing or inaccessible.
         """
         # Otherwise SQLite would create a log, which fails in a read-only directory.
-        has_log = Path(f"{path.resolve()}-wal").exists()
+        has_log = exists(Path(f"{path.resolve()}-wal"))
         uri = f"{path.resolve().as_uri()}?{'mode=ro' if has_log else 'immutable=1'}"
         with path.open("rb") as file, closing(sqlite3.connect(uri, uri=True)) as connection:
             yield cls(str(path), file, connection)

@@ -15,6 +15,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from proxy.paths import exists
 from proxy.postgres.migrations import ProgressCallback
 from proxy.restore import BackupError
 from proxy.restore.backup_file import CHECKSUM_OFFSET, CHUNK_BYTES, BackupFile, compute_checksum
@@ -40,7 +41,7 @@ def export(source: Path, destination: str, on_progress: ProgressCallback) -> Ite
         OSError: A directory is missing or read-only, or the output was closed.
     """
     is_stream = destination == "-"
-    if not is_stream and Path(destination).exists():
+    if not is_stream and exists(Path(destination)):
         raise BackupError(
             f"{destination} already exists, and may be a better backup: choose another name"
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import resource
@@ -17,6 +18,7 @@ import pytest
 
 from proxy.cache.clock import Instant
 from proxy.cache.file import (
+    CacheFile,
     FileHeader,
     cache_path,
     claim_file,
@@ -50,6 +52,7 @@ from tests.cache.support import (
 )
 from tests.support.documents import compact, source_config
 from tests.support.optional import present
+from tests.support.patching import failing
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("cache_logs")
@@ -130,6 +133,46 @@ def test_saved_files_are_listed_by_database_and_never_share_a_path(tmp_path: Pat
         saved_paths[-1].parent.mkdir(parents=True, exist_ok=True)
         saved_paths[-1].touch()
     assert list_saved_files(ours) == saved_paths[:3]
+
+
+def test_saved_file_that_cannot_be_checked_is_not_overwritten(tmp_path: Path) -> None:
+    path = tmp_path / "cache.sqlite"
+    with (
+        failing("stat", tmp_path / "saved", errno.EIO),
+        pytest.raises(OSError, match="Input/output error"),
+    ):
+        new_saved_path(path, 0)
+
+
+def test_log_that_cannot_be_checked_is_not_left_behind(tmp_path: Path) -> None:
+    path = tmp_path / "cache.sqlite"
+    path.touch()
+    with (
+        failing("stat", tmp_path / "cache.sqlite-wal", errno.EIO),
+        pytest.raises(OSError, match="Input/output error"),
+    ):
+        CacheFile(path).delete()
+    assert path.exists()
+
+
+async def test_failure_to_list_the_saved_files_is_reported(harness: CacheHarness) -> None:
+    directory = harness.file.with_name("saved")
+    directory.mkdir(parents=True)
+    with failing("scandir", directory, errno.EIO):
+        async with harness.running_cache() as cache:
+            message = f"Input/output error: '{directory}'"
+            await until(lambda: (problem := cache.status.problem) and message in problem.detail)
+
+
+async def test_saved_directory_of_another_user_is_harmless(harness: CacheHarness) -> None:
+    uid = await harness.create_index()
+    await harness.publish(uid, "a")
+    directory = harness.file.with_name("saved")
+    directory.mkdir(parents=True)
+    with failing("scandir", directory, errno.EACCES):
+        async with harness.synced_cache() as cache:
+            await until_listed(cache, uid, {"a"})
+            assert cache.status.problem is None
 
 
 async def test_reopened_file_is_served_with_its_age_for_24_hours(harness: CacheHarness) -> None:

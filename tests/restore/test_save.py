@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import re
@@ -31,6 +32,7 @@ from tests.cache.support import CacheHarness, until_listed
 from tests.restore.conftest import Scenario
 from tests.restore.test_restore import edit, zero_a_page
 from tests.support.optional import present
+from tests.support.patching import failing
 from tests.support.waiting import until
 
 
@@ -197,6 +199,43 @@ async def test_errors_say_where_the_cache_is(
     status, _, err = await scenario.run("cache", "save", "-")
     assert status == 1
     assert f"other cache files: {scenario.original.file}" in err
+
+
+async def test_destination_that_cannot_be_checked_is_not_overwritten(scenario: Scenario) -> None:
+    await scenario.save()
+    scenario.path.write_text("better backup")
+    with failing("stat", scenario.path, errno.EIO):
+        status, _, err = await scenario.run("cache", "save", str(scenario.path))
+    assert scenario.path.read_text() == "better backup"
+    assert (status, "Input/output error" in err, str(scenario.path) in err) == (1, True, True)
+
+
+@pytest.mark.parametrize("function", ["stat", "scandir"], ids=["log", "saved files"])
+async def test_io_error_does_not_select_other_data(scenario: Scenario, function: str) -> None:
+    await scenario.save()
+    file = scenario.original.file
+    file.with_name("saved").mkdir()
+    path = file.with_name(f"{file.name}-wal" if function == "stat" else "saved")
+    with failing(function, path, errno.EIO):
+        status, _, err = await scenario.run("cache", "save", str(scenario.newer_path))
+    assert (status, "Input/output error" in err, str(path) in err) == (1, True, True)
+    assert not scenario.newer_path.exists()
+
+
+async def test_inaccessible_directory_is_not_a_missing_cache(scenario: Scenario) -> None:
+    await scenario.save()
+    directory = scenario.original.file.parent
+    with failing("stat", directory, errno.EACCES), failing("scandir", directory, errno.EACCES):
+        status, _, err = await scenario.run("cache", "save", "-")
+    assert (status, "Permission denied" in err, str(directory) in err) == (1, True, True)
+
+
+async def test_saved_directory_of_another_user_is_harmless(scenario: Scenario) -> None:
+    await scenario.save()
+    directory = scenario.original.file.with_name("saved")
+    directory.mkdir()
+    with failing("scandir", directory, errno.EACCES):
+        await scenario.save_live_cache()
 
 
 async def test_damaged_cache_is_not_saved(scenario: Scenario) -> None:

@@ -22,6 +22,7 @@ from proxy.cache.sync.cursor import MAX_CLOCK_SKEW
 from proxy.cache.sync.inventory import Inventory
 from proxy.cache.sync.source import SyncSource
 from proxy.cache.sync.store import Store
+from proxy.paths import exists
 from proxy.routing.freshness import Freshness
 
 # A reopened file that was last synced longer ago is not served until it has been reconciled.
@@ -164,7 +165,7 @@ class CacheContents:
 
     async def _read_protected_header(self) -> FileHeader | None:
         """Return the header of a file that is worth keeping, even if it cannot be served."""
-        if not self._file.path.exists():
+        if not exists(self._file.path):
             # This is how an operator discards a waiting cache.
             self.record_defect(DamagedFileError("it has been deleted"))
             return None
@@ -177,7 +178,7 @@ class CacheContents:
     ) -> Decision:
         if header is None:
             return Decision(Action.FOLLOW, "there is no complete cache")
-        is_marked = self._file.loss_marker.exists()
+        is_marked = exists(self._file.loss_marker)
         if not is_marked and (decision := decide_by_lineage(header.lineage, lineage)) is not None:
             return decision
         if is_marked or lineage.is_restored_since(header.lineage):
@@ -215,7 +216,7 @@ class CacheContents:
             self._inventory = None
 
     def _restore(self, header: FileHeader) -> None:
-        self.has_evidence_of_loss = self._file.loss_marker.exists()
+        self.has_evidence_of_loss = exists(self._file.loss_marker)
         self.index_uids = frozenset(self.store.index_versions)
         self._reader.retired_sequence = self.store.retired_sequence
         now = self._clock.now()

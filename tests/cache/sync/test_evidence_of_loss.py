@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -23,7 +25,7 @@ from tests.cache.sync.test_replaced_database import (
 from tests.support.caches import outage, until_saved
 from tests.support.optional import present
 from tests.support.pairs import TemplatePair
-from tests.support.patching import hold
+from tests.support.patching import failing, hold
 from tests.support.postgres import ScratchDatabase
 from tests.support.waiting import until
 
@@ -87,6 +89,35 @@ async def test_missing_split_counts_as_lost_however_old_the_next_write_is(
     async with harness.synced_cache() as cache:
         await until_saved(cache, DataLoss(indexes=0, splits=1, documents=1))
         assert cache.status.saved[0].problem.code is ProblemCode.CACHE_SAVED
+
+
+@pytest.mark.parametrize("error_number", [errno.EIO, errno.EACCES], ids=["EIO", "EACCES"])
+@pytest.mark.parametrize("suffix", [".sqlite", ".waiting"])
+async def test_file_error_does_not_end_the_wait(
+    harness: CacheHarness, suffix: str, error_number: int
+) -> None:
+    uid = await index_with_split(harness, "lost")
+    async with harness.synced_cache():
+        pass
+    await harness.execute("TRUNCATE splits")
+    await harness.pair.wait_caught_up()
+    async with harness.running_cache() as cache:
+        await until_waiting(cache, "splits")
+        with failing("stat", harness.file.with_suffix(suffix), error_number):
+            await until_waiting(cache, os.strerror(error_number))
+        await until_waiting(cache, "splits")
+        await until_listed(cache, uid, {"lost"})
+    assert harness.file.with_suffix(".waiting").exists()
+
+
+async def test_file_is_not_opened_while_its_marker_cannot_be_checked(harness: CacheHarness) -> None:
+    """During an outage, the cache would otherwise serve without being known to wait."""
+    async with harness.synced_cache():
+        pass
+    with failing("stat", harness.file.with_suffix(".waiting"), errno.EIO):
+        async with harness.running_cache() as cache:
+            await until(lambda: "Input/output error" in str(cache.status.problem))
+            assert present(cache.status.problem).code is ProblemCode.CACHE_DIRECTORY_UNUSABLE
 
 
 async def test_latest_change_depends_only_on_writes(harness: CacheHarness, tmp_path: Path) -> None:
