@@ -309,18 +309,14 @@ class Connector:
     async def _dial(
         self, application_name: str, command_timeout: float | None, uri: PostgresUri
     ) -> TrackedConnection:
-        try:
-            connection: TrackedConnection = await asyncpg.connect(
-                **await load_connect_arguments(uri),
-                server_settings=session_settings(uri, application_name, read_only=self._read_only),
-                # The default would cut a longer setting short.
-                timeout=self._login_timeout,
-                command_timeout=command_timeout,
-                connection_class=TrackedConnection,
-            )
-        except KeyError:
-            # Raised by `getpass.getuser` for a UID without a name, which is common in containers.
-            raise LoginRefusedError("the URI has no user, and PGUSER is not set") from None
+        connection: TrackedConnection = await asyncpg.connect(
+            **await load_connect_arguments(uri),
+            server_settings=session_settings(uri, application_name, read_only=self._read_only),
+            # The default would cut a longer setting short.
+            timeout=self._login_timeout,
+            command_timeout=command_timeout,
+            connection_class=TrackedConnection,
+        )
         connection.is_pooled = uri.is_pooled
         connection.share_unsupported_queries(self._unsupported_queries)
         return connection

@@ -21,6 +21,7 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 from proxy.config import PostgresUri
+from proxy.paths import is_file
 from proxy.postgres.errors import LoginRefusedError
 from proxy.tls import create_context
 
@@ -80,7 +81,8 @@ async def load_connect_arguments(uri: PostgresUri) -> dict[str, Any]:
     """Return `connect_arguments` without blocking the event loop.
 
     Raises:
-        LoginRefusedError: The password file, a certificate or a key is unusable.
+        LoginRefusedError: There is no user, or the password file, a certificate or a key is
+            unusable.
     """
     loop = asyncio.get_running_loop()
     try:
@@ -92,15 +94,18 @@ async def load_connect_arguments(uri: PostgresUri) -> dict[str, Any]:
 def connect_arguments(uri: PostgresUri) -> dict[str, Any]:
     """Return the keyword arguments for `asyncpg.connect`, except for `server_settings`.
 
-    Anything that the URI omits is left out, so that asyncpg falls back to the `PG*` variables.
+    Apart from the credentials, anything that the URI omits is left out, so that asyncpg falls back
+    to the `PG*` variables.
 
     Raises:
+        LoginRefusedError: There is no user.
         OSError: The password file, a certificate or a key is unusable.
     """
+    user = _find_user(uri)
     arguments: dict[str, Any] = {
         "host": list(uri.hosts) if any(uri.hosts) else None,
-        "user": uri.user,
-        "password": uri.password or os.getenv("PGPASSWORD") or _read_password_file(uri),
+        "user": user,
+        "password": uri.password or os.getenv("PGPASSWORD") or _read_password_file(uri, user),
         "database": uri.database,
         "target_session_attrs": uri.session_attrs,
         "statement_cache_size": uri.statement_cache_size,
@@ -218,16 +223,23 @@ def _find_file(parameter: str | None, variable: str, default_in_home: str) -> Pa
         return None
 
 
-def _read_password_file(uri: PostgresUri) -> str | None:
+def _find_user(uri: PostgresUri) -> str:
+    try:
+        return uri.user or os.getenv("PGUSER") or getpass.getuser()
+    except (KeyError, OSError):
+        # The UID has no name, which is common in containers. Python raises `OSError` since 3.13.
+        raise LoginRefusedError("the URI has no user, and PGUSER is not set") from None
+
+
+def _read_password_file(uri: PostgresUri, user: str) -> str | None:
     """Look up the password for the URI's first host. asyncpg's parser keeps escape characters."""
     path = _find_file(dict(uri.parameters).get("passfile"), "PGPASSFILE", ".pgpass")
-    if path is None or not path.is_file():
+    if path is None or not is_file(path):
         return None
     host = uri.hosts[0] or os.getenv("PGHOST") or "localhost"
     if host.startswith("/"):
         host = "localhost"
     port = str(uri.ports[0] or os.getenv("PGPORT") or DEFAULT_PORT)
-    user = uri.user or os.getenv("PGUSER") or getpass.getuser()
     database = uri.database or os.getenv("PGDATABASE") or user
     password = find_password(path.read_text("utf-8", "replace"), (host, port, database, user))
     if password is not None and path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import struct
 from collections.abc import AsyncIterator
@@ -29,6 +30,7 @@ from tests.support.bad_certificates import ADVICE, server_with_bad_certificate
 from tests.support.certificates import CertificateAuthority
 from tests.support.local import address, local_config, running, with_uri
 from tests.support.optional import present
+from tests.support.patching import failing
 from tests.support.postgres import STARTUP_SETTINGS, Credentials, ScratchDatabase
 from tests.support.tcp_server import tcp_server
 from tests.support.waiting import until
@@ -208,6 +210,26 @@ async def test_unusable_parameter_is_a_refusal(
     primary: Node, migrated_database: ScratchDatabase, query: str, cause: str
 ) -> None:
     await assert_refused(primary, f"{migrated_database.primary_uri}?{query}", cause)
+
+
+async def test_inaccessible_password_file_is_named(
+    primary: Node, migrated_database: ScratchDatabase, tmp_path: Path
+) -> None:
+    path = tmp_path / "private" / "pgpass"
+    uri = f"{with_login(migrated_database.primary_uri, 'postgres')}?passfile={path}"
+    with failing("stat", path.parent, errno.EACCES):
+        await assert_refused(primary, uri, f"Permission denied: '{path}'")
+
+
+async def test_missing_user_is_a_refusal(
+    primary: Node, migrated_database: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for variable in ("PGUSER", "LOGNAME", "USER", "LNAME", "USERNAME"):
+        monkeypatch.delenv(variable, raising=False)
+    # As in the image, the user ID has no name.
+    monkeypatch.setattr(os, "getuid", lambda: 2**31 - 2)
+    uri = with_login(migrated_database.primary_uri, ":wrong-secret")
+    await assert_refused(primary, uri, "PGUSER")
 
 
 async def test_missing_socket_is_an_outage(primary: Node) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import ssl
 import threading
 from pathlib import Path
@@ -17,9 +18,10 @@ from proxy.postgres.parameters import connect_arguments, find_password
 from proxy.redaction import REDACTED
 from tests.postgres.support import database_at
 from tests.support.certificates import CertificateAuthority
+from tests.support.patching import failing
 from tests.support.postgres import ScratchDatabase
 
-# The expected arguments for each URI, in addition to the default statement cache size.
+# The expected arguments for each URI, in addition to the default user and statement cache size.
 ARGUMENTS: dict[str, dict[str, Any]] = {
     "postgresql://": {},
     "postgres:///db": {"database": "db"},
@@ -60,9 +62,10 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("text", ARGUMENTS)
-def test_connect_arguments(text: str) -> None:
+def test_connect_arguments(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PGUSER", "default")
     uri = parse_postgres_uri(text)
-    expected = {"statement_cache_size": 100, **ARGUMENTS[text]}
+    expected = {"user": "default", "statement_cache_size": 100, **ARGUMENTS[text]}
     assert connect_arguments(uri) == expected
     assert uri.warnings == ()
 
@@ -70,6 +73,21 @@ def test_connect_arguments(text: str) -> None:
     if "password" in expected:
         expected["password"] = REDACTED
     assert connect_arguments(parse_postgres_uri(uri.redacted)) == expected
+
+
+def test_user_defaults_to_the_login_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PGUSER", "")
+    monkeypatch.setenv("LOGNAME", "login")
+    assert connect_arguments(parse_postgres_uri("postgresql://h"))["user"] == "login"
+
+
+def test_inaccessible_home_counts_as_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("PGPASSWORD", raising=False)
+    with failing("stat", tmp_path, errno.EACCES):
+        arguments = connect_arguments(parse_postgres_uri("postgresql://u@h?sslmode=verify-full"))
+    assert "password" not in arguments
+    assert arguments["ssl"].verify_mode is ssl.CERT_REQUIRED
 
 
 @pytest.mark.parametrize(
