@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from proxy.errors import JsonDeserializeError
 from proxy.metastore import documents
 from proxy.metastore.documents import Fields
 from proxy.redaction import REDACTED
@@ -62,7 +63,11 @@ def redact_source(source_json: msgspec.Raw) -> msgspec.Raw:
         return source_json
     public_keys = _PUBLIC_PARAMS.get(source.source_type, set())
     fields = documents.decode(source_json, Fields, _STRUCT_NAME)
-    fields["params"] = documents.raw(_redact_value("params", source.params, public_keys))
+    try:
+        fields["params"] = documents.raw(_redact_value("params", source.params, public_keys))
+    except RecursionError as error:
+        # Since Python 3.12, the decoder's depth is not subject to the recursion limit.
+        raise JsonDeserializeError(_STRUCT_NAME, "`params` is nested too deeply") from error
     return documents.raw(fields)
 
 

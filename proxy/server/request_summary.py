@@ -53,7 +53,11 @@ def summarize_request(rpc: Rpc, payload: bytes) -> str:
         request = rpc.request_type.FromString(payload)
     except DecodeError:
         return "malformed request"
-    return _truncate(" ".join(_summarize_fields(request)), MAX_SUMMARY_LENGTH)
+    try:
+        return _truncate(" ".join(_summarize_fields(request)), MAX_SUMMARY_LENGTH)
+    except RecursionError:
+        # Python 3.14 parses deeper JSON than it can format.
+        return "malformed query"
 
 
 def _summarize_fields(request: Message) -> Iterator[str]:

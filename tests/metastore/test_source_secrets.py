@@ -78,6 +78,9 @@ def test_urls_lose_their_credentials_but_keep_their_scheme(location: str) -> Non
         f'{{"sources":"{SECRET}"}}',
         f'{{"sources":[{SECRET}',
         f'{{"version":"1.0","inputs":["{SECRET}"]}}',
+        pytest.param(
+            f'{{"sources":[{{"params":{"[" * 1200}"{SECRET}"{"]" * 1200}}}]}}', id="deeply nested"
+        ),
     ],
 )
 def test_malformed_metadata_is_never_passed_through(document: str) -> None:
