@@ -32,6 +32,9 @@ LABEL org.opencontainers.image.title="metastore-proxy" \
 RUN python -m pip uninstall --yes pip setuptools wheel \
     && rm -rf /usr/local/lib/python3.*/ensurepip \
     && install --directory --mode=1777 /quickwit/qwdata
+# The base image has no bytecode, so every health check would compile its modules again. The standard
+# library's tests include invalid files, on which compileall fails.
+RUN python -m compileall -q -x '/(test|tests|idle_test|site-packages)/' /usr/local/lib/python3.*/
 COPY --from=build /opt/metastore-proxy /opt/metastore-proxy
 COPY --chmod=755 config/docker/node.yaml /quickwit/node.yaml
 
