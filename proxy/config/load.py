@@ -32,7 +32,7 @@ from proxy.config.model import (
     parse_log_levels,
 )
 from proxy.config.validation import check_node, check_settings, collect_warnings
-from proxy.config.values import HOST_NAME_PATTERN, NONE, ConfigError, suggest
+from proxy.config.values import HOST_NAME_PATTERN, NONE, ConfigError, render_duration, suggest
 from proxy.roles import DEFAULT_SERVICES, SERVICE_NAMES, Role
 
 # Quickwit keys and sections that are accepted but have no effect here. Never add one that restricts
@@ -313,6 +313,8 @@ def _parse_value(key: ConfigKey, raw: object, *, from_environment: bool) -> obje
             raise ValueError("must contain only printable characters")
         elif from_environment and key.syntax.raw_type is bool:
             raw = {"yes": "true", "no": "false"}.get(raw.lower(), raw)
+    elif key.syntax.raw_type is str and key.syntax.render is render_duration:
+        raise ValueError("must be a duration with a unit, such as `5s`")
     return key.syntax.parse(msgspec.convert(raw, key.syntax.raw_type, strict=not from_environment))
 
 
