@@ -15,7 +15,6 @@ from ruamel.yaml import YAML
 
 from proxy.config import NodeConfig, ProxySettings, load_config
 from proxy.upstream.primary_nodes import DISCOVERY_TIMEOUT_SECONDS
-from tests.deploy import values_schema
 from tests.deploy.helm import (
     Manifest,
     Values,
@@ -227,11 +226,6 @@ def test_fallback_router_is_omitted_if_redundant_or_unable_to_run(values: Values
 def test_helm_lint() -> None:
     result = helm("lint", "--strict", CHART)
     assert result.returncode == 0, result.stdout + result.stderr
-
-
-def test_generated_files_are_up_to_date() -> None:
-    for path, text in values_schema.generate_files().items():
-        assert path.read_text() == text, "run python -m tests.deploy.values_schema"
 
 
 def test_misspelled_and_chart_managed_keys_are_rejected() -> None:

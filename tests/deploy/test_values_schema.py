@@ -1,4 +1,4 @@
-"""Checks that a node accepts every config value that the chart's schema accepts."""
+"""Checks that the chart's schema is current, and that a node accepts every value that it does."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from jsonschema import Draft7Validator
 
 from proxy.config import load_config
-from tests.deploy.values_schema import Schema, build_schema
+from tests.deploy.values_schema import Schema, build_schema, generate_files
 
 CANDIDATES: list[Any] = [
     *(None, True, False, -1, 0, 1, 2, 1.5, 10**7, 10**20, "", " ", "0", "1", "none", "true", "x y"),
@@ -65,3 +65,8 @@ def test_node_accepts_every_setting_that_the_schema_accepts(tmp_path: Path) -> N
         for value in accepted:
             file.write_text(json.dumps(nest(document | {path: value})))
             load_config(file, environ=ENVIRONMENT)
+
+
+def test_generated_files_are_up_to_date() -> None:
+    for path, text in generate_files().items():
+        assert path.read_text() == text, "run python -m tests.deploy.values_schema"
