@@ -120,7 +120,8 @@ class CallOptions(TypedDict, total=False):
         metadata: gRPC metadata as (key, value) pairs or a mapping. Keys are converted to lowercase.
             A consistency level set here overrides `consistency`.
         consistency: Overrides the client's consistency level.
-        max_lag: Fail rather than return data that lags by more than this.
+        max_lag: Fail rather than return data that lags by more than this. Without a heartbeat, a
+            standby's lag is only an estimate, so a read can return older data.
         allow_replica: Let a replica serve a read that normally requires the primary: index
             statistics, delete tasks, splits with pending deletes, shards and index templates.
     """
