@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -13,9 +14,10 @@ from proxy.cli.demo.processes import child_environment
 from tests.docs.pages import ROOT
 from tests.support.processes import NodeProcess
 
-PREVIOUS_VERSION: Final = "1.5.1"
-# Its commit or tag.
-PREVIOUS_REVISION: Final = "47d9902a"
+# The commit or tag of each release from which the changelog allows an upgrade, newest first.
+REVISIONS: Final = {"1.6.0": "629b4e5e", "1.5.1": "47d9902a", "1.5.0": "c6129296"}
+PREVIOUS_VERSION: Final = os.getenv("METASTORE_PROXY_UPGRADE_FROM") or next(iter(REVISIONS))
+PREVIOUS_REVISION: Final = REVISIONS[PREVIOUS_VERSION]
 
 
 def run(*command: str | Path, **variables: str) -> str:

@@ -7,7 +7,7 @@ from typing import Final
 
 from tests.docs.pages import ROOT
 from tests.upgrade import interface
-from tests.upgrade.releases import PREVIOUS_VERSION, install_previous, run
+from tests.upgrade.releases import PREVIOUS_VERSION, REVISIONS, install_previous, run
 
 # By the last release that had them. That release must have deprecated them.
 REMOVED: Final[dict[str, set[str]]] = {}
@@ -26,4 +26,4 @@ def test_no_name_is_removed_or_redefined() -> None:
 def test_the_tests_start_from_the_previous_release() -> None:
     changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
     _, earlier_releases = changelog.split("## Earlier releases")
-    assert re.findall(r"\d+\.\d+\.\d+", earlier_releases)[0] == PREVIOUS_VERSION
+    assert re.findall(r"\d+\.\d+\.\d+", earlier_releases)[0] == next(iter(REVISIONS))
