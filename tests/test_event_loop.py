@@ -97,6 +97,9 @@ async def test_lost_packet_does_not_move_a_node_off_its_standby(pg: PostgresPair
             for connection in connections:
                 assert await connection.fetchval("SELECT pg_is_in_recovery()")
 
+    # Without a recent commit, a standby that is replaying WAL looks behind, and is not selected.
+    await pg.primary.execute("CREATE TEMPORARY TABLE recent_commit ()")
+    await pg.wait_caught_up()
     await asyncio.to_thread(event_loop.run, scenario())
 
 
