@@ -6,7 +6,8 @@ VENV ?= .venv
 # mostly wait, so it takes four to keep two cores busy.
 WORKERS ?= 4
 # Installs the programs that `make test-all` needs. Without it, tests search PATH or are skipped.
-CONDA ?= $(shell command -v micromamba || command -v conda)
+# The environment must not override this, because GitHub's runners set CONDA to a directory.
+CONDA := $(shell command -v micromamba || command -v conda)
 CONDA_PACKAGES := actionlint=1.7 docker-compose=5 kubernetes-client=1 kubernetes-helm=4 postgresql=18
 NEWEST_PYTHON := 3.15
 

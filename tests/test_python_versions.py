@@ -53,6 +53,22 @@ def test_environment_of_another_python_is_not_reused(tmp_path: Path, target: str
     assert make("clean", *options, f"PYTHON={other}").returncode == 0
 
 
+@pytest.mark.parametrize("target", ["{venv}/.programs", "test-newest-python"])
+def test_conda_is_found_although_the_variable_names_a_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, target: str
+) -> None:
+    """GitHub's runners set `CONDA` to the directory in which Miniconda is installed."""
+    program = write_script(tmp_path / "bin" / "micromamba", "exit 0")
+    monkeypatch.setenv("PATH", str(program.parent), prepend=os.pathsep)
+    monkeypatch.setenv("CONDA", str(tmp_path))
+    venv = tmp_path / "venv"
+    # Even a dry run executes a recursive make, which needs the Python that was not installed.
+    options = ("--dry-run", "MAKE=true", f"PYTHON={sys.executable}", f"VENV={venv}")
+    result = make(target.format(venv=venv), *options)
+    assert result.returncode == 0, result.stderr
+    assert f'"{program}" create' in result.stdout
+
+
 def test_sqlite_statements_have_no_numbered_placeholders() -> None:
     """Python 3.12.0 to 3.12.3 warn about `?1`. Use `?` or `:name` instead."""
     paths = [*ROOT.glob("proxy/**/*.sql"), *ROOT.glob("proxy/**/*.py")]

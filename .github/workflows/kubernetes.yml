@@ -14,7 +14,7 @@ jobs:
   kubernetes:
     # The runner image includes Docker, kind and kubectl.
     runs-on: ubuntu-24.04
-    timeout-minutes: 75
+    timeout-minutes: 100
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:

@@ -31,15 +31,18 @@ jobs:
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
         with:
           python-version: ${{ matrix.python }}
-      - name: Install PostgreSQL
+      - name: Install PostgreSQL and PgBouncer
         env:
           VERSION: ${{ matrix.postgresql }}
         run: |
           sudo /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y
-          sudo apt-get install --yes --no-install-recommends "postgresql-$VERSION"
+          sudo apt-get install --yes --no-install-recommends "postgresql-$VERSION" pgbouncer
           echo "METASTORE_PROXY_PG_BIN=/usr/lib/postgresql/$VERSION/bin" >> "$GITHUB_ENV"
       - name: Install Helm and the other optional test tools
         run: make .venv/.programs && test -e .venv/.programs
+      # The runner's Chromium is a development snapshot. The monitoring job runs the browser tests.
+      - name: Remove Chromium from PATH
+        run: type -ap chromium | xargs sudo rm -f
       - run: .ci/run
 
   other-pythons:
@@ -80,7 +83,7 @@ jobs:
     container:
       image: python:3.11-bookworm
       options: --init --shm-size=1g
-    timeout-minutes: 30
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:

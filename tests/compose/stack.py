@@ -43,6 +43,8 @@ class Stack:
             **{name: value for name, value in os.environ.items() if "COMPOSE_" not in name},
             **{name: self._ports[default] for name, default in defaults.items()},
             "COMPOSE_PROJECT_NAME": self.name,
+            # Before 2.40.1, Compose occasionally fails a Bake build with "file already closed".
+            "COMPOSE_BAKE": "false",
         }
         # tests/conftest.py hides the system's CAs, which Docker needs to reach a registry.
         del self._environment["SSL_CERT_FILE"]

@@ -126,4 +126,9 @@ def _find_program() -> str:
                 # Ignore the error if another process won the race.
                 if not program.exists():
                     raise
+    # The download relies on the system for its other libraries, such as libevent.
+    try:
+        subprocess.run([program, "--version"], env=_environment(), check=True, capture_output=True)
+    except (OSError, subprocess.SubprocessError) as error:
+        pytest.skip(f"pgbouncer is not on PATH, and the downloaded one cannot start: {error}")
     return str(program)
