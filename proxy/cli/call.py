@@ -20,12 +20,14 @@ from proxy.cli.node_client import NodeClient, find_grpc_address
 from proxy.cli.output import ResponsePrinter
 from proxy.client import ClientOptions, Index, MetastoreClient, ResponseInfo
 from proxy.client.arguments import index_key, index_patterns, split_query
+from proxy.client.quickwit_role import ROLE_TIMEOUT_SECONDS
 from proxy.config import NodeConfig, config_path, load_config
 from proxy.errors import InvalidArgument
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import RPCS, Rpc
 
-_CONNECT_TIMEOUT_SECONDS: Final = 1.0
+# A Quickwit seed that does not report its role counts as a primary only after the role's timeout.
+_CONNECT_TIMEOUT_SECONDS: Final = ROLE_TIMEOUT_SECONDS + 1.0
 
 # The signature of `NodeClient.call`.
 _Send: TypeAlias = Callable[[Rpc, Message, float | None, Callable[[Any], None]], Awaitable[str]]

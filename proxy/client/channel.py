@@ -9,6 +9,7 @@ from functools import cache
 from typing import Any, Final
 
 import grpc
+from google.protobuf.wrappers_pb2 import BytesValue, StringValue
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from proxy.client.options import NODE_RECEIVE_WINDOW_BYTES, ClientOptions
@@ -106,6 +107,13 @@ class BackendChannel:
         method = self._unary_method(f"/{PROXY_SERVICE}/GetClusterInfo")
         request = pb.GetClusterInfoRequest(allow_missing_primary=True).SerializeToString()
         return pb.GetClusterInfoResponse.FromString(await method(request, timeout=timeout))
+
+    async def get_debug_info(self, service: str) -> bytes:
+        """Fetch a Quickwit node's JSON description of itself and one service, without a timeout."""
+        method = self._unary_method("/quickwit.developer.DeveloperService/GetDebugInfo")
+        # Quickwit's messages have only field 1, so they are encoded like these wrappers.
+        request = StringValue(value=service).SerializeToString()
+        return BytesValue.FromString(await method(request)).value
 
     async def watch_health(self, *, wait_for_ready: bool) -> AsyncGenerator[bool, None]:
         """Yield whether the node is healthy, initially and after every change.

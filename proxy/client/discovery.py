@@ -100,7 +100,7 @@ class Discovery:
         if self._source is not None and not self.dns_errors:
             return self._source.no_primary_reason
         if self.has_seeds:
-            return self._cluster_problem or "no node is reachable"
+            return self._cluster_problem or "no metastore-proxy node is reachable"
         return "DNS resolution failed" if self.dns_errors else "none is configured"
 
     def backends(self, watchers: Iterable[BackendWatcher]) -> dict[str, DiscoveredBackend]:

@@ -15,9 +15,10 @@ import grpc
 
 from proxy.client.activity import Activity, with_jitter
 from proxy.client.channel import BackendChannel
-from proxy.client.failures import describe_connection_error, is_connection_recycled
+from proxy.client.failures import SEED_HINT, describe_connection_error, is_connection_recycled
 from proxy.client.options import ClientOptions
 from proxy.client.quickwit_probe import can_read_tables
+from proxy.client.quickwit_role import is_read_replica
 from proxy.proto.metastore_proxy.v1 import proxy_pb2 as pb
 from proxy.roles import Role
 from proxy.routing.backends import (
@@ -91,6 +92,7 @@ class BackendWatcher:
         self._poll_started_at = time.monotonic()
         self._on_update = on_update
         self._wait_for_primaries = wait_for_primaries
+        self._has_warned = False
         # The state of the current connection.
         self._is_healthy = False
         self._has_polled = False
@@ -236,7 +238,7 @@ class BackendWatcher:
             response = await self.channel.get_replication(timeout)
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-                self._record_quickwit_node()
+                self._record_quickwit_node(await self._find_quickwit_role())
                 return False
             was_stalled = time.monotonic() - requested_at > _LATE_TIMEOUT_SECONDS
             # A recent response to a call shows that the node is only slow.
@@ -252,10 +254,26 @@ class BackendWatcher:
         self._poll_started_at = requested_at
         return True
 
-    def _record_quickwit_node(self) -> None:
-        """Record a node that reports nothing about itself. It is assumed to be a primary."""
+    async def _find_quickwit_role(self) -> BackendRole:
+        """Return the role of a Quickwit node. A seed is a primary unless it reports otherwise."""
+        if self.discovered.role is not BackendRole.UNKNOWN:
+            return self.discovered.role
+        # The cluster's members are no evidence, because a tunnel hides which of them a seed is.
+        if not await is_read_replica(self.channel):
+            return BackendRole.PRIMARY
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "%s is Quickwit's own read replica, so it gets no writes and no reads that need "
+                "the primary, and its lag is unknown: %s",
+                self.backend.address,
+                SEED_HINT,
+            )
+        return BackendRole.REPLICA
+
+    def _record_quickwit_node(self, role: BackendRole) -> None:
+        """Record a node that reports neither its lag nor its database."""
         self._poll_problem = None
-        role = self._role_or(BackendRole.PRIMARY)
         # One of our own nodes may have used this address before, so keep nothing that it reported.
         self.backend = Backend(
             self.backend.address,

@@ -17,6 +17,7 @@ from msgspec.structs import asdict, replace
 from proxy.node.lifecycle import Node
 from proxy.roles import Role
 from tests.cli.conftest import Run
+from tests.client.fake_node import FakeNode, hang
 from tests.support.certificates import CertificateAuthority, tls_settings
 from tests.support.documents import index_config
 from tests.support.local import address, local_config, running
@@ -92,6 +93,13 @@ async def test_node_option_queries_exactly_that_node(
         )
         assert write.status == 1
         assert address(metastore) in write.err
+
+
+async def test_routed_call_outlasts_a_quickwit_seed_that_does_not_report_its_role(run: Run) -> None:
+    async with FakeNode("quickwit", is_quickwit=True) as quickwit:
+        quickwit.debug_info = hang
+        result = await run("call", "ListIndexTemplates", "--node", quickwit.address, "--route")
+    assert result.status == 0, result.err
 
 
 @pytest.mark.parametrize("tls_sections", [(), ("grpc",), ("grpc", "rest")], ids=str)

@@ -180,6 +180,7 @@ class FakeNode:
         stream: Handles `ListSplits`.
         replication: Handles `GetReplication`. If None, the RPC is unimplemented, as in Quickwit.
         cluster_info: The response to `GetClusterInfo`.
+        debug_info: Handles Quickwit's `GetDebugInfo`, which is unimplemented by default.
         probe: Handles the client's background probe of Quickwit nodes, which `calls` omits.
         calls: The number of calls received, by RPC name.
         canceled: The number of calls that the client canceled.
@@ -204,6 +205,7 @@ class FakeNode:
         self.stream: StreamHandler = empty_stream
         self.replication = replication
         self.cluster_info = proxy_pb2.GetClusterInfoResponse()
+        self.debug_info: UnaryHandler = aborting(grpc.StatusCode.UNIMPLEMENTED)
         self.probe: UnaryHandler = empty_response
         self._tls = tls
         self.is_serving = True
@@ -232,11 +234,15 @@ class FakeNode:
             response_serializer=proxy_pb2.GetReplicationResponse.SerializeToString,
         )
         cluster_info: Any = grpc.unary_unary_rpc_method_handler(self._get_cluster_info)
+        debug_info: Any = grpc.unary_unary_rpc_method_handler(self._get_debug_info)
         server.add_generic_rpc_handlers(
             (
                 grpc.method_handlers_generic_handler(
                     "metastore.proxy.v1.ProxyService",
                     {"GetReplication": replication, "GetClusterInfo": cluster_info},
+                ),
+                grpc.method_handlers_generic_handler(
+                    "quickwit.developer.DeveloperService", {"GetDebugInfo": debug_info}
                 ),
             )
         )
@@ -298,6 +304,9 @@ class FakeNode:
 
     async def _get_cluster_info(self, _request: bytes, _context: Context) -> bytes:
         return self.cluster_info.SerializeToString()
+
+    async def _get_debug_info(self, request: bytes, context: Context) -> bytes:
+        return await self.debug_info("GetDebugInfo", request, context)
 
     def _handler(self, name: str) -> Any:
         async def unary(request: bytes, context: Context) -> bytes:
