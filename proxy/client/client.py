@@ -66,10 +66,12 @@ _ITERATIONS_BETWEEN_SLICES: Final = 32
 class MetastoreClient:
     """A Quickwit metastore client that reads from replicas where possible.
 
-    Index and split reads go to a healthy, sufficiently fresh replica and fall back to the primary.
-    All other calls go to the primary. A failed read is retried on other nodes within its deadline.
-    A write is never sent twice. If it fails, `MetastoreError.may_have_committed` says whether it
-    may have taken effect.
+    Index and split reads go to a healthy replica and fall back to the primary. All other calls go
+    to the primary. By default, the client relies on a lagging replica node to forward its reads, so
+    set `ClientOptions.max_lag` if one cannot, or if the cluster has Quickwit's own read replicas.
+
+    A failed read is retried on other nodes within its deadline. A write is never sent twice. If it
+    fails, `MetastoreError.may_have_committed` says whether it may have taken effect.
 
     Failed calls raise `MetastoreError`, with the gRPC error, if any, as its `__cause__`. An invalid
     value in a call raises `InvalidArgument` before anything is sent. Durations are seconds or a

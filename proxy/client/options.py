@@ -31,7 +31,9 @@ class ClientOptions:
 
     Attributes:
         max_lag: Avoid replicas with more lag than this. If None, only the nodes' own limit applies.
-            A value above their limit can return data that they mark as stale.
+            Set it if a replica node cannot forward reads, or if the cluster has Quickwit's own read
+            replicas, which report no lag and then serve only as a last resort. A value above the
+            nodes' limit can return data that they mark as stale.
         serve_stale: Whether to accept data that exceeds `max_lag` when no node has fresher data.
             This never overrides a call's own `max_lag`, or `Consistency.READ_YOUR_WRITES`.
             It has no effect if `max_lag` is None.
