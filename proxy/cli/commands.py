@@ -148,7 +148,7 @@ def heartbeat(config_file: str | None) -> int:
 
     \b
     Once the heartbeat stops, replica nodes treat their data as stale. To stop for good, also run
-    this as the same database user:
+    this as the table's owner:
       DELETE FROM kv WHERE key = 'metastore-proxy/heartbeat'
     """
     from proxy.cli.heartbeat import write_heartbeats
