@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import re
 from pathlib import Path
 
 import pytest
@@ -41,3 +42,12 @@ def test_search_skips_only_directories_that_it_may_not_list(tmp_path: Path) -> N
         assert find_files(tmp_path, "*.sqlite", recursive=True) == [outer]
     with failing("scandir", inner.parent, errno.EIO), pytest.raises(OSError, match="Input/output"):
         find_files(tmp_path, "*.sqlite", recursive=True)
+
+
+def test_cache_and_restore_do_not_use_checks_that_hide_errors() -> None:
+    """Use `proxy.paths` instead. Only `find_unused_files`, which deletes nothing, is exempt."""
+    root = Path(__file__).parents[1] / "proxy"
+    paths = [*root.glob("cache/**/*.py"), *root.glob("restore/**/*.py")]
+    pattern = re.compile(r"\.(exists|is_file|r?glob)\(")
+    uses = [(path.name, name) for path in paths for name in pattern.findall(path.read_text())]
+    assert uses == [("file.py", "glob"), ("file.py", "glob")]

@@ -95,6 +95,8 @@ SETTINGS: list[tuple[str, str, Any]] = [
     ("proxy: {max_lag: none}", "proxy.max_lag", None),
     ("proxy: {max_lag: null}", "proxy.max_lag", 10.0),
     ("proxy: {heartbeat_interval: none}", "proxy.heartbeat_interval", None),
+    ("proxy: {heartbeat_interval: 0}", "proxy.heartbeat_interval", None),
+    ("metastore: {postgres: {idle_connection_timeout: 0}}", "pool.idle_timeout", None),
     ("proxy: {cache: {max_size: 2GiB}}", "proxy.cache.max_size", 2 * 1024**3),
     ("grpc: {max_message_size: 1TB}", "grpc.max_message_size", 2047 * 1024**2),
     ("proxy: {allowed_writers: []}", "proxy.allowed_writers", ()),

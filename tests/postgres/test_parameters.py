@@ -81,6 +81,19 @@ def test_user_defaults_to_the_login_name(monkeypatch: pytest.MonkeyPatch) -> Non
     assert connect_arguments(parse_postgres_uri("postgresql://h"))["user"] == "login"
 
 
+def test_password_file_is_searched_for_the_default_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PGUSER", "default")
+    monkeypatch.setenv("LOGNAME", "login")
+    monkeypatch.delenv("PGPASSWORD", raising=False)
+    path = tmp_path / "pgpass"
+    path.touch(mode=0o600)
+    path.write_text("*:*:*:login:wrong\n*:*:*:default:right\n")
+    uri = parse_postgres_uri(f"postgresql://h/db?passfile={path}")
+    assert connect_arguments(uri)["password"] == "right"
+
+
 def test_inaccessible_home_counts_as_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("PGPASSWORD", raising=False)

@@ -222,6 +222,13 @@ async def test_io_error_does_not_select_other_data(scenario: Scenario, function:
     assert not scenario.newer_path.exists()
 
 
+async def test_io_error_is_not_a_missing_cache(scenario: Scenario) -> None:
+    await scenario.save()
+    with failing("stat", scenario.original.file, errno.EIO):
+        status, _, err = await scenario.run("cache", "save", "-")
+    assert (status, "Input/output error" in err, "there is no cache" in err) == (1, True, False)
+
+
 async def test_inaccessible_directory_is_not_a_missing_cache(scenario: Scenario) -> None:
     await scenario.save()
     directory = scenario.original.file.parent
