@@ -15,7 +15,12 @@ from tests.docs.pages import ROOT
 from tests.support.processes import NodeProcess
 
 # The commit or tag of each release from which the changelog allows an upgrade, newest first.
-REVISIONS: Final = {"1.6.0": "629b4e5e", "1.5.1": "47d9902a", "1.5.0": "c6129296"}
+REVISIONS: Final = {
+    "1.6.1": "1ecad33d",
+    "1.6.0": "629b4e5e",
+    "1.5.1": "47d9902a",
+    "1.5.0": "c6129296",
+}
 PREVIOUS_VERSION: Final = os.getenv("METASTORE_PROXY_UPGRADE_FROM") or next(iter(REVISIONS))
 PREVIOUS_REVISION: Final = REVISIONS[PREVIOUS_VERSION]
 
