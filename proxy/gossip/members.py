@@ -22,6 +22,7 @@ import math
 import re
 from collections import Counter, OrderedDict
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import groupby
 from operator import attrgetter
 from types import MappingProxyType
@@ -40,6 +41,9 @@ MAX_FORGOTTEN_MEMBERS: Final = 5_000
 # period of the node's latest restart. Fewer could be old heartbeats that are still circulating.
 _MIN_HEARTBEATS: Final = 5
 _SETTLING_INTERVALS: Final = 10
+# Quickwit can take about 35 s longer than we do to declare a member dead (see `detector`). Until it
+# has, it would ignore a rejoin for good.
+_REJOIN_DELAY_SECONDS: Final = 45.0
 # Quickwit and our own configuration both require node IDs to be host names.
 _NODE_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_.-]+")
 
@@ -89,6 +93,11 @@ class Member:
         self.dead_since: float | None = None
         self._view: MemberView | None = None
         self._view_version = (-1, False, False)
+
+    def set_id(self, member_id: MemberId) -> None:
+        """Continue as another generation at the same address, with the same keys."""
+        self.id = member_id
+        self._view = None
 
     def snapshot(self) -> MemberSnapshot:
         """Return an immutable copy of the member's state."""
@@ -140,6 +149,7 @@ class MemberTable:
         self._forgotten: OrderedDict[bytes, _ForgottenMember] = OrderedDict()
         # Members never seen alive, oldest first. They are evicted when the table is full.
         self._unconfirmed: OrderedDict[bytes, Member] = OrderedDict()
+        self._rejoined_at = -math.inf
         self.own: list[Member] = []
         self.is_dirty = True
         self.me = self.add_own(self_id, now)
@@ -187,7 +197,8 @@ class MemberTable:
                 if not self._is_valid(member_id):
                     self._counters["members_dropped"] += 1
                     continue
-                if member_id.ip.is_loopback and not is_local:
+                # A later generation evicts this node even if it is unreachable.
+                if member_id.ip.is_loopback and not is_local and not self._evicts_us(member_id):
                     loopback_nodes.append(member_id.node_id)
                     continue
                 member = self._discover(member_id, heartbeat, now)
@@ -282,6 +293,39 @@ class MemberTable:
                 self._counters["members_forgotten"] += 1
                 self._forget(member)
 
+    def _evicts_us(self, member_id: MemberId) -> bool:
+        """Return whether an ID is a later generation of a member that this process advertises."""
+        return any(
+            member_id.node_id == member.id.node_id and member_id.generation > member.id.generation
+            for member in self.own
+        )
+
+    def rejoin_if_evicted(self, now: float) -> bool:
+        """Increment this node's generation once all later ones have stopped. Return whether it did.
+
+        Quickwit keeps only the latest generation of a node ID, and does not restore an earlier one
+        when the latest dies (`change.rs` in `quickwit-cluster`). It does add any new generation
+        from then on. Ours stays below the others, so a process that was only paused wins again.
+        """
+        last_signs = [
+            now if member.dead_since is None else max(member.dead_since, member.heartbeat_times[-1])
+            for member in self
+            if self._evicts_us(member.id)
+        ]
+        if not last_signs or not self._rejoined_at < max(last_signs) <= now - _REJOIN_DELAY_SECONDS:
+            return False
+        next_ids = [replace(member.id, generation=member.id.generation + 1) for member in self.own]
+        # Such an ID was forged, and peers would attribute its heartbeat and keys to this node.
+        if any(member_id.raw in self._members for member_id in next_ids):
+            return False
+        for member, member_id in zip(self.own, next_ids, strict=True):
+            self._forget(member)
+            member.set_id(member_id)
+            self._members[member_id.raw] = member
+        self._rejoined_at = now
+        self.is_dirty = True
+        return True
+
     def by_node_id(self) -> list[list[Member]]:
         """Group the members by node ID, with each node's generations in ascending order."""
         members = sorted(self, key=attrgetter("id.node_id", "id.generation", "id.raw"))
@@ -299,12 +343,21 @@ class MemberTable:
     def current_generation(self, generations: Sequence[Member]) -> Member:
         """Return the generation that represents a node, normally the latest one seen alive.
 
-        If that one is dead, an earlier generation takes over only if it is confirmed to be running.
-        Delayed heartbeats can make a stopped process appear alive for a few seconds.
+        If that one is dead, an earlier generation takes over only if it is confirmed to be running,
+        or has rejoined since. Delayed heartbeats can make a stopped process appear alive for a few
+        seconds.
         """
         if self.me in generations:
             return self.me
         seen_alive = [member for member in generations if member.was_live]
         latest = seen_alive[-1] if seen_alive else generations[-1]
-        running = self.confirmed_running(generations)
+        running = [member for member in generations if _outlives(member, latest)]
         return running[-1] if running and not latest.is_live else latest
+
+
+def _outlives(member: Member, latest: Member) -> bool:
+    """Return whether a generation is running although a later one has started."""
+    is_confirmed = member.is_own or member.heartbeat_times[0] >= latest.settled_at
+    # Confirming a rejoin could take longer than its previous generation stays live.
+    has_rejoined = member.settled_at > latest.settled_at
+    return member.is_live and (is_confirmed or has_rejoined)

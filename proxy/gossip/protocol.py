@@ -141,6 +141,11 @@ class GossipProtocol:
             member.state.collect_garbage(now, self.settings.key_grace)
         self._set_seeds(seeds, now)
         peers = list(dict.fromkeys([*self._choose_peers(seeds), *self._choose_new_peers(seeds)]))
+        if not was_stalled and self.members.rejoin_if_evicted(now):
+            log.warning(
+                "rejoining the cluster, because a later process with this `node_id` has stopped",
+                extra={"generation": self._me.id.generation},
+            )
         self._dead_by_peer.forget_stopped_peers(now)
         syns = [Datagram(peer, self._write_syn(peer)) for peer in peers]
         if not was_stalled:

@@ -229,8 +229,9 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ProblemCode.DUPLICATE_NODE_ID: Cause(
         title="Two nodes have the same node ID.",
         advice=(
-            "Give each node a unique `node_id`. Then restart the evicted node, which is the one "
-            "that had the ID first. Until then, Quickwit ignores it, even after this error ends."
+            "Give each node a unique `node_id`. Quickwit has evicted the node that had the ID "
+            "first, which rejoins about a minute after the other has stopped. Restart it only if "
+            "it is a Quickwit node, or runs a metastore-proxy release before 1.6.3."
         ),
         severity=Severity.ERROR,
         is_disruptive=True,

@@ -72,7 +72,7 @@ class ChitchatNode:
         for raw, copy in list(self.copies.items()):
             if raw == self.id.raw:
                 continue
-            if now - copy.heard_at <= _TIMEOUT_SECONDS:
+            if self._is_live(raw, now):
                 copy.dead_since = None
                 live.append(MemberId.from_raw(raw).endpoint)
             elif copy.dead_since is None:
@@ -102,6 +102,9 @@ class ChitchatNode:
         else:
             return []
         return [Datagram(source, encode(reply))]
+
+    def _is_live(self, raw: bytes, now: float) -> bool:
+        return now - self.copies[raw].heard_at <= _TIMEOUT_SECONDS
 
     def _record_heartbeat(self, raw: bytes, heartbeat: int, now: float) -> None:
         if raw not in self.copies and heartbeat > self._last_heartbeats.get(raw, -1):

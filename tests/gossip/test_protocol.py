@@ -180,6 +180,18 @@ def test_delayed_heartbeats_do_not_revive_an_old_generation() -> None:
     assert node.view(94.0).duplicates == ()
 
 
+def test_rejoined_generation_takes_over_as_soon_as_it_is_live() -> None:
+    node = protocol()
+    later = member_id("peer", 100, 9)
+    for now in range(60):
+        send_heartbeats(node, (later, min(now + 1, 5)), now=float(now))
+        generation_after(node, float(now), now + 1, 0)
+    assert generation_after(node, 60.0, 61, 0) == (1, True)
+    # The new generation has only three heartbeats when the old one times out.
+    history = [generation_after(node, 60.0 + 3 * count, 61, count) for count in (1, 2, 3)]
+    assert history == [(1, True), (1, True), (2, True)]
+
+
 @pytest.mark.parametrize("name", ["peer", "me"])
 def test_duplicate_node_id_is_detected(name: str) -> None:
     node = protocol(member_id("me", 5))

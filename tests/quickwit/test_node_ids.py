@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import socket
+import time
 from contextlib import suppress
+from typing import Any, Final
 
 import pytest
 
-from tests.quickwit.conftest import QuickwitLauncher
+from tests.quickwit.conftest import QuickwitLauncher, Reporter
 from tests.quickwit.workload import INDEX_CONFIG, INDEX_ID, search_numbers
 from tests.support.cluster import DATABASE, Cluster
 from tests.support.endpoints import read_text, wait_for_text
+from tests.support.processes import NodeProcess
 from tests.support.quickwit import QuickwitError, QuickwitProcess
 from tests.support.waiting import until
+
+DEFAULTS: Final[dict[str, Any]] = {"gossip_interval_ms": 1000}
+# The documented minute, and time for a failing search to return.
+REJOIN_SECONDS: Final = 75
 
 
 async def start_quickwit(
@@ -38,6 +45,15 @@ async def wait_for_log(node: QuickwitProcess, text: str) -> None:
     await until(lambda: text in node.log_path.read_text(), node.log_tail, timeout=90)
 
 
+async def evict(node: NodeProcess, duplicate: NodeProcess, searcher: QuickwitProcess) -> None:
+    """Run a second process with a node's ID, until the status reports it."""
+    duplicate.variables["QW_NODE_ID"] = node.node_id
+    duplicate.start()
+    await wait_for_log(searcher, f"node `{node.node_id}` has rejoined the cluster")
+    await wait_for_text(node, "/status.json", "duplicate_node_id")
+    await duplicate.terminate()
+
+
 async def test_default_id_does_not_evict_quickwit_on_the_same_host(
     cluster: Cluster, quickwit: QuickwitLauncher
 ) -> None:
@@ -51,7 +67,7 @@ async def test_default_id_does_not_evict_quickwit_on_the_same_host(
     assert "duplicate_node_id" not in await read_text(replica, "/status.json")
 
 
-async def test_evicted_node_needs_the_restart_that_the_status_advises(
+async def test_evicted_quickwit_node_needs_the_restart_that_the_status_advises(
     cluster: Cluster, quickwit: QuickwitLauncher
 ) -> None:
     replica = cluster.add_replica()
@@ -59,7 +75,7 @@ async def test_evicted_node_needs_the_restart_that_the_status_advises(
     existing = await start_quickwit(cluster, quickwit)
     replica.start()
     await wait_for_log(existing, "removing node `quickwit` from searcher pool")
-    await wait_for_text(replica, "/status.json", "restart the evicted node")
+    await wait_for_text(replica, "/status.json", "only if it is a Quickwit node")
 
     await replica.terminate()
     del replica.variables["QW_NODE_ID"]
@@ -69,6 +85,50 @@ async def test_evicted_node_needs_the_restart_that_the_status_advises(
     await existing.kill()
     existing.start()
     await until(lambda: can_search(existing), existing.log_tail, timeout=90)
+
+
+async def test_evicted_replica_node_rejoins(
+    cluster: Cluster, quickwit: QuickwitLauncher, report: Reporter
+) -> None:
+    replica = cluster.add_replica(**DEFAULTS)
+    cluster.add_router(**DEFAULTS)
+    await start_quickwit(cluster, quickwit)
+    await cluster.start()
+    searcher = await quickwit.start_searcher(cluster, **DEFAULTS)
+    await until(lambda: can_search(searcher))
+
+    await evict(replica, cluster.add_replica(**DEFAULTS), searcher)
+    stopped_at = time.monotonic()
+    await wait_for_log(searcher, f"node `{replica.node_id}` has left the cluster")
+    rejoined = f"node `{replica.node_id}` has joined the cluster"
+    await until(lambda: searcher.log_path.read_text().count(rejoined) == 2, timeout=REJOIN_SECONDS)
+    await until(lambda: can_search(searcher), searcher.log_tail)
+    seconds = time.monotonic() - stopped_at
+    report(f"searches worked again after {seconds:.0f} s")
+    assert seconds < REJOIN_SECONDS
+    assert replica.count_in_log("rejoining the cluster") == 1
+    assert "duplicate_node_id" not in await read_text(replica, "/status.json")
+
+
+async def test_evicted_router_provides_the_fallback_again(
+    cluster: Cluster, quickwit: QuickwitLauncher, report: Reporter
+) -> None:
+    replica = cluster.add_replica(**DEFAULTS)
+    router = cluster.add_router(**DEFAULTS)
+    await start_quickwit(cluster, quickwit)
+    await cluster.start()
+    searcher = await quickwit.start_searcher(cluster, **DEFAULTS)
+    await wait_for_log(searcher, f"node `{router.node_id}-reads` has joined the cluster")
+
+    await evict(router, cluster.add_router(**DEFAULTS), searcher)
+    stopped_at = time.monotonic()
+    await wait_for_log(searcher, f"node `{router.node_id}-reads` has left the cluster")
+    await replica.terminate()
+    await until(lambda: can_search(searcher), searcher.log_tail, timeout=REJOIN_SECONDS)
+    seconds = time.monotonic() - stopped_at
+    report(f"the fallback served a search after {seconds:.0f} s")
+    assert seconds < REJOIN_SECONDS
+    assert router.count_in_log("rejoining the cluster") == 1
 
 
 @pytest.mark.parametrize("is_graceful", [True, False], ids=["stopped gracefully", "killed"])
