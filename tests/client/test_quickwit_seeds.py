@@ -17,7 +17,7 @@ from proxy.client import ClientOptions, Consistency, MetastoreClient, MetastoreE
 from proxy.client.channel import BackendChannel
 from proxy.proto.quickwit import metastore_pb2 as pb
 from tests.client.conftest import Nodes
-from tests.client.fake_node import Context, FakeNode, UnaryHandler, aborting, hang, reporting
+from tests.client.fake_node import Context, FakeNode, Gate, UnaryHandler, aborting, hang, reporting
 from tests.support.waiting import until
 
 REPLICA = "metastore_read_replica"
@@ -101,6 +101,43 @@ async def test_seed_gets_no_write_while_its_role_is_unknown(quickwit: FakeNode) 
     async with seeded(quickwit.address, settle_timeout=0.0, connect_timeout=0.5) as client:
         with pytest.raises(MetastoreError):
             await client.rpc.delete_index(WRITE)
+    assert not quickwit.calls
+
+
+async def test_read_replica_that_takes_over_a_second_to_report_its_role_is_recognized(
+    quickwit: FakeNode,
+) -> None:
+    async def respond_late(name: str, request: bytes, context: Context) -> bytes:
+        await asyncio.sleep(1.2)
+        return await running([REPLICA])(name, request, context)
+
+    quickwit.debug_info = respond_late
+    async with seeded(quickwit.address) as client:
+        await client.wait_until(lambda nodes: nodes[0].is_serving)
+        assert [node.role for node in client.backends()] == ["replica"]
+
+
+async def test_former_primary_gets_no_write_until_a_new_connection_has_found_its_role(
+    quickwit: FakeNode,
+) -> None:
+    gate = Gate()
+
+    async def respond_once_open(name: str, request: bytes, context: Context) -> bytes:
+        await gate()
+        return await running([REPLICA])(name, request, context)
+
+    quickwit.debug_info = running(["metastore"])
+    async with seeded(quickwit.address, connect_timeout=0.0) as client:
+        await wait_for_role(client, "primary")
+        await quickwit.stop()
+        await client.wait_until(lambda nodes: not nodes[0].is_serving)
+        quickwit.debug_info = respond_once_open
+        await quickwit.start()
+        await until(lambda: gate.waiting)
+        with pytest.raises(MetastoreError):
+            await client.rpc.delete_index(WRITE)
+        gate.is_open.set()
+        await wait_for_role(client, "replica")
     assert not quickwit.calls
 
 
