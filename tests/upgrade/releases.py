@@ -16,6 +16,7 @@ from tests.support.processes import NodeProcess
 
 # The commit or tag of each release from which the changelog allows an upgrade, newest first.
 REVISIONS: Final = {
+    "1.6.2": "2570a4d2",
     "1.6.1": "1ecad33d",
     "1.6.0": "629b4e5e",
     "1.5.1": "47d9902a",
