@@ -180,6 +180,16 @@ def test_delayed_heartbeats_do_not_revive_an_old_generation() -> None:
     assert node.view(94.0).duplicates == ()
 
 
+def test_delayed_heartbeats_do_not_replace_a_new_generation_that_has_died() -> None:
+    node = restarted()
+    for number in range(3):
+        generation_after(node, 70.0 + number / 10, 41 + number, 0)
+    old = node.members.get(OLD.raw)
+    assert generation_after(node, 71.0, 0, 0) == (2, False)
+    assert old is not None
+    assert old.is_live
+
+
 def test_rejoined_generation_takes_over_as_soon_as_it_is_live() -> None:
     node = protocol()
     later = member_id("peer", 100, 9)

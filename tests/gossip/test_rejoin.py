@@ -61,6 +61,7 @@ def test_evicted_node_rejoins_once(
     assert not caplog.records
     assert_heals(cluster, node)
 
+    assert node.gossip.members.get(node.first_id.raw) is None
     (warning,) = caplog.records
     assert (warning.levelname, "rejoining" in warning.message) == ("WARNING", True)
     view = node.gossip.view(cluster.now)
