@@ -230,8 +230,9 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         title="Two nodes have the same node ID.",
         advice=(
             "Give each node a unique `node_id`. Quickwit has evicted the node that had the ID "
-            "first, which rejoins about a minute after the other has stopped. Restart it only if "
-            "it is a Quickwit node, or runs a metastore-proxy release before 1.6.3."
+            "first, which rejoins about a minute after the other has stopped. Restart the "
+            "evicted node only if it is a Quickwit node, or runs a metastore-proxy release before "
+            "1.6.3."
         ),
         severity=Severity.ERROR,
         is_disruptive=True,
