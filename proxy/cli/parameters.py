@@ -7,9 +7,11 @@ Slow imports are deferred so that `--help` and completion stay fast.
 
 from __future__ import annotations
 
+import re
+import sys
 import time
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Final
 
@@ -22,6 +24,14 @@ if TYPE_CHECKING:
     from proxy.rpcs import Rpc
 
 _MAX_TIMEOUT_SECONDS: Final = 86_400
+_YEAR_SECONDS: Final = 365 * 86_400
+# Unix milliseconds, microseconds and nanoseconds.
+_TICKS_PER_SECOND_BY_DIGITS: Final = {13: 10**3, 16: 10**6, 19: 10**9}
+# YYYYMMDD, optionally followed by HHMM or HHMMSS.
+_COMPACT_DATE: Final = re.compile(r"(19|20)\d{6}(\d{4}|\d{6})?")
+_DATE_AND_HOUR: Final = re.compile(r"20\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])([01]\d|2[0-3])")
+# `fromisoformat` takes any character for the `T`, even a digit or the sign of an offset.
+_ISO_TIME: Final = re.compile(r"\d{4}-?(\d\d-?\d\d|W\d\d(-?\d)?)([Tt _].+)?")
 
 
 def parse_node(text: str) -> Target:
@@ -49,23 +59,54 @@ def parse_rpc(text: str) -> Rpc:
     raise click.BadParameter(f"unknown RPC {text!r}: expected one of {', '.join(RPCS)}")
 
 
-def parse_time(text: str) -> int:
-    """Parse a Unix timestamp, an ISO 8601 date or a duration before now into Unix seconds."""
+def parse_time(text: str) -> datetime:
+    """Parse an ISO 8601 date, a Unix timestamp or a duration before now."""
     from proxy.config.values import parse_duration
 
-    if text.isdecimal():
-        return int(text)
-    with suppress(ValueError):
-        return int(time.time() - parse_duration(text))
+    with suppress(ValueError, OverflowError):
+        if text.isdecimal():
+            return _parse_digits(text)
+        if _ISO_TIME.fullmatch(text):
+            return _parse_iso(text)
+        return datetime.now(UTC) - timedelta(seconds=parse_duration(text))
+    raise click.BadParameter(
+        "expected a time such as 2026-12-31, 2026-12-31T23:59 (UTC), 1798761540 (Unix seconds), "
+        f"or 2h for two hours ago, but {text!r} is invalid or ambiguous"
+    )
+
+
+def _parse_digits(text: str) -> datetime:
+    """Parse a date without separators, or a Unix timestamp. Raises `ValueError` if in doubt."""
+    from proxy.client.arguments import is_unix_seconds
+
+    if _COMPACT_DATE.fullmatch(text):
+        return _parse_iso(f"{text[:8]}T{text[8:] or '00'}")
+    seconds = int(text) / _TICKS_PER_SECOND_BY_DIGITS.get(len(text), 1)
+    # As Unix seconds, 2026123123 is in 2034.
+    is_ambiguous = _DATE_AND_HOUR.match(text) and seconds > time.time() + _YEAR_SECONDS
+    if is_ambiguous or not is_unix_seconds(seconds):
+        raise ValueError(text)
+    return datetime.fromtimestamp(seconds, UTC)
+
+
+def _parse_iso(text: str) -> datetime:
+    moment = datetime.fromisoformat(text)
+    return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
+
+
+def read_request(text: str) -> str:
+    """Return the text of a request, which comes from standard input if the argument is `-`."""
+    if text != "-":
+        return text
+    if sys.stdin.isatty():
+        raise click.UsageError("standard input is a terminal: pipe the request, or redirect a file")
     try:
-        moment = datetime.fromisoformat(text)
-    except ValueError:
-        raise click.BadParameter(
-            "expected a time such as 2026-12-31, 2026-12-31T23:59, or 2h for two hours ago"
-        ) from None
-    if moment.tzinfo is None:
-        moment = moment.replace(tzinfo=UTC)
-    return int(moment.timestamp())
+        text = sys.stdin.buffer.read().decode("utf-8-sig")
+    except UnicodeDecodeError:
+        raise click.UsageError("standard input is not UTF-8: save the request as UTF-8") from None
+    if not text.strip():
+        raise click.UsageError("standard input is empty: expected a JSON request")
+    return text
 
 
 def parse_timeout(text: str) -> float:
