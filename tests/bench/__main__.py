@@ -22,6 +22,7 @@ from tests.bench import (
     read_throughput,
     scaling,
     searcher_latency,
+    split_table,
 )
 from tests.bench.environment import STANDARD_SPLITS, Settings, open_environment
 from tests.bench.report import Report, console, python_build
@@ -38,6 +39,7 @@ DEFAULT_SUITES: Final = {
     "database-load": database_load.run,
     "cache-sync": cache_sync.run,
     "cache-restore": cache_restore.run,
+    "split-table": split_table.run,
 }
 SUITES: Final = DEFAULT_SUITES | {
     "large-deployment": large_deployment.run,
