@@ -13,12 +13,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
-from ruamel.yaml import YAML
-from ruamel.yaml.error import MarkedYAMLError, YAMLError
-from ruamel.yaml.parser import ParserError
-from ruamel.yaml.scanner import ScannerError
-
 from proxy.config.values import ConfigError
+from proxy.config.yaml_parser import parse_yaml
 
 _VARIABLE_REFERENCE: Final = re.compile(r"\$\{\s*([A-Za-z0-9_]+)\s*(?::-\s*([^\s}]+)\s*)?\}")
 _JSON_TOKEN: Final = re.compile(r'"(?:\\.|[^"\\])*"|//[^\n]*|#[^\n]*|/\*.*?\*/|\t', re.DOTALL)
@@ -39,6 +35,9 @@ def read_document(path: Path, environ: Mapping[str, str]) -> dict[str, object]:
             raise ConfigError("the file must contain a mapping, such as `version: 0.8`")
     except ConfigError as error:
         raise ConfigError(*error.problems, source=str(path)) from None
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise ConfigError(f"line {line}: the file must be UTF-8", source=str(path)) from None
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or str(error)
         raise ConfigError(reason, source=str(path)) from None
@@ -67,24 +66,9 @@ def _expand_variables(text: str, environ: Mapping[str, str]) -> str:
     return "\n".join(lines)
 
 
-def _parse_yaml(text: str) -> object:
-    try:
-        return YAML(typ="safe", pure=True).load(text)
-    except MarkedYAMLError as error:
-        mark = error.problem_mark or error.context_mark
-        problem = str(error.problem)
-        if not isinstance(error, ScannerError | ParserError):
-            # Other error types quote the input, which may contain a secret.
-            problem = re.split("""['"]""", problem, maxsplit=1)[0].strip()
-        raise ValueError(f"line {mark.line + 1 if mark else '?'}: {problem}") from None
-    except (YAMLError, ValueError, TypeError, LookupError, OverflowError, AssertionError):
-        # ruamel.yaml raises built-in exceptions for malformed escapes and tagged values.
-        raise ValueError("invalid number, key or character in YAML") from None
-
-
 def _parse_json(text: str) -> object:
     """Parse JSON with comments, using the YAML parser because YAML is a superset of JSON."""
-    return _parse_yaml(_JSON_TOKEN.sub(_blank_unless_string, text))
+    return parse_yaml(_JSON_TOKEN.sub(_blank_unless_string, text))
 
 
 def _blank_unless_string(token: re.Match[str]) -> str:
@@ -95,8 +79,8 @@ def _blank_unless_string(token: re.Match[str]) -> str:
 
 
 _PARSERS: Final[dict[str, Callable[[str], object]]] = {
-    ".yaml": _parse_yaml,
-    ".yml": _parse_yaml,
+    ".yaml": parse_yaml,
+    ".yml": parse_yaml,
     ".json": _parse_json,
     ".toml": tomllib.loads,
 }

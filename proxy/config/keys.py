@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterator, Mapping
 from functools import cache
 from types import NoneType
-from typing import Final, get_args, get_origin
+from typing import Annotated, Final, get_args, get_origin
 
 from msgspec import Struct
 from msgspec.structs import fields
@@ -71,6 +71,12 @@ class ConfigKey(Struct, frozen=True):
     def is_list(self) -> bool:
         """Whether the value is written as a list."""
         return get_origin(self.syntax.raw_type) is tuple
+
+    @property
+    def is_text(self) -> bool:
+        """Whether the value is written as a string, and never as a number or boolean."""
+        raw_type = self.syntax.raw_type
+        return (get_args(raw_type)[0] if get_origin(raw_type) is Annotated else raw_type) is str
 
     def render(self, value: object) -> object:
         """Convert a setting to its representation in a config file."""

@@ -33,6 +33,7 @@ from proxy.config.model import (
 )
 from proxy.config.validation import check_node, check_settings, collect_warnings
 from proxy.config.values import HOST_NAME_PATTERN, NONE, ConfigError, render_duration, suggest
+from proxy.config.yaml_parser import Unquoted
 from proxy.roles import DEFAULT_SERVICES, SERVICE_NAMES, Role
 
 # Quickwit keys and sections that are accepted but have no effect here. Never add one that restricts
@@ -114,7 +115,10 @@ def load_config(
     environ = _normalize_environment(environ)
     document = {} if path is None else read_document(path, environ)
     reader = _SettingsReader(document, environ)
-    if path is not None and str(document.get("version")) not in ("0.8", "0.7"):
+    version = document.get("version")
+    if isinstance(version, Unquoted):
+        version = version.value
+    if path is not None and str(version) not in ("0.8", "0.7"):
         reader.errors["version"] = 'the file must set `version: "0.8"` (or 0.7)'
     settings = reader.read_section(NodeConfig)
     reader.check_unknown_keys()
@@ -304,6 +308,10 @@ class _SettingsReader:
 
 def _parse_value(key: ConfigKey, raw: object, *, from_environment: bool) -> object:
     """Convert a raw value to a setting. Only environment variables are coerced from strings."""
+    if isinstance(raw, Unquoted):
+        raw = raw.text if key.is_text else raw.value
+    elif isinstance(raw, list):
+        raw = [item.text if isinstance(item, Unquoted) else item for item in raw]
     if isinstance(raw, str):
         if key.is_list:
             raw = _split_list(raw)

@@ -42,10 +42,11 @@ def test_unsupported_version_is_rejected(problems: Problems, line: str) -> None:
     ("setting", "expected"),
     [
         ("cluster_id: ab", "`cluster_id`: must be a letter followed by 2 to 254 letters"),
-        ("cluster_id: 123", "`cluster_id`: Expected `str`, got `int`"),
+        ("cluster_id: 123", "`cluster_id`: must be a letter followed by 2 to 254 letters"),
+        ("cluster_id: [123]", "`cluster_id`: Expected `str`, got `array`"),
         ("node_id: a_b", "`node_id`: must be a valid host name"),
         ("listen_address: 'a:1'", "`listen_address`: must be a host name or IP"),
-        ("peer_seeds: [1]", "`peer_seeds`: Expected `str`, got `int` - at `$[0]`"),
+        ("peer_seeds: [[1]]", "`peer_seeds`: Expected `str`, got `array` - at `$[0]`"),
         ("peer_seeds: [a, 'a/b']", "`peer_seeds`: item 2 must be `host`, `host:port` or `[v6]"),
         ("rest: {listen_port: '1'}", "`rest.listen_port`: Expected `int`, got `str`"),
         ("rest: {listen_port: 65536}", "`rest.listen_port`: Expected `int` <= 65535"),
@@ -57,7 +58,7 @@ def test_unsupported_version_is_rejected(problems: Problems, line: str) -> None:
         ("grpc: {max_message_size: 20 XB}", "`grpc.max_message_size`: must be a size"),
         ("grpc: {max_connection_age_grace: 1s}", "requires `grpc.max_connection_age` to be set"),
         ("grpc: {max_connection_age: 10}", "`grpc.max_connection_age`: must be a duration"),
-        ("proxy: {max_lag: 5}", "`proxy.max_lag`: must be a duration with a unit, such as `5s`"),
+        ("proxy: {max_lag: 5}", "`proxy.max_lag`: must be a duration with a unit, such as `10s`"),
         ("grpc: {keep_alive: {interval: 0s}}", "must be greater than zero"),
         ("grpc: {tls: {key_path: /k}}", "`grpc.tls.cert_path` must be the path of a PEM file"),
         ("rest: {tls: {cert_path: /a, key_path: /b, verify_client_cert: true}}", "`rest.tls.ca_"),
@@ -100,6 +101,13 @@ def test_unsupported_version_is_rejected(problems: Problems, line: str) -> None:
 def test_invalid_setting_is_rejected(problems: Problems, setting: str, expected: str) -> None:
     (problem,) = problems(setting)
     assert expected in problem
+
+
+def test_toml_duration_needs_a_unit(problems: Problems) -> None:
+    text = "version = 0.8\nmetastore_uri = 'pg://h/d'\nproxy.max_lag = 5"
+    assert problems(text, bare=True, name="node.toml") == (
+        "`proxy.max_lag`: must be a duration with a unit, such as `5s`",
+    )
 
 
 TLS = "grpc: {tls: {cert_path: /a, key_path: /b}}"
