@@ -86,6 +86,13 @@ class ConfigKey(Struct, frozen=True):
         return self.syntax.render(value)
 
 
+def canonical_path(path: str) -> str:
+    """Replace the alternative spellings in a key's path."""
+    for alias, canonical in ALIASES.items():
+        path = path.replace(alias, canonical)
+    return path
+
+
 def section_keys(section: type[Struct], prefix: str = "") -> Iterator[ConfigKey]:
     """Yield the direct children of a section, with `prefix` prepended to their paths."""
     for field in _cached_fields(section):

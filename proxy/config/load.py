@@ -22,7 +22,13 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from proxy.config.files import read_document
-from proxy.config.keys import ALIASES, ConfigKey, leaf_keys, section_keys
+from proxy.config.ignored import (
+    IGNORED_KEYS,
+    find_ignored_section,
+    find_misplaced_keys,
+    suggest_place,
+)
+from proxy.config.keys import ConfigKey, canonical_path, leaf_keys, section_keys
 from proxy.config.model import (
     DATABASE_URI_KEYS,
     WILDCARD_ADDRESSES,
@@ -36,26 +42,6 @@ from proxy.config.values import HOST_NAME_PATTERN, NONE, ConfigError, render_dur
 from proxy.config.yaml_parser import Unquoted
 from proxy.roles import DEFAULT_SERVICES, SERVICE_NAMES, Role
 
-# Quickwit keys and sections that are accepted but have no effect here. Never add one that restricts
-# access, because its user would believe that the node is protected.
-_IGNORED_KEYS: Final = (
-    "compactor",
-    "default_index_root_uri",
-    "docs_clustering",
-    "enable_standalone_compactors",
-    "extra_cluster_ids",
-    "indexer",
-    "ingest_api",
-    "jaeger",
-    "metastore.file",
-    "rest.cors_allow_origins",
-    "rest.extra_headers",
-    "rest.max_connection_age",
-    "rest.max_connection_age_grace",
-    "searcher",
-    "storage",
-    "version",
-)
 _ROLES_HINT: Final = (
     "run this node with `--service metastore`, `metastore_read_replica` or `metastore_router`"
 )
@@ -115,10 +101,7 @@ def load_config(
     environ = _normalize_environment(environ)
     document = {} if path is None else read_document(path, environ)
     reader = _SettingsReader(document, environ)
-    version = document.get("version")
-    if isinstance(version, Unquoted):
-        version = version.value
-    if path is not None and str(version) not in ("0.8", "0.7"):
+    if path is not None and not _is_supported_version(document.get("version")):
         reader.errors["version"] = 'the file must set `version: "0.8"` (or 0.7)'
     settings = reader.read_section(NodeConfig)
     reader.check_unknown_keys()
@@ -179,9 +162,7 @@ class _SettingsReader:
         self._named_sections: set[str] = set()
         self._unread: dict[str, object] = {}
         for spelling, value in flatten(document):
-            path = spelling
-            for alias, canonical in ALIASES.items():
-                path = path.replace(alias, canonical)
+            path = canonical_path(spelling)
             if path in self._unread:
                 self.errors[path] = f"`{path}` is set twice, also as `{spelling}`: remove one"
             self._unread[path] = value
@@ -253,17 +234,19 @@ class _SettingsReader:
 
     def check_unknown_keys(self) -> None:
         """Record an error for each key in the file that `read_section` did not consume."""
-        valid_paths = {*_IGNORED_KEYS, *self._named_sections, *(key.path for key in self._keys)}
+        valid_paths = {*IGNORED_KEYS, *self._named_sections, *(key.path for key in self._keys)}
         for path, value in self._unread.items():
             is_section = any(valid.startswith(f"{path}.") for valid in valid_paths)
-            is_ignored = any(f"{path}.".startswith(f"{ignored}.") for ignored in _IGNORED_KEYS)
             if is_section:
                 if value not in ({}, None, ""):
                     self.errors[path] = f"`{path}` must be a mapping"
-            elif not is_ignored:
+            elif section := find_ignored_section(path):
+                self.errors.update(find_misplaced_keys(section, path, value))
+            else:
                 # A misspelled section is one error, however many keys it has.
                 name, siblings = _find_unknown_part(path, valid_paths)
-                self.errors[name] = f"unknown key `{path}`: {suggest(name, siblings)}"
+                place = suggest_place(path) if name == path else None
+                self.errors[name] = f"unknown key `{path}`: {place or suggest(name, siblings)}"
 
     def check_unknown_variables(self) -> None:
         """Reject unknown `QW_PROXY_*` variables, and warn about likely typos in other ones."""
@@ -304,6 +287,10 @@ class _SettingsReader:
             return role
         self.errors["enabled_services"] = f"`enabled_services` contains {problem}"
         return None
+
+
+def _is_supported_version(version: object) -> bool:
+    return str(version.value if isinstance(version, Unquoted) else version) in ("0.8", "0.7")
 
 
 def _parse_value(key: ConfigKey, raw: object, *, from_environment: bool) -> object:
