@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -27,10 +27,14 @@ def read_document(path: Path, environ: Mapping[str, str]) -> dict[str, object]:
         ConfigError: The file cannot be read or parsed.
     """
     try:
-        if path.suffix not in _PARSERS:
+        parse = _PARSERS.get(path.suffix.lower())
+        if parse is None:
             raise ConfigError("the file extension must be .yaml, .json or .toml")
         text = _expand_variables(path.read_text(encoding="utf-8-sig"), environ)
-        document = _PARSERS[path.suffix](text)
+        try:
+            document = parse(text)
+        except ValueError as error:
+            raise ConfigError(str(error), *_find_no_break_spaces(text)) from None
         if not isinstance(document, dict):
             raise ConfigError("the file must contain a mapping, such as `version: 0.8`")
     except ConfigError as error:
@@ -44,6 +48,13 @@ def read_document(path: Path, environ: Mapping[str, str]) -> dict[str, object]:
     except RecursionError:
         raise ConfigError("the file is nested too deeply", source=str(path)) from None
     return document
+
+
+def _find_no_break_spaces(text: str) -> Iterator[str]:
+    """Yield an invisible cause of syntax errors, which comes with text copied from a web page."""
+    for number, line in enumerate(text.split("\n"), 1):
+        if "\N{NO-BREAK SPACE}" in line.partition("#")[0]:
+            yield f"line {number} has a no-break space (U+00A0): replace it with a space"
 
 
 def _expand_variables(text: str, environ: Mapping[str, str]) -> str:

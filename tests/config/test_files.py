@@ -37,6 +37,7 @@ YAML_SCALARS = ["no", "10:30", Unquoted("0o17", 15), Unquoted("012", 12), Unquot
         ),
         ("c.json", '{"k":"x//y # z /* w */ \\" // v"}', 'x//y # z /* w */ " // v'),
         ("c.yml", "\ufeffk: a", "a"),
+        ("C.YAML", "k: a\u00a0b", "a\u00a0b"),
         ("c.toml", "[k]\na = 1", {"a": 1}),
         ("c.json", '// x\n{"j": 1, # y\n/*a\n*/ "k": "a"}', "a"),
         (
@@ -86,6 +87,8 @@ def test_unset_variables_are_reported_with_line_numbers(problems: Problems) -> N
         ("c.json", '{"a": 1,\n "a": 2}', "line 2: found duplicate key"),
         ("c.json", '{"a": 1,\n "b" 2}', "line 2: expected ',' or '}'"),
         ("c.toml", "a = \n", "Invalid value (at line 1, column 5)"),
+        ("c.yaml", "a: 1\nb:\u00a02\nc: 3", "line 2 has a no-break space"),
+        ("c.toml", "a =\u00a01", "line 1 has a no-break space"),
         ("c.ini", "a = 1", "the file extension must be"),
         ("none/c.yaml", None, "No such file or directory"),
     ],
