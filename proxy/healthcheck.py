@@ -17,7 +17,7 @@ from typing import Final
 from proxy.addresses import join_address
 from proxy.config import ConfigError, NodeConfig, config_path, load_config
 from proxy.escaping import escape_controls
-from proxy.tls import create_context
+from proxy.tls import PemFile, create_context, load_key_pair
 
 _TIMEOUT_SECONDS: Final = 3.0
 # The command line of the container's main process.
@@ -85,7 +85,8 @@ def _connect(address: str, config: NodeConfig) -> HTTPConnection:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     if tls.verify_client_cert:
-        context.load_cert_chain(tls.cert_path, tls.key_path)
+        certificate = PemFile("rest.tls.cert_path", tls.cert_path)
+        load_key_pair(context, certificate, PemFile("rest.tls.key_path", tls.key_path))
     return HTTPSConnection(address, timeout=_TIMEOUT_SECONDS, context=context)
 
 

@@ -14,6 +14,7 @@ from proxy.tls import TlsError
 
 _EXIT_FAILURE: Final = 1
 _EXIT_USAGE: Final = 2
+_LOGIN_REFUSED_SQLSTATE: Final = "28000"
 
 _HINTS: Final[dict[type[errors.MetastoreError], str]] = {
     errors.Connection: "check that the database is running and that its URI is correct",
@@ -68,6 +69,8 @@ def describe_failure(error: Exception) -> CommandFailure | None:
         parts = [error.message]
     if error.served_by:
         parts.append(describe_origin(error.served_by, error.route, error.lag))
-    if not error.may_have_committed:
+    # The message of a refused login already names its cause.
+    is_refusal = getattr(error.__cause__, "sqlstate", None) == _LOGIN_REFUSED_SQLSTATE
+    if not error.may_have_committed and not is_refusal:
         parts += [hint for error_type, hint in _HINTS.items() if isinstance(error, error_type)]
     return CommandFailure("; ".join(parts), _EXIT_FAILURE)

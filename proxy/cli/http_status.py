@@ -12,7 +12,7 @@ import msgspec
 from proxy.addresses import Target
 from proxy.config import NodeConfig
 from proxy.status.model import Status
-from proxy.tls import TlsFiles, TlsSettings, create_context
+from proxy.tls import PemFile, TlsSettings, create_context, load_key_pair, load_trusted
 
 TIMEOUT_SECONDS: Final = 5.0
 WRONG_NODE_HINT: Final = (
@@ -51,15 +51,11 @@ def decode_status(document: bytes | str) -> Status:
 
 def _client_context(tls: TlsSettings) -> ssl.SSLContext:
     context = create_context()
-    try:
-        if tls.ca_path:
-            context.load_verify_locations(tls.ca_path)
-        if tls.verify_client_cert:
-            context.load_cert_chain(tls.cert_path, tls.key_path)
-    except OSError:
-        # Errors from `ssl` do not name the file. This raises one that does.
-        TlsFiles(tls, "rest.tls").load()
-        raise
+    if tls.ca_path:
+        load_trusted(context, PemFile("rest.tls.ca_path", tls.ca_path))
+    if tls.verify_client_cert:
+        certificate = PemFile("rest.tls.cert_path", tls.cert_path)
+        load_key_pair(context, certificate, PemFile("rest.tls.key_path", tls.key_path))
     # Nodes are often reached through localhost, which their certificates do not cover.
     context.check_hostname = False
     if not tls.ca_path:

@@ -13,7 +13,7 @@ import os
 import re
 import ssl
 import stat
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -23,7 +23,7 @@ from urllib.parse import urlencode
 from proxy.config import PostgresUri
 from proxy.paths import is_file
 from proxy.postgres.errors import LoginRefusedError
-from proxy.tls import create_context
+from proxy.tls import PemFile, TlsError, create_context, load_key_pair, load_trusted
 
 DEFAULT_PORT: Final = 5432
 # The name that Quickwit uses. Read-only pools use another, so that writers can be recognized.
@@ -34,8 +34,11 @@ RANDOM_PAGE_COST: Final = "1.1"
 
 # asyncpg accepts these only in a DSN.
 _TLS_PARAMETERS: Final = ("sslcert", "sslcrl", "sslkey", "sslmode", "sslpassword", "sslrootcert")
-# host:port:database:user:password, where a backslash escapes the next character.
-_PASSWORD_FILE_ENTRY: Final = re.compile(":".join([r"((?:\\.|\\$|[^\\:])*)"] * 5))
+# host:port:database:user:password, where a backslash escapes the next character. No field can
+# contain NUL, or the replacement for a byte that is not UTF-8.
+_PASSWORD_FILE_ENTRY: Final = re.compile(
+    ":".join([r"((?:\\.|\\$|[^\\:\0\ufffd])*)"] * 5) + "(?::|$)"
+)
 
 # With only one thread, concurrent logins parse a new CA bundle only once.
 _FILE_READER: Final = ThreadPoolExecutor(1, thread_name_prefix="login-files")
@@ -86,9 +89,22 @@ async def load_connect_arguments(uri: PostgresUri) -> dict[str, Any]:
     """
     loop = asyncio.get_running_loop()
     try:
-        return await loop.run_in_executor(_FILE_READER, connect_arguments, uri)
-    except (FileNotFoundError, IsADirectoryError, PermissionError, ssl.SSLError) as error:
+        arguments = await loop.run_in_executor(_FILE_READER, _checked_connect_arguments, uri)
+    except (FileNotFoundError, IsADirectoryError, PermissionError, TlsError) as error:
         raise LoginRefusedError(str(error)) from error
+    # Without a password, asyncpg would read a password file again, by its own rules.
+    return {"password": ""} | arguments
+
+
+def _checked_connect_arguments(uri: PostgresUri) -> dict[str, Any]:
+    """Also check a client certificate that asyncpg will load, because its errors name no file."""
+    arguments = connect_arguments(uri)
+    tls = dict(uri.parameters)
+    default_mode = "disable" if _find_host(uri).startswith("/") else "prefer"
+    mode = tls.get("sslmode", os.getenv("PGSSLMODE", default_mode))
+    if "ssl" not in arguments and mode != "disable":
+        _load_client_certificate(create_context(), *_find_key_pair(tls), tls.get("sslpassword", ""))
+    return arguments
 
 
 def connect_arguments(uri: PostgresUri) -> dict[str, Any]:
@@ -98,8 +114,9 @@ def connect_arguments(uri: PostgresUri) -> dict[str, Any]:
     to the `PG*` variables.
 
     Raises:
-        LoginRefusedError: There is no user.
-        OSError: The password file, a certificate or a key is unusable.
+        LoginRefusedError: There is no user, or the password file is malformed.
+        OSError: The password file, a certificate or a key is inaccessible.
+        TlsError: A certificate or a key is invalid.
     """
     user = _find_user(uri)
     arguments: dict[str, Any] = {
@@ -153,10 +170,7 @@ def _find_verification(tls: Mapping[str, str]) -> _Verification | None:
         mode = "verify-ca"
     if mode not in ("verify-ca", "verify-full"):
         return None
-    certificate = _find_file(tls.get("sslcert"), "PGSSLCERT", ".postgresql/postgresql.crt")
-    key = None
-    if certificate is not None:
-        key = _find_file(tls.get("sslkey"), "PGSSLKEY", ".postgresql/postgresql.key")
+    certificate, key = _find_key_pair(tls)
     return _Verification(
         ca_file=ca_file,
         # Public CAs issue certificates to anyone, so `verify-ca` alone would prove nothing.
@@ -166,6 +180,21 @@ def _find_verification(tls: Mapping[str, str]) -> _Verification | None:
         key=key,
         key_password=tls.get("sslpassword", ""),
     )
+
+
+def _find_key_pair(tls: Mapping[str, str]) -> tuple[Path | None, Path | None]:
+    certificate = _find_file(tls.get("sslcert"), "PGSSLCERT", ".postgresql/postgresql.crt")
+    if certificate is None:
+        return None, None
+    return certificate, _find_file(tls.get("sslkey"), "PGSSLKEY", ".postgresql/postgresql.key")
+
+
+def _load_client_certificate(
+    context: ssl.SSLContext, certificate: Path | None, key: Path | None, password: str
+) -> None:
+    if certificate is not None:
+        file = PemFile("sslcert", certificate)
+        load_key_pair(context, file, file if key is None else PemFile("sslkey", key), password)
 
 
 def _cached_context(options: _Verification) -> ssl.SSLContext:
@@ -188,17 +217,15 @@ def _build_context(options: _Verification) -> ssl.SSLContext:
     context.set_alpn_protocols(["postgresql"])
     context.minimum_version = _tls_version("PGSSLMINPROTOCOLVERSION", context.minimum_version)
     context.maximum_version = _tls_version("PGSSLMAXPROTOCOLVERSION", context.maximum_version)
-    if options.certificate is not None:
-        # Without a password argument, OpenSSL would prompt for one on the terminal.
-        context.load_cert_chain(options.certificate, options.key, password=options.key_password)
+    _load_client_certificate(context, options.certificate, options.key, options.key_password)
     if options.ca_file is None:
         context.load_default_certs()
     else:
-        context.load_verify_locations(options.ca_file)
+        load_trusted(context, PemFile("sslrootcert", options.ca_file))
         # libpq requires a chain to end at a root certificate.
         context.verify_flags &= ~ssl.VERIFY_X509_PARTIAL_CHAIN
     if options.crl is not None:
-        context.load_verify_locations(options.crl)
+        load_trusted(context, PemFile("sslcrl", options.crl), "X509 CRL")
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
     return context
 
@@ -231,17 +258,30 @@ def _find_user(uri: PostgresUri) -> str:
         raise LoginRefusedError("the URI has no user, and PGUSER is not set") from None
 
 
+def _find_host(uri: PostgresUri) -> str:
+    """Return the first host, which is a directory if it stands for a Unix socket."""
+    return uri.hosts[0] or os.getenv("PGHOST", "").partition(",")[0] or "localhost"
+
+
 def _read_password_file(uri: PostgresUri, user: str) -> str | None:
     """Look up the password for the URI's first host. asyncpg's parser keeps escape characters."""
     path = _find_file(dict(uri.parameters).get("passfile"), "PGPASSFILE", ".pgpass")
     if path is None or not is_file(path):
         return None
-    host = uri.hosts[0] or os.getenv("PGHOST") or "localhost"
+    host = _find_host(uri)
     if host.startswith("/"):
         host = "localhost"
-    port = str(uri.ports[0] or os.getenv("PGPORT") or DEFAULT_PORT)
+    port = str(uri.ports[0] or os.getenv("PGPORT", "").partition(",")[0] or DEFAULT_PORT)
     database = uri.database or os.getenv("PGDATABASE") or user
-    password = find_password(path.read_text("utf-8", "replace"), (host, port, database, user))
+    contents = path.read_text("utf-8-sig", "replace")
+    password = find_password(contents, (host, port, database, user))
+    # As in libpq, a malformed line does not affect the others.
+    malformed = [number for number, entry in _parse_entries(contents) if entry is None]
+    if password is None and malformed:
+        raise LoginRefusedError(
+            f"line {malformed[0]} of password file {path} must be UTF-8 text in the format "
+            "`host:port:database:user:password`"
+        )
     if password is not None and path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise PermissionError(f"password file {path} has group or world access: use mode 0600")
     return password
@@ -253,15 +293,21 @@ def find_password(contents: str, target: Sequence[str]) -> str | None:
     Args:
         target: The host, port, database and user to match.
     """
-    for line in contents.split("\n"):
-        entry = _PASSWORD_FILE_ENTRY.match(line)
-        if entry is None or line.startswith("#"):
+    for _, entry in _parse_entries(contents):
+        if entry is None:
             continue
         *patterns, password = entry.groups()
         fields = zip(patterns, target, strict=True)
         if all(pattern == "*" or _unescape(pattern) == value for pattern, value in fields):
             return _unescape(password)
     return None
+
+
+def _parse_entries(contents: str) -> Iterator[tuple[int, re.Match[str] | None]]:
+    """Yield each entry of a password file with its line number. A malformed entry is None."""
+    for number, line in enumerate(map(str.lstrip, contents.split("\n")), 1):
+        if line and not line.startswith("#"):
+            yield number, _PASSWORD_FILE_ENTRY.match(line)
 
 
 def _unescape(field: str) -> str:

@@ -10,9 +10,11 @@ import asyncio
 import os
 import re
 import threading
+from codecs import BOM_UTF8
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from importlib import import_module
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
@@ -27,6 +29,7 @@ from proxy.redaction import redact
 from proxy.routing.backends import BackendRole
 from proxy.rpcs import SERVICE, Metadata, Rpc
 from proxy.telemetry.calls import CallRecord
+from proxy.tls import PemFile, TlsError, create_context, load_key_pair, load_trusted
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider as SdkTracerProvider
@@ -135,8 +138,10 @@ async def export_spans(config: NodeConfig, timeout: float = 3.0) -> AsyncIterato
 
     Raises:
         ConfigError: The optional OpenTelemetry SDK is not installed, or rejects its settings.
+        TlsError: A file that an `OTEL_*` variable names is invalid.
     """
     _check_credentials(config)
+    _check_tls_files(config)
     try:
         provider = _create_provider(config)
     except ImportError as error:
@@ -177,6 +182,31 @@ def _check_credentials(config: NodeConfig) -> None:
             "HTTP or HTTPS URL with the `http/protobuf` protocol: "
             "pass them in `OTEL_EXPORTER_OTLP_HEADERS` instead"
         )
+
+
+def _check_tls_files(config: NodeConfig) -> None:
+    """Reject TLS files with which every export would fail, for a reason that names no file."""
+    endpoint = os.environ.get(_variable_in_use("ENDPOINT"), "").strip().lower() or "http://"
+    is_insecure = os.environ.get(_variable_in_use("INSECURE"), "").lower() == "true"
+    if endpoint.startswith("http://") or (is_insecure and not endpoint.startswith("https://")):
+        return
+    ca, certificate, key = map(_find_tls_file, ("CERTIFICATE", "CLIENT_CERTIFICATE", "CLIENT_KEY"))
+    if ca is not None:
+        load_trusted(create_context(), ca)
+    if certificate is not None:
+        load_key_pair(create_context(), certificate, key or certificate)
+    if config.tracing.protocol != "grpc":
+        return
+    for file in filter(None, (ca, certificate, key)):
+        if BOM_UTF8 + b"-----" in Path(file.path).read_bytes():
+            raise TlsError(f"{file} has a byte order mark, which gRPC cannot read: remove it")
+
+
+def _find_tls_file(setting: str) -> PemFile | None:
+    variable = _variable_in_use(setting)
+    path = os.environ.get(variable)
+    # The HTTP exporter also accepts a directory of CAs.
+    return PemFile(variable, path) if path and not os.path.isdir(path) else None
 
 
 def _variable_in_use(setting: str) -> str:

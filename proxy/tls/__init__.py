@@ -1,19 +1,22 @@
 """TLS for the gRPC and HTTP ports: loading and reloading the files, and checking certificates."""
 
 from proxy.tls.files import (
-    TlsError,
     TlsFiles,
     TlsServer,
     TlsSettings,
     certificate_identities,
     create_context,
 )
+from proxy.tls.pem import PemFile, TlsError, load_key_pair, load_trusted
 
 __all__ = [
+    "PemFile",
     "TlsError",
     "TlsFiles",
     "TlsServer",
     "TlsSettings",
     "certificate_identities",
     "create_context",
+    "load_key_pair",
+    "load_trusted",
 ]

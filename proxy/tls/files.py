@@ -17,10 +17,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import lru_cache
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
+
+from proxy.tls.pem import PemFile, TlsError, load_key_pair, load_trusted
 
 if TYPE_CHECKING:
     import grpc
@@ -30,10 +31,6 @@ log = logging.getLogger(__name__)
 # The thresholds of the MetastoreProxyCertificateExpiring warning. The smaller one applies.
 _RENEWAL_MARGIN_SECONDS: Final = 14 * 86400
 _RENEWAL_MARGIN_RATIO: Final = 0.2
-
-
-class TlsError(ValueError):
-    """A TLS file is missing or invalid. The message includes the config key and the path."""
 
 
 class TlsSettings(Struct, frozen=True):
@@ -169,7 +166,7 @@ class TlsFiles:
             validity = await asyncio.to_thread(_read_validity, material)
             if validity is not None and not _is_current(validity):
                 raise TlsError(
-                    f"the certificate in {self._describe('cert_path')} is not currently valid: "
+                    f"the certificate in {self._file('cert_path')} is not currently valid: "
                     f"{validity.describe()}"
                 )
             await asyncio.to_thread(self._check_server, material, validity)
@@ -272,7 +269,7 @@ class TlsFiles:
             return
         from proxy.tls import certificates  # noqa: PLC0415
 
-        cert = self._describe("cert_path")
+        cert = self._file("cert_path")
         # With mTLS, nodes and their command-line tools present the gRPC certificate as clients.
         is_mutual = self.server is TlsServer.GRPC and self.settings.verify_client_cert
         if usage := certificates.missing_usage(material.chain, is_client=is_mutual):
@@ -294,6 +291,9 @@ class TlsFiles:
         material = self._read()
         while True:
             context = self._server_context() if self.settings.cert_path else None
+            if context is None and self.settings.ca_path:
+                # gRPC would only fail to connect.
+                load_trusted(create_context(), self._file("ca_path"))
             # OpenSSL reads the files itself, so retry if they changed in the meantime.
             if (reread := self._read()) == material:
                 return _with_renewed_roots(material), context
@@ -306,43 +306,21 @@ class TlsFiles:
             roots=self._read_pem("ca_path", "CERTIFICATE"),
         )
 
-    def _describe(self, key: str) -> str:
-        return f"`{self.section}.{key}` ({getattr(self.settings, key)})"
+    def _file(self, key: str) -> PemFile:
+        return PemFile(f"{self.section}.{key}", getattr(self.settings, key))
 
     def _read_pem(self, key: str, pem_label: str) -> bytes:
-        path = getattr(self.settings, key)
-        try:
-            content = Path(path).read_bytes() if path else b""
-        except OSError as error:
-            raise TlsError(f"cannot read {self._describe(key)}: {error.strerror}") from None
-        if path and f"{pem_label}-----".encode() not in content:
-            raise TlsError(
-                f"{self._describe(key)} is not a PEM file containing a {pem_label.lower()}"
-            )
-        return content
+        file = self._file(key)
+        return file.read(pem_label) if file.path else b""
 
     def _server_context(self) -> ssl.SSLContext:
         context = create_context(is_server=True)
         # This disables session resumption for TLS 1.3. Python cannot do so for TLS 1.2.
         context.num_tickets = 0
         settings = self.settings
-        key = self._describe("key_path")
-        cert = self._describe("cert_path")
-
-        def reject_passphrase() -> str:
-            raise TlsError(f"the private key in {key} is encrypted: store it without a passphrase")
-
-        try:
-            context.load_cert_chain(settings.cert_path, settings.key_path, reject_passphrase)
-            if settings.ca_path:
-                context.load_verify_locations(settings.ca_path)
-        except OSError as error:
-            reason = getattr(error, "reason", error.strerror)
-            if reason == "KEY_VALUES_MISMATCH":
-                raise TlsError(
-                    f"the private key in {key} does not match the certificate in {cert}"
-                ) from None
-            raise TlsError(f"cannot load the `{self.section}` files: {reason}") from None
+        load_key_pair(context, self._file("cert_path"), self._file("key_path"))
+        if settings.ca_path:
+            load_trusted(context, self._file("ca_path"))
         if settings.verify_client_cert:
             context.verify_mode = ssl.CERT_REQUIRED
         return context

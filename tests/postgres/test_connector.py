@@ -11,6 +11,7 @@ import asyncpg
 import pytest
 
 from proxy import errors
+from proxy.cli.errors import describe_failure
 from proxy.postgres import QueryRunner, connector, migrations
 from proxy.postgres.connection import TrackedConnection
 from tests.postgres.support import Network, database_at, opened
@@ -49,6 +50,73 @@ async def test_password_file_is_unescaped_and_reread_for_each_connection(
     password_file.chmod(0o644)
     with pytest.raises(errors.Connection, match="use mode 0600"):
         await database.connector.check_login()
+
+
+@pytest.fixture(params=["passfile", "PGPASSFILE", "HOME"])
+def password_file(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, str]:
+    """A password file, and the query string of a URI that uses it."""
+    monkeypatch.delenv("PGPASSWORD", raising=False)
+    monkeypatch.delenv("PGPASSFILE", raising=False)
+    path = tmp_path / ".pgpass"
+    path.touch(mode=0o600)
+    if request.param == "passfile":
+        return path, f"?passfile={path}"
+    monkeypatch.setenv(request.param, str(tmp_path if request.param == "HOME" else path))
+    return path, ""
+
+
+@pytest.mark.parametrize(
+    "contents",
+    [
+        b"hunter2",
+        b"host:5432:user:hunter2\n",
+        "*:*:*:*:hunter2\r\n".encode("utf-16"),
+        "*:*:*:*:hunter2".encode("utf-16-le"),
+        "*:*:*:*:hunter2\xe9\n".encode("cp1252"),
+    ],
+)
+async def test_malformed_password_file_is_named_but_not_quoted(
+    password_file: tuple[Path, str], contents: bytes
+) -> None:
+    path, query = password_file
+    path.write_bytes(contents)
+    with pytest.raises(errors.Connection) as caught:
+        await database_at(f"postgresql://u@127.0.0.1:1/d{query}").connector.check_login()
+    message = describe_failure(caught.value).message
+    assert message.endswith(
+        f"line 1 of password file {path} must be UTF-8 text in the format "
+        "`host:port:database:user:password`"
+    )
+    assert "hunter2" not in message
+
+
+async def test_password_file_as_editors_save_it(
+    migrated_database: ScratchDatabase, readonly_user: Credentials, password_file: tuple[Path, str]
+) -> None:
+    path, query = password_file
+    uri, _ = migrated_database.uris_for(replace(readonly_user, password=""))
+    entry = f"127.0.0.1:*:*:*:{readonly_user.password}".encode()
+    for template in (b"\xef\xbb\xbf%s\r\n", b"# Z\xfcrich\nmalformed\n%s", b"  %s\n"):
+        path.write_bytes(template % entry)
+        await database_at(uri + query).connector.check_login()
+    path.write_text("# Comment\n \nother:*:*:*:password\n")
+    with pytest.raises(errors.Connection, match="password authentication failed"):
+        await database_at(uri + query).connector.check_login()
+
+
+async def test_password_file_in_the_uri_replaces_the_default(
+    migrated_database: ScratchDatabase,
+    readonly_user: Credentials,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    other = tmp_path / "other"
+    other.touch(mode=0o600)
+    other.write_text("malformed")
+    monkeypatch.setenv("PGPASSFILE", str(other))
+    uri, _ = migrated_database.uris_for(replace(readonly_user, password=""))
+    with pytest.raises(errors.Connection, match="password authentication failed"):
+        await database_at(f"{uri}?passfile={tmp_path / 'missing'}").connector.check_login()
 
 
 @pytest.mark.parametrize(
