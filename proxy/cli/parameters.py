@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 _MAX_TIMEOUT_SECONDS: Final = 86_400
 _YEAR_SECONDS: Final = 365 * 86_400
+# The years 1973 to 2286. A smaller number is more likely a duration or a year.
+_PLAUSIBLE_UNIX_SECONDS: Final = range(10**8, 10**10)
 # Unix milliseconds, microseconds and nanoseconds.
 _TICKS_PER_SECOND_BY_DIGITS: Final = {13: 10**3, 16: 10**6, 19: 10**9}
 # YYYYMMDD, optionally followed by HHMM or HHMMSS.
@@ -77,14 +79,12 @@ def parse_time(text: str) -> datetime:
 
 def _parse_digits(text: str) -> datetime:
     """Parse a date without separators, or a Unix timestamp. Raises `ValueError` if in doubt."""
-    from proxy.client.arguments import is_unix_seconds
-
     if _COMPACT_DATE.fullmatch(text):
         return _parse_iso(f"{text[:8]}T{text[8:] or '00'}")
     seconds = int(text) / _TICKS_PER_SECOND_BY_DIGITS.get(len(text), 1)
     # As Unix seconds, 2026123123 is in 2034.
     is_ambiguous = _DATE_AND_HOUR.match(text) and seconds > time.time() + _YEAR_SECONDS
-    if is_ambiguous or not is_unix_seconds(seconds):
+    if is_ambiguous or (seconds != 0 and int(seconds) not in _PLAUSIBLE_UNIX_SECONDS):
         raise ValueError(text)
     return datetime.fromtimestamp(seconds, UTC)
 

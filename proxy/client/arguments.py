@@ -25,9 +25,8 @@ IndexLike: TypeAlias = str | Index
 
 _UNBOUNDED_RANGE: Final = {"start": "Unbounded", "end": "Unbounded"}
 _MAX_INTEGER: Final = 2**63 - 1
-# The numbers with 9 or 10 digits, which are the years 1973 to 2286.
-_MIN_UNIX_SECONDS: Final = 10**8
-_MAX_UNIX_SECONDS: Final = 10**10 - 1
+# Unix milliseconds, microseconds and nanoseconds. A larger number stands for an open end.
+_SUBSECOND_TIMESTAMPS: Final = range(10**12, 2**62)
 # PostgreSQL cannot store a NUL, and UTF-8 cannot encode a surrogate.
 _UNSENDABLE_CHARACTER: Final = re.compile(r"[\x00\ud800-\udfff]")
 # Quickwit rejects an empty list of patterns, so an empty selection uses these.
@@ -114,14 +113,6 @@ def unsigned(name: str, value: object) -> int:
     return value
 
 
-def is_unix_seconds(number: float) -> bool:
-    """Whether a number is plausible as Unix seconds.
-
-    Any other is more likely a duration, a date such as 20261231, or milliseconds.
-    """
-    return number == 0 or _MIN_UNIX_SECONDS <= number <= _MAX_UNIX_SECONDS
-
-
 def split_query(
     states: OneOrMore | None = None,
     time_range: Sequence[Timestamp | None] = (None, None),
@@ -197,16 +188,17 @@ def _time_bounds(time_range: Sequence[Timestamp | None]) -> dict[str, object]:
             "end": "Unbounded" if end is None else {"Excluded": math.ceil(_seconds(end))},
         }
     except (TypeError, ValueError):
-        expected = "a (start, end) pair of datetimes, Unix seconds with 9 or 10 digits, or None"
+        expected = "a (start, end) pair of Unix seconds, datetimes or None"
         raise _invalid("time_range", expected, time_range) from None
 
 
 def _seconds(timestamp: Timestamp) -> float:
-    if isinstance(timestamp, datetime):
-        return timestamp.timestamp()
-    if not is_unix_seconds(timestamp):
-        raise ValueError("the timestamp is implausible")
-    return timestamp
+    seconds = timestamp.timestamp() if isinstance(timestamp, datetime) else timestamp
+    if abs(seconds) > _MAX_INTEGER:
+        raise ValueError("the timestamp is out of range")
+    if int(seconds) in _SUBSECOND_TIMESTAMPS:
+        raise _invalid("time_range", "in Unix seconds, not in a smaller unit", timestamp)
+    return seconds
 
 
 def _invalid(name: str, expected: str, value: object) -> InvalidArgument:

@@ -259,8 +259,7 @@ class MetastoreClient:
             states: One or more of `Staged`, `Published` and `MarkedForDeletion`, or None for all
                 states. After a merge, several splits in different states hold the same documents.
             time_range: Match splits that overlap `[start, end)`, given as Unix seconds, datetimes
-                or None for an open end. Splits without timestamps always match. A number must be
-                0 or have 9 or 10 digits, so use a datetime for a time before March 1973.
+                or None for an open end. Splits without timestamps always match.
             tags: One or more tags, such as `tenant:7`, all of which must be present.
             node_id: Match splits created by this indexer.
             limit: Return at most this many splits. Leaving the loop early still transfers them all.

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from datetime import UTC, datetime, timedelta
+import sys
+from datetime import timedelta
 from typing import Any
 
 import grpc
@@ -29,12 +30,10 @@ from tests.client.conftest import Nodes
         ("list_splits", [], {"time_range": timedelta(hours=1)}, "`time_range`"),
         ("list_splits", [], {"time_range": (0, math.inf)}, "`time_range`"),
         ("list_splits", [], {"time_range": (math.nan, None)}, "`time_range`"),
-        ("list_splits", [], {"time_range": (2, 1)}, "`time_range`"),
-        ("list_splits", [], {"time_range": (2e9, 1e9)}, "start is not after its end"),
-        ("list_splits", [], {"time_range": (20261007, None)}, "Unix seconds with 9 or 10 digits"),
-        ("list_splits", [], {"time_range": (None, 1791346099000)}, "9 or 10 digits"),
-        ("list_splits", [], {"time_range": (3600, None)}, "9 or 10 digits"),
-        ("list_splits", [], {"time_range": (-3600, None)}, "9 or 10 digits"),
+        ("list_splits", [], {"time_range": (2, 1)}, "start is not after its end"),
+        ("list_splits", [], {"time_range": (None, 1791346099000)}, "must be in Unix seconds"),
+        ("list_splits", [], {"time_range": (1791346099e6, None)}, "must be in Unix seconds"),
+        ("list_splits", [], {"time_range": (1791346099 * 10**9, None)}, "must be in Unix seconds"),
         ("list_splits", [], {"states": []}, "`states` is empty"),
         ("list_splits", [], {"states": ()}, "`states` is empty"),
         ("list_splits", [], {"tags": set()}, "`tags` is empty"),
@@ -70,15 +69,10 @@ async def test_invalid_argument_is_rejected_before_sending(
 
 
 @pytest.mark.parametrize(
-    ("time_range", "start", "end"),
-    [
-        ((0, 9_999_999_999), 0, 9_999_999_999),
-        ((100_000_000, 1_791_346_099.5), 100_000_000, 1_791_346_100),
-        ((datetime(1969, 12, 31, tzinfo=UTC), datetime(1970, 1, 2, tzinfo=UTC)), -86_400, 86_400),
-    ],
+    ("start", "end"), [(-86_400, 3600), (0, sys.maxsize), (1_791_346_099, 253_402_300_799)]
 )
-def test_plausible_seconds_and_any_datetime_are_accepted(time_range, start, end):
-    bounds = split_query(time_range=time_range)["time_range"]
+def test_early_times_and_distant_ends_are_unix_seconds(start, end):
+    bounds = split_query(time_range=(start, end))["time_range"]
     assert bounds == {"start": {"Included": start}, "end": {"Excluded": end}}
 
 
