@@ -1,8 +1,8 @@
 """A node's Prometheus metrics. `series.json` defines their names, labels and help texts.
 
 Requests are counted here as they happen, while `proxy.status.gauges` reads the node's state at
-scrape time. The `quickwit_*` metrics have the same names, types, labels and buckets as on
-Quickwit's metastore nodes, so existing dashboards keep working.
+scrape time. The `quickwit_*` metrics follow those of Quickwit's metastore nodes, so existing
+dashboards keep working.
 
 All labels have low cardinality. A backend's series are removed when it leaves the cluster.
 """
