@@ -6,6 +6,8 @@
 #   - All nodes of a cluster, whatever their role, are in one job, and in only one. The job may have other
 #     targets. Alerts are aggregated by `namespace` and `job`, so separate clusters must differ in one.
 #   - `instance` identifies the node. Prefer a name such as `replica-1:7280` to an IP address.
+#   - Quickwit's searchers and metastore nodes are scraped too, in a job of their own for each cluster or in the
+#     one above. Otherwise, the two `Quickwit*` alerts never fire.
 
 global:
   scrape_interval: 5s
@@ -33,6 +35,14 @@ scrape_configs:
           - replica-1:7280
           - replica-2:7280
           - router:7280
+
+  # In Compose, these targets are down without `--profile quickwit`, which raises no alert.
+  - job_name: quickwit
+    static_configs:
+      - targets:
+          - quickwit-searcher:7280
+          - quickwit-indexer:7280
+          - quickwit-control-plane:7280
 
   - job_name: prometheus
     static_configs:

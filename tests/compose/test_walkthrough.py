@@ -62,6 +62,13 @@ async def test_prometheus_scrapes_every_node(stack: Stack) -> None:
     await wait_for_output(stack, query, ',"4"]')
 
 
+async def test_prometheus_scrapes_the_searcher(stack: Stack) -> None:
+    query = (
+        "curl -sS 'localhost:9090/api/v1/query?query=quickwit_search_root_search_requests_total'"
+    )
+    await wait_for_output(stack, query, "quickwit-searcher:7280")
+
+
 async def test_search_without_databases(stack: Stack) -> None:
     assert "hello world" in stack.follow("compose.md", "compose stop")
     # Searches must also outlast the nodes' noticing the outage.

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from ruamel.yaml import YAML
 
 from proxy.config import load_config
 from tests.deploy.containers import DOCKER_DIRECTORY, ROOT, instructions
@@ -47,6 +48,19 @@ def test_node_config_is_valid(name: str) -> None:
     )
     assert config.warnings == ()
     assert set(config.peer_seeds) <= services().keys()
+
+
+def test_prometheus_scrapes_every_node_including_quickwits() -> None:
+    config = YAML(typ="safe").load(ROOT / "config" / "prometheus" / "prometheus.yml")
+    targets = [
+        target
+        for job in config["scrape_configs"]
+        for group in job["static_configs"]
+        for target in group["targets"]
+    ]
+    nodes = [name for name, service in services().items() if "run" in (service["command"] or ())]
+    assert "quickwit-searcher" in nodes
+    assert sorted(targets) == sorted(["localhost:9090", *(f"{name}:7280" for name in nodes)])
 
 
 def test_host_file_permissions_do_not_matter() -> None:

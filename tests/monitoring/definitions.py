@@ -9,7 +9,6 @@ from string import Template
 
 from ruamel.yaml import YAML
 
-from tests.docs.pages import blocks
 from tests.support.programs import find_program
 
 CONFIG_DIRECTORY = Path(__file__).parents[2] / "config"
@@ -35,13 +34,6 @@ PANEL_TARGETS = [
     for panel in dashboard["panels"]
     for target in panel.get("targets", ())
 ]
-
-
-def runbook_rules() -> str:
-    """Return the rule file that the runbook suggests for Quickwit's own metastore."""
-    page = PROMETHEUS_DIRECTORY / "RUNBOOK.md"
-    (block,) = (block for block in blocks(page) if block.language == "yaml")
-    return block.text
 
 
 def expand_variables(expression: str) -> str:

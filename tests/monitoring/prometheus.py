@@ -58,13 +58,11 @@ class PrometheusServer(ChildProcess):
         *,
         speedup: int = SPEEDUP,
         quickwit_nodes: Sequence[QuickwitProcess] = (),
-        extra_rules: str = "",
     ) -> None:
         super().__init__("prometheus", directory)
         self._directory = directory
         self._nodes = nodes
         self._quickwit_nodes = quickwit_nodes
-        self._extra_rules = extra_rules
         self._speedup = speedup
         self._address = f"{HOST}:{free_port()}"
 
@@ -134,9 +132,9 @@ class PrometheusServer(ChildProcess):
         assert "Evaluating rule failed" not in log, log
         assert "Expanding alert template failed" not in log, log
 
-    async def wait_for(self, expression: str) -> None:
+    async def wait_for(self, expression: str, timeout: float = 90) -> None:
         """Wait until a query has a result."""
-        await until(lambda: self.query(expression), lambda: expression, timeout=90)
+        await until(lambda: self.query(expression), lambda: expression, timeout=timeout)
 
     async def _has_scraped_all_nodes(self) -> bool:
         try:
@@ -147,7 +145,6 @@ class PrometheusServer(ChildProcess):
 
     def _write_config(self) -> Path:
         rule_files = {path.name: path.read_text() for path in RULE_FILES}
-        rule_files["extra.yml"] = self._extra_rules
         for name, rules in rule_files.items():
             (self._directory / name).write_text(speed_up(rules, self._speedup))
         quickwit_targets = [node.rest_url.removeprefix("http://") for node in self._quickwit_nodes]

@@ -149,12 +149,26 @@ def test_unknown_lag_is_not_formatted_as_a_duration() -> None:
             assert mappings["range"]["result"]["text"] == "Unknown", title
 
 
-def test_saved_cache_turns_a_tile_red(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("series", "samples"),
+    [
+        pytest.param(
+            f"metastore_proxy_cache_saved_files{{{REPLICA}}}", "0x4 1x5", id="saved cache"
+        ),
+        pytest.param(
+            f'{LISTS}, job="b", kind="client", metastore_kind="read_replica", status="error"}}',
+            "0x1 1+1x8",
+            id="failing searcher",
+        ),
+    ],
+)
+def test_page_turns_a_tile_red(tmp_path: Path, series: str, samples: str) -> None:
     (query,) = queries("Critical alerts")
-    saved_files = f"metastore_proxy_cache_saved_files{{{REPLICA}}}"
+    # The variable offers only the jobs of metastore-proxy's nodes.
+    query = query.replace('job=~".+"', 'job=~"a"')
     scenario = {
         "interval": "1m",
-        "input_series": [{"series": saved_files, "values": "0x4 1x5"}],
+        "input_series": [{"series": series, "values": samples}],
         "promql_expr_test": [
             {"expr": query, "eval_time": time, "exp_samples": [{"labels": "{}", "value": value}]}
             for time, value in {"3m": 0, "8m": 1}.items()

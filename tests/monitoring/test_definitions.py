@@ -20,7 +20,6 @@ from tests.monitoring.definitions import (
     RUNBOOK,
     expand_variables,
     run_promtool,
-    runbook_rules,
 )
 
 SELECTOR = re.compile(r"\b([a-zA-Z_][\w:]*)(?![\w:])(?!\s*\()(?:\{([^}]*)\})?")
@@ -40,7 +39,7 @@ KEYWORDS = {
     "offset",
 }
 # Labels that Prometheus adds to scraped series and to ALERTS.
-TARGET_LABELS = {"job", "instance", "namespace", "app_kubernetes_io_name"}
+TARGET_LABELS = {"job", "instance", "namespace", "app_kubernetes_io_name", "exported_kind"}
 # Added to the series of each database when `proxy.databases` is set.
 TARGET_LABELS |= {"database"}
 ALERT_LABELS = {"alertname", "alertstate", "severity"}
@@ -53,6 +52,8 @@ def known_labels() -> dict[str, set[str]]:
     for name in ("cpu_seconds_total", "resident_memory_bytes", "open_fds", "max_fds"):
         known[f"process_{name}"] = set()
     known["process_start_time_seconds"] = set()
+    # Exported by Quickwit's searchers.
+    known["quickwit_search_root_search_requests_total"] = {"status"}
     for name, series in SERIES.items():
         known[name] = set(series.labels)
         if series.type == "histogram":
@@ -182,7 +183,7 @@ def test_promtool_parses_every_panel(tmp_path: Path) -> None:
         pytest.param("1x5 60 120x24", "0+1x5 5 5+1x24", False, id="switchover"),
     ],
 )
-def test_runbook_rule_at_the_scrape_interval_of_quickwits_chart(
+def test_write_alert_at_the_scrape_interval_of_quickwits_chart(
     tmp_path: Path, errors: str, publishes: str, *, is_paged: bool
 ) -> None:
     calls = 'quickwit_grpc_requests_total{kind="server", metastore_kind="primary"'
@@ -196,7 +197,6 @@ def test_runbook_rule_at_the_scrape_interval_of_quickwits_chart(
         ],
         "promql_expr_test": [{"expr": has_paged, "eval_time": "25m", "exp_samples": expected}],
     }
-    (tmp_path / "rules.yml").write_text(runbook_rules())
     path = tmp_path / "scenario.yml"
-    path.write_text(json.dumps({"rule_files": ["rules.yml"], "tests": [scenario]}))
+    path.write_text(json.dumps({"rule_files": list(map(str, RULE_FILES)), "tests": [scenario]}))
     run_promtool("test", "rules", str(path))

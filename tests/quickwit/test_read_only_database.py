@@ -1,4 +1,4 @@
-"""The status and the runbook's rule, when Quickwit's own metastore has a read-only database."""
+"""The status and the alert, when Quickwit's own metastore has a read-only database."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import time
 from pathlib import Path
 from typing import Final
 
-from tests.monitoring.definitions import runbook_rules
 from tests.monitoring.prometheus import PAGE, PrometheusServer
 from tests.quickwit.conftest import QuickwitLauncher, Reporter
 from tests.quickwit.workload import Workload
@@ -23,7 +22,7 @@ async def set_read_only(cluster: Cluster, value: str) -> None:
     await cluster.pair.primary.execute("SELECT pg_reload_conf()")
 
 
-async def test_runbook_rule_pages_for_as_long_as_the_database_is_read_only(
+async def test_alert_pages_for_as_long_as_the_database_is_read_only(
     cluster: Cluster, quickwit: QuickwitLauncher, report: Reporter, tmp_path: Path
 ) -> None:
     replica = cluster.add_replica()
@@ -37,7 +36,6 @@ async def test_runbook_rule_pages_for_as_long_as_the_database_is_read_only(
         cluster.nodes,
         speedup=SPEEDUP,
         quickwit_nodes=[metastore, indexer, searcher],
-        extra_rules=runbook_rules(),
     )
 
     async with prometheus, Workload(indexer, searcher, report).running() as workload:

@@ -245,7 +245,8 @@ monitoring:
   # Add `prometheus.io/*` annotations to the nodes' pods. Ignored with `podMonitor`, because nodes that
   # are scraped twice raise every alert twice.
   scrapeAnnotations: true
-  # A PodMonitor and a PrometheusRule, for the Prometheus Operator.
+  # A PodMonitor and a PrometheusRule, for the Prometheus Operator. Two of the alerts need Quickwit's
+  # pods to be scraped too. See "Monitoring" in docs/kubernetes-options.md.
   podMonitor: false
   rules: false
   # URL of config/prometheus/RUNBOOK.md or your copy of it. Each alert links to its own section.

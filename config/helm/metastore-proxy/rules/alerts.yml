@@ -1,5 +1,6 @@
 # Alerts fire once per cluster (`namespace` and `job`), and stay quiet when another alert explains them.
 # With `proxy.databases`, those about a database or its cache fire once per `database`.
+# The two `Quickwit*` alerts use Quickwit's own metrics, so they have the labels of Quickwit's targets.
 # `critical` means that users are affected and should page. `warning` can wait until working hours.
 #
 # A resolved page must mean that the incident is over. `keep_firing_for` (Prometheus 2.42 or newer) covers a
@@ -129,6 +130,51 @@ groups:
           summary: "A TLS certificate expires in {{ $value | humanizeDuration }}"
           description: Renew the certificate, or its CA if that expires first. If it is already renewed, check the logs for a failed reload.
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycertificateexpiring
+
+      # Fires once per searcher. Without `use_metastore_read_replica`, as in a search-only cluster, a searcher's
+      # calls count as `primary`. So do those of indexers, the janitor and the index API, which fail in every
+      # database outage. They therefore count only on a node whose searches depend on them, and are failing.
+      - alert: QuickwitSearchesFailing
+        expr: |
+          max by (namespace, job, instance) (
+            metastore_proxy:failed_lists:ratio_rate2m{metastore_kind="read_replica"}
+            or (
+              metastore_proxy:failed_lists:ratio_rate2m{metastore_kind="primary"}
+              and on (namespace, job, instance) rate(quickwit_search_root_search_requests_total{status=~"plan-error|plan-cancelled"}[2m]) > 0
+              unless on (namespace, job, instance) quickwit_grpc_requests_total{metastore_kind="read_replica"}
+            )
+          ) > 0.2
+        for: 3m
+        keep_firing_for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the metastore calls of searcher {{ $labels.instance }} are failing"
+          description: Searches fail or are slow, even if every node is ready. Check that the searcher can reach the nodes' gRPC ports.
+          runbook_url: config/prometheus/RUNBOOK.md#quickwitsearchesfailing
+
+      # For Quickwit's own metastore nodes. Our primary nodes export the same metric, but have the alerts above.
+      # An indexer that cannot acquire its shards or stage a split never tries to publish, so those calls count too.
+      # `for` is longer than the range, so that a single error does not page.
+      - alert: QuickwitWritesFailing
+        expr: |
+          sum by (namespace, job) (
+            rate(quickwit_grpc_requests_total{
+              metastore_kind="primary", kind!="client", exported_kind!="client", status!="success",
+              rpc=~"open_shards|acquire_shards|stage_splits|publish_splits"
+            }[3m])
+            unless on (namespace, job, instance) last_over_time(metastore_proxy_build_info[3m])
+          ) > 0
+          unless
+          sum by (namespace, job) (rate(quickwit_grpc_requests_total{
+            metastore_kind="primary", status="success", rpc="publish_splits"
+          }[3m])) > 0
+        for: 4m
+        keep_firing_for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Quickwit's writes to its metastore are failing, and no split is being published
+          description: Read the error in an indexer's log, and check whether the primary database is read-only.
+          runbook_url: config/prometheus/RUNBOOK.md#quickwitwritesfailing
 
   - name: metastore-proxy-warning
     rules:
@@ -334,7 +380,7 @@ groups:
           summary: Some backends are excluded from routing
           description: >-
             A backend keeps failing requests, does not resolve in DNS, serves another cluster's database, or is a replica
-            node whose gRPC port is unreachable. If searchers cannot reach that port either, their searches fail.
+            node whose gRPC port is unreachable.
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxybackendunhealthy
 
       - alert: MetastoreProxyCertificateExpiring

@@ -138,6 +138,20 @@ groups:
             )
           )
 
+      # Per Quickwit node
+
+      # The share of a node's calls for index and split lists that fail or time out. The `kind` of these
+      # series is `client`, and Prometheus renames that label if the target has one too.
+      - record: metastore_proxy:failed_lists:ratio_rate2m
+        expr: |
+          sum by (namespace, job, instance, metastore_kind) (rate(quickwit_grpc_requests_total{
+            kind!="server", exported_kind!="server", rpc=~"list_indexes_metadata|list_splits", status!="success"
+          }[2m]))
+          /
+          sum by (namespace, job, instance, metastore_kind) (rate(quickwit_grpc_requests_total{
+            kind!="server", exported_kind!="server", rpc=~"list_indexes_metadata|list_splits"
+          }[2m]))
+
       # Per cluster
 
       - record: metastore_proxy:requests:rate2m
@@ -158,7 +172,7 @@ groups:
           or
           0 * group by (namespace, job, role) (last_over_time(metastore_proxy:node[1d]))
 
-      # Quickwit's own metastore nodes are not scraped, so they are seen as the backends of other nodes.
+      # Quickwit's own metastore nodes export no readiness, so they are seen as the backends of other nodes.
       # One that is only busy is still `eligible`, and one that is `ejected` from reads still passes its probes.
       # Our primary nodes stay ready while the tables are locked, so only their probes count then.
       # The last `or` covers a node that has no backends left; no node of a search-only cluster exports that metric.
