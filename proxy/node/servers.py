@@ -43,7 +43,7 @@ class Servers:
             cluster_info,
             tracker.get_upstream_reports,
             {upstream.name: upstream.cache for upstream in components.upstreams if upstream.cache},
-            get_backends=lambda: tracker.get_state().backends,
+            get_state=tracker.get_state,
             write_guard=WriteGuard(config.proxy.allowed_writers, components.metrics),
             get_status_json=lambda: msgspec.json.encode(self.status.read()).decode(),
         )

@@ -48,8 +48,9 @@ class Condition(IntEnum):
 
     Attributes:
         USABLE: It is expected to serve the call.
-        RESPONDING: It responds and has data, but is a relay or fails its health check. A draining
-            node still serves, and its address may be the only way to reach the other nodes.
+        RESPONDING: It responds and has data, but is a relay, fails its health check, or is a
+            replica node that has only stale data. A draining node still serves, and its address may
+            be the only way to reach the other nodes.
         EJECTED: Its circuit breaker is open.
         FAILING: Its background probe of `indexes` and `splits` fails, whatever the cause.
         NOT_SERVING: It is unresponsive, or fails its health check and has no database. It is tried
@@ -109,6 +110,11 @@ class Candidate:
     def is_usable(self) -> bool:
         """Whether it is expected to serve the call."""
         return self.condition is Condition.USABLE
+
+    @property
+    def is_stale_last_resort(self) -> bool:
+        """Whether it is a working replica node that ranks last only because its data is stale."""
+        return self.kind is CandidateKind.REPLICA_NODE and self.condition is Condition.RESPONDING
 
     @property
     def is_cache(self) -> bool:

@@ -11,6 +11,9 @@ from dataclasses import dataclass, field
 from proxy.problems import Problem, ProblemCode
 from proxy.routing.backends import NO_PEERS, BackendStatus
 from proxy.routing.freshness import Freshness, oldest
+from proxy.routing.ranking import LagLimits, best_usable
+from proxy.routing.requirements import Requirements
+from proxy.state.candidates import list_candidates
 from proxy.state.node_report import NodeReport
 from proxy.state.readiness import Readiness, decide_readiness
 from proxy.state.upstream_report import UpstreamReport
@@ -28,6 +31,7 @@ class NodeState:
         reported_backends: The same for the status and metrics. See `Backend.as_reported`.
         is_ready: Whether the node should receive requests. See `decide_readiness`.
         has_primary: Whether a backend accepts writes.
+        has_only_stale_data: Whether a search would get stale data, even after any forwarding.
         is_probe_failing: Whether the probe of a database fails, unless the node is only busy.
         failure: Why the node cannot use a database or, on a router, any backend.
         problems: All of the node's problems, including `failure`.
@@ -39,6 +43,7 @@ class NodeState:
     reported_backends: Sequence[BackendStatus] = ()
     is_ready: bool = False
     has_primary: bool = False
+    has_only_stale_data: bool = False
     is_probe_failing: bool = False
     failure: Problem | None = None
     problems: tuple[Problem, ...] = ()
@@ -93,10 +98,22 @@ def evaluate(report: NodeReport, now: float) -> NodeState:
         reported_backends=peers.as_reported(now).statuses(report.max_lag, now),
         is_ready=readiness is Readiness.READY,
         has_primary=peers.has_primary,
+        has_only_stale_data=_has_only_stale_data(report, now),
         is_probe_failing=any(own.database.is_reported_failing(now) for own in report.upstreams),
         failure=failure,
         problems=tuple(problems),
     )
+
+
+def _has_only_stale_data(report: NodeReport, now: float) -> bool:
+    # No primary node could replace a node that searches several databases.
+    if len(report.upstreams) != 1:
+        return False
+    limits = LagLimits(report.max_lag)
+    peers = (report.peers or NO_PEERS).idle()
+    candidates = list_candidates(Requirements(limits=limits), report.upstreams, peers, now)
+    best = best_usable(candidates, limits)
+    return best is not None and not limits.is_fresh(best.lag)
 
 
 def _collect_problems(

@@ -85,7 +85,8 @@ async def test_stale_cache_serves_during_a_table_lock(nodes: Nodes) -> None:
 
 async def test_replica_that_becomes_stale_during_a_call_is_retried(nodes: Nodes) -> None:
     async def reject_limited_reads(_name: str, _request: bytes, context: Any) -> bytes:
-        if "x-metastore-preferred-lag" in dict(context.invocation_metadata()):
+        keys = dict(context.invocation_metadata()).keys()
+        if keys >= {"x-metastore-preferred-lag", "x-metastore-forwarded"}:
             trailers = [("x-metastore-route", "stale"), ("x-metastore-lag", "5.1")]
             await abort_with(context, errors.Unavailable("too old"), *trailers)
         return b""

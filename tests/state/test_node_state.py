@@ -581,3 +581,23 @@ def test_busy_primary_node_changes_only_what_is_reported() -> None:
     assert not state.backends[0].is_serving
     assert not state.has_primary
     assert not state.is_ready
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, True),
+        ({"backends": None}, True),
+        ({"backends": [backend("replica", "too_old")]}, True),
+        ({"backends": [backend("primary", "down")]}, True),
+        ({"backends": [backend("primary")], "fallback_limit": 0}, True),
+        ({"backends": [backend("primary")], "fallback_limit": 1, "fallbacks": 1}, False),
+        ({"backends": [backend("replica")]}, False),
+        ({"database": FRESH}, False),
+        ({"max_lag": 60.0}, False),
+        ({"max_lag": None}, False),
+        ({"upstreams": [UpstreamReport(DatabaseReport(), name=name) for name in "ab"]}, False),
+    ],
+)
+def test_node_has_only_stale_data_if_it_cannot_forward_to_a_fresh_one(changes, expected):
+    assert evaluate(changed(STALE_NODE, **changes), NOW).has_only_stale_data == expected
