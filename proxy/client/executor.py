@@ -34,6 +34,7 @@ from proxy.routing.ranking import Candidate, CandidateKind
 from proxy.routing.requirements import PRIMARY_ONLY, Requirements
 from proxy.routing.retries import AttemptError, Failure, RetryThrottle
 from proxy.routing.stream_progress import StreamProgress
+from proxy.state.backend_status import backend_statuses
 from proxy.state.candidates import list_candidates
 from proxy.telemetry.calls import ClientObserver, current_call
 
@@ -215,7 +216,7 @@ class CallExecutor:
 
     def statuses(self) -> tuple[BackendStatus, ...]:
         """Return a snapshot of all backends, primaries first."""
-        return self.peers().statuses(self.options.max_lag, time.monotonic())
+        return backend_statuses(self.peers(), self.options.max_lag, time.monotonic())
 
     def current_primaries(self) -> list[BackendStatus]:
         """Return the primary nodes that a write may go to, which excludes superseded ones."""

@@ -13,6 +13,7 @@ from proxy.routing.backends import NO_PEERS, BackendStatus
 from proxy.routing.freshness import Freshness, oldest
 from proxy.routing.ranking import LagLimits, best_usable
 from proxy.routing.requirements import Requirements
+from proxy.state.backend_status import backend_statuses
 from proxy.state.candidates import list_candidates
 from proxy.state.node_report import NodeReport
 from proxy.state.readiness import Readiness, decide_readiness
@@ -81,7 +82,7 @@ def evaluate(report: NodeReport, now: float) -> NodeState:
     """Compute a node's state at monotonic time `now`."""
     upstreams = [evaluate_upstream(upstream, report.limits, now) for upstream in report.upstreams]
     peers = report.peers or NO_PEERS
-    backends = peers.statuses(report.max_lag, now)
+    backends = backend_statuses(peers, report.max_lag, now)
     readiness = decide_readiness(report, now)
     failure = next((upstream.failure for upstream in upstreams if upstream.failure), None)
     if not upstreams and readiness is Readiness.CANNOT_SERVE:
@@ -95,7 +96,7 @@ def evaluate(report: NodeReport, now: float) -> NodeState:
         report=report,
         upstreams=upstreams,
         backends=backends,
-        reported_backends=peers.as_reported(now).statuses(report.max_lag, now),
+        reported_backends=backend_statuses(peers.as_reported(now), report.max_lag, now),
         is_ready=readiness is Readiness.READY,
         has_primary=peers.has_primary,
         has_only_stale_data=_has_only_stale_data(report, now),

@@ -38,6 +38,7 @@ _CONDITION_BY_ELIGIBILITY: Final = {
     Eligibility.CONNECTING: NodeCondition.CONNECTING,
     Eligibility.NOT_SERVING: NodeCondition.NOT_READY,
     Eligibility.NO_DATABASE: NodeCondition.NOT_READY,
+    Eligibility.SUPERSEDED: NodeCondition.NOT_READY,
     Eligibility.DOWN: NodeCondition.UNREACHABLE,
     Eligibility.FOREIGN: NodeCondition.FOREIGN_DATABASE,
     Eligibility.EJECTED: NodeCondition.EJECTED,
@@ -152,6 +153,8 @@ def observe_problem(
     explanations.discard(ProblemCode.SEARCHER_FALLBACK)
     if node.condition is NodeCondition.OTHER_DATABASES:
         return Problem(ProblemCode.DATABASES_DIFFER)
+    if backend is not None and backend.eligibility is Eligibility.SUPERSEDED and not explanations:
+        return Problem(ProblemCode.TIMELINE_SUPERSEDED, "another primary node has a newer timeline")
     if node.condition in _PROBLEM_BY_CONDITION:
         return None if explanations else Problem(_PROBLEM_BY_CONDITION[node.condition])
     # This node's own staleness is already reported in detail.

@@ -516,3 +516,12 @@ def test_searchers_use_an_unreachable_replica_node_next_to_a_reachable_one() -> 
     status = node.status_after(AFTER_STARTUP)
     assert status.summary.startswith(f"{BY_REPLICA} Some searches may be failing")
     assert outline(status) == ["warning node_unreachable replica-2"]
+
+
+def test_primary_node_on_an_older_timeline_serves_no_writes():
+    node = ScriptedNode()
+    old = backend("primary-1", timeline=1)
+    node.update(backends=[old, backend("primary-2", timeline=2), FRESH])
+    status = node.status_after()
+    assert outline(status) == ["error timeline_superseded primary-1"]
+    assert status.summary == f"{BY_REPLICA} {WRITES_WORK}"

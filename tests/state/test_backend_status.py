@@ -14,6 +14,7 @@ from proxy.routing.backends import (
     Eligibility,
     Peers,
 )
+from proxy.state.backend_status import backend_statuses
 from tests.status.support import NOW, Peer, aged, backend, report_of
 from tests.support.optional import present
 
@@ -49,7 +50,7 @@ def peers_of(*backends: Peer) -> Peers:
     ],
 )
 def test_eligibility(peer: Peer, expected: str) -> None:
-    (status,) = peers_of(peer).statuses(10.0, NOW)
+    (status,) = backend_statuses(peers_of(peer), 10.0, NOW)
     assert status.eligibility == expected
 
 
@@ -58,7 +59,7 @@ def test_statuses_describe_each_backend_with_primaries_first() -> None:
         "cache", in_flight=3, zone="a", lag=2.0, is_lag_estimate=True, database_set="hash"
     )
     primary = backend("primary", "down", lag=None, problem="connection refused")
-    statuses = peers_of(replica, primary).statuses(10.0, NOW)
+    statuses = backend_statuses(peers_of(replica, primary), 10.0, NOW)
     assert statuses == (
         BackendStatus(
             "primary:1",
@@ -120,7 +121,7 @@ def test_idle_peers_have_no_traffic_but_keep_their_limit() -> None:
     peers.traffic["primary:1"].fallbacks = 2
     idle = peers.idle()
     assert (idle.fallbacks, idle.reserved_fallbacks, idle.max_fallbacks) == (0, 0, 2)
-    statuses = idle.statuses(10.0, NOW)
+    statuses = backend_statuses(idle, 10.0, NOW)
     assert [(status.eligibility, status.in_flight) for status in statuses] == [("eligible", 0)] * 2
     assert peers.fallbacks == 2
 
@@ -137,5 +138,41 @@ def test_idle_peers_have_no_traffic_but_keep_their_limit() -> None:
 )
 def test_only_a_connected_primary_node_can_be_busy(name: str, observed: str, reported: str) -> None:
     peers = peers_of(backend(name, observed, busy_until=NOW + 1))
-    assert peers.as_reported(NOW).statuses(None, NOW)[0].eligibility == reported
-    assert peers.as_reported(NOW + 1).statuses(None, NOW)[0].eligibility == observed
+    assert backend_statuses(peers.as_reported(NOW), None, NOW)[0].eligibility == reported
+    assert backend_statuses(peers.as_reported(NOW + 1), None, NOW)[0].eligibility == observed
+
+
+@pytest.mark.parametrize(
+    ("timelines", "expected"),
+    [
+        ((1, 2), ["superseded", "eligible"]),
+        ((2, 2), ["eligible", "eligible"]),
+        ((0, 2), ["eligible", "eligible"]),
+    ],
+)
+def test_primary_node_on_an_older_timeline_is_not_eligible(timelines, expected):
+    primaries = [
+        backend(f"primary-{number}", timeline=timeline) for number, timeline in enumerate(timelines)
+    ]
+    statuses = backend_statuses(peers_of(*primaries), 10.0, NOW)
+    assert [status.eligibility for status in statuses] == expected
+
+
+@pytest.mark.parametrize("condition", ["down", "foreign", "standby"])
+def test_primary_node_is_not_superseded_by_one_that_writes_ignore(condition):
+    peers = peers_of(backend("primary-1", timeline=1), backend("primary-2", condition, timeline=2))
+    statuses = backend_statuses(peers, 10.0, NOW)
+    assert [status.eligibility for status in statuses] == ["eligible", condition]
+
+
+def test_primary_node_stays_eligible_without_a_fallback_and_next_to_a_waiting_cache():
+    waiting = backend("replica", has_cache=True, cache={"is_cache_waiting": True})
+    peers = replace(peers_of(backend("primary"), waiting), max_fallbacks=0)
+    assert [status.eligibility for status in backend_statuses(peers, 10.0, NOW)] == ["eligible"] * 2
+
+
+@pytest.mark.parametrize(("max_lag", "expected"), [(None, "too_old"), (60.0, "eligible")])
+def test_client_without_a_limit_reports_a_node_with_only_stale_data(max_lag, expected):
+    peers = peers_of(backend("replica", lag=30.0, has_only_stale_data=True))
+    (status,) = backend_statuses(replace(peers, is_application=True), max_lag, NOW)
+    assert status.eligibility == expected
