@@ -75,6 +75,7 @@ class ProblemCode(StrEnum):
     CERTIFICATE_EXPIRED = "certificate_expired", ProblemKind.OTHER
     CERTIFICATE_EXPIRING = "certificate_expiring", ProblemKind.OTHER
     CONFIG_WARNING = "config_warning", ProblemKind.ADVISORY
+    CUT_OFF = "cut_off", ProblemKind.OTHER
     FALLBACK_LIMIT_REACHED = "fallback_limit_reached", ProblemKind.OTHER
     NO_BACKEND = "no_backend", ProblemKind.OTHER
     REQUESTS_FAILING = "requests_failing", ProblemKind.OTHER

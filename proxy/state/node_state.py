@@ -134,6 +134,9 @@ def _collect_problems(
     elif readiness is Readiness.PEER_HAS_NEWER_CACHE:
         detail = "another node's cache is newer, and may have data that the database lacks"
         yield Problem(ProblemCode.PEER_CACHE_WAITING, detail)
+    elif readiness is Readiness.CUT_OFF:
+        detail = "this node reaches no fresh data, and searchers are using a fresh replica node"
+        yield Problem(ProblemCode.CUT_OFF, detail)
     if not upstreams and failure is not None:
         yield failure
     for upstream in upstreams:

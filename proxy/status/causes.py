@@ -85,6 +85,18 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         is_disruptive=True,
         symptoms=STALENESS,
     ),
+    # A node's network, which would otherwise pass for a fault of the database
+    ProblemCode.CUT_OFF: Cause(
+        title="{nodes_are} not ready, after losing contact with fresh data and with other nodes.",
+        advice=(
+            "Check the node's outgoing TCP connections to PostgreSQL and to the other nodes' gRPC "
+            "ports. It becomes ready again when either works, or when searchers have no fresh "
+            "replica node."
+        ),
+        severity=Severity.ERROR,
+        is_disruptive=True,
+        symptoms=STALENESS,
+    ),
     # Database
     ProblemCode.DATABASE_UNREACHABLE: Cause(
         # The server may well respond, but lack the database or have the wrong role.

@@ -93,6 +93,8 @@ def summarize(status: Status) -> str:
     if any(node.is_self and _is_isolated(node, status) for node in status.nodes):
         # The nodes that it sees, including itself, are not the ones that Quickwit uses.
         return "Searchers cannot find this node, and it cannot see how they are being served."
+    if _is_cut_off(status):
+        return "Searchers use another replica node. This node cannot see how writes are served."
     searches = search_impact(status)
     writes = write_impact(status)
     if writes.is_failing and searches.has_setup_hint:
@@ -121,7 +123,7 @@ def diagnose(status: Status, changed_at: Mapping[NodeKind, float]) -> list[Diagn
         groups[occurrence.problem.code].append(occurrence)
     by_code = {code: _describe_group(code, group, status) for code, group in groups.items()}
 
-    if write_impact(status).is_failing:
+    if write_impact(status).is_failing and not _is_cut_off(status):
         # Without a primary the lag of every replica grows, which says nothing about the replicas.
         for code in (*STALENESS, ProblemCode.HEARTBEAT_STOPPED):
             by_code.pop(code, None)
@@ -165,10 +167,16 @@ def _is_expected(node: NodeStatus, problem: NodeProblem, status: Status) -> bool
         # The fallback lingers briefly after a replica node becomes ready.
         replicas = status.nodes_of(NodeKind.REPLICA)
         return any(replica.condition is NodeCondition.READY for replica in replicas)
+    if problem.code is ProblemCode.NODE_UNREACHABLE:
+        return _is_cut_off(status)
     is_recent = status.time - problem.since < STARTUP_GRACE_SECONDS
     if problem.code in ISOLATION:
         return is_recent or not _is_isolated(node, status)
     return is_recent and problem.code in _TRANSIENT and not node.is_self
+
+
+def _is_cut_off(status: Status) -> bool:
+    return any(node.is_self and ProblemCode.CUT_OFF in node.codes for node in status.nodes)
 
 
 def _is_isolated(node: NodeStatus, status: Status) -> bool:

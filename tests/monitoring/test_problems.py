@@ -41,6 +41,7 @@ ALERT_BY_CODE = {
     ProblemCode.CACHE_SAVED: "MetastoreProxyDatabaseLostData",
     ProblemCode.CERTIFICATE_EXPIRED: "MetastoreProxyCertificateExpiring",
     ProblemCode.CERTIFICATE_EXPIRING: "MetastoreProxyCertificateExpiring",
+    ProblemCode.CUT_OFF: "MetastoreProxyNodeUnavailable",
     ProblemCode.FALLBACK_LIMIT_REACHED: "MetastoreProxyReadsOnPrimary",
     ProblemCode.NO_BACKEND: "MetastoreProxyNodeUnavailable",
     ProblemCode.PEER_CACHE_WAITING: "MetastoreProxyNodeUnavailable",

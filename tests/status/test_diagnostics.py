@@ -525,3 +525,18 @@ def test_primary_node_on_an_older_timeline_serves_no_writes():
     status = node.status_after()
     assert outline(status) == ["error timeline_superseded primary-1"]
     assert status.summary == f"{BY_REPLICA} {WRITES_WORK}"
+
+
+def test_cut_off_node_blames_neither_the_other_nodes_nor_searches():
+    node = ScriptedNode(Role.READ_REPLICA)
+    node.set_members(member("primary-1"), member("replica-2"))
+    node.update(
+        database=UNREACHABLE,
+        cache=available_cache(aged(60)),
+        backends=[PRIMARY_DOWN, DOWN],
+        is_cut_off=True,
+    )
+    status = node.status_after(AFTER_STARTUP)
+    assert not status.is_ready
+    assert outline(status) == ["error cut_off local", "error database_unreachable local"]
+    assert status.summary.startswith("Searchers use another replica node.")

@@ -1,0 +1,59 @@
+"""Decides when a replica node that the network has cut off leaves the searches to a fresh one.
+
+A node that can open no connection sees the same as in a database outage, during which it must stay
+ready. Only gossip tells the two apart, by showing another replica node that stays fresh.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from proxy.state.node_report import NodeReport
+from proxy.state.upstream_state import evaluate_upstream
+
+# At the start of an outage, gossip shows the other nodes as fresh for `max_lag` and a few seconds.
+# At its end, they can be fresh for a few seconds before this node has reconnected.
+MARGIN_SECONDS: Final = 30.0
+# Searchers may lose the fresh node at any time. Its last search is rounded down to the minute.
+MAX_IDLE_SECONDS: Final = 120.0
+
+
+class CutOffTimer:
+    """Measures how long a node has been cut off next to a fresh replica node."""
+
+    def __init__(self) -> None:
+        self._started_at = math.inf
+
+    def update(self, node: NodeReport, now: float) -> bool:
+        """Record a node's report at monotonic time `now`, and return whether it should yield."""
+        idle_seconds = node.fresh_peer_idle_seconds
+        if node.max_lag is None or idle_seconds is None or not _is_cut_off(node, now):
+            self._started_at = math.inf
+            return False
+        self._started_at = min(self._started_at, now)
+        duration = now - self._started_at
+        # The fresh node may be the one that nobody can reach. A later search proves that it is not.
+        is_in_use = idle_seconds <= min(duration, MAX_IDLE_SECONDS)
+        return is_in_use and duration >= node.max_lag + MARGIN_SECONDS
+
+
+def _is_cut_off(node: NodeReport, now: float) -> bool:
+    """Return whether a replica node that may forward gets no new data, even through a peer.
+
+    A node that reaches a peer with a database either forwards to it or has a reason not to, such as
+    other databases. A waiting cache may be the only complete copy, and so may the cache of a node
+    that cannot forward, because the readiness gate does not compare such nodes.
+    """
+    if node.peers is None or not node.upstreams:
+        return False
+    if any(
+        peer.is_connected and not peer.is_unresponsive and peer.has_database
+        for peer in node.peers.backends.values()
+    ):
+        return False
+    states = [evaluate_upstream(own, node.limits, now) for own in node.upstreams]
+    return all(
+        (not own.has_database or own.staleness is not None) and not own.report.is_cache_waiting
+        for own in states
+    )
