@@ -232,6 +232,23 @@ async def test_missing_user_is_a_refusal(
     await assert_refused(primary, uri, "PGUSER")
 
 
+@pytest.mark.parametrize(
+    "request_body",
+    [struct.pack("!i", 7), struct.pack("!i", 9), struct.pack("!i13s", 10, b"OAUTHBEARER")],
+    ids=["gss", "sspi", "oauth"],
+)
+async def test_unsupported_login_method_is_a_refusal(primary, request_body):
+    async def demand_method(reader, writer):
+        with closing(writer):
+            await reader.read(4096)
+            writer.write(backend_message(b"R", request_body))
+            await reader.read(4096)
+
+    async with tcp_server(demand_method) as port:
+        uri = f"postgresql://user@127.0.0.1:{port}/db?sslmode=disable"
+        await assert_refused(primary, uri, "password or certificate login in `pg_hba.conf`")
+
+
 async def test_missing_socket_is_an_outage(primary: Node) -> None:
     await assert_outage(primary, "postgresql://user@%2Fnonexistent/db")
 
