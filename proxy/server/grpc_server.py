@@ -59,7 +59,6 @@ def server_options(settings: GrpcSettings) -> list[tuple[str, int]]:
         # The channelz service is not exposed, so nothing would read its per-call statistics.
         "grpc.enable_channelz": 0,
         "grpc.keepalive_permit_without_calls": 1,
-        "grpc.http2.min_recv_ping_interval_without_data_ms": 100,
         "grpc.http2.max_ping_strikes": 0,
     }
     keep_alive = settings.keep_alive
