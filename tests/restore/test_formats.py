@@ -37,7 +37,9 @@ SCHEMA = """
     SELECT object.type, object.name, field.name, field.seqno, NULL, NULL
     FROM sqlite_master AS object JOIN pragma_index_info(object.name) AS field
 """
-every_sample = pytest.mark.parametrize("sample", SAMPLES.values(), ids=lambda path: path.name)
+every_sample = pytest.mark.parametrize(
+    "sample", [*SAMPLES.values(), DATA / "1.6.3.sqlite.gz"], ids=lambda path: path.name
+)
 
 
 def comparable(row: dict) -> dict:

@@ -1,4 +1,4 @@
-"""A sample backup in each cache format."""
+"""Sample backups, at least one in each cache format."""
 
 from __future__ import annotations
 
