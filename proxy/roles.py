@@ -23,7 +23,7 @@ class Role(Enum):
         return self is Role.READ_REPLICA
 
     @property
-    def has_database(self) -> bool:
+    def uses_database(self) -> bool:
         """Whether the node connects to a database. Routers only forward requests."""
         return self is not Role.ROUTER
 

@@ -83,7 +83,7 @@ class ClientOptions:
         proxy = config.proxy
         poll_interval = proxy.freshness_interval
         ping_interval = _ROUTER_PING_INTERVAL_SECONDS
-        if config.role.has_database:
+        if config.role.uses_database:
             peer_interval = _PEER_POLL_INTERVAL_SECONDS
             if proxy.max_lag is not None:
                 # A peer must not appear stale merely because its last poll is old.

@@ -409,7 +409,7 @@ class NodeConfig(Struct, frozen=True):
     @property
     def databases(self) -> Mapping[str, DatabaseSettings]:
         """The node's databases by name. Without `proxy.databases`, the only name is empty."""
-        if not self.role.has_database:
+        if not self.role.uses_database:
             return {}
         return self.proxy.databases or {"": DatabaseSettings(self.database_uri)}
 

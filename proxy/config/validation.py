@@ -67,7 +67,7 @@ def check_node(config: NodeConfig) -> Iterator[Violation]:
     proxy = config.proxy
     if proxy.databases:
         yield from _check_databases(config)
-    elif config.role.has_database:
+    elif config.role.uses_database:
         try:
             _ = config.database_uri
         except ConfigError as error:

@@ -130,7 +130,7 @@ def _duplicate_node_id(node_id: str) -> Problem:
         ProblemCode.DUPLICATE_NODE_ID,
         f"two nodes have the `node_id` `{sanitize_name(node_id)}`, so the newer one evicts the "
         "other: give each a unique `node_id` (or QW_NODE_ID), and then restart the evicted node "
-        "only if it is a Quickwit node, or runs a metastore-proxy release before 1.6.3",
+        "only if it is a Quickwit node",
     )
 
 

@@ -47,7 +47,7 @@ class EarlyHeaderQuota:
     @classmethod
     def from_config(cls, config: NodeConfig) -> Self:
         """Allow half as many lists as the node admits."""
-        if config.role.has_database:
+        if config.role.uses_database:
             return cls(config.pool.max_connections)
         return cls(max(1, config.proxy.fallback_concurrency // 2))
 

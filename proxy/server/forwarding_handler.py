@@ -70,7 +70,7 @@ class ForwardingHandler:
         _link(call, outgoing)
         outgoing.on_no_capacity = partial(self._on_no_capacity, call)
         attempt = await self._client.executor.execute(outgoing)
-        async with aclosing(self.relay(call, attempt)) as messages:
+        async with aclosing(self.read_response(call, attempt)) as messages:
             async for message in messages:
                 yield message
 
@@ -89,7 +89,7 @@ class ForwardingHandler:
             self._client.executor, outgoing, connect_timeout=0.0, min_timeout=MIN_TIMEOUT_SECONDS
         )
 
-    async def relay(self, call: ServerCall, attempt: Attempt) -> ResponseMessages:
+    async def read_response(self, call: ServerCall, attempt: Attempt) -> ResponseMessages:
         """Yield the messages of another node's response, and pass on its metadata."""
         _relay_origin(call, attempt.info)
         was_complete = attempt.is_complete

@@ -88,7 +88,7 @@ class MetastoreService:
         self.in_flight = 0
         self._handler = handler
         self._is_replica = config.role is Role.READ_REPLICA
-        self._has_database = config.role.has_database
+        self._uses_database = config.role.uses_database
         self._metrics = metrics
         self._write_guard = WriteGuard(config.proxy.allowed_writers, metrics)
         self._cluster_info = cluster_info
@@ -96,7 +96,7 @@ class MetastoreService:
         self._large_requests = LargeRequestAdmission(config.grpc.max_message_size)
         # Writes leave a connection for reads while they wait for locks or a synchronous standby.
         connections = max(1, config.pool.max_connections - 1)
-        self._write_queues = WriteQueues(connections if self._has_database else None, metrics)
+        self._write_queues = WriteQueues(connections if self._uses_database else None, metrics)
         self._slow_threshold = config.proxy.slow_query_threshold or math.inf
         self._stall_timer = StallTimer(config.proxy.stalled_stream_timeout)
         self._response_budget = ByteBudget(RESPONSE_BUDGET_BYTES)
@@ -187,7 +187,7 @@ class MetastoreService:
         headers = ResponseHeaders(context, call, self._early_header_quota)
         if not call.method.is_read:
             # A router has only the budget to protect. The next node would not know of a wait here.
-            is_queued = is_large or self._has_database
+            is_queued = is_large or self._uses_database
             with self._write_guard.authorize(call, CallerInfo.from_context(context)):
                 # The queue comes first, so that a waiting write holds none of the shared budget.
                 async with (

@@ -243,8 +243,7 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         advice=(
             "Give each node a unique `node_id`. Quickwit has evicted the node that had the ID "
             "first, which rejoins about a minute after the other has stopped. Restart the "
-            "evicted node only if it is a Quickwit node, or runs a metastore-proxy release before "
-            "1.6.3."
+            "evicted node only if it is a Quickwit node."
         ),
         severity=Severity.ERROR,
         is_disruptive=True,

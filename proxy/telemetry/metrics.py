@@ -172,7 +172,7 @@ class Metrics:
         ProcessCollector(registry=registry)
         PlatformCollector(registry=registry)
 
-        database_registry = registry if role.has_database else None
+        database_registry = registry if role.uses_database else None
         self._shed = _counter("metastore_proxy_shed_requests_total", database_registry)
         self._pool_wait = _histogram("metastore_proxy_pool_wait_seconds", database_registry)
         database_time = _counter("metastore_proxy_database_seconds_total", database_registry)

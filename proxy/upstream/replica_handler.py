@@ -83,7 +83,7 @@ class ReplicaHandler:
             call.set_origin(self._config, response.origin)
             messages = response.messages()
         else:
-            messages = cast("ForwardingHandler", forwarding).relay(call, response)
+            messages = cast("ForwardingHandler", forwarding).read_response(call, response)
         async with aclosing(messages):
             async for message in messages:
                 yield message

@@ -77,7 +77,7 @@ class Deployment:
         """Configure a standalone node without starting it."""
         name, uri = await self._create_user()
         settings = {**STANDALONE_SETTINGS, **proxy}
-        return self.cluster.add(name, role, uri if role.has_database else "", proxy=settings)
+        return self.cluster.add(name, role, uri if role.uses_database else "", proxy=settings)
 
     async def start_node(self, role: Role, **proxy: Any) -> NodeProcess:
         """Start a standalone node and wait until it is ready."""

@@ -82,7 +82,7 @@ def build_backend(word: str, scenario: dict[str, Any]) -> Backend:
         prefers_cache=has_cache,
         is_cache_syncing=has_cache and has_database and not is_waiting,
         is_cache_waiting=is_waiting,
-        latest_change=scenario.get("latest_change", {}).get(name, 0),
+        change_to_match=scenario.get("latest_change", {}).get(name, 0),
     )
     return Backend(
         name,

@@ -189,7 +189,7 @@ async def test_unknown_requests_reach_a_newer_peer(cluster: UpgradedCluster, nod
         config = local_config(
             "forwarding",
             role,
-            cluster.database if role.has_database else None,
+            cluster.database if role.uses_database else None,
             gossip=False,
             primary=(newer.address,),
             replicas=(address(cluster.nodes["cached"]),),
@@ -200,7 +200,7 @@ async def test_unknown_requests_reach_a_newer_peer(cluster: UpgradedCluster, nod
             await node.components.client.wait_until(
                 lambda backends: [backend.eligibility for backend in backends] == ["eligible"] * 2
             )
-            if role.has_database:
+            if role.uses_database:
                 await until(partial(serves_own_data, node, cluster.index_uid))
 
             listing = await search(address(node), cluster.index_uid, split_ids=SPLIT_IDS[:1])

@@ -64,7 +64,7 @@ SAVED = SavedCache("cache.saved", 1, age=120.0, loss=DataLoss(indexes=1, splits=
 
 def warm(latest_change: float, eligibility: str = "eligible", **cache: bool) -> list[Peer]:
     """Return a replica node with a loaded cache, which is not syncing by default."""
-    fields = {"latest_change": latest_change, **cache}
+    fields = {"change_to_match": latest_change, **cache}
     return [backend("replica", eligibility, has_cache=True, cache=fields)]
 
 
@@ -292,7 +292,9 @@ CASES = {
             NEVER_CONNECTED,
             cache=available_cache(aged(1), has_synced=True, latest_change=100),
             backends=[
-                backend("replica", has_database=False, has_cache=True, cache={"latest_change": 101})
+                backend(
+                    "replica", has_database=False, has_cache=True, cache={"change_to_match": 101}
+                )
             ],
         ),
         "cache",

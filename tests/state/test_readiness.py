@@ -73,7 +73,7 @@ def peers(draw: st.DrawFn, name: str, database_names: Sequence[str], *, may_wait
             prefers_cache=has_cache,
             is_cache_syncing=draw(st.booleans()),
             is_cache_waiting=may_wait and has_cache and draw(st.booleans()),
-            latest_change=draw(CHANGES),
+            change_to_match=draw(CHANGES),
         )
         for database_name in database_names or [""]
     ]
@@ -129,12 +129,12 @@ def test_waiting_cache_yields_only_to_a_replica_node_whose_cache_is_as_new(
     if not served.is_cache:
         (database,) = present(report.peers).backends[served.name].databases
         assert database.has_cache
-        assert database.latest_change >= latest_change
+        assert database.change_to_match >= latest_change
 
 
 def test_waiting_cache_yields_to_a_fresh_cache_with_the_same_contents() -> None:
     cache = available_cache(aged(30), is_waiting=True, latest_change=200, newest_split=100)
-    peer = backend("replica", has_cache=True, cache={"latest_change": 100})
+    peer = backend("replica", has_cache=True, cache={"change_to_match": 100})
     report = changed(NodeReport(max_lag=MAX_LAG_SECONDS), cache=cache, backends=[peer])
     assert present(usable_candidate(report)).name == peer.backend.address
 

@@ -170,7 +170,7 @@ class ScriptedNode:
         self.now = NOW
         self.problem_start_times: Mapping[ProblemCode, float] = {}
         self.report = NodeReport(
-            upstreams=[UpstreamReport(HEALTHY)] if role.has_database else [],
+            upstreams=[UpstreamReport(HEALTHY)] if role.uses_database else [],
             peers=Peers(max_fallbacks=32) if self.config.forwards_requests else None,
             max_lag=None if role is Role.METASTORE else self.config.proxy.max_lag,
         )

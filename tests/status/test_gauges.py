@@ -71,7 +71,7 @@ def create_node(role: Role) -> ScriptedNode:
         get_state=node.refresh,
         metrics=node.metrics,
         membership=node.membership,
-        upstreams=[upstream] if role.has_database else [],
+        upstreams=[upstream] if role.uses_database else [],
         tls_files={"grpc": tls},
     )
     node.metrics.register(collector)

@@ -136,7 +136,7 @@ class Cluster:
 
     async def wait_connected(self, client: MetastoreClient) -> None:
         """Wait until the client considers every primary and replica node eligible."""
-        count = len([node for node in self.nodes if node.role.has_database])
+        count = len([node for node in self.nodes if node.role.uses_database])
 
         def all_eligible(backends: Collection[BackendStatus]) -> bool:
             return [backend.eligibility for backend in backends] == ["eligible"] * count
