@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from typing import Final
 
 import click
 import msgspec
@@ -16,6 +17,9 @@ from proxy.errors import InvalidArgument
 from proxy.ids import index_id_of
 from proxy.proto.quickwit import metastore_pb2 as pb
 from proxy.rpcs import Rpc
+
+# The fields of a request that `--index` can set.
+_INDEX_FIELDS: Final = frozenset({"index_id_patterns", "index_uid", "query_json"})
 
 
 @dataclass(frozen=True)
@@ -83,8 +87,8 @@ def with_index_uids(request: Message, index_uids: list[str]) -> Message:
 
 
 def _validate_indexes(rpc: Rpc, indexes: Sequence[str]) -> None:
-    fields = set(rpc.request_type.DESCRIPTOR.fields_by_name)
-    if fields.isdisjoint({"index_id_patterns", "index_uid", "query_json"}):
+    fields = rpc.request_type.DESCRIPTOR.fields_by_name
+    if _INDEX_FIELDS.isdisjoint(fields):
         raise click.UsageError(f"{rpc.name} does not support --index: pass the request as JSON")
     if "index_uid" in fields and len(indexes) > 1:
         raise click.UsageError(f"{rpc.name} takes one index, so --index can be given only once")
@@ -103,10 +107,11 @@ def _validate_indexes(rpc: Rpc, indexes: Sequence[str]) -> None:
 
 
 def _require_content(rpc: Rpc, document: JsonObject, indexes: Sequence[str]) -> None:
-    """Reject a write that says nothing but its index, and a call that lacks its index."""
+    """Reject a call that would do nothing without a request, or that lacks its index."""
     fields = rpc.request_type.DESCRIPTOR.fields_by_name
     content_fields = [f"`{name}`" for name in fields if name != "index_uid"]
-    if not rpc.is_read and content_fields and document.keys() <= {"index_uid"}:
+    options_suffice = rpc.is_read and not _INDEX_FIELDS.isdisjoint(fields)
+    if not options_suffice and content_fields and document.keys() <= {"index_uid"}:
         raise click.UsageError(
             f"{rpc.name} requires a request (fields: {', '.join(content_fields)}): pass it as "
             "JSON, or pass `-` to read it from standard input"

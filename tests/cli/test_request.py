@@ -128,6 +128,22 @@ async def test_write_without_a_request_is_refused(run, rpc):
         assert "pass `-` to read it from standard input" in err
 
 
+@pytest.mark.parametrize(
+    "rpc", ["IndexesMetadata", "ListShards", "FindIndexTemplateMatches", "GetIndexTemplate"]
+)
+async def test_read_that_would_find_nothing_without_a_request_is_refused(run, rpc):
+    status, _, err = await run("call", rpc, NO_NODE)
+    assert status == 2
+    assert f"{rpc} requires a request" in err
+
+
+async def test_other_reads_need_no_request(call):
+    for rpc in ("ListIndexTemplates", "ListIndexStats", "ListIndexesMetadata", "ListSplits"):
+        assert (await call(rpc)).status == 0
+    for rpc in ("IndexMetadata", "LastDeleteOpstamp", "ListDeleteTasks", "ListMetricsSplits"):
+        assert (await call(rpc, "--index=logs")).status == 0
+
+
 async def test_complete_writes_are_sent(call):
     assert (await call("GetClusterIdentity", "--allow-writes")).status == 0
     # A script may find nothing to mark.
