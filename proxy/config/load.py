@@ -258,7 +258,8 @@ class _SettingsReader:
                 self.errors[name] = f"{label} is unknown: {suggest(name, proxy_variables)}"
             elif name.startswith("QW_"):
                 # Not an error, because Quickwit has many variables of its own.
-                for match in get_close_matches(name, variables, n=1, cutoff=0.9):
+                in_proxy_section = variables & {name.replace("QW_", "QW_PROXY_", 1)}
+                for match in in_proxy_section or get_close_matches(name, variables, 1, 0.9):
                     self.warnings.append(f"{label} is ignored: did you mean `{match}`?")
 
     def ignore_unused_protocol(self, config: NodeConfig) -> None:

@@ -99,3 +99,10 @@ def test_key_of_quickwit_is_ignored(load: Load, name: str, path: str, value: obj
 
 def test_cycle_in_an_ignored_section_is_ignored(load: Load) -> None:
     assert load("indexer: &loop {a: [*loop], b: *loop}").warnings == ()
+
+
+def test_variable_without_its_section_is_reported(load: Load) -> None:
+    assert load(environ={"QW_ALLOWED_WRITERS": "[]", "QW_DISABLE_TELEMETRY": "1"}).warnings == (
+        "environment variable `QW_ALLOWED_WRITERS` is ignored: "
+        "did you mean `QW_PROXY_ALLOWED_WRITERS`?",
+    )
