@@ -68,6 +68,7 @@ def _prepare_environment() -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     # asyncpg looks for files in the home directory, and fails if it is inaccessible. That is common
     # in containers, where an unprivileged user may inherit root's HOME.
+    # Workaround for asyncpg 0.32.0: see `test_inaccessible_home_is_ignored`.
     if not os.access(os.path.expanduser("~"), os.X_OK):
         os.environ["HOME"] = "/"
 

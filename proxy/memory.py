@@ -20,7 +20,10 @@ _M_ARENA_MAX: Final = -8
 
 
 class GarbageLimit:
-    """Schedules collections by size, so that garbage cannot pile up between the periodic ones."""
+    """Schedules collections by size, so that garbage cannot pile up between the periodic ones.
+
+    Workaround for Python 3.11.7: see `test_closed_https_connections`.
+    """
 
     def __init__(self) -> None:
         self._bytes_since_collection = 0
@@ -34,12 +37,16 @@ class GarbageLimit:
 
 
 async def release_memory_periodically() -> None:
-    """Collect garbage, and return free memory to the operating system, until canceled."""
+    """Collect garbage, and return free memory to the operating system, until canceled.
+
+    Workaround for Python 3.11.7 and glibc 2.36: see `test_crafted_searches`.
+    """
     libc = ctypes.CDLL(None)
     # Only glibc has this function.
     malloc_trim = getattr(libc, "malloc_trim", None)
     if malloc_trim is not None:
         # `malloc_trim` leaves the top of a thread's own arena, so make new threads share one heap.
+        # Workaround for glibc 2.36: see `test_large_requests_leave_nothing`.
         libc.mallopt(_M_ARENA_MAX, 1)
     while True:
         await asyncio.sleep(RELEASE_INTERVAL_SECONDS)

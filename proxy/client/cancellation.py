@@ -3,6 +3,8 @@
 grpcio frees a received message only when the task that waits for it resumes normally. If that task
 is canceled just as the message arrives, the memory is lost for good. We therefore cancel only the
 call, and let the task finish.
+
+Workaround for grpcio 1.86.1: see `test_canceled_calls_free_their_responses`.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 grpc.aio has one poller thread per process. It serves all event loops, and runs until the last
 channel has been garbage collected. gRPC's other threads then exit in the background. None of them
 survives a fork.
+
+Workaround for grpcio 1.86.1: see `test_threads_and_forks_work_or_fail_clearly`.
 """
 
 from __future__ import annotations

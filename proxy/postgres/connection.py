@@ -38,6 +38,7 @@ _TCP_OPTIONS: Final = {
     "TCP_USER_TIMEOUT": 8000,
 }
 # OpenSSL's output buffer grows to fit the largest statement, and never shrinks.
+# Workaround for Python 3.11.7 and OpenSSL 3.0.19: see `test_large_statement_over_tls`.
 MAX_TLS_BUFFER_BYTES: Final = 1024 * 1024
 # How long a server that the node has left may keep a read waiting. It may be frozen, and a
 # connection that is in use cannot be pinged.
@@ -274,6 +275,8 @@ class TrackedConnection(asyncpg.Connection):
 
         A statement that is between two of its steps, such as preparing and executing, would
         otherwise raise `AttributeError`. The closed protocol raises `InterfaceError` instead.
+
+        Workaround for asyncpg 0.32.0: see `test_probe_that_is_closed_between_two_steps`.
         """
         protocol: object = self._protocol
         super()._abort()  # type: ignore[misc]
@@ -284,6 +287,8 @@ class TrackedConnection(asyncpg.Connection):
 
         asyncpg counts from 1 in each process. A pooler that does not track prepared statements
         could then run another client's statement in place of ours, without any error.
+
+        Workaround for asyncpg 0.32.0: see `test_statement_of_another_process_is_never_run`.
         """
         return f"{prefix}_{secrets.token_hex(16)}"
 

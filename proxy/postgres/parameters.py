@@ -264,7 +264,11 @@ def _find_host(uri: PostgresUri) -> str:
 
 
 def _read_password_file(uri: PostgresUri, user: str) -> str | None:
-    """Look up the password for the URI's first host. asyncpg's parser keeps escape characters."""
+    """Look up the password for the URI's first host. asyncpg's parser keeps escape characters.
+
+    Workaround for asyncpg 0.32.0: see
+    `test_password_file_is_unescaped_and_reread_for_each_connection`.
+    """
     path = _find_file(dict(uri.parameters).get("passfile"), "PGPASSFILE", ".pgpass")
     if path is None or not is_file(path):
         return None

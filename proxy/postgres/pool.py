@@ -396,6 +396,7 @@ class ConnectionPool:
     async def _on_idle(self, connection: Any) -> None:
         if connection is None:
             # asyncpg passes None if the connection was closed just after its rollback.
+            # Workaround for asyncpg 0.32.0: see `test_request_that_is_closed_between_two_steps`.
             raise asyncpg.InterfaceError("connection is closed")
         connection.mark_idle()
         self.last_response_at = time.monotonic()
@@ -406,6 +407,8 @@ def _report_if_closed(proxy: TrackedConnection) -> Iterator[None]:
     """Raise `InterfaceError` for any use of a pooled connection that is closed during the block.
 
     asyncpg's proxy does so only for its own methods, and loses the attributes of a subclass.
+
+    Workaround for asyncpg 0.32.0: see `test_closed_connection_raises_a_driver_error`.
     """
     try:
         yield

@@ -148,12 +148,16 @@ class GrpcServer:
         forced.cancel()
         if not stopping.done():
             # With a grace period here, grpcio can crash if the first stop completes concurrently.
+            # Workaround for grpcio 1.86.1. It has no test, because the crash is a race.
             await server.stop(None)
         await stopping
 
 
 class _SymbolPool:
-    """Wraps the default descriptor pool, which cannot look up a file by the name of a method."""
+    """Wraps the default descriptor pool, which cannot look up a file by the name of a method.
+
+    Workaround for protobuf 7.37.1: see `test_reflection_finds_every_kind_of_symbol`.
+    """
 
     _pool = descriptor_pool.Default()
 

@@ -37,6 +37,9 @@ class HealthService:
     grpcio's implementation is unsuitable. It writes to watchers while holding a lock, so one that
     stops reading blocks all status changes. It also never closes `Watch` streams, so a graceful
     stop would always use up its grace period.
+
+    Workaround for grpcio-health-checking 1.86.0: see
+    `test_stalled_watcher_does_not_block_status_changes`.
     """
 
     def __init__(self) -> None:

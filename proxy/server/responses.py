@@ -162,6 +162,8 @@ class ReleaseOnAbort:
     grpcio stores the exception in the call, forming a reference cycle through the handler's frames.
     That keeps the request in memory until a garbage collection, which large byte strings do not
     trigger. grpcio raises the exception again itself when the handler returns.
+
+    Workaround for grpcio 1.86.1: see `test_rejected_requests_are_freed`.
     """
 
     def __enter__(self) -> None:
@@ -204,7 +206,10 @@ def end_to_end_metadata(metadata: Metadata) -> Metadata:
 
 
 def _is_valid(key: str, value: str | bytes) -> bool:
-    """Return whether grpcio can send a header. It receives any, but fails and leaks on others."""
+    """Return whether grpcio can send a header. It receives any, but fails and leaks on others.
+
+    Workaround for grpcio 1.86.1: see `test_forwarded_calls_succeed`.
+    """
     if not METADATA_KEY.fullmatch(key):
         return False
     return isinstance(value, bytes) or METADATA_TEXT.fullmatch(value) is not None

@@ -25,10 +25,13 @@ _LEVELS: Final = logging.getLevelNamesMapping() | {"TRACE": logging.DEBUG, "OFF"
 # The debug output of these libraries duplicates our own.
 _NOISY_LOGGERS: Final = ("asyncio", "aiohttp")
 # asyncio logs this spurious error when an asyncpg connection attempt is canceled.
+# Workaround for asyncpg 0.32.0: see `test_canceled_login_logs_no_error`.
 _CANCELED_CONNECT_ERROR: Final = "exception=ConnectionError('unexpected connection_lost() call')"
 # It logs this if a canceled request's connection cannot be reused, although the pool replaces it.
+# Workaround for asyncpg 0.32.0: see `test_abandoned_release_of_a_connection_logs_no_traceback`.
 _ABANDONED_RELEASE_ERROR: Final = "coro=<PoolConnectionHolder.release() done"
 # grpcio accepts a header that is not UTF-8, but logs its value, which may be a credential.
+# Workaround for grpcio 1.86.1: see `test_header_that_is_not_utf_8_is_not_logged`.
 _INVALID_HEADER_ERROR: Final = "Invalid encoding on %s"
 _REPEAT_INTERVAL_SECONDS: Final = 10.0
 _MAX_TRACKED_WARNINGS: Final = 1000
@@ -81,6 +84,8 @@ def _is_grpc_noise(record: logging.LogRecord) -> bool:
 
     grpcio logs `ExecuteBatchError` if the caller has disconnected before its status is sent. When
     our own code logs that exception, it has come from somewhere else, and is a bug.
+
+    Workaround for grpcio 1.86.1: see `test_disconnected_caller_logs_no_traceback`.
     """
     error = record.exc_info[1] if record.exc_info else None
     if error is None or not record.name.startswith("grpc."):

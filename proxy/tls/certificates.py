@@ -37,6 +37,8 @@ def prefer_renewals(roots: bytes, chain: bytes) -> bytes:
     Among CAs with the same name and key, gRPC picks one without looking at their dates: the first
     in a small bundle, and any in a large one. Call this again at the `next_expiry`.
 
+    Workaround for grpcio 1.86.1: see `test_expiry_of_a_renewed_ca_needs_no_reload`.
+
     Args:
         roots: The trusted PEM certificates.
         chain: This process's own PEM certificates, if any.

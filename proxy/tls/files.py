@@ -203,6 +203,8 @@ class TlsFiles:
 
         # gRPC calls this for each new connection, one at a time. Given a configuration, it frees
         # the previous one, and crashes if another thread is just starting a handshake with that.
+        # Workaround for grpcio 1.86.1: see `test_nodes_stay_up_and_level_off`, which
+        # `make test-faults` runs at length. The crash is a race, so one pass proves little.
         def changed_configuration() -> grpc.ServerCertificateConfiguration | None:
             nonlocal served
             if self.material is served:
