@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 import sys
@@ -14,16 +13,9 @@ from proxy.cli.demo.processes import child_environment
 from tests.docs.pages import ROOT
 from tests.support.processes import NodeProcess
 
-# The commit or tag of each release from which the changelog allows an upgrade, newest first.
-REVISIONS: Final = {
-    "1.6.2": "2570a4d2",
-    "1.6.1": "1ecad33d",
-    "1.6.0": "629b4e5e",
-    "1.5.1": "47d9902a",
-    "1.5.0": "c6129296",
-}
-PREVIOUS_VERSION: Final = os.getenv("METASTORE_PROXY_UPGRADE_FROM") or next(iter(REVISIONS))
-PREVIOUS_REVISION: Final = REVISIONS[PREVIOUS_VERSION]
+PREVIOUS_VERSION: Final = "1.6.3"
+# That release's tag, or its last commit.
+PREVIOUS_REVISION: Final = "136514dd"
 
 
 def run(*command: str | Path, **variables: str) -> str:

@@ -7,10 +7,10 @@ from typing import Final
 
 from tests.docs.pages import ROOT
 from tests.upgrade import interface
-from tests.upgrade.releases import PREVIOUS_VERSION, REVISIONS, install_previous, run
+from tests.upgrade.releases import PREVIOUS_VERSION, install_previous, run
 
-# By the last release that had them. That release must have deprecated them.
-REMOVED: Final[dict[str, set[str]]] = {}
+# Names that this release removes or redefines. Each needs an upgrade step in the changelog.
+REMOVED: Final[set[str]] = set()
 
 
 def test_no_name_is_removed_or_redefined() -> None:
@@ -20,10 +20,9 @@ def test_no_name_is_removed_or_redefined() -> None:
         line.split()[0] for line in previous
     }
     missing = {line.partition(": ")[0] for line in previous - set(interface.names(ROOT))}
-    assert missing - REMOVED.get(PREVIOUS_VERSION, set()) == set()
+    assert missing - REMOVED == set()
 
 
 def test_the_tests_start_from_the_previous_release() -> None:
     changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
-    _, earlier_releases = changelog.split("## Earlier releases")
-    assert re.findall(r"\d+\.\d+\.\d+", earlier_releases)[0] == next(iter(REVISIONS))
+    assert re.findall(r"^## (\d+\.\d+\.\d+)$", changelog, re.MULTILINE)[1] == PREVIOUS_VERSION
