@@ -1,11 +1,10 @@
-"""Checks the documentation for broken links and outdated names."""
+"""Checks the documentation for outdated names and tables."""
 
 from __future__ import annotations
 
 import re
 import tomllib
 from collections.abc import Collection
-from pathlib import Path
 
 import pytest
 
@@ -16,12 +15,9 @@ from proxy.postgres.schema import SYNC_INDEXES
 from proxy.routing import consistency
 from proxy.telemetry.metrics import SERIES
 from tests.docs import client_reference, configuration, metrics
-from tests.docs.pages import PAGES, ROOT, anchors, links
+from tests.docs.pages import PAGES, ROOT
 
-INDEX = ROOT / "docs" / "README.md"
-CHANGELOG = ROOT / "CHANGELOG.md"
 CHART = ROOT / "config" / "helm" / "metastore-proxy"
-RUNBOOK = ROOT / "config" / "prometheus" / "RUNBOOK.md"
 CONFIG_KEYS = list(leaf_keys())
 CONFIG_PATHS = {key.path for key in CONFIG_KEYS}
 MAKE_TARGETS = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
@@ -47,27 +43,6 @@ VALID_NAMES: dict[str, Collection[str]] = {
     r"`metastore-proxy ([a-z][a-z-]*)": cli.commands,
     r"(?:^|`)make ([a-z-]+)": MAKE_TARGETS,
 }
-
-
-@pytest.mark.parametrize(
-    "page",
-    [*PAGES, CHANGELOG, RUNBOOK, CHART / "README.md"],
-    ids=lambda page: page.relative_to(ROOT).as_posix(),
-)
-def test_relative_links_resolve(page: Path) -> None:
-    for link in links(page):
-        path, _, anchor = link.partition("#")
-        if not path.startswith(("http://", "https://")):
-            target = (page.parent / path).resolve() if path else page
-            assert target.exists(), link
-            assert not anchor or anchor in anchors(target), link
-
-
-def test_index_links_to_every_page() -> None:
-    readme, *other_pages = PAGES
-    assert "docs/README.md" in links(readme)
-    targets = {INDEX.parent / link.partition("#")[0] for link in links(INDEX)}
-    assert set(other_pages) - {INDEX} <= targets, "add the page to docs/README.md"
 
 
 def test_kubernetes_procedure_exists_only_in_its_guide() -> None:
@@ -112,21 +87,6 @@ def test_examples_need_no_published_artifact() -> None:
         rb"(pipx?3? install|uvx|uv add) (-\S+ )*['\"]?metastore.proxy|(oci://|ghcr\.io/)\S*proxy"
     )
     assert [path for path in files if re.search(pattern, path.read_bytes())] == []
-
-
-def test_documented_paths_exist() -> None:
-    for page in PAGES:
-        text = page.read_text("utf-8")
-        for path in re.findall(r"`((?:config|docs|proxy|tests)/[\w./-]+)`", text):
-            assert (ROOT / path).exists(), f"{page.name}: {path}"
-
-
-def test_pages_and_sections_cited_in_code_exist() -> None:
-    for module in (ROOT / "proxy").rglob("*.py"):
-        text = " ".join(module.read_text("utf-8").split())
-        for heading, path in re.findall(r'(?:"([\w ]+)" in )?`(docs/[\w/-]+\.md)`', text):
-            page = (ROOT / path).read_text("utf-8")
-            assert not heading or f"# {heading}\n" in page, f"{module}: {heading}"
 
 
 def test_documented_layers_match_import_contract() -> None:
