@@ -4,7 +4,7 @@
 #   docker compose --profile quickwit up    # also starts Quickwit
 #   docker compose --profile quickwit down  # add --volumes to delete the data
 #
-# See docs/compose.md for a walkthrough.
+# See docs/try.md for a walkthrough.
 #
 # Requires Docker 25 or newer. Ports are bound to localhost; override them with ROUTER_PORT and the other
 # *_PORT variables. METASTORE_PASSWORD sets the password for all database users and Grafana's `admin`. It

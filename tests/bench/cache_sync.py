@@ -41,7 +41,7 @@ COPY_SAMPLES: Final = 2
 WAL_SAMPLE_SPLITS: Final = sized(1000, smoke=10)
 # Promised under "Sizing" in `docs/performance.md`.
 MAX_SYNC_CPU_PERCENT: Final = 5
-# Promised under "Should I use this?" in the README.
+# Promised under "Should I use this?" in README.md.
 MAX_PUBLISH_DELAY_SECONDS: Final = 1
 
 _INDEX_DEFINITIONS: Final = """

@@ -1,4 +1,4 @@
-"""Follows docs/compose.md and docs/recovery-compose.md, in order and on one shared stack."""
+"""Follows docs/try.md and docs/recovery-compose.md, in order and on one shared stack."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ async def wait_until_backed_up(stack: Stack) -> None:
 
 
 def test_ingest_and_search_right_after_start(stack: Stack) -> None:
-    stack.follow("compose.md", "up --wait")
-    assert "hello world" in stack.follow("compose.md", "/ingest")
+    stack.follow("try.md", "up --wait")
+    assert "hello world" in stack.follow("try.md", "/ingest")
 
 
 async def test_prometheus_scrapes_every_node(stack: Stack) -> None:
@@ -70,11 +70,11 @@ async def test_prometheus_scrapes_the_searcher(stack: Stack) -> None:
 
 
 async def test_search_without_databases(stack: Stack) -> None:
-    assert "hello world" in stack.follow("compose.md", "compose stop")
+    assert "hello world" in stack.follow("try.md", "compose stop")
     # Searches must also outlast the nodes' noticing the outage.
     await wait_for_output(stack, "docker compose ps metastore", "(unhealthy)")
     assert stack.search() == ["hello world"]
-    stack.follow("compose.md", "compose start")
+    stack.follow("try.md", "compose start")
     await wait_until_healthy(stack)
 
 
@@ -144,9 +144,9 @@ async def test_down_keeps_the_data_and_cleanup_leaves_no_volume(stack: Stack) ->
     volumes = stack.inspect('{{range .Mounts}}{{if eq .Type "volume"}}{{.Name}} {{end}}{{end}}')
     assert volumes
     stack.run("docker compose --profile quickwit down")
-    stack.follow("compose.md", "up --wait")
+    stack.follow("try.md", "up --wait")
     # A searcher reports that it is ready up to a second before it joins its own pool.
     await wait_for_messages(stack, *messages)
 
-    stack.follow("compose.md", "down --volumes")
+    stack.follow("try.md", "down --volumes")
     assert set(volumes).isdisjoint(stack.run("docker volume ls --quiet").split())

@@ -20,9 +20,9 @@ BLOCKS = [block for page in PAGES for block in blocks(page)]
 RUNNABLE_BLOCKS = [
     block for block in BLOCKS if block.language in ("sh", "python") and not block.needs
 ]
-# The README starts nodes of its own, on the same ports as the guides.
-README_BLOCKS = [block for block in RUNNABLE_BLOCKS if block.page == "README.md"]
-GUIDE_BLOCKS = [block for block in RUNNABLE_BLOCKS if block not in README_BLOCKS]
+# The trial starts nodes of its own, on the same ports as the guides.
+TRIAL_BLOCKS = [block for block in RUNNABLE_BLOCKS if block.page == "docs/try.md"]
+GUIDE_BLOCKS = [block for block in RUNNABLE_BLOCKS if block not in TRIAL_BLOCKS]
 CONFIG_BLOCKS = [block for block in BLOCKS if block.language == "yaml" and not block.needs]
 # Blocks that contain one of these run first, in page order, because the others depend on them.
 SETUP_COMMANDS = ("&& metastore-proxy migrate", "roles.sql", "metastore-proxy run")
@@ -55,12 +55,12 @@ async def test_port_check_tells_open_ports_from_closed_ones(machine: Machine) ->
     assert verdict.findall(await machine.run(closed)) == ["BLOCKED", "reachable"]
 
 
-async def test_readme_shows_all_three_parts_of_the_routing_rule() -> None:
+async def test_trial_shows_all_three_parts_of_the_routing_rule() -> None:
     find_program("curl")
-    start, calls, client, scrape = README_BLOCKS
+    start, calls, client, scrape = TRIAL_BLOCKS
     routes = [("replica-1", "replica"), ("metastore-1", "primary"), ("metastore-1", "fallback")]
     served_by = re.compile(r"served by (\S+), route (\w+)")
-    assert served_by.findall((ROOT / "README.md").read_text("utf-8")) == routes
+    assert served_by.findall((ROOT / "docs" / "try.md").read_text("utf-8")) == routes
     wait = "until curl -s localhost:7380 | grep '^No problems detected'; do sleep 0.2; done"
     # The blocks share one shell, which already has a job of its own.
     steps = ["export USES_JOBS=1", "sleep 60 & other=$!", start.text, wait, calls.text]
@@ -76,8 +76,8 @@ async def test_readme_shows_all_three_parts_of_the_routing_rule() -> None:
             assert " INFO " in line or "searchers read from the primary" in line
 
 
-async def test_readme_client_lists_splits(machine: Machine) -> None:
-    (client,) = (block for block in README_BLOCKS if block.language == "python")
+async def test_trial_client_lists_splits(machine: Machine) -> None:
+    (client,) = (block for block in TRIAL_BLOCKS if block.language == "python")
     assert "hdfs-logs split-0" in await machine.run(client)
 
 
