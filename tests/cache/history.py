@@ -1,4 +1,4 @@
-"""Checks responses against the history of writes and the guarantees in `docs/cache.md`."""
+"""Checks responses against the history of writes and the guarantees in `docs/how-it-works.md`."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@
 #   replica-uri=postgresql://USER:PASSWORD@replica:5432,primary:5432/DATABASE
 #   EOF
 #
-# docs/kubernetes.md in the repository has a production checklist, and docs/concepts.md defines the terms
+# docs/kubernetes.md in the repository has a production checklist, and docs/how-it-works.md defines the terms
 # used here.
 
 # The Quickwit cluster that the nodes join.

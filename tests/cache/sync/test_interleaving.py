@@ -145,7 +145,7 @@ class Workload:
         await self._record_rows(index)
 
     def check(self, file: BackupFile, as_of: float, converged_as_of: float) -> None:
-        """Read a file as `restore` does, and check the guarantees in `docs/cache.md`.
+        """Read a file as `restore` does, and check the guarantees in `docs/how-it-works.md`.
 
         Args:
             as_of: The file must have every publish and index change before this time.
