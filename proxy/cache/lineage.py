@@ -2,6 +2,10 @@
 
 A cache is saved before it follows a database that has lost data. See "Detecting a replaced
 database" in `docs/internals/cache.md`.
+
+Without a heartbeat, a standby reveals a loss late. It reports the previous timeline until its first
+restartpoint after a failover. If its primary was rolled back, it seems to be merely behind until
+the primary's next commit, so the cache waits only while it is connected to that standby.
 """
 
 from __future__ import annotations

@@ -83,7 +83,12 @@ def _searches_only_its_cache(backend: Backend) -> bool:
 def _update_known_nodes(
     previous: Mapping[str, str], backends: Collection[Backend], database: PrimaryDatabase
 ) -> dict[str, str]:
-    """Add the nodes on the primaries' database, and remove those that are caching another."""
+    """Add the nodes on the primaries' database, and remove those that are caching another.
+
+    This memory ends when the client restarts, and does not cover a replaced pod. In a recovery on a
+    new server, such a node's waiting cache is then foreign, and gets no calls until the node and
+    the primaries use the same server.
+    """
     known_nodes = dict(previous)
     for backend in backends:
         # Without a database, the identity may be that of the previous node at the same address.

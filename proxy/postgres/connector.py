@@ -349,6 +349,10 @@ class Connector:
         """Return whether this is a reader, and the server a standby that is close to its primary.
 
         A stopped heartbeat makes the primary lag too. Its lag counts as zero without a connection.
+
+        A list that is still open on the primary keeps that connection's old measurement in use.
+        Behind an address that balances between both, a stalled standby can therefore pass until the
+        list ends. The node reports its data as stale meanwhile.
         """
         if not self._read_only or not server.info.in_recovery:
             return False
@@ -383,6 +387,12 @@ class Connector:
                 self._leave(connection)
 
     def _is_obsolete(self, server: DatabaseServer, selected: DatabaseServer | None) -> bool:
+        """Return whether to leave a server, now that a login has selected this one or none.
+
+        A reader leaves a promoted standby once its address leads to a standby again. Through a
+        pooler, that works only if the address leads to another pooler. One that is merely
+        reconfigured must close its own sessions, as PgBouncer does on `RECONNECT`.
+        """
         if self.selector.timelines.is_superseded(server.info):
             return True
         if selected is None:

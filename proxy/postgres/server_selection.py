@@ -185,7 +185,9 @@ class ServerSelector:
     """Connects to a URI's hosts concurrently and keeps the connection to the best one.
 
     A slow host cannot be told from a dead one until it responds. An overdue login therefore never
-    delays the use of another suitable host, and only some attempts wait for it at all.
+    delays the use of another suitable host, and only some attempts wait for it at all. If the
+    only suitable host suddenly becomes slow to log in, requests that need a new connection fail
+    until a periodic login, which does wait, has succeeded.
 
     Attributes:
         response_timeout: Seconds after which a server counts as unresponsive. It adapts to the

@@ -62,6 +62,9 @@ class ClusterInfo:
     def describe(self, *, allow_missing_primary: bool = False) -> pb.GetClusterInfoResponse:
         """Return the primary nodes and the other members.
 
+        A node that forwards no calls does not know the other nodes' timelines. After an unfenced
+        promotion, it can still name the former primary node, both here and in its errors.
+
         Raises:
             Unavailable: No primary node is known, and `allow_missing_primary` is false.
         """

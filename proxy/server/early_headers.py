@@ -4,7 +4,8 @@ A Quickwit node makes six metastore calls at a time, cancels each after 10 secon
 twice (`metastore.rs` in `quickwit-serve`). All three rules stop applying to a list when its headers
 arrive. Withholding them therefore blocks other searches, but sending them rules out a retry on
 another node. So they are sent only if the list is merely slow, and this node then does the retries
-and applies a timeout.
+and applies a timeout. If the node itself freezes after the headers, only `grpc.keep_alive` on the
+searcher can end the call.
 
 Early headers are empty. A response's origin is always in its trailers.
 """
@@ -30,6 +31,7 @@ HEADER_DELAY_SECONDS: Final = 0.1
 RETRY_BACKOFFS_SECONDS: Final = (1.0, 2.0)
 _OVERLOAD_BACKOFF_SECONDS: Final = 0.25
 # Without early headers, a searcher would have made three attempts of 10 seconds each.
+# The limit also applies to the janitor and the indexers, unlike with Quickwit's own metastore.
 FIRST_MESSAGE_TIMEOUT_SECONDS: Final = (1 + len(RETRY_BACKOFFS_SECONDS)) * QUICKWIT_TIMEOUT_SECONDS
 
 

@@ -2,6 +2,9 @@
 
 `proxy.upstream.cluster_check` runs the queries. See "The cluster check" in
 `docs/internals/routing.md`.
+
+There is one verdict per URI. If the address balances among several standbys, one that has diverged
+can take several comparisons to find, and the node then avoids all of them.
 """
 
 from __future__ import annotations
