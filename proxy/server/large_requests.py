@@ -33,7 +33,9 @@ from proxy.server.responses import Context, MethodHandlers, ReleaseOnAbort, abor
 
 # A request's weight is its size plus a surcharge for each element, up to a maximum. Serving it
 # takes roughly ten times that much memory. The budget leaves room next to the heaviest request,
-# so that one blocked write cannot hold up searches.
+# so that one blocked write cannot hold up searches. A write keeps its share while it waits for a
+# lock, so several blocked ones can fill the budget. Large requests for other indexes then time out
+# in the queue with `TooManyRequests`, which Quickwit does not retry.
 _BYTES_PER_ELEMENT: Final = 24
 _MAX_WEIGHT_BYTES: Final = 20 * 1024 * 1024
 _BUDGET_BYTES: Final = 28 * 1024 * 1024
