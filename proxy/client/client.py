@@ -67,8 +67,8 @@ class MetastoreClient:
     """A Quickwit metastore client that reads from replicas where possible.
 
     Index and split reads go to a healthy replica and fall back to the primary. All other calls go
-    to the primary. By default, the client relies on a lagging replica node to forward its reads, so
-    set `ClientOptions.max_lag` if one cannot, or if the cluster has Quickwit's own read replicas.
+    to the primary. By default, the client follows each replica node's own lag limit. Quickwit's own
+    read replicas have none, so set `ClientOptions.max_lag` if the cluster has any.
 
     A failed read is retried on other nodes within its deadline. A write is never sent twice. If it
     fails, `MetastoreError.may_have_committed` says whether it may have taken effect.

@@ -31,9 +31,9 @@ class ClientOptions:
 
     Attributes:
         max_lag: Avoid replicas with more lag than this. If None, only the nodes' own limit applies.
-            Set it if a replica node cannot forward reads, or if the cluster has Quickwit's own read
-            replicas, which report no lag and then serve only as a last resort. A value above the
-            nodes' limit can return data that they mark as stale.
+            Set it if the cluster has Quickwit's own read replicas, which report no lag and then
+            serve only as a last resort. A value above the nodes' limit can return data that they
+            mark as stale.
         serve_stale: Whether to accept data that exceeds `max_lag` when no node has fresher data.
             This never overrides a call's own `max_lag`, or `Consistency.READ_YOUR_WRITES`.
             It has no effect if `max_lag` is None.
@@ -118,7 +118,8 @@ class CallOptions(TypedDict, total=False):
 
     Attributes:
         timeout: Time limit for all attempts together. The default is 60 seconds for a list of
-            splits, and 10 seconds for any other call. `math.inf` removes the limit.
+            splits, and 10 seconds for any other call. `math.inf` removes the limit. Looking up the
+            UID for an index ID is a separate call, with its own time limit.
         metadata: gRPC metadata as (key, value) pairs or a mapping. Keys are converted to lowercase.
             A consistency level set here overrides `consistency`.
         consistency: Overrides the client's consistency level.

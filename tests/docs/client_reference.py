@@ -17,9 +17,9 @@ INTRODUCTION: Final = """\
 
 <!-- Generated from docstrings by `python -m tests.docs.client_reference`. Do not edit. -->
 
-Import these classes from `proxy.client`. The [client guide](client.md) shows how to use them, and
-summarizes the [timeouts](client.md#timeouts). Await every method of `MetastoreClient`, except for
-`list_splits` and `backends`. A *backend* is a node that the client is connected to.
+Import these classes from `proxy.client`. The [client guide](client.md) shows how to use them.
+Await every method of `MetastoreClient`, except for `list_splits` and `backends`. A *backend* is a
+node that the client is connected to.
 
 In the signatures:
 
@@ -113,7 +113,7 @@ def generate_page() -> str:
     )
     parts = [INTRODUCTION]
     for title, names in SECTIONS.items():
-        parts.append(f"**{title}:** " + ", ".join(f"[{name}](#{name.lower()})" for name in names))
+        parts.append(f"{title}: " + ", ".join(f"[{name}](#{name.lower()})" for name in names))
     for title, names in SECTIONS.items():
         parts.append(f"## {title}")
         parts += [_render(package[f"client.{name}"].final_target) for name in names]
