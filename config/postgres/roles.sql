@@ -7,8 +7,10 @@
 --                   `delete_tasks`, `index_templates` and `kv`
 --
 -- Run with psql 15 or newer on the primary, as a superuser or as a user with CREATEROLE (and CREATEDB, for a
--- new database). Since PostgreSQL 16, that user must also be the tables' owner, a member of that role, or
--- its creator. Do not use a connection pooler, because the script relies on its session:
+-- new database). Since PostgreSQL 16, that user must also be the tables' owner, be a member of that role, or
+-- have ADMIN OPTION on it, as its creator does. The script then makes the user a member. If a privilege is
+-- missing, it changes nothing. Rerun it as the same user or as a superuser, because others cannot alter the
+-- roles that it has created. Do not use a connection pooler, because the script relies on its session:
 --
 --   OWNER_PASSWORD=... READ_WRITE_PASSWORD=... READ_ONLY_PASSWORD=... \
 --     psql -h primary -d postgres -f roles.sql

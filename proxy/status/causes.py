@@ -176,9 +176,9 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         title="Commits are waiting for a synchronous standby.",
         advice=(
             f"{_MANAGED_ADVICE} If another server has been promoted in place of this one, only "
-            "fence this one, as in docs/postgresql.md#failover. Otherwise, start the standby, or "
-            "remove it from `synchronous_standby_names`. Do not promote a removed standby until it "
-            "has caught up."
+            "fence this one, as in docs/database-maintenance.md#failover. Otherwise, start the "
+            "standby, or remove it from `synchronous_standby_names`. Do not promote a removed "
+            "standby until it has caught up."
         ),
         severity=Severity.ERROR,
         is_disruptive=True,
@@ -188,7 +188,7 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         title="A primary node is connected to a standby.",
         advice=(
             f"{_MANAGED_ADVICE} Point `metastore_uri` at the primary database. If there is none, "
-            "see docs/postgresql.md#failover before you promote a standby."
+            "see docs/database-maintenance.md#failover before you promote a standby."
         ),
         is_disruptive=True,
     ),

@@ -364,7 +364,7 @@ def test_scaling_the_replica_nodes_to_zero(main: Installation) -> None:
 
 
 def test_restarted_container_keeps_its_cache(main: Installation) -> None:
-    """This is how docs/postgresql.md restarts a node after a point-in-time recovery."""
+    """This is how the runbook restarts a node after a point-in-time recovery."""
     pod = next(iter(main.proxy.pods("read-replica")))
     describe_cache = ("sh", "-c", DESCRIBE_CACHE_FILE)
     cache = main.namespace.execute(pod, *describe_cache)
