@@ -185,6 +185,31 @@ async def test_old_dump_is_followed_only_after_the_cache_has_been_saved(
         await until_saved(cache, DataLoss(0, 1, 5))
 
 
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"num_merge_ops": 1}, "between 120 and 3,220 document(s)"),
+        ({"delete_opstamp": 1}, "between 120 and 3,220 document(s)"),
+        ({}, "with 3,220 document(s)"),
+    ],
+    ids=["merge", "delete task", "neither"],
+)
+async def test_loss_is_a_range_if_the_database_may_have_the_replaced_splits(
+    harness: CacheHarness, changes: dict[str, int], expected: str
+) -> None:
+    uid = await harness.create_index()
+    await harness.publish(uid, "large", num_docs=3100, **changes)
+    await harness.publish(uid, "lost", num_docs=80)
+    await harness.publish(await harness.create_index("gone"), "merged", num_docs=40, **changes)
+    async with harness.synced_cache():
+        pass
+    await harness.execute("TRUNCATE splits; DELETE FROM indexes WHERE index_id = 'gone'")
+    await harness.publish(uid, "new")
+    async with harness.synced_cache() as cache:
+        await until(lambda: cache.status.saved and cache.status.saved[0].loss, lambda: cache.status)
+        assert expected in cache.status.saved[0].problem.detail
+
+
 async def test_saved_file_is_deleted_once_the_database_has_all_of_it(harness: CacheHarness) -> None:
     uid = await harness.create_index()
     for split_id in "ab":
