@@ -133,12 +133,15 @@ class BackupState(Struct, frozen=True):
         unreadable_tables: The error for each table whose rows are missing or outdated.
         metadata_complete_until: Like `complete_until`, for the indexes and the readable backup
             tables, which are polled less often if they are large. Some files lack it.
+        checkpoints_behind_since: The earliest `update_timestamp` of the splits that were polled
+            after the indexes, if any. The sources' checkpoints do not cover those splits.
     """
 
     complete_until: datetime
     is_redacted: bool
     unreadable_tables: dict[BackupTable, str]
     metadata_complete_until: datetime | None = None
+    checkpoints_behind_since: datetime | None = None
 
     def describe_unreadable(self) -> str:
         """Return one line that names the unreadable tables and their errors."""

@@ -20,6 +20,8 @@ from proxy.metastore.index_metadata import STRUCT_NAME, LockedIndex
 INGEST_SOURCE_TYPE: Final = "ingest"
 # These have no credentials, and disabling them would stop ingestion.
 _BUILT_IN_SOURCE_TYPES: Final = (INGEST_SOURCE_TYPE, "ingest-api", "ingest-cli")
+# These resume from a checkpoint. The others' queues drop what has been published.
+_REREADING_SOURCE_TYPES: Final = ("kafka", "kinesis", "pulsar")
 
 
 class Source(msgspec.Struct):
@@ -28,11 +30,19 @@ class Source(msgspec.Struct):
     source_id: str = ""
     source_type: str = ""
     enabled: bool = True
+    params: object = None
 
     @property
     def needs_credentials(self) -> bool:
         """Whether the source is enabled, and reads from another system."""
         return self.enabled and self.source_type not in _BUILT_IN_SOURCE_TYPES
+
+    @property
+    def can_reread(self) -> bool:
+        """Whether the source reads documents again if its checkpoint goes back."""
+        # A file source without a path takes its files from a queue.
+        has_path = isinstance(self.params, dict) and "filepath" in self.params
+        return has_path or self.source_type in _REREADING_SOURCE_TYPES
 
 
 class Retention(msgspec.Struct):
@@ -114,6 +124,20 @@ def with_earlier_checkpoints(text: str, other_text: str) -> str:
         return text
     fields = documents.decode(text, Fields, STRUCT_NAME)
     return documents.encode({**fields, "checkpoint": earlier})
+
+
+def find_rewound_sources(text: str | None, restored_text: str) -> set[str]:
+    """Return the IDs of the sources that have read past a restored document's positions."""
+    if text is None:
+        return set()
+    checkpoint = documents.decode(text, _Positions, STRUCT_NAME).checkpoint
+    restored = documents.decode(restored_text, _Positions, STRUCT_NAME).checkpoint
+    return {
+        source_id
+        for source_id, positions in checkpoint.items()
+        for partition, position in positions.items()
+        if position_order(position) > position_order(restored.get(source_id, {}).get(partition, ""))
+    }
 
 
 def with_external_sources_disabled(text: str) -> str:

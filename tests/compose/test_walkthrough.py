@@ -80,7 +80,7 @@ async def test_search_without_databases(stack: Stack) -> None:
 
 def recovery_script(*texts: str, has_newer_file: bool) -> str:
     """Join the guide's blocks for steps 1 to 5, which must run in one shell."""
-    texts = ("compose stop --timeout", *texts, "\nrestore replica-1")
+    texts = ("compose stop --timeout", "mktemp", *texts, "\nrestore replica-1")
     pages = blocks(ROOT / "docs" / "recovery-compose.md")
     script = "".join(block.text for text in texts for block in pages if text in f"\n{block.text}")
     return script if has_newer_file else script.replace(" --newer newer.sqlite", "")
@@ -101,7 +101,7 @@ async def test_recovery(stack: Stack, lost: str) -> None:
         stack.ingest(during)
         await wait_for_messages(stack, during)
         await wait_until_backed_up(stack)
-        stack.run(recovery_script('"$caches.dump"', has_newer_file=True))
+        stack.run(recovery_script("--live", '"$caches.dump"', has_newer_file=True))
     else:
         stack.run(f"docker compose kill {lost}; docker compose rm --stop --force {lost}")
         for service in lost.split():

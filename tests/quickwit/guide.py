@@ -80,6 +80,8 @@ class Operator:
         self._pair = cluster.pair
         self._programs = cluster.directory / "bin"
         self._programs.mkdir()
+        # The limits that `restore` named when it last refused the files, by index ID.
+        self.max_duplicates: dict[str, int] = {}
         write_program(
             self._programs / "metastore-proxy", f'exec {shlex.quote(sys.executable)} -m proxy "$@"'
         )
@@ -132,11 +134,11 @@ class Operator:
         await self._save("cache save backup.sqlite")
         await self._check_files()
 
-    async def save_newer_cache(self) -> None:
+    async def save_newer_cache(self, *options: str) -> None:
         """Save the first replica node's live cache as `newer.sqlite`, and check both files."""
         await self._cluster.wait_caught_up()
         await self._save("cache save newer.sqlite")
-        await self._check_files()
+        await self._check_files(*options)
 
     # Step 3
 
@@ -191,6 +193,8 @@ class Operator:
     async def restore(self, *options: str) -> str:
         """Plan and run the restore, with the second file if there is one. Return the output."""
         output = ""
+        if self.max_duplicates:
+            options = (*options, "--allow-duplicates")
         for text, expected in (
             ("\nmetastore-proxy restore", "Nothing was changed"),
             ("newer.sqlite --yes", "Restored"),
@@ -269,8 +273,16 @@ class Operator:
         statuses = re.findall(r'\S+ (\d+) +"num_published_docs": \d+', output)
         return statuses == ["200"] * await self.value("SELECT count(*) FROM indexes")
 
-    async def _check_files(self) -> None:
-        assert "The file is intact" in await self.run(self._restore_script("env -u"))
+    async def _check_files(self, *options: str) -> None:
+        """Check the files, and accept any duplicates."""
+        script = " ".join([self._restore_script("env -u").rstrip(), *options])
+        output = await self.run(f"{script} || echo refused")
+        limits = re.findall(r"([\d,]+) in `([^`]+)`", output)
+        self.max_duplicates = {index_id: int(count.replace(",", "")) for count, index_id in limits}
+        assert output.rstrip().endswith("refused") == bool(limits), output
+        if limits:
+            output = await self.run(f"{script} --allow-duplicates")
+        assert "The file is intact" in output
 
     def _restore_script(self, text: str) -> str:
         script = guide_script(text)

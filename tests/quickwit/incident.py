@@ -146,8 +146,12 @@ class Incident:
 
         await until(is_published, self.indexer.log_tail, timeout=TIMEOUT_SECONDS)
 
-    async def check(self, feed: Feed, may_be_lost: set[int]) -> None:
-        """Check that new documents and all earlier ones are searchable, with some exceptions."""
+    async def check(self, feed: Feed, may_be_lost: set[int]) -> int:
+        """Check that new documents and all earlier ones are searchable, with some exceptions.
+
+        Returns:
+            The number of surplus copies.
+        """
         await self.publish_batch(feed)
         acknowledged = set(feed.acknowledged)
         required = acknowledged - may_be_lost
@@ -163,8 +167,10 @@ class Incident:
         self.report(
             f"{feed.index_id}: {len(acknowledged)} documents acknowledged, "
             f"{len(acknowledged - found.keys())} lost ({len(may_be_lost)} allowed), "
-            f"{found.total() - len(found)} duplicated"
+            f"{found.total() - len(found)} duplicated "
+            f"({self.operator.max_duplicates.get(feed.index_id, 0)} foreseen)"
         )
+        return found.total() - len(found)
 
 
 @pytest.fixture

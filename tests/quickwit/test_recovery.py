@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from tests.quickwit.guide import TIMEOUT_SECONDS, start
+from tests.quickwit.guide import TIMEOUT_SECONDS, guide_script, start
 from tests.quickwit.incident import Feed, Incident, delete_marked_files, incident, split_files
 from tests.quickwit.workload import INDEX_CONFIG, Phase, search_numbers
 from tests.support.cluster import DATABASE
@@ -81,9 +81,9 @@ class Recovery:
         await self.incident.control_plane.kill()
         await self.incident.indexer.kill()
 
-    async def save_newer_cache(self) -> None:
+    async def save_newer_cache(self, *options: str) -> None:
         """Save the second file. What Quickwit has published since the incident must survive."""
-        await self.incident.operator.save_newer_cache()
+        await self.incident.operator.save_newer_cache(*options)
         await self.require_searchable()
 
     async def restore_both_files(self) -> None:
@@ -203,6 +203,48 @@ async def test_failover_lost_writes(recovery: Recovery) -> None:
         await recovery.resume_and_count(lossless=recovery.feeds)
 
 
+async def test_merge_after_a_failover_is_refused_while_quickwit_runs(incident: Incident) -> None:
+    """The merge takes two splits that both files have, and one that was published later."""
+    operator = incident.operator
+    pair = incident.cluster.pair
+    merged = await incident.ingest_feed("merged")
+    exact = await incident.ingest_feed("exact")
+    for feed in (merged, merged, exact):
+        await incident.publish_batch(feed)
+    lagging = PostgresServer("lagging", pair)
+    await pair.clone(lagging)
+    await incident.publish_batch(exact)
+    await operator.destroy_servers()
+    await operator.create_servers(data=lagging.data)
+    await incident.publish_batch(merged)
+    sql = "SELECT count(*) FROM splits WHERE split_state = 'MarkedForDeletion'"
+    await until(lambda: operator.value(sql), incident.indexer.log_tail, timeout=TIMEOUT_SECONDS)
+    await operator.wait_for_status("cache_saved")
+
+    await operator.save_cache()
+    await operator.save_newer_cache()
+    assert operator.max_duplicates == {"merged": 10}
+    assert await incident.check(exact, may_be_lost=set(range(5, 10))) == 0
+
+    for name in ("backup.sqlite", "newer.sqlite"):
+        (incident.cluster.directory / name).unlink()
+    await operator.flush(merged.send_batch)
+    await incident.control_plane.kill()
+    await incident.indexer.kill()
+    await operator.save_cache()
+    await operator.save_newer_cache()
+    await operator.empty_database()
+    command = guide_script("newer.sqlite --yes").rstrip()
+    assert "up to 10 in `merged`, because" in await operator.run(f"! {command}")
+    assert await operator.value("SELECT count(*) FROM indexes") == 0
+
+    await operator.restore()
+    await start(incident.control_plane, incident.indexer)
+    await operator.check_ingestion([incident.searcher, incident.indexer])
+    assert await incident.check(merged, may_be_lost=set()) == 10
+    assert await incident.check(exact, may_be_lost=set()) == 0
+
+
 async def test_old_dump_was_put_back(recovery: Recovery) -> None:
     incident = recovery.incident
     dump = incident.cluster.directory / "old.dump"
@@ -235,7 +277,7 @@ async def test_splits_of_one_index_were_marked_by_mistake(
             await incident.publish_batch(recovery.first)
             await asyncio.sleep(DAMAGED_SECONDS)
         await recovery.kill_writers()
-        await recovery.save_newer_cache()
+        await recovery.save_newer_cache("--index", index_id)
         await operator.delete_index_row(index_id)
         await operator.restore("--index", index_id)
 

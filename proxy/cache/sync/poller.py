@@ -32,6 +32,8 @@ class SplitPoller:
     Attributes:
         latest_change: The latest `update_timestamp` that has been seen, in UTC, ignoring rows that
             are dated in the future.
+        earliest_fetched: The earliest `update_timestamp` of the published splits that polls have
+            fetched since the caller last reset this, in UTC.
     """
 
     def __init__(
@@ -51,6 +53,7 @@ class SplitPoller:
             overlap_seconds: The cursor's overlap, and the minimum time between its advances.
         """
         self.latest_change = cursor.watermark
+        self.earliest_fetched: datetime | None = None
         self._source = source
         self._store = store
         self._reconciler = reconciler
@@ -127,6 +130,9 @@ class SplitPoller:
                     to_recount.add(index_uid)
                 if is_ahead:
                     self._record_applied(change, snapshot)
+                if change.split.version is not None and change.split.key in outdated_keys:
+                    earliest = self.earliest_fetched or change.updated_at
+                    self.earliest_fetched = min(earliest, change.updated_at)
 
         self._cursor = self._cursor.after_poll(still_staged)
         await self._advance()

@@ -256,6 +256,7 @@ class SyncSession:
         if lineage is None or not is_unchanged or xmax != self._lineage_xmax:
             lineage = await self._source.read_lineage()
         metadata_complete_until = min(self._indexes_complete_until, self._backup_complete_until)
+        behind_since = self._split_poller.earliest_fetched
         header = FileHeader(
             synced_at=self._clock.now(),
             freshness=freshness,
@@ -265,6 +266,7 @@ class SyncSession:
                 is_redacted=self._options.redact_secrets,
                 unreadable_tables=dict(self._backup_poller.errors),
                 metadata_complete_until=metadata_complete_until.replace(tzinfo=UTC),
+                checkpoints_behind_since=behind_since.replace(tzinfo=UTC) if behind_since else None,
             ),
             lineage=lineage,
             latest_change=self._latest_change,
@@ -345,6 +347,7 @@ class SyncSession:
         self._applied_snapshot = snapshot
         self._applied_at = self._clock.monotonic()
         self._applied_lag = self._lag
+        self._split_poller.earliest_fetched = None
 
     async def _find_cleared(self) -> set[str]:
         """Check the next few indexes. Quickwit clears one too quickly for polls to see marks."""
