@@ -43,7 +43,7 @@ proxy:
   discovery: gossip
 
   # Cache index metadata and published splits in `data_dir`. If the cache outgrows `max_size`, the node
-  # queries the database instead.
+  # queries the database instead. A loss of data needs room for two caches.
   cache:
     enabled: true
     max_size: 16 GiB

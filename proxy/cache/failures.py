@@ -25,6 +25,10 @@ class UnsupportedFileSystemError(StorageError):
     """The file system lacks file locks, or the shared memory maps that SQLite's WAL index needs."""
 
 
+class UnreadableFileError(StorageError):
+    """A read of the file failed, or suggests damage that a failed read would also explain."""
+
+
 class FileLockedError(Exception):
     """Another process is using the cache file."""
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum, auto
+from typing import Final
 
 from proxy.cache.records import SplitKey
 
@@ -119,10 +120,22 @@ class Action(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """An action, and its reason as a clause for logs and status."""
+    """An action, and its reason as a clause for logs and status.
+
+    Attributes:
+        is_cache_damaged: Whether the cache cannot be compared, so that a restore changes nothing.
+    """
 
     action: Action
     reason: str
+    is_cache_damaged: bool = False
+
+
+UNREADABLE: Final = Decision(
+    Action.WAIT_FOR_CONTENTS,
+    "the database has lost data, and the cache cannot be read",
+    is_cache_damaged=True,
+)
 
 
 def decide_by_lineage(cached: Lineage, current: Lineage) -> Decision | None:
@@ -159,4 +172,4 @@ def decide_by_contents(comparison: Comparison) -> Decision:
         return Decision(Action.FOLLOW, "the database has every cached index and its newest splits")
     if comparison.has_newer_write:
         return Decision(Action.SAVE, reason)
-    return Decision(Action.WAIT_FOR_CONTENTS, reason)
+    return Decision(Action.WAIT_FOR_CONTENTS, reason, comparison.is_cache_damaged)

@@ -508,8 +508,11 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         advice="Wait for the previous node to exit, or give each node its own `data_dir`.",
     ),
     ProblemCode.CACHE_STORAGE_FAILED: Cause(
-        title="The cache file cannot be written, so the cache is falling behind.",
-        advice="Check the volume that holds `data_dir`. Writes are retried automatically.",
+        title="The cache file cannot be read or written, so the cache is falling behind.",
+        advice=(
+            "Check the volume that holds `data_dir`, and the error on the affected node's status "
+            "page. The node retries automatically."
+        ),
     ),
     ProblemCode.CACHE_REBUILD_PENDING: Cause(
         title="The cache file must be rebuilt. Until then, it serves only what is readable.",
@@ -523,8 +526,11 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
         ),
     ),
     ProblemCode.CACHE_NEARLY_FULL: Cause(
-        title="The cache is close to its size limit, beyond which searches depend on PostgreSQL.",
-        advice="Raise `proxy.cache.max_size`, and enlarge the volume if necessary.",
+        title="The cache is short of space, so searches could fail after a loss of data.",
+        advice=(
+            "Leave room for two caches: raise `proxy.cache.max_size`, and enlarge the volume if "
+            "necessary."
+        ),
     ),
     ProblemCode.CACHE_SYNC_FAILED: Cause(
         title="Cache sync is failing.",

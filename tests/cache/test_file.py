@@ -13,9 +13,11 @@ from collections.abc import Callable
 from contextlib import aclosing
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from proxy.cache import Cache
 from proxy.cache.clock import Instant
 from proxy.cache.file import (
     CacheFile,
@@ -325,21 +327,65 @@ async def test_cache_that_does_not_fit_is_not_reloaded_until_the_data_shrinks(
         await until_listed(cache, uid, {"a"})
 
 
-async def test_growing_cache_warns_while_it_could_still_be_rebuilt(harness: CacheHarness) -> None:
+async def replace_with_as_many_splits(harness: CacheHarness, cache: Cache, **metadata: Any) -> None:
+    """Make a cache save its file, and check that a second one of the same size fits."""
+    split_count = cache.status.split_count
+    await harness.execute("TRUNCATE splits")
+    uid = await harness.create_index("second")
+    await harness.publish_copies(uid, split_count, **metadata)
+    await until(lambda: cache.status.saved and cache.status.is_syncing, lambda: cache.status)
+    await until_listed(cache, uid, set(numbered(split_count)))
+
+
+async def test_growing_cache_warns_once_a_second_one_would_not_fit(harness: CacheHarness) -> None:
     uid = await harness.create_index()
-    async with harness.synced_cache(size_limit=SizeLimit(2 * MIB)) as cache:
+    async with harness.synced_cache(size_limit=SizeLimit(8 * MIB)) as cache:
         split_ids = iter(numbered(100))
         while cache.status.size_warning is None:
-            await harness.publish(uid, next(split_ids), tags=["x" * 50_000])
+            await harness.publish(uid, next(split_ids), tags=["x" * 100_000])
             await harness.sync(cache)
         assert cache.status.size_warning.code is ProblemCode.CACHE_NEARLY_FULL
-        assert cache.status.split_count > 20
-        await harness.assert_matches_database(cache, uid)
-    harness.file.unlink()
-    async with harness.synced_cache(size_limit=SizeLimit(2 * MIB)) as cache:
-        await harness.assert_matches_database(cache, uid)
-    async with harness.synced_cache(size_limit=SizeLimit(4 * MIB)) as cache:
+        split_count = cache.status.split_count
+    assert 2.5 * MIB < harness.file.stat().st_size < 4 * MIB
+    async with harness.synced_cache(size_limit=SizeLimit(9 * MIB)) as cache:
         assert cache.status.size_warning is None
+
+    harness.file.unlink()
+    await harness.write("MarkSplitsForDeletion", index_uid=uid, split_ids=numbered(2))
+    async with harness.synced_cache(size_limit=SizeLimit(8 * MIB)) as cache:
+        assert (cache.status.split_count, cache.status.size_warning) == (split_count - 2, None)
+        await replace_with_as_many_splits(harness, cache, tags=["x" * 100_000])
+
+
+async def test_cache_warns_while_its_volume_has_no_room_for_a_second_one(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await harness.publish_copies(await harness.create_index(), 20, tags=["x" * 200_000])
+    harness.options.size_limit.max_wal_bytes = MIB
+    async with harness.synced_cache() as cache:
+        monkeypatch.setattr(CacheFile, "free_bytes", lambda _: 3 * MIB)
+        assert "volume" in (await until(lambda: cache.status.size_warning)).detail
+        monkeypatch.setattr(CacheFile, "free_bytes", lambda _: 6 * MIB)
+        await until(lambda: cache.status.size_warning is None)
+
+
+@pytest.mark.parametrize("tag_count", [0, 10, 60])
+async def test_volume_of_the_advised_size_holds_two_caches(
+    harness: CacheHarness, tag_count: int
+) -> None:
+    """These sizes of metadata waste the most space in the file."""
+    tags = [f"tenant:{number:015}" for number in range(tag_count)]
+    await harness.publish_copies(await harness.create_index(), 3000, tags=tags)
+    metadata_bytes = await QueryRunner(harness.primary.database).fetchval(
+        "SELECT sum(octet_length(split_metadata_json)) FROM splits"
+    )
+    # docs/performance.md advises the volume's size, and the chart uses 90% of that.
+    size_limit = SizeLimit(int(0.9 * 7 * metadata_bytes))
+    # As on the chart's default volume.
+    size_limit.max_wal_bytes = size_limit.max_bytes // 100
+    async with harness.synced_cache(size_limit=size_limit) as cache:
+        assert cache.status.size_warning is None
+        await replace_with_as_many_splits(harness, cache, tags=tags)
 
 
 async def test_size_warning_ends_once_deletions_have_made_room(harness: CacheHarness) -> None:

@@ -63,6 +63,7 @@ readReplica:
   cache:
     # Size of each pod's cache volume. `proxy.cache.max_size` is set to 90% of it, so a node whose cache
     # does not fit queries PostgreSQL directly, instead of filling the volume and having its pod evicted.
+    # A loss of data needs room for two caches, so the default suits about 600 MB of split metadata.
     size: 4Gi
     # Run a StatefulSet with persistent volumes, so that the cache survives pod replacement. If disabled,
     # the cache is in an emptyDir, and each pod requests `size` of ephemeral storage.

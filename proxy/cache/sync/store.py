@@ -33,15 +33,14 @@ from proxy.cache.records import (
     SplitRange,
     SplitVersion,
 )
-from proxy.cache.size_limit import SizeLimit
+from proxy.cache.size_limit import INITIAL_LOAD_FRACTION, SizeLimit
 from proxy.metastore.documents import encode
 from proxy.postgres import read_query
+from proxy.problems import Problem
 
 # SQLite detects a page that is zeroed entirely, but can skip rows in one that is zeroed in part.
 # Pages are therefore no larger than a file system block, although that costs space and time.
 PAGE_BYTES: Final = 4096
-# An initial load must leave some headroom, or a cache near its limit would be rebuilt repeatedly.
-INITIAL_LOAD_FRACTION: Final = 0.9
 # SQLite keeps every page that a statement changes in memory, in order to be able to undo it.
 DELETE_BATCH_ROWS: Final = 2000
 PURGE_BATCH_ROWS: Final = 2000
@@ -112,7 +111,7 @@ class Store:
         index_versions: The version of every cached index, by UID.
         digests: The digest of every index that has cached splits, by UID.
         size_bytes: Total size of the files.
-        reusable_bytes: The part of that which deletions have freed.
+        size_warning: The result of `SizeLimit.warning` at the last commit.
         written_rows: Number of indexes and splits added, replaced or removed since `open`.
         retired_sequence: The highest committed sequence number in `retired_splits`.
         executor: The dedicated thread that runs all statements on the write connection.
@@ -124,7 +123,7 @@ class Store:
         self.digests: dict[str, RowDigest] = {}
         self.split_count = 0
         self.size_bytes = 0
-        self.reusable_bytes = 0
+        self.size_warning: Problem | None = None
         self.written_rows = 0
         self.retired_sequence = 0
         self.executor = ThreadPoolExecutor(1, thread_name_prefix="cache-writer")
@@ -504,9 +503,12 @@ class Store:
     def _refresh_totals(self) -> None:
         self.retired_sequence = self._last_sequence("retired_splits")
         self.size_bytes = self._file.size_bytes()
-        self.reusable_bytes = self._select_integer("PRAGMA freelist_count") * PAGE_BYTES
+        reusable_bytes = self._select_integer("PRAGMA freelist_count") * PAGE_BYTES
+        database_bytes = self._select_integer("PRAGMA page_count") * PAGE_BYTES
+        self._size_limit.set_content_size(self._file.path, database_bytes - reusable_bytes)
         # A checkpoint may have truncated the write-ahead log.
         self._reserve_space()
+        self.size_warning = self._size_limit.warning(reusable_bytes, self._file.free_bytes())
 
     def _reserve_space(self) -> None:
         database_bytes = self._select_integer("PRAGMA page_count") * PAGE_BYTES
