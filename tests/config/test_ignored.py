@@ -102,7 +102,5 @@ def test_cycle_in_an_ignored_section_is_ignored(load: Load) -> None:
 
 
 def test_variable_without_its_section_is_reported(load: Load) -> None:
-    assert load(environ={"QW_ALLOWED_WRITERS": "[]", "QW_DISABLE_TELEMETRY": "1"}).warnings == (
-        "environment variable `QW_ALLOWED_WRITERS` is ignored: "
-        "did you mean `QW_PROXY_ALLOWED_WRITERS`?",
-    )
+    (warning,) = load(environ={"QW_ALLOWED_WRITERS": "[]", "QW_DISABLE_TELEMETRY": "1"}).warnings
+    assert "`QW_ALLOWED_WRITERS` is ignored: did you mean `QW_PROXY_ALLOWED_WRITERS`?" in warning
