@@ -7,6 +7,7 @@ ready. Only gossip tells the two apart, by showing another replica node that sta
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import Final
 
 from proxy.state.node_report import NodeReport
@@ -24,18 +25,26 @@ class CutOffTimer:
 
     def __init__(self) -> None:
         self._started_at = math.inf
+        self._last_searches: Mapping[str, float] = {}
+        self._used_at: Mapping[str, float] = {}
 
     def update(self, node: NodeReport, now: float) -> bool:
         """Record a node's report at monotonic time `now`, and return whether it should yield."""
-        idle_seconds = node.fresh_peer_idle_seconds
-        if node.max_lag is None or idle_seconds is None or not _is_cut_off(node, now):
+        searches = node.fresh_peers if node.fresh_peers and _is_cut_off(node, now) else {}
+        # The fresh node may be the one that nobody can reach. A later search proves that it is not.
+        # Only a change of its time counts, because that node's clock may differ from this one's.
+        used_at = {name: time for name, time in self._used_at.items() if name in searches}
+        for name, last_search in searches.items():
+            if last_search > self._last_searches.get(name, math.inf):
+                used_at[name] = now
+        self._last_searches = searches
+        self._used_at = used_at
+        if node.max_lag is None or not searches:
             self._started_at = math.inf
             return False
         self._started_at = min(self._started_at, now)
-        duration = now - self._started_at
-        # The fresh node may be the one that nobody can reach. A later search proves that it is not.
-        is_in_use = idle_seconds <= min(duration, MAX_IDLE_SECONDS)
-        return is_in_use and duration >= node.max_lag + MARGIN_SECONDS
+        is_in_use = any(now - time <= MAX_IDLE_SECONDS for time in used_at.values())
+        return is_in_use and now - self._started_at >= node.max_lag + MARGIN_SECONDS
 
 
 def _is_cut_off(node: NodeReport, now: float) -> bool:

@@ -66,7 +66,6 @@ async def test_cut_off_node_yields_and_returns(pg, migrated_database, monkeypatc
 )
 def test_only_a_ready_and_fresh_replica_node_counts(name, status, lag, is_fresh):
     node = ScriptedNode(Role.READ_REPLICA)
-    keys = {view.LAG_AT_MOST: lag, reports.LAST_SEARCH: f"{time.time() - 1000:.0f}"}
+    keys = {view.LAG_AT_MOST: lag, reports.LAST_SEARCH: "1200"}
     node.set_members(member(name, status, keys=keys))
-    expected = pytest.approx(1000, abs=100) if is_fresh else None
-    assert node.membership.fresh_peer_idle_seconds(10.0) == expected
+    assert node.membership.fresh_peers(10.0) == ({name: 1200} if is_fresh else {})

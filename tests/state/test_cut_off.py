@@ -24,19 +24,22 @@ CUT_OFF = report_of(
     cache=CACHE,
     backends=[backend("primary", "down"), backend("replica", "down")],
     max_lag=10.0,
-    fresh_peer_idle_seconds=0.0,
 )
 
 
-def seconds_yielded(report_at, duration=600):
-    """Return the seconds at which a node yields, given its report at each second."""
+def gossiped(last_search):
+    """Return the time of a search as gossip rounds it. The clock's minute changes at second 20."""
+    return NOW + (last_search + 40) // 60 * 60
+
+
+def seconds_yielded(report_at, peers_at=lambda second: {"replica": gossiped(second)}):
+    """Return the seconds at which a node yields, given its report and fresh peers at each."""
     timer = CutOffTimer()
-    return [second for second in range(duration) if timer.update(report_at(second), NOW + second)]
-
-
-def searched_until(last_search, second):
-    """Return the report of a node whose fresh peer is used until a second, as gossip rounds it."""
-    return changed(CUT_OFF, fresh_peer_idle_seconds=second - min(second, last_search) // 60 * 60)
+    return [
+        second
+        for second in range(600)
+        if timer.update(changed(report_at(second), fresh_peers=peers_at(second)), NOW + second)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -64,7 +67,6 @@ def test_cut_off_node_yields_after_forty_seconds(changes):
 @pytest.mark.parametrize(
     "changes",
     [
-        pytest.param({"fresh_peer_idle_seconds": None}, id="no fresh peer"),
         pytest.param({"database": HEALTHY}, id="fresh"),
         pytest.param({"backends": [backend("primary")]}, id="forwards"),
         pytest.param({"backends": None}, id="may not forward"),
@@ -83,23 +85,36 @@ def test_node_stays_ready(changes):
 
 
 def test_database_outage_takes_no_node_out_of_service_at_its_start_or_end():
-    def report_at(second):
-        is_peer_fresh = second < 15 or second >= 585
-        return changed(CUT_OFF, fresh_peer_idle_seconds=0.0 if is_peer_fresh else None)
+    def peers_at(second):
+        return {"replica": gossiped(second)} if second < 25 or second >= 575 else {}
 
-    assert not seconds_yielded(report_at)
-
-
-def test_node_does_not_yield_to_a_peer_that_searchers_cannot_reach():
-    assert not seconds_yielded(lambda second: searched_until(-1, second))
+    assert not seconds_yielded(lambda _: CUT_OFF, peers_at)
 
 
-def test_node_returns_within_two_minutes_after_searchers_lose_the_fresh_peer():
-    assert seconds_yielded(lambda second: searched_until(200, second)) == list(range(40, 301))
+@pytest.mark.parametrize("clock_skew", [-600, 0, 600])
+def test_node_does_not_yield_to_a_peer_that_searchers_cannot_reach(clock_skew):
+    assert not seconds_yielded(lambda _: CUT_OFF, lambda _: {"replica": gossiped(-1) + clock_skew})
+
+
+@pytest.mark.parametrize("clock_skew", [-600, -90, 0, 600])
+def test_node_returns_within_two_minutes_after_searchers_lose_the_fresh_peer(clock_skew):
+    def peers_at(second):
+        return {"replica": gossiped(min(second, 230)) + clock_skew}
+
+    assert seconds_yielded(lambda _: CUT_OFF, peers_at) == list(range(40, 321))
+
+
+def test_node_returns_immediately_if_only_an_unused_peer_stays_fresh():
+    def peers_at(second):
+        used = {"replica": gossiped(second)} if second < 100 else {}
+        return {"blocked": gossiped(-1), **used}
+
+    report = changed(CUT_OFF, backends=[backend("replica", "down"), backend("blocked", "down")])
+    assert seconds_yielded(lambda _: report, peers_at) == list(range(40, 100))
 
 
 def test_node_returns_immediately_and_starts_over_after_a_cure():
     def report_at(second):
         return changed(CUT_OFF, database=HEALTHY) if second == 50 else CUT_OFF
 
-    assert seconds_yielded(report_at, 100) == [*range(40, 50), *range(91, 100)]
+    assert seconds_yielded(report_at) == [*range(40, 50), *range(91, 600)]
