@@ -10,6 +10,7 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
+from proxy.routing.backends import NO_PEERS, BackendRole
 from proxy.state.node_report import NodeReport
 from proxy.state.upstream_state import evaluate_upstream
 
@@ -30,7 +31,7 @@ class CutOffTimer:
 
     def update(self, node: NodeReport, now: float) -> bool:
         """Record a node's report at monotonic time `now`, and return whether it should yield."""
-        searches = node.fresh_peers if node.fresh_peers and _is_cut_off(node, now) else {}
+        searches = _replacements(node) if node.fresh_peers and _is_cut_off(node, now) else {}
         # The fresh node may be the one that nobody can reach. A later search proves that it is not.
         # Only a change of its time counts, because that node's clock may differ from this one's.
         used_at = {name: time for name, time in self._used_at.items() if name in searches}
@@ -45,6 +46,22 @@ class CutOffTimer:
         self._started_at = min(self._started_at, now)
         is_in_use = any(now - time <= MAX_IDLE_SECONDS for time in used_at.values())
         return is_in_use and now - self._started_at >= node.max_lag + MARGIN_SECONDS
+
+
+def _replacements(node: NodeReport) -> dict[str, float]:
+    """Return the `fresh_peers` that a node would forward all of its searches to if it could.
+
+    With static discovery, gossip also shows nodes that it never calls or is compared with, such as
+    one on an empty replacement of a lost database. A backend that has never responded may be any.
+    """
+    needed = {own.name for own in node.upstreams}
+    node_ids = {
+        peer.node_id
+        for peer in (node.peers or NO_PEERS).backends.values()
+        if peer.role is BackendRole.REPLICA
+        if not peer.databases or needed <= {database.name for database in peer.databases}
+    }
+    return {name: time for name, time in node.fresh_peers.items() if node_ids & {name, ""}}
 
 
 def _is_cut_off(node: NodeReport, now: float) -> bool:

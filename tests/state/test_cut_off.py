@@ -51,13 +51,14 @@ def seconds_yielded(report_at, peers_at=lambda second: {"replica": gossiped(seco
             id="packets dropped",
         ),
         pytest.param(
-            {"backends": [backend("replica", "too_old", has_database=False)]},
+            {"backends": [backend("replica", "down"), backend("b", "too_old", has_database=False)]},
             id="two nodes cut off together",
         ),
         pytest.param(
             {"database": DatabaseReport(freshness=aged(11)), "cache": None},
             id="standby on the same host",
         ),
+        pytest.param({"backends": [backend("", "down")]}, id="static peer has never responded"),
     ],
 )
 def test_cut_off_node_yields_after_forty_seconds(changes):
@@ -77,6 +78,14 @@ def test_cut_off_node_yields_after_forty_seconds(changes):
         pytest.param(
             {"upstreams": [UpstreamReport(HEALTHY, None, "a"), UpstreamReport(UNREACHABLE, CACHE)]},
             id="one of two databases",
+        ),
+        pytest.param(
+            {"upstreams": [UpstreamReport(UNREACHABLE, CACHE, name) for name in ("a", "b")]},
+            id="unreachable peer has other databases",
+        ),
+        pytest.param(
+            {"backends": [backend("primary", "no_database"), backend("other", "down")]},
+            id="static backends omit the peer",
         ),
     ],
 )
