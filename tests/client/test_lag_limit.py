@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from proxy.client import ClientOptions, MetastoreClient
+from proxy.config.model import RouterSettings
 from proxy.roles import Role
 from proxy.routing import consistency
 from tests.client.fake_node import Gate, hang, reporting
@@ -177,6 +178,45 @@ async def test_default_client_has_no_limit_of_its_own(nodes):
     async with nodes.client() as client:
         assert (await client.list_indexes()).info.served_by == "lagging"
     assert not [key for key in nodes.lagging.metadata[0] if key.startswith("x-metastore-")]
+
+
+async def test_default_client_finds_a_new_index_through_a_router_that_acts_as_a_primary(
+    pg, migrated_database, primary
+):
+    replica_config = local_config("replica-1", Role.READ_REPLICA, migrated_database, primary)
+    settings = RouterSettings(advertise_as=("metastore",))
+    router_config = local_config("router-1", Role.ROUTER, None, primary, router=settings)
+    async with (
+        running(replica_config),
+        running(router_config) as router,
+        MetastoreClient(address(router)) as client,
+    ):
+        await until(
+            lambda: [node.eligibility for node in router.state.backends] == 2 * ["eligible"]
+        )
+        async with paused_replay(pg):
+            await create_sample_index(primary, "new")
+            assert await lists_new_index(client)
+
+
+async def test_default_client_follows_a_low_limit_of_the_node(pg, migrated_database, primary):
+    config = local_config(
+        "replica-1", Role.READ_REPLICA, migrated_database, primary, max_lag=MAX_LAG_SECONDS
+    )
+    async with running(config) as replica, MetastoreClient(address(replica)) as client:
+        await until(partial(is_on_replica, client))
+        async with paused_replay(pg):
+            await create_sample_index(primary, "new")
+            await until(lambda: replica.state.is_stale)
+            assert await lists_new_index(client)
+
+
+async def test_default_client_leaves_a_slow_primary_to_a_stale_node_that_can_forward(nodes):
+    """Only the node can give up on the primary, and serve its cache instead."""
+    await nodes.fresh.stop()
+    nodes.primary.unary = hang
+    async with nodes.client() as client:
+        assert (await client.list_indexes(timeout=5.0)).info.served_by == "lagging"
 
 
 async def test_clients_own_limit_replaces_that_of_the_node(stale_nodes):
