@@ -17,7 +17,8 @@ version: "0.8"
 # The node's role: metastore, metastore_read_replica or metastore_router.
 enabled_services: [metastore]
 
-# Must match on all nodes in the cluster, including Quickwit's.
+# Must match on all nodes in the cluster, including Quickwit's. Give each cluster its own ID: two
+# clusters that share one, such as this default, merge for good after one wrong peer seed.
 cluster_id: quickwit-default-cluster
 
 # Must be unique in the cluster. Defaults to the short host name and the REST port, as HOST-PORT.

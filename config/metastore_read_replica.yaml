@@ -11,6 +11,8 @@ version: "0.8"
 # This role must be selected explicitly and cannot be combined with another.
 enabled_services: [metastore_read_replica]
 
+# Use Quickwit's ID, and give each cluster its own: two clusters that share one, such as this default,
+# merge for good after one wrong peer seed.
 cluster_id: quickwit-default-cluster
 # node_id: metastore-read-replica-1
 

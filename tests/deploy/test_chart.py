@@ -874,7 +874,7 @@ def test_search_only_values_never_replace_those_of_the_user() -> None:
     assert seeds["name"] == "QW_PEER_SEEDS"
     assert tuple(seeds["value"].split(",")) == node_config({}).peer_seeds
 
-    examples = blocks(ROOT / "docs" / "kubernetes-search-only.md")
+    examples = blocks(ROOT / "docs" / "search-only.md")
     commands = [block.text for block in examples if "search-only.yaml" in block.text]
     assert commands
     for command in commands:

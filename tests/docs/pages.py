@@ -14,7 +14,10 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
 KUBERNETES_GUIDE = ROOT / "docs" / "kubernetes.md"
 KUBERNETES_OPERATIONS = ROOT / "docs" / "kubernetes-operations.md"
-KUBERNETES_PAGES = tuple(sorted((ROOT / "docs").glob("kubernetes*.md")))
+KUBERNETES_PAGES = (
+    *sorted((ROOT / "docs").glob("kubernetes*.md")),
+    ROOT / "docs" / "search-only.md",
+)
 _BLOCK = re.compile(
     r"(?:^<!-- not run: ([^\n]+) -->\n\n?)?^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL
 )

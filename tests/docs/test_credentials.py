@@ -23,10 +23,119 @@ POD_COMMAND: Final = re.compile(
 )
 SAFE_PATH: Final = "SET search_path = pg_catalog, pg_temp;"
 
+SHELL_TOKEN: Final = re.compile(r"""#.*|[\n;|&()]|(?:'[^']*'|"[^"]*"|[^\s;|&()'"])+""")
+# A here-document is data, unless a shell reads it.
+DATA_DOCUMENT: Final = re.compile(r"(?<!\bsh )(?<!\bbash )(<<-?'?(\w+)'?.*\n)(?s:.*?)^ *\2$", re.M)
+LITERAL_PASSWORD: Final = re.compile(
+    r"://[^\s/@]*:[^\s/@]+@|password=(?!\$)|^--from-literal|^--password$", re.I
+)
+KEYWORDS: Final = {"!", "{", "do", "else", "export", "if", "then", "until", "while"}
+# These start no process, so nothing shows their arguments.
+BUILTINS: Final = {":", "[", "echo", "printf"}
+
 
 def exposed_secrets(text: str) -> Iterator[str]:
     for command in POD_COMMAND.findall(text.replace("\\\n", " ")):
         yield from filter(SECRET.search, shlex.split(command))
+
+
+def commands_in(script):
+    """Yield the words of each simple command of a shell script."""
+    words = []
+    for token in SHELL_TOKEN.findall(DATA_DOCUMENT.sub(r"\1", script.replace("\\\n", " ")) + "\n"):
+        if token in "\n;|&()":
+            yield words
+            words = []
+        elif not token.startswith("#"):
+            words.append(token)
+
+
+def passwords_in_arguments(scripts):
+    """Return the arguments that hold a password, in scripts that one shell runs in order."""
+    # The chart's pods have this variable.
+    holds_password = {"QW_METASTORE_READ_REPLICA_URI": True}
+
+    def has_password(word):
+        expanded = re.sub(r"""("[^"]*")|'[^']*'""", r"\1", word)
+        return bool(LITERAL_PASSWORD.search(word)) or any(
+            "PASSWORD" in name or holds_password.get(name)
+            for name in re.findall(r"\$\{?(\w+)", expanded)
+        )
+
+    found = []
+    for script in scripts:
+        for words in commands_in(script):
+            while words and (words[0] in KEYWORDS or re.match(r"\w+=", words[0])):
+                word = words.pop(0)
+                holds_password[word.partition("=")[0]] = has_password(word)
+            # A word that ends with a colon is a YAML key.
+            if words and words[0] not in BUILTINS and not words[0].endswith(":"):
+                found += filter(has_password, words[1:])
+    return found
+
+
+def scripts_in(path):
+    """Return a page's shell blocks, or the commands in a file's comments, and any inline code."""
+    if path.suffix == ".md":
+        scripts = [block.text for block in blocks(path) if block.language == "sh"]
+        return scripts + re.findall(r"`([^`]+)`", prose(path))
+    text = path.read_text("utf-8")
+    if path.suffix != ".txt":
+        text = "\n".join(re.findall(r"(?m)^ *(?:#|--) ?(.*)", text))
+    lines = re.findall(r"(?m)^(?:  +|(?=(?:docker|helm|kubectl|psql) ))(.*)", text)
+    return ["\n".join(lines), *re.findall(r"`([^`]+)`", text)]
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "psql postgresql://user:secret@host/name",
+        "psql 'host=primary password=secret'",
+        "export URI='postgresql://user:secret@host/name'\ntrue && pg_dump \"${URI:?}\"",
+        'psql "postgresql://user@host/name" \\\n  -v password="$OWNER_PASSWORD"',
+        "kubectl create secret generic name --from-literal=key=value",
+        "helm install name chart --set database.uri=postgresql://user:secret@host/name",
+        "docker run -e PGPASSWORD=secret image",
+        "env PGPASSWORD=secret psql",
+        "(metastore-proxy restore --uri=postgresql://user:secret@host/name)",
+        "kubectl exec -i POD -- sh <<'EOF'\npsql \"$QW_METASTORE_READ_REPLICA_URI\"\nEOF",
+        "cat <<'EOF'\ndata\nEOF\npsql postgresql://user:secret@host/name",
+    ],
+)
+def test_password_in_arguments_is_recognized(script):
+    assert len(passwords_in_arguments([script])) == 1
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "URI=postgresql://user:secret@host/name PGPASSWORD=secret metastore-proxy migrate",
+        'export PGPASSWORD=secret URI=postgresql://user@host:5432/name\npsql "$URI"',
+        "docker compose exec name sh -c 'PGPASSWORD=$OWNER_PASSWORD psql'",
+        "kubectl patch secret name <<'EOF'\nkey = postgresql://user:secret@host/name\nEOF",
+    ],
+)
+def test_password_outside_of_arguments_is_accepted(script):
+    assert passwords_in_arguments([script]) == []
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        *PAGES,
+        ROOT / "CHANGELOG.md",
+        ROOT / "docker-compose.yml",
+        *sorted(
+            path
+            for path in (ROOT / "config").rglob("*")
+            if path.suffix in (".md", ".service", ".sh", ".sql", ".txt", ".yaml", ".yml")
+        ),
+    ],
+    ids=lambda path: str(path.relative_to(ROOT)),
+)
+def test_no_command_has_a_password_in_its_arguments(path):
+    """Every user of the machine can read a process's arguments."""
+    assert passwords_in_arguments(scripts_in(path)) == []
 
 
 @pytest.mark.parametrize(

@@ -66,9 +66,9 @@ def test_only_the_reader_chooses_the_chart_of_quickwits_release() -> None:
 def test_failed_change_to_quickwit_is_rolled_back_before_the_next() -> None:
     """Helm patches against the last successful revision, so the init container would stay."""
     assert find_block("helm rollback quickwit").strip() == ROLLBACK
-    assert "listed as `deployed` as `REVISION`" in TEXTS[KUBERNETES_GUIDE]
+    assert "listed as `deployed` as `REVISION`" in TEXTS[KUBERNETES_OPERATIONS]
     for page, heading in (
-        (KUBERNETES_GUIDE, "Install"),
+        (KUBERNETES_GUIDE, "4c. Deploy the change"),
         (KUBERNETES_OPERATIONS, "A searcher does not start"),
         (KUBERNETES_OPERATIONS, "Uninstall"),
     ):
@@ -148,7 +148,7 @@ def test_new_primary_leaves_an_existing_server_alone(tmp_path: Path, has_server:
 
 
 def test_search_only_trial_changes_no_existing_release() -> None:
-    text = TEXTS[ROOT / "docs" / "kubernetes-search-only.md"]
+    text = TEXTS[ROOT / "docs" / "search-only.md"]
     assert set(re.findall(r"^helm (\w+)", text, re.MULTILINE)) == {"install", "test"}
     assert "-f values.yaml" not in text, "that file has the production release's values"
 

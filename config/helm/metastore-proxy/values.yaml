@@ -13,6 +13,8 @@ cluster:
   # Defaults to NAMESPACE-quickwit, which matches a Quickwit release named `quickwit`. If Quickwit's
   # values set `config.cluster_id`, use that. Otherwise, look it up:
   # kubectl exec quickwit-searcher-0 -c quickwit -- printenv QW_CLUSTER_ID
+  # Give each Quickwit cluster its own ID: two clusters that share one, as the same namespace in two
+  # Kubernetes clusters does by default, merge for good after one wrong peer seed.
   id: ""
   # Quickwit's headless Service. Use `quickwit-headless.NAMESPACE` if it is in another namespace. The
   # chart adds its own Services, so that new pods can also join through the running ones.
@@ -247,7 +249,7 @@ monitoring:
   # are scraped twice raise every alert twice.
   scrapeAnnotations: true
   # A PodMonitor and a PrometheusRule, for the Prometheus Operator. Two of the alerts need Quickwit's
-  # pods to be scraped too. See "Monitoring" in docs/kubernetes-options.md.
+  # pods to be scraped too. See "Production checklist" in docs/kubernetes.md.
   podMonitor: false
   rules: false
   # URL of config/prometheus/RUNBOOK.md or your copy of it. Each alert links to its own section.
