@@ -35,7 +35,9 @@ fullnameOverride: ""
 additionalLabels: {}
 # Annotations added to all resources, but not to pods.
 additionalAnnotations: {}
-# Nodes do not use the Kubernetes API. Use the annotations to bind a cloud workload identity.
+# Nodes do not use the Kubernetes API. Use the annotations to bind a cloud workload identity. The
+# migration Job does not use an account that the chart creates. If the Job needs an identity, create
+# the account yourself, and set `name` and `create: false`.
 serviceAccount:
   create: true
   annotations: {}
@@ -251,6 +253,7 @@ monitoring:
   # A PodMonitor and a PrometheusRule, for the Prometheus Operator. Two of the alerts need Quickwit's
   # pods to be scraped too. See "Production checklist" in docs/kubernetes.md.
   podMonitor: false
+  # Needs an operator whose PrometheusRule has the field `keep_firing_for`.
   rules: false
   # URL of config/prometheus/RUNBOOK.md or your copy of it. Each alert links to its own section.
   runbookUrl: ""
