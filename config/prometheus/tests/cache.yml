@@ -149,8 +149,8 @@ tests:
         exp_alerts:
           - exp_labels: {job: a, severity: warning}
             exp_annotations:
-              summary: The cache is close to its size limit on 1 node(s)
-              description: Raise the limit. A node that reaches it deletes its cache, and queries PostgreSQL for every search.
+              summary: The cache is short of space on 1 node(s)
+              description: Raise the size limit, and enlarge the volume if necessary. After a loss of data, a node needs room for two caches.
               runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycachenearlyfull
 
   - name: Nodes without a cache are named in one alert

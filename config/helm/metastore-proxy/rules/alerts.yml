@@ -284,8 +284,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The cache is close to its size limit on {{ $value }} node(s)"
-          description: Raise the limit. A node that reaches it deletes its cache, and queries PostgreSQL for every search.
+          summary: "The cache is short of space on {{ $value }} node(s)"
+          description: Raise the size limit, and enlarge the volume if necessary. After a loss of data, a node needs room for two caches.
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxycachenearlyfull
 
       # A database outage also makes nodes unready, so only unreachable nodes count during one.
