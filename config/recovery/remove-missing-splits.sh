@@ -7,10 +7,13 @@
 # Connect as the owner of the tables. Put the password in ~/.pgpass or PGPASSWORD, because other users
 # can see the URI in the process list. The storage is read with `aws`, or through an rclone remote whose
 # top level has the buckets. It must be the storage that Quickwit writes to: in a copy that lags behind,
-# good splits appear to have no file.
+# good splits appear to have no file. The remote replaces the scheme of each index's URI, so
+# s3://bucket/logs becomes REMOTE:bucket/logs. On Kubernetes, reach the primary database with
+# `kubectl port-forward POSTGRES_POD :5432`, and use the port that it prints.
 #
 # The script never changes the storage, and is safe while Quickwit runs. It refuses an index if anything
-# is in doubt, continues with the others, and then exits with 1. See docs/recovery-details.md.
+# is in doubt, continues with the others, and then exits with 1.
+# See docs/recovery-variants.md#splits-without-a-file.
 set -eu
 
 PUBLISHED_SPLITS="splits WHERE index_uid = :'uid' AND split_state = 'Published'"

@@ -161,7 +161,7 @@ def _print_other_files(saved_files: list[Path], unused_files: list[Path]) -> Non
             *map(_describe_file, unused_files),
             "To use one, run this command again with the URI that the node had then, which needs "
             "no password. Or copy the file together with its `-wal` file, if any, and pass it to "
-            "`metastore-proxy restore`. See docs/recovery-details.md#files-of-an-earlier-uri.",
+            "`metastore-proxy restore`. See docs/recovery-variants.md#files-of-an-earlier-uri.",
             err=True,
         )
 

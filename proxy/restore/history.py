@@ -38,7 +38,11 @@ class History:
     is_rollback: bool
 
     def predates_first_file(self, split: SavedSplit) -> bool:
-        """Return whether a split is older, by both the databases' and the indexers' clocks."""
+        """Return whether a split is older, by both the databases' and the indexers' clocks.
+
+        A split that is dated in the future counts as new, and is restored. So can an expired split
+        of an old dump, if the lost database had no later split.
+        """
         if split.published_at > self.last_change:
             return False
         # Quickwit's split IDs are ULIDs, which sort by the time at which they were created.

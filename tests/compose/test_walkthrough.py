@@ -1,4 +1,4 @@
-"""Follows docs/try.md and docs/recovery-compose.md, in order and on one shared stack."""
+"""Follows docs/try.md and docs/recovery-containers.md, in order and on one shared stack."""
 
 from __future__ import annotations
 
@@ -80,9 +80,14 @@ async def test_search_without_databases(stack: Stack) -> None:
 
 def recovery_script(*texts: str, has_newer_file: bool) -> str:
     """Join the guide's blocks for steps 1 to 5, which must run in one shell."""
-    texts = ("compose stop --timeout", "mktemp", *texts, "\nrestore replica-1")
-    pages = blocks(ROOT / "docs" / "recovery-compose.md")
-    script = "".join(block.text for text in texts for block in pages if text in f"\n{block.text}")
+    plan = "\nrestore replica-1.sqlite --newer newer.sqlite\n"
+    texts = ("compose stop --timeout", "mktemp", *texts, plan, "--yes", "--wait --no-deps")
+    page = ROOT / "docs" / "recovery-containers.md"
+    steps = [f"\n{block.text}" for block in blocks(page) if block.needs == "Docker"]
+    script = ""
+    for text in texts:
+        (step,) = (step for step in steps if text in step)
+        script += step
     return script if has_newer_file else script.replace(" --newer newer.sqlite", "")
 
 

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/recovery-kubernetes.md, as they are written."""
+"""Runs the Kubernetes commands of docs/recovery-containers.md, as they are written."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.kubernetes.cluster import CONTEXT_VARIABLE, Namespace, wait_until
 from tests.kubernetes.postgres import VERIFY_FULL
 from tests.support.programs import find_program
 
-PAGE = ROOT / "docs" / "recovery-kubernetes.md"
+PAGE = ROOT / "docs" / "recovery-containers.md"
 
 
 @dataclass(frozen=True)

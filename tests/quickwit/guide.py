@@ -24,13 +24,16 @@ from tests.support.processes import NodeProcess, PostgresPair
 from tests.support.quickwit import QuickwitProcess
 from tests.support.waiting import until
 
-HOST_PAGES: Final = ("recovery.md", "recovery-variants.md", "recovery-details.md")
+HOST_PAGES: Final = ("recovery.md", "recovery-variants.md")
 TIMEOUT_SECONDS: Final = 240
-# As in the guide.
+# An indexer writes its buffer when it is full, or when a document arrives at least 5 seconds after
+# the previous flush.
 FLUSH_AFTER_SECONDS: Final = 10
+# As in the guide.
 RESTART_AFTER_SECONDS: Final = 60
-DOCUMENTED_URI: Final = "'postgresql://quickwit:secret@primary:5432/quickwit'"
-DOCUMENTED_REPLICA_URI: Final = "'postgresql://quickwit:secret@replica:5432,primary:5432/quickwit'"
+DOCUMENTED_URI: Final = "'postgresql://quickwit@primary:5432/quickwit'"
+DOCUMENTED_PASSWORD: Final = "'secret'"
+DOCUMENTED_REPLICA_URI: Final = "'postgresql://quickwit@replica:5432,primary:5432/quickwit'"
 # Imitates `aws s3 ls` for `file://` URIs.
 LOCAL_AWS: Final = 'ls -l "${3#file://}" 2> /dev/null || exit 1'
 CLEANUP_SCRIPT: Final = "config/recovery/remove-missing-splits.sh"
@@ -40,6 +43,11 @@ def write_program(path: Path, script: str) -> None:
     """Create an executable shell script."""
     path.write_text(f"#!/bin/sh\n{script}\n")
     path.chmod(0o755)
+
+
+def without_password(uri: str) -> str:
+    """Return a database URI as the guide writes it."""
+    return re.sub(r":[^:@/]*@", "@", uri)
 
 
 def guide_script(text: str) -> str:
@@ -90,10 +98,12 @@ class Operator:
     async def run(self, script: str, **variables: str) -> str:
         """Run a shell script that must succeed, and return the end of its output."""
         uri = self._pair.primary_uri(DATABASE)
-        script = script.replace(DOCUMENTED_URI, shlex.quote(uri))
-        script = script.replace(
-            DOCUMENTED_REPLICA_URI, shlex.quote(self._pair.standby_uri(DATABASE))
-        )
+        for placeholder, value in (
+            (DOCUMENTED_URI, without_password(uri)),
+            (DOCUMENTED_REPLICA_URI, without_password(self._pair.standby_uri(DATABASE))),
+            (DOCUMENTED_PASSWORD, self._pair.password),
+        ):
+            script = script.replace(placeholder, shlex.quote(value))
         environment = {
             "PATH": f"{self._programs}:{self._pair.binaries}:{os.environ['PATH']}",
             "PYTHONPATH": str(ROOT),

@@ -129,5 +129,5 @@ async def test_earlier_file_of_another_history_has_other_data(scenario: Scenario
 def test_advice_about_a_saved_cache_leads_to_the_comparison() -> None:
     for code in (ProblemCode.CACHE_SAVED, ProblemCode.CACHE_WAITING):
         assert SECTION in CAUSES[code].advice
-    for page in (*ROOT.glob("docs/recovery*.md"), ROOT / "config" / "prometheus" / "RUNBOOK.md"):
+    for page in (ROOT / "docs" / "recovery.md", ROOT / "config" / "prometheus" / "RUNBOOK.md"):
         assert SECTION in page.read_text("utf-8"), page
