@@ -15,6 +15,9 @@ import pytest
 
 from proxy.cache import Cache
 from proxy.cache.file import CacheFile, list_saved_files
+from proxy.cache.lineage import Comparison
+from proxy.cache.sync import contents
+from proxy.cache.sync.inventory import Inventory
 from proxy.problems import ProblemCode
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from tests.cache.replacement import saved_splits
@@ -80,6 +83,38 @@ async def test_waiting_cache_outlasts_read_errors(
         await until(lambda: "Sync resumes" in repr(cache.status), lambda: cache.status)
         await assert_is_saved_whole(harness, cache, uid)
     assert DISCARDED not in caplog.text
+
+
+async def test_comparison_is_repeated_after_read_errors(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise, the status would keep advising the operator to delete an intact copy."""
+    monkeypatch.setattr(contents, "REREAD_INTERVAL_SECONDS", 0.2)
+    uid = await lose_splits(harness)
+    offset = root_page_offset(harness.file, "documents")
+    async with harness.running_cache() as cache:
+        with unreadable_block(harness.file, offset):
+            await until_deletion_is_advised(harness, cache)
+        await until(lambda: "Sync resumes" in repr(cache.status), lambda: cache.status)
+        await assert_is_saved_whole(harness, cache, uid)
+
+
+async def test_damaged_cache_is_not_scanned_for_every_comparison(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await lose_splits(harness)
+    zero_block(harness.file, root_page_offset(harness.file, "documents"))
+    compared = []
+    compare = Inventory.compare
+
+    async def record(inventory: Inventory, *arguments: Any) -> Comparison:
+        compared.append(inventory)
+        return await compare(inventory, *arguments)
+
+    monkeypatch.setattr(Inventory, "compare", record)
+    async with harness.running_cache():
+        await until(lambda: len(compared) >= 5)
+    assert len(set(compared)) <= 2
 
 
 async def test_cache_that_has_not_noticed_the_loss_outlasts_read_errors(
