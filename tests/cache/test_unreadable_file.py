@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -22,7 +23,7 @@ from proxy.problems import ProblemCode
 from proxy.proto.quickwit.common_pb2 import IndexUid
 from tests.cache.replacement import saved_splits
 from tests.cache.support import DISCARDED, CacheHarness, numbered, root_page_offset, until_listed
-from tests.support.caches import BLOCK_BYTES, until_problem, until_saved, zero_block
+from tests.support.caches import BLOCK_BYTES, outage, until_problem, until_saved, zero_block
 from tests.support.optional import present
 from tests.support.waiting import until
 
@@ -115,6 +116,26 @@ async def test_damaged_cache_is_not_scanned_for_every_comparison(
     async with harness.running_cache():
         await until(lambda: len(compared) >= 5)
     assert len(set(compared)) <= 2
+
+
+async def test_unreadable_cache_keeps_waiting_during_an_outage(
+    harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The page must last while the operator replaces the database."""
+    await lose_splits(harness)
+    zero_block(harness.file, root_page_offset(harness.file, "header"))
+    async with harness.running_cache() as cache:
+        await until_deletion_is_advised(harness, cache)
+        problem = cache.status.problem
+        explain = Mock(wraps=harness.standby.database.explain)
+        monkeypatch.setattr(harness.standby.database, "explain", explain)
+        async with outage(harness):
+            await until(lambda: explain.call_count >= 2)
+            assert cache.status.problem == problem
+        harness.file.unlink()
+        await until(lambda: cache.status.is_syncing, lambda: cache.status)
+        async with outage(harness):
+            await until_problem(cache, ProblemCode.CACHE_SYNC_FAILED)
 
 
 async def test_cache_that_has_not_noticed_the_loss_outlasts_read_errors(
