@@ -3,6 +3,9 @@
 A split that both files have is restored once, so only the other splits matter. No file records
 which splits a merge or a delete task replaced, so two splits count as sharing documents unless
 their metadata rules that out. Duplicates that a file already contains are not counted.
+
+The files do not reveal a source that was recreated on the same topic under another ID, an ingest
+queue that a killed indexer had yet to truncate, or lagging checkpoints that no header records.
 """
 
 from __future__ import annotations

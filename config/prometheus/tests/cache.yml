@@ -51,7 +51,7 @@ tests:
               summary: The database may have lost data that 1 node(s) have cached
               description: >-
                 Export the caches with `cache save` before any replica pod is replaced.
-                Missing: 59000000 documents. 1 indexes. 12 splits. Nodes: replica-1
+                Missing, at most: 59000000 documents. 1 indexes. 12 splits. Nodes: replica-1
               runbook_url: config/prometheus/RUNBOOK.md#metastoreproxydatabaselostdata
 
   - name: Unknown lag pages only after 15 minutes

@@ -47,7 +47,7 @@ groups:
           summary: "The database{{ with $labels.database }} {{ . }}{{ end }} may have lost data that {{ $value }} node(s) have cached"
           description: >-
             Export the caches with `cache save` before any replica pod is replaced.
-            Missing:{{ range printf "max by (kind) (metastore_proxy_cache_saved_missing{namespace=%q, job=%q, database=%q})" $labels.namespace $labels.job $labels.database | query | sortByLabel "kind" }} {{ printf "%.0f" .Value }} {{ .Labels.kind }}.{{ else }} unknown.{{ end }}
+            Missing, at most:{{ range printf "max by (kind) (metastore_proxy_cache_saved_missing{namespace=%q, job=%q, database=%q})" $labels.namespace $labels.job $labels.database | query | sortByLabel "kind" }} {{ printf "%.0f" .Value }} {{ .Labels.kind }}.{{ else }} unknown.{{ end }}
             Nodes:{{ range printf "metastore_proxy:holds_lost_data{namespace=%q, job=%q, database=%q}" $labels.namespace $labels.job $labels.database | query | sortByLabel "instance" }} {{ .Labels.instance }}{{ end }}
           runbook_url: config/prometheus/RUNBOOK.md#metastoreproxydatabaselostdata
 
