@@ -334,7 +334,8 @@ class NodeConfig(Struct, frozen=True):
         role: The role selected by `enabled_services`.
         enabled_services: The node's role: `metastore`, `metastore_read_replica` or
             `metastore_router`.
-        cluster_id: Cluster name. Must be the same on all nodes.
+        cluster_id: Cluster name. Must be the same on all nodes. Give each cluster its own, because
+            two clusters with the same ID merge for good after one wrong peer seed.
         node_id: Node name. Must be unique in the cluster, including among Quickwit's nodes. The
             default is the short host name and `rest.listen_port`, shortened to 63 characters.
         availability_zone: The node's zone. Routers prefer replica nodes in their own zone.
