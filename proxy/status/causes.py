@@ -251,7 +251,11 @@ CAUSES: Final[Mapping[ProblemCode, Cause]] = {
     ),
     ProblemCode.CLUSTER_ID_MISMATCH: Cause(
         title="Nodes disagree about the cluster ID.",
-        advice="Use the same `cluster_id` on all nodes.",
+        advice=(
+            "If the other node belongs to another cluster, remove its address from `peer_seeds`, "
+            "because clusters with the same ID merge for good. Otherwise, use the same "
+            "`cluster_id` on all nodes."
+        ),
         severity=Severity.ERROR,
         is_disruptive=True,
         symptoms=ISOLATION | {ProblemCode.STARTING},
