@@ -163,7 +163,10 @@ class Incident:
             found = await search_numbers(self.searcher, feed.index_id)
             return found.keys() >= required
 
-        await until(has_all, lambda: f"lost: {sorted(required - found.keys())}", timeout=60)
+        def describe() -> str:
+            return f"lost {sorted(required - found.keys())} of 0 to {max(acknowledged)}"
+
+        await until(has_all, describe, timeout=60)
         self.report(
             f"{feed.index_id}: {len(acknowledged)} documents acknowledged, "
             f"{len(acknowledged - found.keys())} lost ({len(may_be_lost)} allowed), "

@@ -114,7 +114,10 @@ class Recovery:
             may_be_lost = feed.acknowledged - self.required[feed.index_id]
             if feed is self.topic or feed in lossless:
                 may_be_lost = set()
-            await incident.check(feed, may_be_lost)
+            duplicates = await incident.check(feed, may_be_lost)
+            # No file shows that a killed indexer has forgotten to truncate its queue.
+            if feed is self.topic:
+                assert duplicates <= incident.operator.max_duplicates.get(feed.index_id, 0)
 
 
 @pytest.fixture
