@@ -32,7 +32,7 @@ class CutOffTimer:
     def update(self, node: NodeReport, now: float) -> bool:
         """Record a node's report at monotonic time `now`, and return whether it should yield."""
         searches = _replacements(node) if node.fresh_peers and _is_cut_off(node, now) else {}
-        # The fresh node may be the one that nobody can reach. A later search proves that it is not.
+        # The fresh node may be the unreachable one. A later search proves that it is not.
         # Only a change of its time counts, because that node's clock may differ from this one's.
         used_at = {name: time for name, time in self._used_at.items() if name in searches}
         for name, last_search in searches.items():
