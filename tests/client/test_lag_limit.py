@@ -1,4 +1,4 @@
-"""A client reads old data only if nothing fresher can respond, with or without its own `max_lag`."""
+"""A client reads old data only if nothing fresher can respond, with or without `max_lag`."""
 
 from __future__ import annotations
 
