@@ -203,7 +203,7 @@ async def test_expired_certificate_is_an_outage(primary: Node, tmp_path: Path) -
         ("options[no_such_setting]=on", "no_such_setting"),
         ("options[work_mem]=wrong-secret", "work_mem"),
         ("sslmode=verify-full&sslrootcert=/nonexistent/ca.crt", "/nonexistent/ca.crt"),
-        ("sslmode=verify-full&sslrootcert=/dev/null", "no certificate"),
+        ("sslmode=verify-full&sslrootcert=/dev/null", "(/dev/null) is not a PEM file"),
     ],
 )
 async def test_unusable_parameter_is_a_refusal(
