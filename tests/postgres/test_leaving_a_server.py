@@ -335,6 +335,8 @@ async def test_background_task_does_not_keep_a_server_for_lack_of_another(
         async with dedicated.acquire() as connection:
             await reader.move_to_primary()
             assert await connection.fetchval(IN_RECOVERY) is True
+        # Otherwise, the task could borrow a pooled connection to the primary.
+        await reader.database.pool.close()
         reader.primary.targets = [(HOST, free_port())]
         with pytest.raises(errors.Connection):
             async with dedicated.acquire():
