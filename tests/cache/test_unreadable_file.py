@@ -17,7 +17,7 @@ import pytest
 from proxy.cache import Cache
 from proxy.cache.file import CacheFile, list_saved_files
 from proxy.cache.lineage import Comparison
-from proxy.cache.sync import contents
+from proxy.cache.sync import loss_guard
 from proxy.cache.sync.inventory import Inventory
 from proxy.problems import ProblemCode
 from proxy.proto.quickwit.common_pb2 import IndexUid
@@ -90,7 +90,7 @@ async def test_comparison_is_repeated_after_read_errors(
     harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise, the status would keep advising the operator to delete an intact copy."""
-    monkeypatch.setattr(contents, "REREAD_INTERVAL_SECONDS", 0.2)
+    monkeypatch.setattr(loss_guard, "REREAD_INTERVAL_SECONDS", 0.2)
     uid = await lose_splits(harness)
     offset = root_page_offset(harness.file, "documents")
     async with harness.running_cache() as cache:
