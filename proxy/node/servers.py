@@ -67,6 +67,7 @@ class Servers:
         self.http = HttpServer(
             config,
             get_state=tracker.refresh,
+            probe_rollout=tracker.probe_rollout,
             get_status=self.status.read,
             metrics=components.metrics,
             tls=components.rest_tls,

@@ -48,8 +48,9 @@ MAX_FAILOVER_SECONDS = 20
 MAX_CALL_SECONDS = 4
 # SIGKILL from inside a container does not reach its first process, but a CPU limit does.
 KILL_MAIN_PROCESS = "import resource; resource.prlimit(1, resource.RLIMIT_CPU, (1, 1))"
+CACHE_DIRECTORY = "/quickwit/qwdata/metastore-proxy-cache"
 # Prints the file's inode and creation time.
-DESCRIBE_CACHE_FILE = "stat -c '%i %W' /quickwit/qwdata/metastore-proxy-cache/*.sqlite"
+DESCRIBE_CACHE_FILE = f"stat -c '%i %W' {CACHE_DIRECTORY}/*.sqlite"
 MISSING_INDEX_WARNING = "a database index is missing"
 REVISIONS = itertools.count(1)
 
@@ -576,12 +577,12 @@ def pod_url(main: Installation, pod: str) -> str:
     return f"http://{main.namespace.get(f'pod/{pod}')['status']['podIP']}:7280"
 
 
-def wait_until_caches_wait(main: Installation) -> None:
-    def is_waiting(pod: str) -> bool:
+def wait_until_replicas_report(main: Installation, code: str) -> None:
+    def reports(pod: str) -> bool:
         problems = main.fetch(f"{pod_url(main, pod)}/health/readyz?verbose")["problems"]
-        return any(problem["code"] == "cache_waiting" for problem in problems)
+        return any(problem["code"] == code for problem in problems)
 
-    wait_until(lambda: all(map(is_waiting, main.proxy.pods("read-replica"))), "the caches wait")
+    wait_until(lambda: all(map(reports, main.proxy.pods("read-replica"))), f"all report {code}")
 
 
 def wait_for_growth(main: Installation, documents: int) -> None:
@@ -612,7 +613,7 @@ def test_recovery_of_a_database_that_is_gone(main: Installation, tmp_path: Path)
         runbook.check_file()
         main.primary.create()
         main.standby.create()
-        wait_until_caches_wait(main)
+        wait_until_replicas_report(main, "cache_waiting")
         runbook.restore()
         runbook.start_writers()
         wait_until_healthy(main)
@@ -637,13 +638,70 @@ def test_recovery_with_a_second_file(main: Installation, tmp_path: Path) -> None
         runbook.check_file()
         truncate = "TRUNCATE indexes CASCADE"
         main.namespace.execute(main.primary.name, "psql", "--dbname=quickwit", "-c", truncate)
-        wait_until_caches_wait(main)
+        wait_until_replicas_report(main, "cache_waiting")
         runbook.restore()
         runbook.start_writers()
         wait_until_healthy(main)
 
         main.ingest(5, GROWING_INDEX_ID)
         wait_for_growth(main, documents + 9)
+
+
+def lose_splits(main: Installation) -> set[str]:
+    """Make every replica pod save its cache, and return their names."""
+    main.ingest(1, GROWING_INDEX_ID)
+    main.keep_searching(5)
+    # Without the rewrite of the table, the caches would copy the deletion.
+    delete = f"DELETE FROM splits WHERE index_uid LIKE '{GROWING_INDEX_ID}:%'"
+    main.primary.query("quickwit", f"{delete}; CLUSTER splits USING splits_pkey")
+    main.ingest(1, GROWING_INDEX_ID)
+    wait_until_replicas_report(main, "cache_saved")
+    return set(main.proxy.pods("read-replica"))
+
+
+def check_hold(main: Installation, holders: set[str]) -> None:
+    """Check that a new pod serves searchers, although Kubernetes sees only the holders as ready."""
+    wait_until(lambda: main.proxy.pods("read-replica").keys() - holders, "there is a new pod")
+    (new_pod,) = main.proxy.pods("read-replica").keys() - holders
+    wait_until(lambda: "drain is waiting" in main.status(new_pod), "the status reports the wait")
+    main.keep_searching(STALLED_ROLLOUT_SECONDS)
+    assert main.proxy.pods("read-replica") == dict.fromkeys(holders, True) | {new_pod: False}
+    assert main.fetch(f"{pod_url(main, new_pod)}/status.json")["cache"]["hits"] > 0
+
+
+def delete_saved_caches(main: Installation, holders: set[str]) -> None:
+    for pod in holders:
+        main.namespace.execute(pod, "sh", "-c", f"rm {CACHE_DIRECTORY}/saved/*.sqlite")
+
+
+def evict(main: Installation, pod: str) -> str:
+    """Do what `kubectl drain` does to each pod, without cordoning the cluster's only node."""
+    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
+    path = f"/api/v1/namespaces/{main.namespace.name}/pods/{pod}/eviction"
+    return run("kubectl", "create", f"--raw={path}", "--filename=-", stdin=json.dumps(eviction))
+
+
+def test_upgrade_waits_for_saved_caches(main: Installation) -> None:
+    with main.phase("upgrade after a loss of data"):
+        holders = lose_splits(main)
+        main.proxy.upgrade(new_revision(), wait=False)
+        check_hold(main, holders)
+        delete_saved_caches(main, holders)
+        main.namespace.wait_for_rollouts()
+    assert holders.isdisjoint(main.proxy.pods("read-replica"))
+
+
+def test_eviction_waits_for_the_last_saved_cache(main: Installation) -> None:
+    with main.phase("evictions after a loss of data"):
+        first, last = lose_splits(main)
+        evict(main, first)
+        check_hold(main, {last})
+        with pytest.raises(CommandError, match="disruption budget"):
+            evict(main, last)
+        delete_saved_caches(main, {last})
+        wait_until(lambda: evict(main, last), "the eviction is accepted")
+        main.namespace.wait_for_rollouts()
+    wait_until_healthy(main)
 
 
 def test_search_cluster_over_two_databases(

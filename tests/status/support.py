@@ -234,6 +234,7 @@ class ScriptedNode:
         server = HttpServer(
             self.config,
             get_state=self.refresh,
+            probe_rollout=self.refresh,
             get_status=self.reporter.read,
             metrics=self.metrics,
             tls=tls,

@@ -1,0 +1,116 @@
+"""`/health/readyz?rollout` fails on a new node while another one has a saved cache."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from proxy.cache.file import cache_path, new_saved_path
+from proxy.roles import Role
+from proxy.status.text import render_text
+from tests.server.support import create_splits, search, wait_until_cached
+from tests.support.http import get
+from tests.support.local import address, local_config, running
+from tests.support.waiting import until
+
+
+def codes(node):
+    return [problem.code for problem in node.state.problems]
+
+
+def saved_files(node):
+    return list(Path(node.config.data_dir).glob("*/saved/*.sqlite"))
+
+
+def sees_saved_cache(node):
+    return "cache_saved" in str(node.status.read().diagnostics)
+
+
+async def probe(node, query="?rollout"):
+    return (await get(f"http://127.0.0.1:{node.http.port}/health/readyz{query}")).status
+
+
+@pytest.fixture
+async def primary(migrated_database):
+    async with running(local_config("primary", Role.METASTORE, migrated_database)) as node:
+        yield node
+
+
+@pytest.fixture
+async def waiting(primary, migrated_database):
+    """A replica node whose database has been emptied."""
+    index_uid = await create_splits(address(primary), migrated_database, "logs", 3)
+    async with running(local_config("old", Role.READ_REPLICA, migrated_database, primary)) as old:
+        await wait_until_cached(address(old), index_uid, 3)
+        await migrated_database.execute("TRUNCATE indexes CASCADE")
+        await until(lambda: "cache_waiting" in codes(old))
+        yield old
+
+
+@pytest.fixture
+async def holder(waiting, primary, migrated_database):
+    """The same node, once Quickwit has written to that database."""
+    await create_splits(address(primary), migrated_database, "other", 1)
+    await until(lambda: "cache_saved" in codes(waiting))
+    return waiting
+
+
+async def test_rollout_waits_until_the_saved_cache_is_deleted(waiting, primary, migrated_database):
+    config = local_config("new", Role.READ_REPLICA, migrated_database, primary)
+    async with running(config, is_ready=False) as new:
+        await until(lambda: "peer_cache_waiting" in codes(new))
+        index_uid = await create_splits(address(primary), migrated_database, "other", 1)
+        await until(lambda: new.state.is_ready and sees_saved_cache(new))
+        assert "rollout_held" not in codes(new)
+
+        assert await probe(new) == 503
+        assert await probe(new, "") == 200
+        assert len((await search(address(new), index_uid)).split_ids) == 1
+        await until(lambda: waiting.state.is_ready)
+        assert await probe(waiting) == 200
+        for node in (new, waiting, primary):
+            await until(lambda node=node: "drain is waiting" in render_text(node.status.read()))
+
+        (saved,) = saved_files(waiting)
+        saved.unlink()
+        await until(lambda: "rollout_held" not in codes(new))
+        assert await probe(new) == 200
+
+
+async def test_node_that_restarts_with_a_saved_cache_passes(holder, primary, migrated_database):
+    config = local_config("restarted", Role.READ_REPLICA, migrated_database, primary)
+    (saved,) = saved_files(holder)
+    copy = Path(config.data_dir) / saved.relative_to(holder.config.data_dir)
+    copy.parent.mkdir(parents=True)
+    shutil.copy(saved, copy)
+    async with running(config) as restarted:
+        assert await probe(restarted) == 200
+
+
+async def test_node_that_has_passed_ignores_a_later_saved_cache(primary, migrated_database):
+    database = migrated_database
+    config = local_config("passed", Role.READ_REPLICA, database, primary)
+    async with (
+        running(local_config("other", Role.READ_REPLICA, database, primary)) as other,
+        running(config) as passed,
+    ):
+        assert await probe(passed) == 200
+        cache = cache_path(Path(other.config.data_dir), other.config.metastore_read_replica_uri)
+        saved = new_saved_path(cache, 0)
+        saved.parent.mkdir()
+        saved.write_text("damaged")
+        await until(lambda: sees_saved_cache(passed))
+        assert await probe(passed) == 200
+
+
+@pytest.mark.parametrize("settings", [{"forward": False}, {"search_only": True}], ids=str)
+async def test_node_without_a_fallback_holds_no_rollout(
+    holder, primary, migrated_database, settings
+):
+    """After a change of URI, such a cluster's old node would keep serving the damaged database."""
+    config = local_config("new", Role.READ_REPLICA, migrated_database, primary, **settings)
+    async with running(config) as new:
+        await until(lambda: sees_saved_cache(new))
+        assert await probe(new) == 200

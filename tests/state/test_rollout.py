@@ -1,0 +1,65 @@
+"""When a new replica node holds a rollout."""
+
+from __future__ import annotations
+
+import pytest
+
+from proxy.problems import Problem, ProblemCode
+from proxy.state.cache_status import SavedCache
+from proxy.state.database_report import DatabaseReport
+from proxy.state.node_state import evaluate
+from tests.status.support import NOW, aged, available_cache, backend, changed, report_of
+
+SAVED = {"replica": [ProblemCode.CACHE_SAVED]}
+WAITING = {"replica": [ProblemCode.CACHE_WAITING]}
+WAITING_ELSEWHERE = {"replica": [ProblemCode.CACHE_WAITING, ProblemCode.DATABASE_DIVERGED]}
+OWN_SAVED = available_cache(aged(1), saved=(SavedCache("cache.saved", 1, age=1.0, loss=None),))
+OWN_WAITING = available_cache(aged(1), is_waiting=True, problem=Problem(ProblemCode.CACHE_WAITING))
+NEW = report_of(
+    database=DatabaseReport(freshness=aged(1), identity="1/1"),
+    cache=available_cache(aged(1), latest_change=100),
+    backends=[backend("replica", identity="1/1")],
+    is_new=True,
+    guards_saved_caches=True,
+    has_rollout_probe=True,
+)
+
+CASES = {
+    "no loss": ({}, {}, False),
+    "a peer has saved its cache": (SAVED, {}, True),
+    "that peer is not ready": (SAVED, {"backends": [backend("replica", "not_serving")]}, True),
+    "that peer uses another database": (
+        SAVED,
+        {"backends": [backend("replica", identity="2/1")]},
+        True,
+    ),
+    "its own cache waits, in step 3 of a recovery": (SAVED, {"cache": OWN_WAITING}, True),
+    "it has restarted with a saved cache of its own": (SAVED, {"cache": OWN_SAVED}, False),
+    "it has passed before": (SAVED, {"guards_saved_caches": False}, False),
+    "it has seen Quickwit's write before the waiting peer": (WAITING, {}, True),
+    "it has restarted, and waits like the peer": (WAITING, {"cache": OWN_WAITING}, False),
+    "the peer waits for another database": (
+        WAITING,
+        {"backends": [backend("replica", identity="2/1")]},
+        False,
+    ),
+    "the peer waits for a database that is gone": (
+        WAITING,
+        {"backends": [backend("replica", "too_old", has_database=False)]},
+        False,
+    ),
+    "Quickwit has moved to a physical copy": (WAITING_ELSEWHERE, {}, False),
+}
+
+
+@pytest.mark.parametrize(("problems", "changes", "is_held"), CASES.values(), ids=CASES)
+def test_hold_never_keeps_a_node_from_searchers(problems, changes, is_held):
+    state = evaluate(changed(NEW, replica_problems=problems, **changes), NOW)
+    assert state.is_ready
+    assert state.holds_rollout is is_held
+    assert ("rollout_held" in [problem.code for problem in state.problems]) is is_held
+
+
+def test_node_that_kubernetes_does_not_ask_reports_nothing():
+    state = evaluate(changed(NEW, replica_problems=SAVED, has_rollout_probe=False), NOW)
+    assert not state.problems
