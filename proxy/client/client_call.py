@@ -8,6 +8,7 @@ from typing import Final
 
 from proxy import errors
 from proxy.client.channel import BackendChannel
+from proxy.routing.consistency import FORWARDED
 from proxy.routing.requirements import Requirements
 from proxy.rpcs import Metadata, Rpc
 
@@ -49,6 +50,11 @@ class ClientCall:
         self.on_attempt: Callable[[BackendChannel], None] | None = None
         self.on_no_capacity: Callable[[], bool] | None = None
         self.is_spooled = False
+
+    @property
+    def is_forwarded(self) -> bool:
+        """Whether a node is forwarding the call, so that no replica node will forward it again."""
+        return any(key == FORWARDED for key, _ in self.metadata)
 
     def timeout_error(self) -> errors.Timeout:
         """Return the error to raise when the deadline has expired."""
