@@ -7,8 +7,11 @@ than escaped or compressed strings, UIDs and other binary fields are text rather
 
 from __future__ import annotations
 
+import json
 from base64 import b64decode, urlsafe_b64encode
+from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -37,13 +40,32 @@ def message_from_json(message_type: type[Message], document: JsonObject) -> Mess
     """Build a message from readable JSON.
 
     Raises:
-        ValueError: The document has an unknown field or an invalid value.
+        ValueError: The document has an unknown field, an invalid value, or embedded JSON with a
+            repeated key.
     """
     canonical = _map_fields(message_type.DESCRIPTOR, document, _from_readable)
     try:
         return json_format.ParseDict(canonical, message_type())
     except json_format.ParseError as error:
         raise ValueError(" ".join(str(error).split())) from None
+
+
+def reject_repeated_keys(text: str) -> None:
+    """Raise `ValueError` if a JSON object repeats a key, of which msgspec keeps the last value.
+
+    Text that is not JSON is accepted.
+    """
+    value: object = text
+    with suppress(json.JSONDecodeError):
+        # A document may have been escaped more than once.
+        while isinstance(value, str):
+            value = json.loads(value, object_pairs_hook=_check_keys)
+
+
+def _check_keys(pairs: list[tuple[str, object]]) -> None:
+    for name, count in Counter(name for name, _ in pairs).items():
+        if count > 1:
+            raise ValueError(f"duplicate field `{name}`")
 
 
 def _map_fields(
@@ -96,8 +118,10 @@ def _to_readable(field: FieldDescriptor, value: Any) -> object:
 
 
 def _from_readable(field: FieldDescriptor, value: object) -> object:
-    if _holds_json(field) and not isinstance(value, str):
-        return msgspec.json.encode(value).decode()
+    if _holds_json(field):
+        if not isinstance(value, str):
+            return msgspec.json.encode(value).decode()
+        reject_repeated_keys(value)
     if field.type not in (field.TYPE_MESSAGE, field.TYPE_BYTES):
         return value
     if not isinstance(value, str):
