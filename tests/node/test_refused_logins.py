@@ -265,17 +265,31 @@ async def test_refusal_by_rds_proxy_suggests_the_pooler_flag(primary: Node) -> N
 
 
 @pytest.mark.parametrize("is_pooled", ["false", "true"])
-async def test_option_that_neon_consumes_is_not_a_dropped_setting(
-    primary: Node, migrated_database: ScratchDatabase, is_pooled: str
+@pytest.mark.parametrize(
+    "option",
+    ["endpoint%3Dep-1", "databaseid%3D0a-1b", "reference%3Dtenant", "reference=tenant"],
+    ids=["Neon", "Scaleway", "Supabase", "not encoded"],
+)
+async def test_option_that_a_provider_consumes_is_not_a_dropped_setting(
+    primary: Node, migrated_database: ScratchDatabase, is_pooled: str, option: str
 ) -> None:
-    option = b"endpoint=ep-1"
+    sent = option.replace("%3D", "=").encode()
+    startup_packets = []
+
+    def consume_option(data: bytes) -> bytes:
+        if b"\0user\0" in data:
+            startup_packets.append(data)
+        return data.replace(sent, b" " * len(sent))
+
     uid = await create_splits(address(primary), migrated_database, "logs", 3)
-    async with Network(migrated_database.primary_uri, rewrites_pid=True).run() as neon:
-        neon.rewrite_request = lambda data: data.replace(option, b" " * len(option))
-        uri = f"{neon.uri}?options=endpoint%3Dep-1&pgbouncer={is_pooled}"
+    async with Network(migrated_database.primary_uri, rewrites_pid=True).run() as provider:
+        provider.rewrite_request = consume_option
+        uri = f"{provider.uri}?options={option}&pgbouncer={is_pooled}"
         config = local_config("replica", Role.READ_REPLICA, None, primary)
         async with running(with_uri(config, uri)) as node:
             await wait_until_cached(address(node), uid, 3)
+    assert startup_packets
+    assert all(b"\0options\0" + sent + b"\0" in packet for packet in startup_packets)
 
 
 @pytest.mark.slow
