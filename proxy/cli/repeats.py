@@ -14,6 +14,8 @@ class Command(click.Command):
         """Parse the arguments as click does, and then check for repeats."""
         # The parser consumes its list.
         remaining = super().parse_args(ctx, args.copy())
+        # Only click's internal parser, which click 9 removes, reports every occurrence.
+        # Workaround for click 8.5.1: see `test_option_with_one_value_cannot_be_repeated`.
         _, _, occurrences = self.make_parser(ctx).parse_args(args)
         for option, count in Counter(occurrences).items():
             takes_one = isinstance(option, click.Option) and not (option.is_flag or option.multiple)
