@@ -5,7 +5,8 @@
 --
 -- Run with psql 15 or newer on the primary as a superuser, once per standby, each time with a different
 -- REPLICATION_SLOT (default: replica_1). Rerunning it only updates the password and recreates an
--- invalidated slot.
+-- invalidated slot. The script stops if the role could not log in with a password. Set SKIP_LOGIN_CHECK=true
+-- if that is intended, as with certificates, or if you will set the password with psql's \password command.
 
 \set ON_ERROR_STOP on
 -- Otherwise, a database's owner could define a function or an operator that runs with our privileges.
@@ -13,16 +14,13 @@ SET search_path = pg_catalog, pg_temp;
 -- Start with empty values, which are kept for environment variables that are not set.
 \set slot
 \set password
+\set skip_login_check
 \getenv slot REPLICATION_SLOT
 \getenv password REPLICATION_PASSWORD
+\getenv skip_login_check SKIP_LOGIN_CHECK
 -- Treat empty variables as unset.
 SELECT coalesce(nullif(:'slot', ''), 'replica_1') AS slot
 \gset
-
--- The role has no database privileges, but the WAL that it receives contains all data.
-SELECT 'CREATE ROLE quickwit_replication LOGIN REPLICATION NOSUPERUSER NOCREATEDB NOCREATEROLE'
-WHERE NOT EXISTS (SELECT FROM pg_roles WHERE rolname = 'quickwit_replication')
-\gexec
 
 -- Stop this session from recording statements, as far as the user may. Trying each setting also works
 -- on managed services, whose administrators can have rights that has_parameter_privilege does not show.
@@ -65,16 +63,30 @@ $$;
 -- constant of a SELECT, which pg_stat_statements removes, to an ALTER ROLE that is nested.
 SELECT FROM set_config('metastore_proxy.password', :'password', false)
 \gset
+SET metastore_proxy.skip_login_check = :'skip_login_check';
 DO $$
 DECLARE
     password text := current_setting('metastore_proxy.password');
 BEGIN
+    IF NOT EXISTS (SELECT FROM pg_roles WHERE rolname = 'quickwit_replication') THEN
+        -- The role has no database privileges, but the WAL that it receives contains all data.
+        CREATE ROLE quickwit_replication LOGIN REPLICATION NOSUPERUSER NOCREATEDB NOCREATEROLE;
+    END IF;
     IF password <> '' THEN
         EXECUTE format('ALTER ROLE quickwit_replication PASSWORD %L', password);
     END IF;
+    IF current_setting('metastore_proxy.skip_login_check') = 'true' THEN
+        RETURN;
+    END IF;
+    IF (SELECT NOT rolcanlogin OR rolvaliduntil < now() FROM pg_authid WHERE rolname = 'quickwit_replication') THEN
+        RAISE EXCEPTION 'it could not log in: run ALTER ROLE quickwit_replication LOGIN VALID UNTIL ''infinity''';
+    END IF;
+    IF (SELECT rolpassword IS NULL FROM pg_authid WHERE rolname = 'quickwit_replication') THEN
+        RAISE EXCEPTION 'it has no password: set REPLICATION_PASSWORD';
+    END IF;
 EXCEPTION WHEN OTHERS OR query_canceled THEN
     -- The original error's context would quote the statement.
-    RAISE EXCEPTION 'cannot set the password: %', SQLERRM;
+    RAISE EXCEPTION 'cannot set up "quickwit_replication": %', SQLERRM;
 END
 $$;
 RESET ALL;

@@ -17,17 +17,20 @@
 --
 -- The script never revokes privileges; see revoke_public.sql for that. Rerunning it only updates the
 -- passwords whose variables are set. All databases of a server share these roles and their passwords,
--- so leave those variables unset for a second metastore.
+-- so leave those variables unset for a second metastore, except for an owner that is new.
 -- The roles get access to all of the owner's tables in the schema, including those of other applications.
 --
 -- If Quickwit already runs, set these to the database and the user of its `metastore_uri`:
 --
 --   METASTORE_DATABASE  defaults to `quickwit`
---   METASTORE_OWNER     defaults to `quickwit_owner`; another role's password is left unchanged
+--   METASTORE_OWNER     defaults to `quickwit_owner`; OWNER_PASSWORD applies to another role only if it is new
 --
 -- The script finds the schema that has the tables. If several do, choose one with METASTORE_SCHEMA.
 -- If the database has no tables and the server has other databases, the script stops, because Quickwit
 -- may be using one of those. Set NEW_METASTORE=true if it is not.
+--
+-- The script also stops if a user would have no password or could not log in. Set SKIP_LOGIN_CHECK=true if
+-- that is intended, as with certificates, or if you will set the passwords with psql's \password command.
 
 \set ON_ERROR_STOP on
 -- Otherwise, a database's owner could define a function or an operator that runs with our privileges.
@@ -36,6 +39,7 @@ SET search_path = pg_catalog, pg_temp;
 \set database
 \set schema
 \set new_metastore
+\set skip_login_check
 \set owner
 \set owner_password
 \set read_write_password
@@ -43,6 +47,7 @@ SET search_path = pg_catalog, pg_temp;
 \getenv database METASTORE_DATABASE
 \getenv schema METASTORE_SCHEMA
 \getenv new_metastore NEW_METASTORE
+\getenv skip_login_check SKIP_LOGIN_CHECK
 \getenv owner METASTORE_OWNER
 \getenv owner_password OWNER_PASSWORD
 \getenv read_write_password READ_WRITE_PASSWORD
@@ -53,8 +58,10 @@ SELECT coalesce(nullif(:'database', ''), 'quickwit') AS database,
 \gset
 
 SELECT EXISTS (SELECT FROM pg_database WHERE datname = :'database') AS has_database,
-    :'owner' = 'quickwit_owner'
-    OR NOT EXISTS (SELECT FROM pg_roles WHERE rolname = :'owner') AS manages_owner
+    ARRAY(
+        SELECT name FROM unnest(ARRAY[:'owner', 'quickwit_rw', 'quickwit_ro']) AS name
+        WHERE NOT EXISTS (SELECT FROM pg_roles WHERE rolname = name)
+    ) AS new_roles
 \gset
 
 -- The schemas of the current database that have Quickwit's tables, and their owners.
@@ -94,7 +101,11 @@ SELECT
         CASE WHEN current_database() = :'database' THEN (SELECT nspname FROM pg_namespace WHERE nspname = :'owner') END,
         'public'
     ) AS schema,
+    count(*) > 0 AS has_tables,
     CASE
+        WHEN :'owner' IN ('quickwit_rw', 'quickwit_ro') THEN format(
+            '"%s" must not own the tables: set METASTORE_OWNER to another user', :'owner'
+        )
         WHEN count(*) = 0 AND :'schema' <> '' THEN format(
             'schema "%s" of database "%s" has no Quickwit tables: correct or unset METASTORE_SCHEMA',
             :'schema', :'database'
@@ -138,9 +149,7 @@ $$;
 -- retry as another user would fail too.
 BEGIN;
 
-SELECT format('CREATE ROLE %I LOGIN', name)
-FROM unnest(ARRAY[:'owner', 'quickwit_rw', 'quickwit_ro']) AS name
-WHERE NOT EXISTS (SELECT FROM pg_roles WHERE rolname = name)
+SELECT format('CREATE ROLE %I LOGIN', name) FROM unnest(:'new_roles'::text[]) AS name
 \gexec
 
 -- Stop this session from recording statements, as far as the user may. Trying each setting also works
@@ -185,10 +194,11 @@ $$;
 SELECT FROM set_config('metastore_proxy.passwords', json_build_object(
     'quickwit_rw', :'read_write_password',
     'quickwit_ro', :'read_only_password',
-    :'owner', CASE WHEN :'manages_owner' THEN :'owner_password' END
+    :'owner', :'owner_password'
 )::text, false)
 \gset
 SET LOCAL metastore_proxy.database = :'database';
+SET LOCAL metastore_proxy.new_roles = :'new_roles';
 DO $$
 DECLARE
     login record;
@@ -196,6 +206,9 @@ BEGIN
     FOR login IN
         SELECT * FROM json_each_text(current_setting('metastore_proxy.passwords')::json) WHERE value <> ''
     LOOP
+        -- Any other user that already exists is Quickwit's own.
+        CONTINUE WHEN login.key NOT IN ('quickwit_owner', 'quickwit_rw', 'quickwit_ro')
+            AND login.key <> ALL (current_setting('metastore_proxy.new_roles')::text[]);
         -- A new password would lock out the nodes of the metastore that already uses this role.
         IF (
             SELECT bool_and(datname <> current_setting('metastore_proxy.database'))
@@ -211,6 +224,81 @@ EXCEPTION WHEN OTHERS OR query_canceled THEN
     RAISE EXCEPTION 'cannot set a password: %', SQLERRM;
 END
 $$;
+
+-- Stop if a user cannot log in. What remains in doubt becomes a warning, and qualifies the last line.
+SET LOCAL metastore_proxy.has_tables = :'has_tables';
+SET LOCAL metastore_proxy.skip_login_check = :'skip_login_check';
+SET LOCAL metastore_proxy.caveat = '';
+DO $$
+DECLARE
+    has_tables boolean := current_setting('metastore_proxy.has_tables');
+    login record;
+    has_password boolean;
+    obstacle text;
+    doubt text;
+    obstacles text[];
+BEGIN
+    FOR login IN
+        SELECT rolname AS name, rolcanlogin, rolconnlimit, rolvaliduntil, value <> '' AS is_given, is_new,
+            is_new OR rolname IN ('quickwit_owner', 'quickwit_rw', 'quickwit_ro') AS is_managed,
+            CASE rolname
+                WHEN 'quickwit_rw' THEN 'READ_WRITE_PASSWORD'
+                WHEN 'quickwit_ro' THEN 'READ_ONLY_PASSWORD'
+                ELSE 'OWNER_PASSWORD'
+            END AS variable
+        FROM json_each_text(current_setting('metastore_proxy.passwords')::json)
+            JOIN pg_roles ON rolname = key::name,
+            LATERAL (SELECT key = ANY (current_setting('metastore_proxy.new_roles')::text[]) AS is_new) AS age
+    LOOP
+        BEGIN
+            has_password := (SELECT rolpassword IS NOT NULL FROM pg_authid WHERE rolname = login.name);
+        EXCEPTION WHEN insufficient_privilege THEN
+            has_password := CASE WHEN login.is_managed AND login.is_given THEN true WHEN login.is_new THEN false END;
+        END;
+        obstacle := NULL;
+        doubt := NULL;
+        IF NOT login.rolcanlogin THEN
+            obstacle := format('"%1$s" may not log in: run ALTER ROLE %1$I LOGIN', login.name);
+        ELSIF login.rolconnlimit = 0 THEN
+            obstacle := format('"%1$s" may not connect: run ALTER ROLE %1$I CONNECTION LIMIT -1', login.name);
+        ELSIF login.rolvaliduntil < now() THEN
+            obstacle := format(
+                'the password of "%1$s" has expired: run ALTER ROLE %1$I VALID UNTIL ''infinity''', login.name
+            );
+        ELSIF has_tables AND NOT login.is_managed AND NOT login.is_given THEN
+            -- Quickwit has created its tables as this user, perhaps with a certificate in place of a password.
+            doubt := CASE WHEN NOT has_password THEN format('"%s" has no password', login.name) END;
+        ELSIF NOT has_password AND login.is_managed THEN
+            obstacle := format('"%s" has no password: set %s', login.name, login.variable);
+        ELSIF NOT has_password THEN
+            obstacle := format(
+                '"%1$s" has no password, and OWNER_PASSWORD never changes an existing user: run \password %1$I in psql',
+                login.name
+            );
+        ELSIF has_password IS NULL THEN
+            doubt := format('"%s" may not check whether "%s" has a password', current_user, login.name);
+        END IF;
+        IF login.is_given AND NOT login.is_managed THEN
+            doubt := concat_ws('; ', doubt, format(
+                'OWNER_PASSWORD was not applied, because "%1$s" already exists: to change its password, '
+                'run \password %1$I in psql', login.name
+            ));
+        END IF;
+        IF obstacle IS NOT NULL AND current_setting('metastore_proxy.skip_login_check') <> 'true' THEN
+            obstacles := obstacles || obstacle;
+        ELSIF coalesce(obstacle, doubt) IS NOT NULL THEN
+            RAISE WARNING '%', concat_ws('; ', obstacle, doubt);
+            SET LOCAL metastore_proxy.caveat = ', but may be unable to log in: see the warnings above';
+        END IF;
+    END LOOP;
+    IF obstacles IS NOT NULL THEN
+        RAISE EXCEPTION '%', array_to_string(obstacles, '; ')
+        USING HINT = 'Nothing was changed. If this is intended, as with certificates, set SKIP_LOGIN_CHECK=true.';
+    END IF;
+END
+$$;
+SELECT current_setting('metastore_proxy.caveat') AS caveat
+\gset
 RESET ALL;
 SET search_path = pg_catalog, pg_temp;
 
@@ -283,4 +371,4 @@ WHERE NOT (has_database_privilege(role, :'database', 'CONNECT') AND has_schema_p
 \gexec
 COMMIT;
 
-\echo The users have access to database :"database" and schema :"schema"
+\echo The users have access to database :"database" and schema :"schema":caveat

@@ -26,7 +26,7 @@ READ_ONLY = Credentials("quickwit_ro", PASSWORDS["READ_ONLY_PASSWORD"])
 
 
 class ScriptError(Exception):
-    """A psql script failed. The message is its error output."""
+    """A psql script failed. The message is its output."""
 
 
 async def run_script(
@@ -39,7 +39,7 @@ async def run_script(
     connect_to: str = "postgres",
     **variables: str,
 ) -> str:
-    """Run a script with psql, as the superuser by default, and return its warnings.
+    """Run a script with psql, as the superuser by default, and return its output and warnings.
 
     Raises:
         ScriptError: psql exited with an error.
@@ -51,13 +51,13 @@ async def run_script(
         f"--dbname={pair.primary_uri(connect_to, user=login.user, password=login.password)}",
         f"--file={POSTGRES_CONFIG_DIRECTORY / script}",
         env={"METASTORE_DATABASE": database, **variables},
-        stdout=asyncio.subprocess.DEVNULL,
-        stderr=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
     )
-    _, stderr = await process.communicate()
+    output, _ = await process.communicate()
     if process.returncode:
-        raise ScriptError(stderr.decode())
-    return stderr.decode()
+        raise ScriptError(output.decode())
+    return output.decode()
 
 
 @asynccontextmanager

@@ -166,6 +166,7 @@ async def test_failed_password_change_is_not_logged(
 async def test_kubernetes_checklist_passes_the_passwords_on_standard_input(
     pair: PostgresPair,
 ) -> None:
+    await pair.primary.execute("CREATE ROLE quickwit_owner LOGIN PASSWORD 'unchanged'")
     kubectl = 'kubectl() { while [ "$1" != -- ]; do shift; done; shift; "$@"; }\n'
     await asyncio.to_thread(
         subprocess.run,
