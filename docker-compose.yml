@@ -95,7 +95,7 @@ services:
   # Creates or migrates the schema. This is the only service that may alter tables.
   migrate:
     <<: *node
-    command: [migrate]
+    command: [migrate, --create]
     environment:
       QW_METASTORE_URI: postgresql://quickwit_owner@postgres-primary/quickwit
       PGPASSWORD: *password

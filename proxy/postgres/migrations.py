@@ -33,6 +33,7 @@ from proxy.postgres.schema import (
     IndexState,
     Migration,
     MigrationState,
+    describe_absence,
     find_conflict,
     known_migrations,
     predates_quickwit_0_9,
@@ -81,6 +82,7 @@ async def apply(
     database: Database,
     *,
     lock: bool = True,
+    create: bool = True,
     from_0_8: bool = False,
     migrations: Sequence[Migration] | None = None,
     on_progress: ProgressCallback | None = None,
@@ -90,6 +92,7 @@ async def apply(
     Args:
         database: The primary database. Its pool need not be open.
         lock: Take the migration lock, waiting indefinitely if another node holds it.
+        create: Allow creating the tables in a database that has no metastore.
         from_0_8: Allow the irreversible upgrade of a schema from before Quickwit 0.9.0.
         migrations: Use these instead of the required migrations.
         on_progress: Called before each migration.
@@ -100,7 +103,8 @@ async def apply(
     Raises:
         Connection: The database is unreachable, or the connection was lost.
         Internal: A migration failed, the database is read-only, its recorded migrations do not
-            allow the upgrade, or the search path misses tables that another schema has.
+            allow the upgrade, the search path misses tables that another schema has, or there is
+            no metastore and `create` is false.
     """
     if migrations is None:
         migrations = known_migrations(deferred=False)
@@ -109,6 +113,8 @@ async def apply(
         await connection.execute(LIMIT_IDLE_TIME)
         if lock:
             await _acquire_lock(connection)
+        if not create:
+            await _require_metastore(connection, migrations)
         pending = await _find_pending(connection, migrations, from_0_8=from_0_8)
         if pending:
             await connection.execute(schema_query("create_table"))
@@ -233,6 +239,17 @@ async def _acquire_lock(connection: TrackedConnection) -> None:
             log.info("waiting for another node to finish its migrations")
             has_logged = True
         await asyncio.sleep(LOCK_POLL_INTERVAL_SECONDS)
+
+
+async def _require_metastore(
+    connection: TrackedConnection, migrations: Sequence[Migration]
+) -> None:
+    statuses = await read_migration_states(connection, migrations)
+    absence = describe_absence(statuses, await read_location(connection))
+    if absence is not None:
+        raise errors.Internal(
+            RUN_FAILED_MESSAGE, f"{absence}. Nothing was changed: only `--create` creates tables"
+        )
 
 
 async def _find_pending(

@@ -72,6 +72,7 @@ class SchemaLocation:
         schema: The schema that has the tables or, if the search path has none, that would get them.
         other_schemas: The database's other schemas that have Quickwit's tables.
         is_chosen: Whether the URI or the role sets `search_path`.
+        has_tables: Whether the search path has tables named `indexes` and `splits`.
     """
 
     database: str
@@ -79,6 +80,7 @@ class SchemaLocation:
     schema: str
     other_schemas: Sequence[str]
     is_chosen: bool
+    has_tables: bool
 
     def __str__(self) -> str:
         return f"database `{self.database}`, schema `{self.schema}`"
@@ -94,16 +96,17 @@ class SchemaLocation:
             return (
                 f"Quickwit's tables were never created in {self}: if Quickwit already runs, use "
                 "the database of its `metastore_uri`; if that database was lost, see "
-                "docs/recovery.md; only for a new cluster, run `metastore-proxy migrate` or start "
-                "a metastore node on the primary"
+                "docs/recovery.md; only for a new cluster, run `metastore-proxy migrate --create` "
+                "or start a metastore node on the primary"
             )
         names = " and ".join(f"`{name}`" for name in self.other_schemas)
+        uri_advice = "correct any `search_path` in the URI, or " if self.is_chosen else ""
         return (
-            f"Quickwit's tables are not in {self}, but in schema {names}: run roles.sql or `ALTER "
-            f"ROLE {self.role} IN DATABASE {self.database} SET search_path = "
+            f"Quickwit's tables are not in {self}, but in schema {names}: {uri_advice}run "
+            f"roles.sql or `ALTER ROLE {self.role} IN DATABASE {self.database} SET search_path = "
             f"{self.other_schemas[0]}`, then run `RECONNECT` in the admin console of any PgBouncer "
             "in between, and restart this process. For a separate metastore, set `search_path` to "
-            f"`{self.schema}` instead"
+            "its schema instead"
         )
 
     def describe_old_schema(self) -> str:
@@ -207,12 +210,12 @@ class SchemaStatus:
             if migration.state is MigrationState.MISSING
         ]
         finding = ""
-        if (conflict := find_conflict(relevant)) is not None:
-            detail = conflict
-        elif self.is_empty:
-            detail = self.location.describe_missing_tables()
+        if (absence := describe_absence(self.migrations, self.location)) is not None:
+            detail = absence
             if not self.location.other_schemas:
                 finding = f"Quickwit's tables are missing from {self.location}"
+        elif (conflict := find_conflict(relevant)) is not None:
+            detail = conflict
         elif predates_quickwit_0_9(self.migrations):
             return Problem(ProblemCode.SCHEMA_TOO_OLD, self.location.describe_old_schema())
         elif missing:
@@ -336,6 +339,31 @@ async def read_migration_states(
         is_required = migration is not None and not migration.is_deferred
         statuses.append(MigrationStatus(version, description, state, is_required))
     return statuses
+
+
+def describe_absence(statuses: Sequence[MigrationStatus], location: SchemaLocation) -> str | None:
+    """Explain that a location has no metastore, or return None if it has at least part of one.
+
+    Names prove nothing, because every application that uses sqlx has the same migrations table.
+    """
+    states = {status.state for status in statuses if status.is_required}
+    if states & {MigrationState.APPLIED, MigrationState.DIRTY}:
+        # An interrupted first start of Quickwit may not have created the tables yet.
+        if location.has_tables or predates_quickwit_0_9(statuses):
+            return None
+        return (
+            f"Quickwit's tables are missing from {location}, although `{MIGRATIONS_TABLE}` lists "
+            "their migrations: see docs/recovery.md, or use an empty database for a new cluster"
+        )
+    if location.has_tables and MigrationState.MISMATCH in states:
+        return None
+    if location.other_schemas or all(item.state is MigrationState.MISSING for item in statuses):
+        return location.describe_missing_tables()
+    return (
+        f"Quickwit's tables were never created in {location}, whose `{MIGRATIONS_TABLE}` belongs "
+        "to another application: use the database of Quickwit's `metastore_uri`, or an empty "
+        "database for a new cluster"
+    )
 
 
 def predates_quickwit_0_9(statuses: Sequence[MigrationStatus]) -> bool:

@@ -195,6 +195,6 @@ async def test_check_config_migrate_and_run_examples(
 @pytest.mark.usefixtures("execute")
 async def test_migrate_shows_a_progress_bar_on_a_terminal(fresh_database: ScratchDatabase) -> None:
     variables = f"TERM=xterm PYTHONUTF8=1 QW_METASTORE_URI={fresh_database.primary_uri}"
-    output = "\n".join(await run_on_terminal(f"{variables} metastore-proxy migrate"))
+    output = "\n".join(await run_on_terminal(f"{variables} metastore-proxy migrate --create"))
     assert re.search(r"\d+% \d:\d\d:\d\d", output)
     assert "required migrations: 28 applied" in output

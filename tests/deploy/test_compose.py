@@ -42,12 +42,16 @@ def services() -> dict[str, Any]:
 @pytest.mark.parametrize("name", NODES)
 def test_node_config_is_valid(name: str) -> None:
     service = services()[name]
-    role = service["command"][-1].replace("migrate", "metastore")
+    role = "metastore" if name == "migrate" else service["command"][-1]
     config = load_config(
         DOCKER_DIRECTORY / "node.yaml", environ=service["environment"], services=[role]
     )
     assert config.warnings == ()
     assert set(config.peer_seeds) <= services().keys()
+
+
+def test_first_start_creates_the_tables() -> None:
+    assert services()["migrate"]["command"] == ["migrate", "--create"]
 
 
 def test_prometheus_scrapes_every_node_including_quickwits() -> None:

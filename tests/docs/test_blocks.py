@@ -25,7 +25,7 @@ TRIAL_BLOCKS = [block for block in RUNNABLE_BLOCKS if block.page == "docs/try.md
 GUIDE_BLOCKS = [block for block in RUNNABLE_BLOCKS if block not in TRIAL_BLOCKS]
 CONFIG_BLOCKS = [block for block in BLOCKS if block.language == "yaml" and not block.needs]
 # Blocks that contain one of these run first, in page order, because the others depend on them.
-SETUP_COMMANDS = ("&& metastore-proxy migrate", "roles.sql", "metastore-proxy run")
+SETUP_COMMANDS = ("' metastore-proxy migrate\n", "roles.sql", "metastore-proxy run")
 
 
 @pytest.fixture(scope="module")

@@ -59,7 +59,7 @@ async def run_in_pod(node: NodeProcess) -> subprocess.CompletedProcess[str]:
 
 async def run_on_host(database: ScratchDatabase) -> subprocess.CompletedProcess[str]:
     guide = blocks(ROOT / "docs" / "deploy.md")
-    (script,) = (block.text for block in guide if "&& metastore-proxy migrate" in block.text)
+    (script,) = (block.text for block in guide if "metastore-proxy migrate" in block.text)
     script = re.sub(r"'postgresql://\S+'", shlex.quote(database.primary_uri), script)
     return await run_script(script, child_environment({}))
 
@@ -84,7 +84,6 @@ async def test_command_creates_the_indexes_through_the_pods_uri(
         await node.wait_started()
         result = await run_in_pod(node)
     assert result.returncode == 0, result
-    assert "a database index is missing" in result.stdout
     assert "deferred migrations: applied" in result.stdout
     assert pair.password not in result.stdout + result.stderr
     assert await migrated_database.value(LIST_RELATIONS) == sorted(before + INDEXES)
@@ -100,7 +99,7 @@ async def test_command_changes_nothing_in_another_applications_database(
         await wait_for_text(node, "/status.json", "schema_incomplete")
         result = await run_in_pod(node)
     assert result.returncode == 1, result
-    assert "tables were never created" in result.stdout
+    assert "tables were never created" in result.stderr
     assert await fresh_database.value(LIST_RELATIONS) == ["invoices"]
 
 

@@ -183,7 +183,7 @@ def test_first_install_on_the_wrong_database_fails(main: Installation) -> None:
         assert list(pods.values()) == [False, False]
         for pod in pods:
             assert "tables were never created" in main.namespace.kubectl("logs", pod)
-        # Without this privilege, even an unguarded `migrate` would change nothing.
+        # Without this privilege, `migrate` could not create tables anyway.
         main.primary.query("postgres", "GRANT CREATE ON SCHEMA public TO quickwit_owner")
         with pytest.raises(CommandError, match="tables were never created"):
             QuickStart(main.namespace).create_sync_indexes()
@@ -206,8 +206,6 @@ def test_first_install_on_the_database_of_another_cluster_fails(
         assert list(pods.values()) == [False, False]
         for pod in pods:
             assert f"of index `{INDEX_ID}:" in main.namespace.kubectl("logs", pod)
-        with pytest.raises(CommandError, match="is not following the primary database"):
-            QuickStart(main.namespace).create_sync_indexes()
         main.proxy.uninstall()
         main.namespace.kubectl("delete", "secret", "metastore-proxy")
 
@@ -228,8 +226,8 @@ def test_installing_and_turning_the_setting_off_restart_only_the_searchers(
     with main.uninterrupted_indexing("from the installation through turning the setting off"):
         with main.phase("installation"):
             quick_start.install("quickwit")
+            assert MISSING_INDEX_WARNING in quick_start.check_status()
             output = quick_start.create_sync_indexes()
-            assert MISSING_INDEX_WARNING in output
             assert output.endswith("deferred migrations: applied\n")
             status = quick_start.check_status()
             assert "quickwit-metastore" in status

@@ -170,7 +170,7 @@ async def test_interrupted_command_leaves_its_commit_waiting(
     arguments = ["restore", BACKUP, "--yes"]
     if command == "migrate":
         await scratch.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
-        arguments = ["migrate"]
+        arguments = ["migrate", "--create"]
     async with synchronous_standbys(server, "nobody"):
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "proxy", *arguments),

@@ -84,7 +84,7 @@ async def test_wrong_database_fails_loudly(installation: Installation) -> None:
     # The user insists, and gets a second metastore.
     await run_script(pair, "roles.sql", DATABASE, NEW_METASTORE="true", **VARIABLES)
     uri = pair.primary_uri(DATABASE, user=APP, password="secret")
-    status, output = await run_command("migrate", QW_METASTORE_URI=uri)
+    status, output = await run_command("migrate", "--create", QW_METASTORE_URI=uri)
     assert status == 0
     assert f"creating a new, empty metastore in database `{DATABASE}`" in output
 

@@ -110,7 +110,8 @@ async def deployed(cluster: Cluster, release: Release) -> AsyncIterator[Workload
 
 async def migrate(cluster: Cluster, release: Release) -> None:
     uri = cluster.pair.primary_uri(DATABASE)
-    await asyncio.to_thread(run, *release.command, "migrate", QW_METASTORE_URI=uri)
+    options = ["--create"] if release is CURRENT else []
+    await asyncio.to_thread(run, *release.command, "migrate", *options, QW_METASTORE_URI=uri)
     await cluster.pair.wait_caught_up()
 
 

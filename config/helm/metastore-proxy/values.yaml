@@ -123,6 +123,9 @@ metastore:
   # primary nodes migrate at startup, and their database user must own the tables.
   migration:
     enabled: false
+    # Let the Job create Quickwit's tables during `helm install`. It never does during an upgrade. To
+    # `helm template` and Argo CD, every run is an install, so set this to false once the tables exist.
+    createOnInstall: true
     database:
       uriSecret: {name: metastore-proxy, key: owner-uri}
       uri: ""

@@ -24,7 +24,11 @@ spec:
       containers:
         - name: migration
           {{- include "metastore-proxy.container" . | nindent 10 }}
+          {{- if and .Release.IsInstall $migration.createOnInstall }}
+          args: [migrate, --create]
+          {{- else }}
           args: [migrate]
+          {{- end }}
           env:
             {{- $env := include "metastore-proxy.database" (dict "database" $migration.database "variable" "QW_METASTORE_URI") }}
             {{- include "metastore-proxy.env" (dict "root" . "env" $env) | nindent 12 }}

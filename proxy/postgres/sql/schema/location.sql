@@ -31,5 +31,10 @@ SELECT
         SELECT source IN ('client', 'database user', 'session', 'user')
         FROM pg_settings
         WHERE name = 'search_path'
-    ) AS is_chosen
+    ) AS is_chosen,
+    (
+        SELECT count(DISTINCT relname) = 2
+        FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
+        WHERE relname IN ('indexes', 'splits') AND nspname = ANY(current_schemas(false))
+    ) AS has_tables
 FROM own
