@@ -230,7 +230,10 @@ def _describe_group(code: ProblemCode, group: Sequence[_Occurrence], status: Sta
     severity = cause.severity
     if (breaks_writes or breaks_searches) and not is_starting:
         severity = Severity.ERROR
-    return Diagnostic(code, severity, since, title, cause.advice, names, details[:_MAX_DETAILS])
+    # Each saved cache has a few lines, and the operator needs the path of every file.
+    if code is not ProblemCode.CACHE_SAVED:
+        details = details[:_MAX_DETAILS]
+    return Diagnostic(code, severity, since, title, cause.advice, names, details)
 
 
 def _database_scope(group: Sequence[_Occurrence]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import select
@@ -18,6 +19,7 @@ AUDIT_LOGGER: Final = "proxy.audit"
 MAX_QUEUED_BYTES: Final = 2 * 1024 * 1024
 # How long an exiting process waits for its last lines to be read.
 EXIT_TIMEOUT_SECONDS: Final = 2.0
+_ROOM_CHECK_INTERVAL_SECONDS: Final = 0.05
 
 
 class LineKind(StrEnum):
@@ -78,6 +80,11 @@ class LogQueue(QueueHandler):
         """Whether an audit line has been neither written nor reported as dropped."""
         return bool(self._queued_bytes[LineKind.AUDIT] or self._unreported_drops[LineKind.AUDIT])
 
+    @property
+    def is_crowded(self) -> bool:
+        """Whether lines that can wait should leave the rest of the queue to those that cannot."""
+        return self._queued_bytes[LineKind.OTHER] >= MAX_QUEUED_BYTES // 4
+
     def enqueue(self, record: logging.LogRecord) -> None:
         """Queue a record that `prepare` has formatted, or drop it if the queue is full."""
         kind = LineKind.AUDIT if record.name == AUDIT_LOGGER else LineKind.OTHER
@@ -134,6 +141,14 @@ class LogQueue(QueueHandler):
             except OSError:
                 return False
         return True
+
+
+async def wait_for_room() -> None:
+    """Let other tasks run, and wait until the next line is sure to fit into the log's queue."""
+    await asyncio.sleep(0)
+    queues = [handler for handler in logging.root.handlers if isinstance(handler, LogQueue)]
+    while any(queue.is_crowded for queue in queues):  # noqa: ASYNC110
+        await asyncio.sleep(_ROOM_CHECK_INTERVAL_SECONDS)
 
 
 def _encode(line: str) -> bytes:

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -16,27 +16,39 @@ from proxy.cache.file import FileHeader, list_saved_files
 from proxy.cache.lineage import Comparison, Lineage
 from proxy.cache.options import CacheOptions
 from proxy.cache.sync.inventory import Inventory
+from proxy.cache.sync.loss_count import LossCount
 from proxy.cache.sync.session import RECONCILE_CPU_SHARE
 from proxy.cache.sync.source import ReconciliationNeededError, SyncSource
 from proxy.postgres.errors import DRIVER_ERRORS
 from proxy.state.cache_status import DataLoss, SavedCache
+from proxy.state.loss_details import LossDetails
 
 # The time between checks, as a multiple of `CacheOptions.retry_interval`.
 CHECK_INTERVAL_FACTOR: Final = 10
+# By default, the janitor deletes a replaced split after 32 minutes. It then looks like a lost one.
+LATE_COUNT_SECONDS: Final = 30 * 60
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
 class _SavedFile:
-    """A saved file, and the result of its latest check."""
+    """A saved file, and the result of its latest check.
+
+    Attributes:
+        is_counted: Whether this run of the node, or possibly an earlier one, has reported a loss.
+        log_writer: Writes the latest count to the log, which can be slow or blocked.
+    """
 
     path: Path
     size_bytes: int
     inventory: Inventory
+    is_counted: bool
     header: FileHeader | None = None
     comparison: Comparison | None = None
     loss: DataLoss | None = None
+    details: LossDetails = field(default_factory=LossDetails)
+    log_writer: asyncio.Task[None] | None = None
 
 
 class SavedFiles:
@@ -69,6 +81,8 @@ class SavedFiles:
         self._is_followed = is_followed
         self._files: dict[Path, _SavedFile] = {}
         self._has_new_file = asyncio.Event()
+        self._is_first_listing = True
+        self._log_writers = asyncio.TaskGroup()
 
     @property
     def status(self) -> tuple[SavedCache, ...]:
@@ -85,27 +99,37 @@ class SavedFiles:
             if path not in self._files:
                 size_bytes = path.stat().st_size
                 self._options.size_limit.reserve(path, size_bytes)
-                self._files[path] = _SavedFile(path, size_bytes, Inventory(path))
+                self._files[path] = _SavedFile(
+                    path, size_bytes, Inventory(path), is_counted=self._is_first_listing
+                )
                 self._has_new_file.set()
+        self._is_first_listing = False
 
     async def run(self) -> None:
         """Check the files periodically until canceled."""
         try:
-            while True:
-                delay = self._options.retry_interval * CHECK_INTERVAL_FACTOR
-                # The cache reports an unusable directory.
-                with suppress(OSError):
-                    self.refresh()
-                self._has_new_file.clear()
-                for file in list(self._files.values()):
-                    delay += await self._check(file) / RECONCILE_CPU_SHARE
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(delay):
-                        await self._has_new_file.wait()
+            async with self._log_writers:
+                while True:
+                    await self._check_all()
         finally:
             for path, file in self._files.items():
                 file.inventory.close()
                 self._options.size_limit.release(path)
+
+    async def _check_all(self) -> None:
+        """Check each file, and wait until the next checks are due."""
+        delay = self._options.retry_interval * CHECK_INTERVAL_FACTOR
+        # The cache reports an unusable directory.
+        with suppress(OSError):
+            self.refresh()
+        self._has_new_file.clear()
+        for file in list(self._files.values()):
+            # Otherwise, counts would pile up behind a blocked log.
+            if file.log_writer is None or file.log_writer.done():
+                delay += await self._check(file) / RECONCILE_CPU_SHARE
+        with suppress(TimeoutError):
+            async with asyncio.timeout(delay):
+                await self._has_new_file.wait()
 
     async def _check(self, file: _SavedFile) -> float:
         """Update or delete a file, and return the database time that each check takes."""
@@ -122,7 +146,7 @@ class SavedFiles:
                 # Garbage collection keeps removing splits, so only a recovery is worth a recount.
                 has_recovered_some = _has_recovered_some(file.comparison, comparison)
                 if has_recovered_some or (is_followed and file.loss == DataLoss()):
-                    file.loss = await file.inventory.measure_loss(source, comparison)
+                    self._report(file, await file.inventory.count_loss(source, comparison))
                 file.comparison = comparison
                 if is_followed and file.loss == DataLoss():
                     log.info(
@@ -136,6 +160,20 @@ class SavedFiles:
             log.debug("cannot check a saved cache", extra={"reason": str(error)})
             return 0.0
 
+    def _report(self, file: _SavedFile, count: LossCount) -> None:
+        """Show a new count in the status, and start writing it to the log."""
+        file.loss = count.totals
+        if file.loss == DataLoss():
+            file.details = LossDetails()
+            return
+        age = _age_seconds(file, self._clock.now())
+        may_be_inflated = file.is_counted or age is None or age > LATE_COUNT_SECONDS
+        file.is_counted = True
+        file.details = count.details(may_be_inflated=may_be_inflated)
+        file.log_writer = self._log_writers.create_task(
+            count.write_to_log(file.path, may_be_inflated=may_be_inflated)
+        )
+
 
 def _has_recovered_some(before: Comparison | None, after: Comparison) -> bool:
     if before is None:
@@ -146,6 +184,10 @@ def _has_recovered_some(before: Comparison | None, after: Comparison) -> bool:
     )
 
 
+def _age_seconds(file: _SavedFile, now: Instant) -> float | None:
+    return None if file.header is None else now.seconds_since(file.header.synced_at)
+
+
 def _describe(file: _SavedFile, now: Instant) -> SavedCache:
-    age = None if file.header is None else now.seconds_since(file.header.synced_at)
-    return SavedCache(str(file.path), file.size_bytes, age, file.loss)
+    age = _age_seconds(file, now)
+    return SavedCache(str(file.path), file.size_bytes, age, file.loss, file.details)

@@ -41,6 +41,7 @@ from tests.cache.support import (
 )
 from tests.postgres.support import Network
 from tests.support.caches import outage, until_problem, until_saved, zero_root_page
+from tests.support.documents import uid_text
 from tests.support.local import address, local_config, running
 from tests.support.optional import present
 from tests.support.pairs import TemplatePair
@@ -394,8 +395,9 @@ async def test_node_serves_its_cache_and_reports_the_loss(
         saved = await until(lambda: diagnostic(ProblemCode.CACHE_SAVED))
         (path,) = list_saved_files(harness.file)
         assert saved["severity"] == "error"
-        (detail,) = saved["details"]
-        assert detail == (
+        totals, index = saved["details"]
+        assert index.startswith(f"replica: index `{uid_text(uid)}` has been replaced by a new")
+        assert totals == (
             f"replica: {path} (last synced 0 min ago): the database lacks 1 index(es) and "
             "2 split(s) with 2,000 document(s)"
         )

@@ -1,0 +1,187 @@
+"""Adds up the splits that a database lacks by index, and writes the result to the log."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterable, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from proxy.state.cache_status import DataLoss
+from proxy.state.loss_details import (
+    INFLATION_WARNING,
+    IndexState,
+    LossDetails,
+    MissingSplits,
+    TimeRange,
+    format_timestamp,
+)
+from proxy.telemetry.log_queue import wait_for_room
+
+MAX_SHOWN_INDEXES: Final = 5
+# Keeps the memory of a count, and the length of a log line, independent of the number of splits.
+MAX_SOURCES_PER_INDEX: Final = 50
+
+log = logging.getLogger(__name__)
+
+
+class SplitGroup(msgspec.Struct, array_like=True, gc=False):
+    """Splits of one index and source. See `MissingSplits` for most fields.
+
+    Attributes:
+        source_hex: The source ID in hexadecimal, because it need not be valid UTF-8.
+        may_replace_others: Whether a merge or a delete task may have produced the splits.
+        first_second: The lowest bound of their time ranges, which are in whole seconds.
+        last_second: The highest bound, which is inclusive.
+    """
+
+    index_uid: str
+    source_hex: str
+    may_replace_others: bool
+    splits: int
+    documents: int
+    unreadable_splits: int
+    first_second: int | None
+    last_second: int | None
+    untimed_splits: int
+    first_published: int | None
+    last_published: int | None
+
+
+class LossCount:
+    """One count of what a database lacks. Its size depends only on the number of indexes."""
+
+    def __init__(self, missing_indexes: Collection[str], database_indexes: Iterable[str]) -> None:
+        """Start a count, given the UIDs of the indexes that the database lacks, and that it has."""
+        self._started_at = datetime.now(UTC)
+        self._missing_index_count = len(missing_indexes)
+        # By index UID, and then by whether the loss is certain.
+        self._indexes: dict[str, dict[bool, MissingSplits]] = {}
+        index_ids = set(map(_index_id, database_indexes))
+        for uid in missing_indexes:
+            state = IndexState.RECREATED if _index_id(uid) in index_ids else IndexState.MISSING
+            empty = MissingSplits(index_uid=uid, index_state=state, is_certain=True)
+            self._indexes[uid] = {True: empty}
+
+    def add(self, group: SplitGroup) -> None:
+        """Count some missing splits."""
+        index = self._indexes.setdefault(group.index_uid, {})
+        is_index_missing = True in index and index[True].index_state is not IndexState.PRESENT
+        is_certain = is_index_missing or not group.may_replace_others
+        before = index.get(is_certain) or MissingSplits(
+            index_uid=group.index_uid, index_state=IndexState.PRESENT, is_certain=is_certain
+        )
+        index[is_certain] = _add_group(before, group)
+
+    @property
+    def totals(self) -> DataLoss:
+        """The sums over all indexes."""
+        entries = [entry for index in self._indexes.values() for entry in index.values()]
+        return DataLoss(
+            indexes=self._missing_index_count,
+            splits=sum(entry.splits for entry in entries),
+            documents=sum(entry.documents for entry in entries),
+            uncertain_documents=sum(entry.documents for entry in entries if not entry.is_certain),
+        )
+
+    def details(self, *, may_be_inflated: bool) -> LossDetails:
+        """Return the part that fits into the status."""
+        shown = self._worst_first()[:MAX_SHOWN_INDEXES]
+        worst = tuple(self._entries(shown))
+        return LossDetails(worst, len(self._indexes) - len(shown), may_be_inflated)
+
+    async def write_to_log(self, path: Path, *, may_be_inflated: bool) -> None:
+        """Log the totals and then every index, no faster than the log is read."""
+        # The time also keeps the lines of a recount from being suppressed as repeats.
+        common = {"path": str(path), "counted_at": self._started_at.isoformat()}
+        totals = {"affected_indexes": len(self._indexes), "loss": self.totals.describe()}
+        if may_be_inflated:
+            totals["warning"] = INFLATION_WARNING
+        await wait_for_room()
+        log.error("counted what the database lacks of a saved cache", extra=totals | common)
+        for entry in self._entries(self._worst_first()):
+            fields = _log_fields(entry) | common
+            if may_be_inflated:
+                fields["may_be_inflated"] = True
+            await wait_for_room()
+            if entry.is_certain:
+                log.error("an index has lost documents", extra=fields)
+            else:
+                log.error("an index may have lost documents", extra=fields)
+
+    def _worst_first(self) -> list[str]:
+        """Rank the index UIDs by their certain loss, and then by their possible loss."""
+
+        def rank(uid: str) -> tuple[int, int, str]:
+            index = self._indexes[uid]
+            certain = index[True].documents if True in index else 0
+            uncertain = index[False].documents if False in index else 0
+            return -certain, -uncertain, uid
+
+        return sorted(self._indexes, key=rank)
+
+    def _entries(self, uids: Sequence[str]) -> Iterable[MissingSplits]:
+        for uid in uids:
+            for is_certain in (True, False):
+                if (entry := self._indexes[uid].get(is_certain)) is not None:
+                    yield entry
+
+
+def _index_id(index_uid: str) -> str:
+    return index_uid.partition(":")[0]
+
+
+def _add_group(before: MissingSplits, group: SplitGroup) -> MissingSplits:
+    sources = set(before.sources)
+    if group.source_hex:
+        sources.add(bytes.fromhex(group.source_hex).decode(errors="replace"))
+    first_second = group.first_second
+    if first_second is not None and first_second <= 0:
+        # Quickwit truncates toward zero, which rounds a time before 1970 up.
+        first_second -= 1
+    return msgspec.structs.replace(
+        before,
+        splits=before.splits + group.splits,
+        documents=before.documents + group.documents,
+        unreadable_splits=before.unreadable_splits + group.unreadable_splits,
+        sources=tuple(sorted(sources)[:MAX_SOURCES_PER_INDEX]),
+        has_more_sources=before.has_more_sources or len(sources) > MAX_SOURCES_PER_INDEX,
+        timestamps=_widen(before.timestamps, first_second, group.last_second),
+        untimed_splits=before.untimed_splits + group.untimed_splits,
+        published=_widen(before.published, group.first_published, group.last_published),
+    )
+
+
+def _widen(before: TimeRange | None, first: int | None, last: int | None) -> TimeRange | None:
+    """Extend a range to cover the seconds from `first` through the whole of `last`."""
+    if first is None or last is None:
+        return before
+    if before is None:
+        return TimeRange(first, last + 1)
+    return TimeRange(min(before.start, first), max(before.end, last + 1))
+
+
+def _log_fields(entry: MissingSplits) -> dict[str, object]:
+    fields: dict[str, object] = {
+        "index_uid": entry.index_uid,
+        "index_state": entry.index_state.value,
+        "documents": entry.documents,
+        "splits": entry.splits,
+    }
+    if entry.timestamps is not None:
+        fields["timestamps_from"] = format_timestamp(entry.timestamps.start)
+        fields["timestamps_before"] = format_timestamp(entry.timestamps.end)
+    if entry.untimed_splits:
+        fields["splits_without_timestamps"] = entry.untimed_splits
+    if entry.published is not None:
+        fields["published_from"] = format_timestamp(entry.published.start)
+        fields["published_before"] = format_timestamp(entry.published.end)
+    if entry.unreadable_splits:
+        fields["malformed_splits"] = entry.unreadable_splits
+    fields["sources"] = ",".join(entry.sources)
+    if entry.has_more_sources:
+        fields["has_more_sources"] = True
+    return fields
